@@ -72,14 +72,19 @@ def list_haproxy_blocks(
     """Yield a block for each certificate of a `bind`, with the names that it serves, and one for each other name.
 
     HAProxy serves a certificate for all its names, whatever the rules are. Other names get the first certificate.
+    A name of a managed certificate does not count for the other files of that `bind`, such as an old file in a folder,
+    because the setup changes no `bind` that already has the agent's certificate.
     """
     main_file = Path(source.main_file)
     for bind in binds:
         files = [reader.describe(path, main_file) for path in bind.certificate_files]
         exact_names = {name for file in files for name in file.names}
         other_names = sorted(bind.names - exact_names)
+        managed_names = {name for file in files if file.identity for name in _list_served_names(file, other_names)}
         for file in files:
-            names = [*file.names, *(name for name in other_names if is_name_covered(file.names, name))]
+            names = [
+                name for name in _list_served_names(file, other_names) if file.identity or name not in managed_names
+            ]
             yield SiteBlock(
                 source=source, file=bind.block.path, names=names, has_tls=True, certificates=[file], is_catch_all=True
             )
@@ -93,3 +98,7 @@ def list_haproxy_blocks(
                 )
     for name in plain_names:
         yield SiteBlock(source=source, file=main_file, names=[name])
+
+
+def _list_served_names(file: CertificateFile, other_names: Sequence[str]) -> Sequence[str]:
+    return [*file.names, *(name for name in other_names if is_name_covered(file.names, name))]

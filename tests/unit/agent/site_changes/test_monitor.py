@@ -13,7 +13,7 @@ from acme_manager.agent.cli.status import show_status
 from acme_manager.agent.files.formats import build_base64_csr
 from acme_manager.agent.host.listeners import LocalServiceId, TcpListener
 from acme_manager.agent.run.runner import INCOMPLETE, OK, AgentRunner
-from acme_manager.agent.site_changes import monitor
+from acme_manager.agent.site_changes import certificates, monitor
 from acme_manager.agent.site_changes.history import get_history_path, update_history
 from acme_manager.agent.verification import name_lookup, services, verifier, web_servers
 from acme_manager.agent.web_config.haproxy import read_haproxy_sites
@@ -23,6 +23,7 @@ from acme_manager.common.errors import InputRejected
 from acme_manager.common.tls_probe import sampling
 from acme_manager.common.tls_probe.leaf import LeafCertificate
 from acme_manager.domain.hosts.sync import SYNC_COMMAND
+from tests.support.self_signed import write_certificate
 from tests.unit.agent.harness import Host, host
 
 __all__ = ["host"]
@@ -106,6 +107,19 @@ async def test_haproxy_reports_a_routed_name_without_a_certificate(web: WebHost)
         site("new.test", "new", "haproxy", certificate="web", uncovered_names=["new.test"]),
         site(BOTH, "current", "haproxy", certificate="web"),
     ]
+
+
+async def test_haproxy_site_is_current_while_a_folder_still_has_its_old_file(
+    web: WebHost, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(certificates, "is_in_client_folder", lambda *_: True)
+    web.program = "haproxy"
+    folder = tmp_path / "haproxy-certs"
+    write_certificate(folder / "old.pem", "ECDSA", BOTH.split())
+    web.file.write_text(f"frontend web\n  bind 127.0.0.1:443 ssl crt {folder}/\n")
+    assert await web.report() == [site(BOTH, "other_files", "haproxy", certificate="web")]
+    web.file.write_text(f"frontend web\n  bind 127.0.0.1:443 ssl crt {web.host.certificates}/web.crt crt {folder}/\n")
+    assert await web.report() == [site(BOTH, "current", "haproxy", certificate="web")]
 
 
 async def test_name_that_does_not_point_to_the_host_is_not_reported_as_uncovered(web: WebHost) -> None:
