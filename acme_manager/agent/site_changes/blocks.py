@@ -8,7 +8,15 @@ from pathlib import Path
 from acme_manager.agent.site_changes.certificates import CertificateFileReader
 from acme_manager.agent.site_changes.model import CertificateFile, FileOrigin, SiteBlock, SiteSource
 from acme_manager.agent.web_config import apache, nginx
-from acme_manager.agent.web_config.model import ANY_PORT, HTTP_PORT, Directive, ServerSites, Site, split_host_and_port
+from acme_manager.agent.web_config.model import (
+    ANY_PORT,
+    HTTP_PORT,
+    HTTPS_PORT,
+    Directive,
+    ServerSites,
+    Site,
+    split_host_and_port,
+)
 from acme_manager.agent.web_config.site_roles import is_apache_https_redirect, is_catch_all, is_nginx_https_redirect
 from acme_manager.domain.certificates.wildcards import is_name_covered
 
@@ -23,6 +31,7 @@ def list_site_blocks(source: SiteSource, sites: ServerSites, reader: Certificate
     list_names = nginx.list_server_names if is_nginx else apache.list_server_names
     is_redirect = is_nginx_https_redirect if is_nginx else is_apache_https_redirect
     main_file = Path(source.main_file)
+    fallbacks = _list_https_fallbacks(sites.tls)
     blocks = []
     for site in sites.tls:
         names = list(dict.fromkeys([*list_names(site.block), *sorted(site.names)]))
@@ -35,6 +44,7 @@ def list_site_blocks(source: SiteSource, sites: ServerSites, reader: Certificate
             certificates=_apply_mod_md(certificates, names, sites, main_file),
             is_catch_all=is_catch_all(site.block),
             is_default=site.is_default,
+            is_https_fallback=any(site is fallback for fallback in fallbacks),
         )
         blocks.append((site.block, block))
     for directive, plain_names in sites.plain:
@@ -48,6 +58,16 @@ def list_site_blocks(source: SiteSource, sites: ServerSites, reader: Certificate
         )
         blocks.append((directive, block))
     return [block for _, block in sorted(blocks, key=lambda pair: (pair[0].path, pair[0].start))]
+
+
+def _list_https_fallbacks(sites: Sequence[Site]) -> Sequence[Site]:
+    """Return the site that gets the unknown names at each address with port 443."""
+    sites_by_host: dict[str, Site] = {}
+    for site in sorted(sites, key=lambda site: not site.is_default):
+        for address in site.addresses:
+            if address.port == HTTPS_PORT:
+                sites_by_host.setdefault(address.host, site)
+    return list(sites_by_host.values())
 
 
 def _apply_mod_md(

@@ -65,6 +65,7 @@ class SiteBlock(msgspec.Struct, frozen=True, kw_only=True, eq=False):
     certificates: Sequence[CertificateFile] = ()
     is_catch_all: bool = False  # has content for names that the block does not list
     is_default: bool = False  # declared as the site for unknown names
+    is_https_fallback: bool = False  # gets the unknown names on port 443, as the declared or else the first site
     redirects_to_https: bool = False
     is_editable: bool = True
 
@@ -109,6 +110,7 @@ class ComparedSite(msgspec.Struct, frozen=True, kw_only=True):
     identity: str = ""
     foreign_files: Sequence[Path] = ()
     uncovered_names: Sequence[str] = ()  # that get a managed certificate which does not cover them
+    names_without_tls: Sequence[str] = ()  # that redirect to HTTPS, but are missing from the TLS block in `file`
 
     @property
     def key(self) -> tuple[object, ...]:

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Collection, Sequence
+from fnmatch import fnmatchcase
 
 import attrs
 from msgspec.structs import replace
 
 from acme_manager.agent.site_changes.grouping import BlockGroup
 from acme_manager.agent.site_changes.model import (
+    CertificateFile,
     ComparedSite,
     FileOrigin,
     HostBlocks,
@@ -50,6 +52,9 @@ class SiteExaminer:
                 self._by_name[name].append(certificate)
         self._tls_blocks_by_name = defaultdict[str, list[SiteBlock]](list)
         self._caught_names = set[str]()
+        self._blocks_for_unlisted_names = [
+            block for block in host.blocks if block.has_tls and (block.is_https_fallback or _list_patterns(block))
+        ]
         for block in host.blocks:
             if block.has_tls and any(file.origin is not FileOrigin.PLACEHOLDER for file in block.certificates):
                 for name in block.names:
@@ -71,6 +76,7 @@ class SiteExaminer:
             if present is None and any(map(_has_own_certificate, group.blocks)):
                 return SiteNeeds(replace(site, status=SiteStatus.OWN_CERTIFICATE))
             wanted = [name for name in wanted if not _has_only_own_certificates(group.blocks_by_name[name])]
+        site = replace(site, names_without_tls=[name for name in wanted if self._lacks_tls_block(group, name)])
         certificate = present or self._find_certificate_for(wanted)
         if certificate is None:
             status = SiteStatus.LEFT_OUT if left_out else SiteStatus.NEW
@@ -145,6 +151,22 @@ class SiteExaminer:
             for certificate in candidates
         )
 
+    def _lacks_tls_block(self, group: BlockGroup, name: str) -> bool:
+        """Return True if a name of a site with TLS only redirects to HTTPS, where no certificate will cover the name.
+
+        The setup adds no name to a TLS block. Regular expressions are not evaluated, and may match any name.
+        """
+        blocks = group.blocks_by_name[name]
+        if any(block.has_tls or not block.redirects_to_https for block in blocks) or not group.blocks[0].has_tls:
+            return False
+        answering_blocks = (
+            block
+            for block in self._blocks_for_unlisted_names
+            if block.source == blocks[0].source
+            and (block.is_https_fallback or any(_may_match(pattern, name) for pattern in _list_patterns(block)))
+        )
+        return not any(block in group.blocks or _may_cover(block.certificates, name) for block in answering_blocks)
+
     def _list_names_of_old_files(self, group: BlockGroup, certificate: ManagedCertificate) -> Sequence[str]:
         """Return the names that only another client's certificate has, and that the site may serve as the default."""
         files = (file for block in group.blocks for file in block.certificates if file.origin is FileOrigin.ACME)
@@ -176,8 +198,19 @@ def _describe_site(group: BlockGroup, uncovered_names: Sequence[str]) -> Compare
 def _is_uncovered(group: BlockGroup, name: str) -> bool:
     """Return True if a name gets a managed certificate, and none that covers the name. A pattern has no clients."""
     files = [file for block in group.blocks_by_name[name] for file in block.certificates]
-    is_covered = any(is_name_covered(file.names, name) or file.origin is FileOrigin.UNKNOWN for file in files)
-    return any(file.identity for file in files) and not (is_covered or name.startswith("*"))
+    return any(file.identity for file in files) and not (_may_cover(files, name) or name.startswith("*"))
+
+
+def _may_cover(files: Sequence[CertificateFile], name: str) -> bool:
+    return any(is_name_covered(file.names, name) or file.origin is FileOrigin.UNKNOWN for file in files)
+
+
+def _list_patterns(block: SiteBlock) -> Sequence[str]:
+    return [name for name in block.names if not set(name).isdisjoint("*?~")]
+
+
+def _may_match(pattern: str, name: str) -> bool:
+    return pattern.startswith("~") or fnmatchcase(name, pattern)
 
 
 def _has_own_certificate(block: SiteBlock) -> bool:

@@ -59,11 +59,19 @@ def list_tasks(
 
 
 def describe_unchanged_sites(comparison: SiteComparison, options: SyncOptions) -> Iterator[SyncNotice]:
-    """Yield the sites that stay as they are until a person names them, and what could not be read."""
+    """Yield the sites that stay as they are until a person names or edits them, and what could not be read."""
     for status, message in _UNCHANGED_SITE_MESSAGES.items():
         names = [site.names[0] for site in comparison.sites if site.status is status and site.names]
         if names and not options.site_names:
             yield SyncNotice(subjects=names, message=message)
+    for site in comparison.sites:
+        is_selected = not options.site_names or not set(options.site_names).isdisjoint(site.names)
+        if site.names_without_tls and is_selected:
+            message = (
+                "redirects to HTTPS, where clients get another site's certificate, because the site's TLS block lacks "
+                f"the name. Add the name to the TLS block in {site.file}, and reload the web server."
+            )
+            yield SyncNotice(subjects=site.names_without_tls, message=message)
     for error in comparison.read_errors:
         message = f"Not all sites could be read, so nothing is dropped: {error}"
         yield SyncNotice(subjects=(), message=message, is_failure=True)

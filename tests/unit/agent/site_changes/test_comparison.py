@@ -5,11 +5,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
 
 from acme_manager.agent.site_changes import history as history_module
+from acme_manager.agent.site_changes.blocks import list_site_blocks
 from acme_manager.agent.site_changes.comparison import compare_sites
 from acme_manager.agent.site_changes.history import add_to_history
 from acme_manager.agent.site_changes.model import (
@@ -22,6 +24,8 @@ from acme_manager.agent.site_changes.model import (
     SiteHistory,
     SiteSource,
 )
+from acme_manager.agent.web_config.files import ConfigFiles
+from acme_manager.agent.web_config.nginx import read_nginx_sites
 from tests.unit.agent.site_changes.summary import summarize_changes, summarize_sites
 
 NGINX = SiteSource("nginx", "/etc/nginx/nginx.conf")
@@ -200,6 +204,36 @@ def test_only_a_tls_block_with_a_managed_certificate_has_uncovered_names() -> No
         "n.test": ("", []),
         "o.test": ("", []),
     }
+
+
+SITE_A = tls("a.test", A)
+OTHER_FALLBACK = tls("b.test", B, is_https_fallback=True)
+NAMES_WITHOUT_TLS = {
+    "another site answers": ([OTHER_FALLBACK, SITE_A], ["www.a.test"]),
+    "in both blocks": ([OTHER_FALLBACK, tls(BOTH, A)], []),
+    "the site is the default": ([tls("a.test", A, is_https_fallback=True), tls("b.test", B)], []),
+    "the default has the certificate": ([tls("", A, is_https_fallback=True), SITE_A], []),
+    "matching pattern": ([OTHER_FALLBACK, tls("a.test www.a.*", A)], []),
+    "other pattern": ([OTHER_FALLBACK, tls("a.test shop.*", A)], ["www.a.test"]),
+    "HTTP block with content": ([OTHER_FALLBACK, SITE_A, plain("www.a.test")], []),
+}
+
+
+@pytest.mark.parametrize(("blocks", "expected"), NAMES_WITHOUT_TLS.values(), ids=NAMES_WITHOUT_TLS)
+def test_name_that_only_redirects_needs_a_tls_block(blocks: list[SiteBlock], expected: list[str]) -> None:
+    comparison = compare([*blocks, redirect(BOTH)], [A, B])
+    assert [name for site in comparison.sites for name in site.names_without_tls] == expected
+
+
+@pytest.mark.parametrize(("option", "expected"), [("", "a.test"), ("default_server", "b.test")])
+def test_https_fallback_is_the_declared_or_else_the_first_site(option: str, expected: str, tmp_path: Path) -> None:
+    file = tmp_path / "nginx.conf"
+    file.write_text(
+        "http { server { listen 8443 ssl; server_name admin.test; } server { listen 443 ssl; server_name a.test; } "
+        f"server {{ listen 443 ssl {option}; server_name b.test; }} }}"
+    )
+    blocks = list_site_blocks(NGINX, read_nginx_sites(ConfigFiles(), file), Mock())
+    assert [block.names for block in blocks if block.is_https_fallback] == [[expected]]
 
 
 def test_full_history_keeps_the_installed_certificates(monkeypatch: pytest.MonkeyPatch) -> None:

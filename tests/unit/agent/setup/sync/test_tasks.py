@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from acme_manager.agent.server.client import HostEnrollment
 from acme_manager.agent.setup.sync.model import SyncAction, SyncOptions
@@ -80,3 +81,15 @@ def test_skipped_sites_and_read_errors_are_reported() -> None:
         ([SHOP], False),
         ([], True),
     ]
+
+
+def test_name_that_the_tls_block_lacks_is_reported_with_the_file() -> None:
+    site = replace(build_site(APEX, WWW), names_without_tls=[WWW], file=Path("/etc/apache2/site-le-ssl.conf"))
+    comparison = SiteComparison(sites=[site], changes=[])
+
+    (notice,) = describe_unchanged_sites(comparison, SyncOptions())
+
+    assert notice.subjects == [WWW]
+    assert "Add the name to the TLS block in /etc/apache2/site-le-ssl.conf" in notice.message
+    assert list(describe_unchanged_sites(comparison, SyncOptions(site_names=[APEX]))) == [notice]
+    assert not list(describe_unchanged_sites(comparison, SyncOptions(site_names=[SHOP])))
