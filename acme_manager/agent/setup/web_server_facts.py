@@ -8,7 +8,13 @@ from functools import cached_property
 from pathlib import Path
 
 from acme_manager.agent.server.client import HostEnrollment
-from acme_manager.agent.setup.challenges.routes import find_http_web_server, has_route, plan_routes, restore_routes
+from acme_manager.agent.setup.challenges.routes import (
+    are_routes_in_place,
+    find_http_web_server,
+    has_route,
+    plan_routes,
+    restore_routes,
+)
 from acme_manager.agent.setup.enrollment.enrolled_entry import EnrolledEntry
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.journal.changes import ChangeRecord
@@ -49,6 +55,12 @@ class WebServerFacts:
     def has_route(self, server: WebServerDriver) -> bool:
         """Return True if a web server has a route to the relay."""
         return has_route(server)
+
+    def are_routes_in_place(
+        self, server: WebServerDriver, earlier_edits: Sequence[ConfigFileEdit], names: Collection[str]
+    ) -> bool:
+        """Return True if no edit would give the route to more of these names."""
+        return are_routes_in_place(server, names, earlier_edits)
 
     def predict_route_change(
         self,

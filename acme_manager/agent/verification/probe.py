@@ -160,6 +160,8 @@ def describe_unknown_sites(
     server: object, leaf: LeafCertificate, verified_names: Collection[str], site_names: Collection[str]
 ) -> str:
     """Return a note about the wildcards below which no name is known; empty if there is no such wildcard."""
+    if not leaf.wildcards:
+        return ""
     verified = sorted(name for name in verified_names if name and not name.startswith("*"))
     configured = [name for name in list_hostnames_to_probe(site_names) if not name.startswith("*")]
     wildcards = sorted(set(leaf.wildcards).difference(map(get_covering_wildcard, [*verified, *configured])))

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from functools import lru_cache, partial
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -23,6 +24,7 @@ from acme_manager.agent.web_config.model import (
 )
 
 _DEFAULT_PORT = 80
+_MAX_CACHED_FILES = 4096
 _REFERENCE_DIRECTIVES = frozenset({"include", "ssl_dhparam"})
 _TOKEN = re.compile(
     r"""\s+|\#[^\n]*|(?P<sign>[;{}])
@@ -36,6 +38,16 @@ _LUA_TOKEN = re.compile(
 
 def parse_nginx_config(text: str, path: Path) -> Sequence[Directive]:
     """Parse an nginx configuration file. Raises WebConfigUnreadable if it can't be parsed completely."""
+    return _get_caching_parser(path)(text)
+
+
+@lru_cache(_MAX_CACHED_FILES)
+def _get_caching_parser(path: Path) -> Callable[[str], Sequence[Directive]]:
+    """Return a parser that keeps the result for a file's latest text, because one plan reads each file many times."""
+    return lru_cache(1)(partial(_parse_directives, path=path))
+
+
+def _parse_directives(text: str, path: Path) -> Sequence[Directive]:
     stack = [(list[Directive](), list[str](), 0, 0)]
     words = list[str]()
     start = 0

@@ -8,6 +8,7 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Iterable, Mapping, Sequence
+from copy import deepcopy
 from functools import lru_cache
 from pathlib import Path
 from shlex import quote
@@ -179,6 +180,11 @@ class SingleDocumentLoader(yaml.SafeLoader):
 
 def load_yaml_text(text: str) -> Any:
     """Return the unvalidated content of a configuration file's text. Raises YAMLError."""
+    return deepcopy(_load_shared_content(text))
+
+
+@lru_cache(3)  # an edit reads the text before and after the change several times
+def _load_shared_content(text: str) -> Any:
     return SingleDocumentLoader(text).get_single_data()
 
 

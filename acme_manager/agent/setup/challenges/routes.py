@@ -87,7 +87,7 @@ def plan_routes(
         server.require_safe_to_run(())
         if add:
             require_main_file_in_use(server)
-        files = FilesWithoutMarkedLines(server, [replace(edit, before=edit.after) for edit in earlier_edits])
+        files = _read_edited_files(server, earlier_edits)
         marked_names = files.marked_names - set(remove).difference(keep)
         added = marked_names.union(add)
         request = RouteRequest(add=added, remove=remove, keep=keep, needs_relay=bool(added or keep))
@@ -102,6 +102,24 @@ def plan_routes(
             raise
         return WebServerConfigChange(edits=(), left_out=dict.fromkeys(add, str(error)))
     return replace(change, outcomes=outcomes)
+
+
+def are_routes_in_place(
+    server: WebServerDriver, names: Collection[str], earlier_edits: Sequence[ConfigFileEdit] = ()
+) -> bool:
+    """Return True if `plan_routes` would edit nothing to add these names. Raises AcmeManagerError.
+
+    Unlike `plan_routes`, this function reads no certificates and no processes.
+    """
+    if get_web_server_name(server) not in _SYNTAXES:
+        return True
+    server.require_safe_to_run(())
+    files = _read_edited_files(server, earlier_edits)
+    return not _write_route(server, files, RouteRequest(add=files.marked_names.union(names), needs_relay=True)).edits
+
+
+def _read_edited_files(server: WebServerDriver, edits: Sequence[ConfigFileEdit]) -> FilesWithoutMarkedLines:
+    return FilesWithoutMarkedLines(server, [replace(edit, before=edit.after) for edit in edits])
 
 
 def edits_site_files(change: WebServerConfigChange) -> bool:

@@ -150,9 +150,11 @@ def _plan_missing_route(
     if server is None or not names:
         return None
     try:
+        has_relay = RelaySocket.LOOPBACK in facts.relay_sockets
+        if has_relay and facts.web_servers.are_routes_in_place(server, site_edits, names):
+            return None
         change = facts.web_servers.predict_route_change(server, site_edits, add=names)
-        is_missing = _changes_routes(facts, server, change, names, site_edits)
-        is_missing |= RelaySocket.LOOPBACK not in facts.relay_sockets
+        is_missing = not has_relay or _changes_routes(facts, server, change, names, site_edits)
         if is_missing and not facts.explain_unavailable_relay(RelaySocket.LOOPBACK):
             return RouteAddition(server=server, names=sorted(names), change=change)
     except AcmeManagerError:

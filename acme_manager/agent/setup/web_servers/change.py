@@ -216,7 +216,7 @@ class WebServerDriver(msgspec.Struct, frozen=True, kw_only=True):
     ) -> Sequence[NameOutcome]:
         """Return what each name gets before and after some edits. Raises WebServerRefused and WebConfigUnreadable."""
         before = self.read_listeners(PlannedConfigFiles(earlier_edits), new)
-        after = self.read_listeners(PlannedConfigFiles([*earlier_edits, *edits]), new)
+        after = self.read_listeners(PlannedConfigFiles([*earlier_edits, *edits]), new) if edits else before
         names = [name for certificate in (*new.earlier, new) for name in certificate.names]
         return [outcome for outcome in compare_listeners(before, after, names) if outcome.name not in new.dropped_names]
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from functools import lru_cache
 from pathlib import Path
 
 import msgspec
@@ -14,6 +15,7 @@ from acme_manager.domain.certificates.wildcards import is_name_covered
 
 Address = tuple[str, int]
 ANY_HOSTS = frozenset({ANY_ADDRESS, ANY_IPV4_ADDRESS, ANY_IPV6_ADDRESS})
+_MAX_SHARED_OUTCOMES = 8192
 _PREFIX_PATTERN = re.compile(r"[\w-]+\.\*")
 REPLACE_ADVICE = "To switch to the wildcard, get a new install command, and end it with `sudo sh -s -- --replace`"
 UNKNOWN_NAME = ""
@@ -118,8 +120,14 @@ def compare_listeners(
                 loses_site=listener is _NO_LISTENER or name in removed_names,
                 changes_redirect=is_name_covered(changed_redirects, name),
             )
-            outcomes.append(outcome)
+            outcomes.append(_share_outcome(outcome))
     return outcomes
+
+
+@lru_cache(_MAX_SHARED_OUTCOMES)
+def _share_outcome(outcome: NameOutcome) -> NameOutcome:
+    """Return one instance for equal outcomes. The plan of each certificate has the outcomes of all names."""
+    return outcome
 
 
 def _complete_prefix_patterns(site_names: Iterable[str], new_names: Iterable[str]) -> set[str]:

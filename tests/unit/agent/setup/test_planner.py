@@ -73,6 +73,9 @@ class WebServers:
     def has_route(self, _server):
         return bool(self.routed_names)
 
+    def are_routes_in_place(self, server, edits, names):
+        return not self.predict_route_change(server, edits, add=names).edits
+
     def predict_route_change(self, _server, _edits, *, add=(), remove=(), keep=()):
         added = [ConfigFileEdit(path=Path(name), before="", after="route") for name in set(add) - self.routed_names]
         unneeded = self.routed_names.intersection(remove).difference(keep)
