@@ -13,6 +13,7 @@ import re
 import socket
 import struct
 import sys
+import time
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -158,8 +159,18 @@ def find_main_process(listener: TcpListener) -> tuple[Path, int] | None:
 
 def has_been_reloaded(listener: TcpListener) -> bool:
     """Return True if a listener's main process or oldest worker has exited. Other workers come and go. Blocks."""
-    oldest = sorted((start_time, pid) for pid, start_time in listener.processes if pid != _SYSTEMD_PID)[:2]
-    return any(_read_process_start_time(pid) != start_time for start_time, pid in oldest)
+    return any(_read_process_start_time(pid) != start_time for start_time, pid in _list_oldest_processes(listener))
+
+
+def measure_seconds_since_reload(listener: TcpListener) -> float:
+    """Return the age of a listener's oldest worker, or of its main process if it has no worker."""
+    start_ticks, _ = _list_oldest_processes(listener)[-1]
+    return time.clock_gettime(time.CLOCK_BOOTTIME) - start_ticks / os.sysconf("SC_CLK_TCK")
+
+
+def _list_oldest_processes(listener: TcpListener) -> Sequence[tuple[int, int]]:
+    """Return the start time and PID of a listener's main process and of its oldest worker."""
+    return sorted((start_time, pid) for pid, start_time in listener.processes if pid != _SYSTEMD_PID)[:2]
 
 
 def list_local_addresses(listener: TcpListener) -> set[str]:

@@ -114,4 +114,5 @@ def _build_transaction(
         trust=TrustStore(read_trusted_roots(None)),
         interruption=interruption,
         stays_stopped=not server.is_running,
+        compares_all_sites=False,
     )

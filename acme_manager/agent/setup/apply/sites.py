@@ -42,6 +42,7 @@ def switch_sites(
                 trust=trust,
                 interruption=interruption,
                 new_files=[plan.certificate.file for plan in server_plans],
+                compares_all_sites=False,
             )
             results.append(transactions.enter_context(transaction.begin()))
         key_types_by_place = {

@@ -11,6 +11,7 @@ import trio
 
 from acme_manager.agent.setup.transaction.comparison import ComparisonResult, SiteComparison
 from acme_manager.agent.setup.transaction.interruption import Interruption
+from acme_manager.agent.setup.transaction.scope import select_outcomes_to_compare
 from acme_manager.agent.setup.web_servers.apache_modules import (
     disable_apache_modules,
     has_apache_tls_site,
@@ -46,6 +47,7 @@ class WebServerTransaction:
     accepts_rejection: bool = False
     stays_stopped: bool = False  # the web server is not running, and reads its files when it starts
     unused_modules: Sequence[str] = ()  # of Apache, to disable unless a site uses TLS
+    compares_all_sites: bool = True  # False for edits that stay inside the blocks of sites
 
     def run(self) -> ComparisonResult:
         """Make a change that needs no further step. Raises the errors of `begin`."""
@@ -61,7 +63,7 @@ class WebServerTransaction:
         self.server.require_safe_to_run(self.change.edits)
         listening = list_listening_addresses(self.server.process_names)
         comparison = SiteComparison(
-            self.change.outcomes,
+            self.change.outcomes if self.compares_all_sites else select_outcomes_to_compare(self.server, self.change),
             listening,
             self.trust,
             self.interruption,

@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 
-from acme_manager.agent.host.listeners import find_tcp_listeners
+from acme_manager.agent.host.listeners import TcpListener, find_tcp_listeners, measure_seconds_since_reload
 from acme_manager.agent.setup.web_servers.change import WebServerDriver
-from acme_manager.agent.verification.web_servers import WebServerConfigCache
-from acme_manager.agent.web_config.model import WebConfigUnreadable
+from acme_manager.agent.verification.web_servers import WebServerConfig, WebServerConfigCache
+from acme_manager.agent.web_config.model import ServerSites, WebConfigUnreadable
+from acme_manager.common.util.clock import SystemClock
+
+_RUNNING_CONFIGS = WebServerConfigCache()  # a command plans several times
 
 
 def list_listening_addresses(programs: Collection[str]) -> Collection[tuple[str, int]]:
     """Return the addresses and ports to which these programs have bound their sockets."""
-    listeners = (listener for listener in find_tcp_listeners() if listener.program in programs and not listener.network)
-    return {(listener.bound_address, listener.port) for listener in listeners}
+    return {(listener.bound_address, listener.port) for listener in _find_listeners(programs)}
 
 
 def list_running_config_files(programs: Collection[str]) -> Sequence[Sequence[Path]]:
@@ -23,8 +25,7 @@ def list_running_config_files(programs: Collection[str]) -> Sequence[Sequence[Pa
 
     Instances in other network namespaces, and instances whose configuration is unknown, are left out.
     """
-    listeners = [listener for listener in find_tcp_listeners() if listener.program in programs and not listener.network]
-    configs = dict.fromkeys(WebServerConfigCache().read_configs(listeners).values())
+    configs = dict.fromkeys(_read_running_configs(programs).values())
     return [config.files.accessed_paths for config in configs if config.files.accessed_paths]
 
 
@@ -32,9 +33,43 @@ def require_main_file_in_use(server: WebServerDriver) -> None:
     """Raise WebConfigUnreadable if the web server runs, but no instance reads the files that would be edited."""
     instances = list_running_config_files(server.process_names)
     main_file = server.locate_main_file()
-    if instances and os.path.realpath(main_file) not in {
-        os.path.realpath(path) for paths in instances for path in paths
-    }:
+    real_paths = (os.path.realpath(path) for paths in instances for path in paths)
+    if instances and os.path.realpath(main_file) not in real_paths:
         raise WebConfigUnreadable(
             f"{server.kind.name} runs with {instances[0][0]}, but the install command can only change {main_file}"
         )
+
+
+def find_loaded_sites(server: WebServerDriver) -> ServerSites | None:
+    """Return the sites of a running web server, or None if a reload may load changes that were made earlier.
+
+    No file or folder of the configuration, and no certificate file, may have changed since the workers have started.
+    """
+    main_file = server.locate_main_file()
+    configs = {
+        listener: config
+        for listener, config in _read_running_configs(server.process_names).items()
+        if config.server_sites and config.server_sites.main_file == main_file
+    }
+    if len(set(configs.values())) != 1:
+        return None
+    (config,) = set(configs.values())
+    change_time = max(map(_read_change_time, config.files.accessed_paths))
+    reload_time = SystemClock().now().timestamp() - max(map(measure_seconds_since_reload, configs))
+    return config.server_sites if change_time < reload_time else None
+
+
+def _find_listeners(programs: Collection[str]) -> Sequence[TcpListener]:
+    return [listener for listener in find_tcp_listeners() if listener.program in programs and not listener.network]
+
+
+def _read_running_configs(programs: Collection[str]) -> Mapping[TcpListener, WebServerConfig]:
+    return _RUNNING_CONFIGS.read_configs(_find_listeners(programs))
+
+
+def _read_change_time(path: Path) -> float:
+    """Return the Unix time of the last change to a file or its link, or else to the folder that lacks the file."""
+    try:
+        return max(path.stat().st_ctime, path.lstat().st_ctime)
+    except OSError:
+        return _read_change_time(path.parent)

@@ -1,0 +1,62 @@
+"""Selects the names that a transaction visits, so that a change to one site needs few handshakes with other sites."""
+
+from __future__ import annotations
+
+import os
+from collections import Counter, defaultdict
+from collections.abc import Collection, Sequence
+
+from acme_manager.agent.setup.web_servers import nginx
+from acme_manager.agent.setup.web_servers.change import ConfigFileEdit, WebServerConfigChange, WebServerDriver
+from acme_manager.agent.setup.web_servers.processes import find_loaded_sites
+from acme_manager.agent.setup.web_servers.routing import UNKNOWN_NAME, Address, NameOutcome
+from acme_manager.agent.web_config.model import ServerSites
+
+SAMPLED_NAMES_PER_ADDRESS = 8  # of the other sites; they show an effect on the whole address, as of a `listen` option
+
+
+def select_outcomes_to_compare(server: WebServerDriver, change: WebServerConfigChange) -> Sequence[NameOutcome]:
+    """Return the outcomes that a change inside some sites can affect, and a sample of the others; if in doubt, all.
+
+    Only in nginx does a site with the exact name always precede the patterns of an edited site.
+    """
+    changes_default = any(outcome.name == UNKNOWN_NAME and _is_changing(outcome) for outcome in change.outcomes)
+    if server.kind is not nginx.WEB_SERVER.kind or changes_default:
+        return change.outcomes
+    sites = find_loaded_sites(server)
+    edited_names = _list_edited_names(sites, change.edits) if sites else None
+    if edited_names is None:
+        return change.outcomes
+    selected = []
+    sample_sizes = Counter[Address]()
+    for outcome in change.outcomes:
+        if outcome.name in edited_names or not outcome.has_own_site or _is_changing(outcome):
+            selected.append(outcome)
+        elif sample_sizes[outcome.address] < SAMPLED_NAMES_PER_ADDRESS:
+            selected.append(outcome)
+            if outcome.name[0].isalnum():  # a pattern shows no response
+                sample_sizes[outcome.address] += 1
+    return selected
+
+
+def _is_changing(outcome: NameOutcome) -> bool:
+    changes_site = outcome.is_new_address or outcome.gains_site or outcome.loses_site or outcome.changes_redirect
+    return changes_site or outcome.before != outcome.after
+
+
+def _list_edited_names(sites: ServerSites, edits: Sequence[ConfigFileEdit]) -> Collection[str] | None:
+    """Return the names of all sites in the edited files; None if an edited file has no site, and may thus be shared."""
+    names_by_file = defaultdict[str, set[str]](set)
+    for block, site_names in (*sites.plain, *((site.block, site.names) for site in sites.tls)):
+        names_by_file[os.path.realpath(block.path)].update(site_names)
+    files = {os.path.realpath(edit.path) for edit in edits if not _changes_only_comments(edit)}
+    if not files.issubset(names_by_file):
+        return None
+    return {name for file in files for name in names_by_file[file]}
+
+
+def _changes_only_comments(edit: ConfigFileEdit) -> bool:
+    """Return True for an edit such as that of the route's file, whose comments list the sites."""
+    before = [line for line in edit.before.splitlines() if not line.startswith("#")]
+    after = [line for line in edit.after.splitlines() if not line.startswith("#")]
+    return before == after

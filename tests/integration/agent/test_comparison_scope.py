@@ -1,0 +1,134 @@
+"""On a real nginx with many sites, a transaction leaves out only the sites that its reload can't affect."""
+
+from __future__ import annotations
+
+import time
+
+import pytest
+import trio
+from msgspec.structs import replace
+
+from acme_manager.agent.setup.transaction import comparison
+from acme_manager.agent.setup.transaction.apply import ChangeRolledBack, WebServerTransaction
+from acme_manager.agent.setup.transaction.interruption import defer_interruption
+from acme_manager.agent.setup.transaction.scope import SAMPLED_NAMES_PER_ADDRESS, select_outcomes_to_compare
+from acme_manager.agent.setup.web_servers import change, nginx
+from acme_manager.agent.setup.web_servers.change import ConfigFileEdit
+from acme_manager.agent.setup.web_servers.routing import UNKNOWN_NAME
+from acme_manager.domain.certificates.client_validation import TrustStore
+from tests.integration.agent.web_server import NAME, WebServer
+from tests.support.program import Program
+from tests.support.self_signed import write_certificate
+
+OTHER_NAMES = [f"other{number:02}.example.test" for number in range(SAMPLED_NAMES_PER_ADDRESS + 3)]
+UNSAMPLED_NAME = OTHER_NAMES[-1]
+NEIGHBOR_NAME = "workshop.example.test"  # has its site in the file of NAME
+ALL_NAMES = {UNKNOWN_NAME, NAME, NEIGHBOR_NAME, *OTHER_NAMES}
+
+
+class Host:
+    """An nginx with a file for each site, and with a file that all sites include. A reload is a restart."""
+
+    def __init__(self, folder, monkeypatch):
+        self.server = WebServer("nginx", folder, monkeypatch)
+        self.program = None
+        self.sites = folder / "sites"
+        self.shared_file = folder / "shared.conf"
+        self.old_file = folder / "old.pem"
+        write_certificate(self.old_file, "ECDSA", [NAME, NEIGHBOR_NAME, *OTHER_NAMES])
+        write_certificate(folder / "agent/new.pem", "ECDSA", [NAME])
+        self.new = self.server.describe(folder / "agent/new.pem", "ECDSA")
+        self.sites.mkdir()
+        self.shared_file.write_text("server_tokens on;\n")
+        for name in OTHER_NAMES:
+            (self.sites / name).write_text(self._format_site(name))
+        (self.sites / NAME).write_text(self._format_site(NAME) + self._format_site(NEIGHBOR_NAME))
+        self.server.configure_sites([])
+        self.server.config.write_text(self.server.config.read_text().replace("http {", "http {\ninclude sites/*;"))
+        monkeypatch.setattr(change.WebServerDriver, "test_and_reload", lambda *_: self.reload())
+        monkeypatch.setattr(comparison, "RETRY_DELAYS_SECONDS", [0])
+        monkeypatch.setattr(comparison, "RELOAD_TIMEOUT_SECONDS", 1)
+
+    def _format_site(self, name):
+        return (
+            f"server {{\nlisten {self.server.address} ssl;\nserver_name {name};\ninclude shared.conf;\n"
+            f"ssl_certificate {self.old_file};\nssl_certificate_key {self.old_file};\nreturn 200;\n}}\n"
+        )
+
+    def reload(self):
+        async def listens():
+            await (await trio.open_tcp_stream("127.0.0.1", self.server.port)).aclose()
+
+        if self.program:
+            self.program.kill()
+        time.sleep(0.05)  # the kernel rounds a process's start time down
+        self.program = Program(argv=self.server.command, folder=self.server.folder)
+        self.program.start()
+        trio.run(self.program.ready, listens)
+
+    def list_compared_names(self, *further_edits):
+        plan = nginx.WEB_SERVER.plan_change(self.new)
+        plan = replace(plan, edits=[*plan.edits, *further_edits])
+        return {outcome.name for outcome in select_outcomes_to_compare(nginx.WEB_SERVER, plan)}
+
+    def install(self, old_lines="", new_lines=""):
+        """Install the certificate, with an editor that also replaces some lines."""
+        plan = nginx.WEB_SERVER.plan_change(self.new)
+        edits = [replace(edit, after=edit.after.replace(old_lines, new_lines)) for edit in plan.edits]
+        with defer_interruption() as interruption:
+            return WebServerTransaction(
+                server=nginx.WEB_SERVER,
+                change=replace(plan, edits=edits),
+                trust=TrustStore(()),
+                interruption=interruption,
+                new_files=[self.new.file],
+                compares_all_sites=False,
+            ).run()
+
+
+@pytest.fixture
+def host(tmp_path, monkeypatch):
+    host = Host(tmp_path, monkeypatch)
+    host.reload()
+    yield host
+    host.program.kill()
+
+
+def test_edited_file_and_a_sample_of_the_other_sites_are_compared(host):
+    assert host.list_compared_names() == {UNKNOWN_NAME, NAME, NEIGHBOR_NAME, *OTHER_NAMES[:SAMPLED_NAMES_PER_ADDRESS]}
+    assert [outcome.name for outcome in host.install().confirmed] == [NAME]
+
+
+@pytest.mark.parametrize(("line", "compares_all"), [("server_tokens off;\n", True), ("# a comment\n", False)])
+def test_new_directive_in_a_shared_file_has_all_sites_compared(host, line, compares_all):
+    text = host.shared_file.read_text()
+    edit = ConfigFileEdit(path=host.shared_file, before=text, after=text + line)
+    assert (host.list_compared_names(edit) == ALL_NAMES) is compares_all
+
+
+def test_change_of_the_default_site_has_all_sites_compared(host):
+    (host.sites / NAME).rename(host.sites / "default")
+    host.reload()
+    assert host.list_compared_names() == ALL_NAMES
+
+
+def test_certificate_that_was_not_loaded_yet_has_all_sites_compared(host):
+    write_certificate(host.old_file, "ECDSA", [NAME, NEIGHBOR_NAME, *OTHER_NAMES])
+    assert host.list_compared_names() == ALL_NAMES
+
+
+def test_removed_site_that_still_answers_has_all_sites_compared(host):
+    (host.sites / OTHER_NAMES[1]).unlink()
+    assert host.list_compared_names() == ALL_NAMES
+
+
+def test_loss_from_an_edit_that_was_not_loaded_yet_is_noticed(host):
+    site = host.sites / UNSAMPLED_NAME
+    site.write_text(site.read_text().replace("return 200", "return 403"))
+    with pytest.raises(ChangeRolledBack, match=f"(?s){UNSAMPLED_NAME}.*status 403.*earlier changes"):
+        host.install()
+
+
+def test_sample_shows_a_loss_for_the_whole_address(host):
+    with pytest.raises(ChangeRolledBack, match=OTHER_NAMES[0]):
+        host.install(" ssl;", " ssl proxy_protocol;")
