@@ -172,6 +172,7 @@ class AgentRunner:
     unwritten_changes: list[StateChange] = attrs.field(factory=list)  # to the state file, on a full disk
     unconfigured: Collection[str] = ()  # identities that are not verified, as `setup` has yet to configure their sites
     delivers: bool = True  # False: the run leaves the destinations alone
+    defers_report: bool = False  # a run that only installs the `unconfigured` identities verifies and reports nothing
 
     @classmethod
     def from_flags(cls, flags: AgentFlags, environ: Mapping[str, str], registry: CollectorRegistry) -> AgentRunner:
@@ -446,6 +447,10 @@ class AgentRunner:
 
         await deployer.write_and_reload()
         await track_failed_requests(prepared, step_results)
+        has_problems = problem_steps or isinstance(prepared.plan_input.server, FailedServerQuery)
+        if self.defers_report and not has_problems and deployer.has_only_written_files(self.unconfigured):
+            await deployer.end_deployments_without_verification()
+            return AgentRunResult(step_results=step_results)
         verification, not_served = await deployer.verify()
         sites = await self.compare_sites(prepared.context)
         problem_steps += deployer.list_write_problems()

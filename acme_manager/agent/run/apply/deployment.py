@@ -128,6 +128,18 @@ class ServiceDeployer:
             )
         return verification, problems
 
+    def has_only_written_files(self, identities: Collection[str]) -> bool:
+        """Return True if this run has deployed only the entries with these identities, without commands and errors."""
+        hooks = self._hooks
+        return not self._write_errors and all(
+            key in identities and not hooks.has_command(key) for key in hooks.attempted
+        )
+
+    async def end_deployments_without_verification(self) -> None:
+        """End this run's deployments, as `verify` does for a service that can't be verified."""
+        deployments = {key: state for key, state in self._deployments.items() if key in self._hooks.attempted}
+        await self._hooks.save_deployments(update_deployments_after_verification(deployments, {}, ()))
+
     def list_write_problems(self) -> Iterator[ManualStep]:
         """Yield a step for each service whose files could not be written."""
         for key, error in self._write_errors.items():

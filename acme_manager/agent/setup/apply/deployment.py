@@ -64,6 +64,7 @@ class Deployment:
         self._planned = self._active  # the bindings for which `_configs` and their plans were made together
         self._configs = plan.bindings.configs
         self._has_orders = any(binding.order for binding in plan.desired.bindings)
+        self._is_sync = plan.desired.command is not None and plan.desired.command.is_sync
         self._is_start_due = False
         self._result = HostResult(bindings=self._results)
 
@@ -158,7 +159,9 @@ class Deployment:
                 return
             self._record_entries()
             entries = [result.plan.entry for result in self._active if result.plan.entry]
-            outcome = install_certificate_files(self._host, entries, self._configs.initial)
+            # The server already knows the host of a sync, and gets a report after the next stage.
+            host = attrs.evolve(self._host, defers_report=self._is_sync)
+            outcome = install_certificate_files(host, entries, self._configs.initial)
             for result, entry in zip(self._active, entries, strict=True):
                 files = [path for switch in result.plan.switches for path in switch.certificate.paths]
                 result.certificate = find_server_certificate(outcome, entry.identity)
@@ -231,7 +234,7 @@ class Deployment:
                 left_out = list_unserved_names(list_name_results(switch, confirmed))
             record_left_out_names(self._places, switch, left_out)
         self._result.agent_problems = self._host.run_agent_once().problems
-        start_agent_service(self._places)
+        start_agent_service(self._places, restart=not self._is_sync)
         self._is_start_due = False
 
     def _set_up_migrated_services(self, results: Sequence[BindingResult], interruption: Interruption) -> Sequence[str]:
@@ -264,7 +267,7 @@ class Deployment:
         """Have the agent verify and report the changes after the sites' transaction, and start its service."""
         if self._is_start_due and self._places.config.exists():
             self._result.agent_problems = self._host.run_agent_once().problems
-            start_agent_service(self._places)
+            start_agent_service(self._places, restart=not self._is_sync)
 
     def _add_route(self, interruption: Interruption) -> None:
         """Route the names whose challenges may reach the server in another way, such as a moved site's old host."""

@@ -58,6 +58,7 @@ class HostEnroller:
     url: str
     tls: AgentFlags
     delivers: bool = True  # False: `run_agent_once` leaves the destinations alone
+    defers_report: bool = False  # for `run_agent_once`: see `AgentRunner.defers_report`
     nodes: ClusterNodes = attrs.field(factory=ClusterNodes)
 
     @classmethod
@@ -181,8 +182,13 @@ class HostEnroller:
 
     def run_agent_once(self, unconfigured: Collection[str] = ()) -> AgentRunResult:
         """Run the agent once with this host's configuration, without verifying the `unconfigured` identities."""
-        runner = self.create_agent_runner()
-        return trio.run(attrs.evolve(runner, unconfigured=unconfigured, delivers=self.delivers).plan_and_apply)
+        runner = attrs.evolve(
+            self.create_agent_runner(),
+            unconfigured=unconfigured,
+            delivers=self.delivers,
+            defers_report=self.defers_report,
+        )
+        return trio.run(runner.plan_and_apply)
 
     def create_agent_runner(self) -> AgentRunner:
         """Return a runner with the flags and variables of the agent's service."""

@@ -38,11 +38,14 @@ def is_agent_service_enabled(places: AgentInstallation) -> bool:
     return False
 
 
-def start_agent_service(places: AgentInstallation) -> None:
-    """Enable and restart the agent's service, if this host has the service. Raises HostCommandFailed."""
+def start_agent_service(places: AgentInstallation, *, restart: bool = True) -> None:
+    """Enable and start the agent's service, if this host has the service. Raises HostCommandFailed.
+
+    A running service notices a new configuration, and needs the `restart` only for other changes, such as its flags.
+    """
     if places.has_systemd_service:
         run_host_command(["systemctl", "enable", AGENT_SERVICE])
-        run_host_command(["systemctl", "restart", AGENT_SERVICE])
+        run_host_command(["systemctl", "restart" if restart else "start", AGENT_SERVICE])
 
 
 def restart_running_agent_service(places: AgentInstallation) -> None:

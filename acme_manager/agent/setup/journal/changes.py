@@ -65,6 +65,11 @@ class ChangeMetadata(msgspec.Struct, frozen=True, kw_only=True):
         return not self.description
 
     @property
+    def is_sync(self) -> bool:
+        """Whether the change is by `sync`."""
+        return bool(self.group)
+
+    @property
     def is_install(self) -> bool:
         """Whether the change is by the install command of a single certificate."""
         return self.enrolls_host and not self.migration

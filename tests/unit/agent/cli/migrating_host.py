@@ -212,7 +212,7 @@ class MigratingHost:
         monkeypatch.setattr(WebServerDriver, "is_running", True)
         monkeypatch.setattr(WebServerDriver, "test_and_reload", lambda *_: self._reload())
         monkeypatch.setattr(HostEnroller, "run_agent_once", lambda *_: self._run_agent())
-        monkeypatch.setattr(deployment, "start_agent_service", lambda _: self._record("start"))
+        monkeypatch.setattr(deployment, "start_agent_service", lambda _, **_options: self._record("start"))
         monkeypatch.setattr(local, "deploy_and_verify", self._verify_service)
 
     def _replace_server_and_relay(self, monkeypatch: pytest.MonkeyPatch) -> None:

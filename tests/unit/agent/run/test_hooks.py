@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock
 
+import attrs
 import pytest
 import trio
 
@@ -413,3 +414,32 @@ async def test_run_hooks_finds_a_broken_hook_without_a_server_and_records_nothin
     await AgentSubcommands(runner=host.runner()).run("run-hooks", [NAME])
     assert calls.read_text() == f"{NAME}\n" * 2  # the other certificate is not installed
     assert host.text(RECORD) == state
+
+
+async def test_run_that_only_installs_new_files_defers_its_report_and_leaves_no_hook_due(host: Host) -> None:
+    host.configure(WWW)
+    result = await attrs.evolve(host.runner(), unconfigured=[NAME], defers_report=True).plan_and_apply()
+    assert (result.exit_code, host.server.reports) == (OK, [])
+    assert (host.certificates / f"{NAME}.crt").exists()
+    assert not json.loads(host.text(RECORD)).get("deliveries")
+    host.configure({**WWW, "post_cmd_run": noting(host.folder / "noted")}, cmd_enabled=True)
+    assert (await host.run()).exit_code == OK
+    assert host.server.reports
+    assert not (host.folder / "noted").exists()
+
+
+@pytest.mark.parametrize(
+    ("certificates", "is_server_away", "exit_code"),
+    [
+        ([{**WWW, "post_cmd_run": "false"}], False, COMMAND_FAILED),
+        ([WWW, OTHER], False, OK),
+        ([WWW], True, UNREACHABLE),
+    ],
+)
+async def test_report_is_not_deferred_after_a_hook_another_deployment_or_a_problem(
+    host: Host, certificates: list[dict[str, Any]], is_server_away: bool, exit_code: int
+) -> None:
+    host.configure(*certificates, cmd_enabled=True)
+    host.server.away = is_server_away
+    result = await attrs.evolve(host.runner(), unconfigured=[NAME], defers_report=True).plan_and_apply()
+    assert (result.exit_code, bool(host.server.reports)) == (exit_code, not is_server_away)
