@@ -90,7 +90,7 @@ async def check_return_after_removal(node: Node, host, admin: Administrator, key
         (await api.delete(f"/api/v1/token/{own['id']}")).raise_for_status()
     done = await host.enter(await admin.line(key), "--yes")
     assert "www.example.test is installed" in done.stdout, done.stdout
-    closing_check.allow("alert", about="host add", reason="the new token covers only one of the certificates")
+    closing_check.allow("alert", about="token lost access", reason="the new token covers only one of the certificates")
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can serve port 443")
