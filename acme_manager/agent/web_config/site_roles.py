@@ -43,6 +43,19 @@ def is_nginx_https_redirect(server: Directive, names: Collection[str]) -> bool:
     return False
 
 
+def list_names_without_certbot_redirect(server: Directive, names: Sequence[str]) -> Sequence[str]:
+    """Return the names that get status 404 from a `server` block in which certbot redirects each name separately."""
+    redirected_names = set[str]()
+    for directive in server.children:
+        match directive.words:
+            case ["if", "($host", "=", name, *_]:
+                if any(_leads_to_own_name(word, ()) for word in list_arguments(directive.children, "return")):
+                    redirected_names.add(name.removesuffix(")").lower())
+            case ["return", "404"] if redirected_names:
+                return [name for name in names if name not in redirected_names]
+    return []
+
+
 def is_catch_all(block: Directive) -> bool:
     """Return True if a site has content for names that the site does not list. That includes any `bind` of HAProxy."""
     words = (word for directive in _NAME_DIRECTIVES for word in list_arguments(block.children, directive))

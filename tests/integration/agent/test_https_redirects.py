@@ -70,6 +70,19 @@ Listen ADDRESS:80
 </VirtualHost>
 Listen ADDRESS:443
 """
+CERTBOT_BLOCKS = """server {
+    if ($host = new.example.test) {
+        return 301 https://$host$request_uri;
+    } # managed by Certbot
+    listen ADDRESS:80;
+    server_name new.example.test;
+    return 404; # managed by Certbot
+}
+server {
+    listen ADDRESS:443 ssl;
+    ssl_certificate FOLDER/agent/new.pem;
+    ssl_certificate_key FOLDER/agent/new.pem;
+"""
 REMOTE_IP_LINES = "LoadModule remoteip_module /usr/lib/apache2/modules/mod_remoteip.so\nRemoteIPHeader X-Real-IP"
 CONFIGS = {"nginx": NGINX, "apache2": APACHE_MODULES + APACHE}
 each_web_server = pytest.mark.parametrize("kind", CONFIGS)
@@ -187,6 +200,25 @@ def test_site_gets_no_redirect_unasked_or_if_it_already_has_tls(kind, tmp_path, 
     host.apply(host.plan(NEW))
     assert "other.pem" in host.server.config.read_text()
     assert MARKER not in host.server.config.read_text()
+
+
+@pytest.mark.parametrize("later_edit", ["nothing", "other site"])
+async def test_name_that_is_added_to_a_certbot_site_gets_the_redirect(later_edit, tmp_path, monkeypatch):
+    host = RedirectingHost("nginx", tmp_path, monkeypatch, "server {\n    listen ADDRESS:80;\n", CERTBOT_BLOCKS)
+    assert not host.plan(NEW).edits
+    host.add_name(NEW, WWW)
+    assert not host.plan(NEW).edits
+    assert not host.plan(NEW, WWW, redirects=False).edits
+    expected = host.server.config.read_text()
+    host.apply(host.plan(NEW, WWW))
+    assert not host.plan(NEW, WWW).edits
+    async with host.running():
+        assert [await get_location(name) for name in (NEW, WWW)] == [f"https://{NEW}/page", f"https://{WWW}/page"]
+    if later_edit == "other site":
+        host.edit("/private", "/secret")
+        expected = expected.replace("/private", "/secret")
+    write_edits(host.plan_undo().edits)
+    assert host.server.config.read_text() == expected
 
 
 @pytest.mark.parametrize(

@@ -38,7 +38,7 @@ class Binding:
     web_servers: Sequence[WebServerDriver | None] = ()
     replaces_exact: bool = False
     replaces_other_key_type: bool = False
-    redirects_to_https: bool = False  # only in the sites that get TLS with this change
+    redirects_to_https: bool = False  # in the sites that get TLS, and for the names that certbot's redirect lacks
     order: CertificateOrder | None = None
     keeps_site_files: bool = False  # templates own the sites, so the web servers only get their reloads
 

@@ -49,7 +49,11 @@ from acme_manager.agent.web_config.nginx import (
     read_nginx_http_context,
     read_nginx_sites,
 )
-from acme_manager.agent.web_config.site_roles import is_catch_all, is_nginx_https_redirect
+from acme_manager.agent.web_config.site_roles import (
+    is_catch_all,
+    is_nginx_https_redirect,
+    list_names_without_certbot_redirect,
+)
 from acme_manager.common.installation.host_commands import run_host_command
 from acme_manager.common.net.http01 import ACME_CHALLENGE_PATH
 from acme_manager.domain.hosts.service_snippets import NGINX
@@ -123,6 +127,7 @@ def _list_sites(files: ConfigFiles, http: Sequence[Directive], folder: Path) -> 
             is_catch_all=is_catch_all(block),
             redirects_to_https=is_nginx_https_redirect(block, names),
             redirected_names=read_redirected_names(files.read_text(block.path), block, names),
+            rejected_names=list_names_without_certbot_redirect(block, names),
             obstacle=obstacle,
         )
         sites.append(site)

@@ -127,14 +127,19 @@ class RedirectPlanner:
         return redirects, warnings
 
     def _extend_redirects(self, left_out: Collection[str]) -> Iterator[SiteRedirect]:
-        """Yield the existing redirects whose lists lack a name that now gets the certificate."""
+        """Yield a redirect for each site where the agent's or certbot's redirect lacks a name with HTTPS."""
         tls_names = {name for site in self._sites if site.tls_addresses for name in site.names}
         tls_names.update(name for edit in self._edits for name in (*edit.site_names, *edit.copy_names))
-        for site in (site for site in self._sites if site.redirected_names and not site.obstacle):
+        for site in self._sites:
+            if site.obstacle or not (site.redirected_names or self._may_complete_certbot_redirect(site)):
+                continue
             served = [name for name in self._select_covered_names(site.names) if name in tls_names]
             added = [name for name in served if name not in site.redirected_names and name not in left_out]
-            if added:
+            if any(site.redirected_names or name in site.rejected_names for name in added):
                 yield self._build_redirect(site, [*site.redirected_names, *added])
+
+    def _may_complete_certbot_redirect(self, site: EditableSite) -> bool:
+        return bool(self._new.redirects_to_https and site.rejected_names and site.http_addresses)
 
     def _select_covered_names(self, names: Iterable[str]) -> Sequence[str]:
         return [name for name in names if _LISTABLE_NAME.fullmatch(name) and self._new.match(name)]

@@ -28,6 +28,7 @@ class EditableSite(msgspec.Struct, frozen=True, kw_only=True, eq=False):
     is_catch_all: bool = False  # has content for names that the site does not list
     redirects_to_https: bool = False  # with TLS, the site would redirect to itself
     redirected_names: Sequence[str] = ()  # for which the agent has added a redirect from port 80 to HTTPS
+    rejected_names: Sequence[str] = ()  # that get status 404, because certbot's redirect lists only the other names
     obstacle: str = ""  # why the site can't be edited
 
 
