@@ -40,8 +40,8 @@ def compare_sites(
     for needs in all_needs:
         if needs.certificate:
             needs_by_identity[needs.certificate.identity].append(needs)
-    removals = RemovalFinder(host, history)
     changes = list(_list_new_certificates(all_needs))
+    removals = RemovalFinder(host, history, {name for change in changes for name in change.added_names})
     sites = {needs.site.key: needs.site for needs in all_needs}
     for certificate in certificates:
         change = _find_change(certificate, needs_by_identity[certificate.identity], removals)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from fnmatch import fnmatchcase
 
 from acme_manager.agent.site_changes.model import (
@@ -19,17 +19,24 @@ from acme_manager.domain.certificates.wildcards import get_covering_wildcard, is
 
 
 class RemovalFinder:
-    """Compares the history of one host's sites with their present blocks."""
+    """Compares the history of one host's sites with their present blocks.
 
-    def __init__(self, host: HostBlocks, history: SiteHistory) -> None:
+    The sites with the `replaced_site_names` get a new certificate, so the files that they name now don't count.
+    """
+
+    def __init__(self, host: HostBlocks, history: SiteHistory, replaced_site_names: Collection[str] = ()) -> None:
         self._host = host
         self._history = history
         self._blocks_by_identity = defaultdict[str, list[SiteBlock]](list)
         self._listed_names = set(host.proxied_names)
         replaced_names = set[str]()  # that have a certificate in their own block
+        self._lasting_identities = set[str]()
         for block in host.blocks:
             for identity in block.identities:
                 self._blocks_by_identity[identity].append(block)
+            is_replaced = bool(block.names) and all(name in replaced_site_names for name in block.names)
+            if not is_replaced or block.is_catch_all or not block.is_editable:
+                self._lasting_identities.update(block.identities)
             names = select_site_names(block.names)
             self._listed_names.update(block.names, names)
             lasting_files = [file for file in block.certificates if file.origin in {FileOrigin.MANAGED, FileOrigin.OWN}]
@@ -44,7 +51,7 @@ class RemovalFinder:
         """Return True if all names of a certificate had sites, which are gone or have other certificates now."""
         return (
             self._may_shrink(certificate)
-            and certificate.identity not in self._blocks_by_identity
+            and certificate.identity not in self._lasting_identities
             and self._needed_names.isdisjoint(certificate.names)
             and all(self.find_former_source(certificate, name) for name in certificate.names)
         )

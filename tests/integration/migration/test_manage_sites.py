@@ -14,6 +14,7 @@ from tests.integration.machines import Machine
 from tests.integration.migration.lab import ZONE, Lab, open_lab, run_on
 from tests.integration.migration.site_owner import (
     EXIT_INCOMPLETE,
+    SYNC,
     UNDO,
     add_site,
     confirm_next_proposal,
@@ -143,8 +144,26 @@ async def add_and_remove_site(lab: Lab, machine: Machine) -> None:
     await run_on(machine, UNDO)
     assert list_installed_uids(machine) == uids
     assert find_certificate(lab, www)
+    await rename_site(lab, machine)
     assert (await sync_as_script(machine, "--prune"))["changed"]
     await closing_check.run_now()
+
+
+async def rename_site(lab: Lab, machine: Machine) -> None:
+    """Enable the removed site under another name, first with paths that a search and replace has broken."""
+    name = f"vet.{ZONE}"
+    await lab.publish(machine, name)
+    site = get_site_file(machine, DENTIST)
+    renamed = re.sub(r"server_name [^;]+;", f"server_name {name};", site.read_text())
+    site.write_text(renamed.replace(DENTIST, name))
+    machine.run(f"ln -s ../sites-available/{DENTIST} /etc/nginx/sites-enabled/")
+    assert "remove its TLS lines" in await run_on(machine, f"{SYNC} --yes 2>&1", exit_code=1)
+    site.write_text(renamed)
+    result = await sync_as_script(machine, "--prune")
+    outcomes = [(item["action"], item["state"]) for item in result["certificates"]]
+    assert outcomes == [("order", "done"), ("remove", "done")]
+    expect_current_certificates(lab, machine, name)
+    disable_site(machine, DENTIST)
 
 
 async def restore_old_site_file(lab: Lab, machine: Machine) -> None:

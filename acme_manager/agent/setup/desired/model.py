@@ -40,6 +40,7 @@ class Binding:
     replaces_other_key_type: bool = False
     redirects_to_https: bool = False  # in the sites that get TLS, and for the names that certbot's redirect lacks
     order: CertificateOrder | None = None
+    explains_displaced_files: bool = True  # False for `sync`, which retires unused certificates itself
     keeps_site_files: bool = False  # templates own the sites, so the web servers only get their reloads
 
 

@@ -143,7 +143,7 @@ def _describe_sites(places: AgentInstallation, item: BindingResult) -> Iterator[
     for switch in item.plan.switches:
         yield from (str(result).strip() for result in list_name_results(switch, item.confirmed) if not result.reason)
         yield from switch.change.warnings
-        for file in switch.displaced_files:
+        for file in switch.displaced_files if item.binding.explains_displaced_files else ():
             yield describe_displaced_file(file, get_web_server_name(switch.server), places.load_config(pull_only=True))
     for name in order.candidate.names:
         if name not in item.binding.enrollment.names:

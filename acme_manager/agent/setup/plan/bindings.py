@@ -74,6 +74,7 @@ def _plan_binding(facts: HostFacts, binding: Binding, earlier: Sequence[SiteSwit
         replaces_other_key_type=binding.replaces_other_key_type,
         redirects_to_https=binding.redirects_to_https,
         dropped_names=order.dropped_names if order else (),
+        explains_displaced_files=binding.explains_displaced_files,
         keeps_site_files=binding.keeps_site_files,
     )
     switches = list[SiteSwitch]()

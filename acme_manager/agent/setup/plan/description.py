@@ -33,9 +33,9 @@ def describe_plan(plan: HostPlan) -> Iterator[str]:
 
 def summarize_routes(routes: RoutesPlan) -> Iterator[str]:
     """Yield a sentence for each change of the routes that follows from what is in use."""
-    if routes.removals:
+    if routes.unrouted_names:
         yield (
-            f"\nThe challenge route for {format_truncated_name_list(sorted(routes.released_names))} is removed. "
+            f"\nThe challenge route for {format_truncated_name_list(routes.unrouted_names)} is removed. "
             "The server can then renew a certificate for these names only through another host."
         )
     if routes.missing:

@@ -59,6 +59,15 @@ class RoutesPlan:
         """Whether the routes and the relay stay as they are."""
         return not (self.addition or self.missing or self.opens_port_80 or self.removals or self.closed_sockets)
 
+    @property
+    def unrouted_names(self) -> Sequence[str]:
+        """The released names that lose a route now. The journal also knows the names of sites that are long gone."""
+        changes = [change for change in self.removals.values() if edits_site_files(change)]
+        listed = {outcome.name for change in changes for outcome in change.outcomes if outcome.has_own_site}
+        if self.removals and RelaySocket.LOOPBACK in self.closed_sockets:
+            return sorted(self.released_names)
+        return sorted(listed.intersection(self.released_names) or (self.released_names if changes else ()))
+
     def without_site_edits(self) -> RoutesPlan:
         """Return the plan without the restorations and removals that would edit a site's file."""
         missing = None if self.missing and edits_site_files(self.missing.change) else self.missing

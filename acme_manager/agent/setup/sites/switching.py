@@ -52,6 +52,7 @@ class SwitchOptions(msgspec.Struct, frozen=True, kw_only=True):
     replaces_other_key_type: bool = False
     redirects_to_https: bool = False
     dropped_names: Collection[str] = ()
+    explains_displaced_files: bool = True
     keeps_site_files: bool = False  # the entry gets the web server's file formats and reload, but no site changes
 
 
@@ -141,8 +142,9 @@ def plan_site_switch(
         *(format_outcome_notes(change.outcomes, new.read_certificate(new.file)) if change.edits else ()),
         *change.warnings,
         *format_key_algorithm_notes(change.previous, new.algorithm, change.list_files_beside(new.file)),
-        *(describe_displaced_file(file, facts.name, places.load_config(pull_only=True)) for file in displaced),
     ]
+    if options.explains_displaced_files:
+        notes += (describe_displaced_file(file, facts.name, places.load_config(pull_only=True)) for file in displaced)
     if options.redirects_to_https and enrollment.staging and any(outcome.gains_site for outcome in change.outcomes):
         notes.append(describe_missing_redirect(new.names, "browsers reject the certificates of a staging CA"))
     if is_superseded_hook(enrolled.hook, server):

@@ -95,6 +95,7 @@ class TaskReview:
             unrouted = [name for name in self.task.kept_names if name in self._checks.unrouted_names]
             self.task = attrs.evolve(self.task, unrouted_names=unrouted)
             self.remove_absent_names(examined.other_holders)
+            self._announce_verification()
         if self.task.needs_order:
             reason = examined.confirmation_reason or self.explain_unverified_names()
             if self._options.always_proposes:
@@ -106,7 +107,7 @@ class TaskReview:
         task = self.task
         message = ""
         if readers:
-            message = f"has no site, but stays installed for other readers: {' '.join(readers)}"
+            message = f"has no site, but stays installed for {format_truncated_name_list(readers)}."
         elif not self._options.may_drop:
             message = f"has no site any more, but stays installed. To remove the certificate, {_PRUNE_ADVICE}."
         if message:
@@ -148,6 +149,12 @@ class TaskReview:
         if not (unverified and self.task.needs_route):
             return ""
         return f"{unverified[0]} is not verified to reach only this host: {self._checks.describe(unverified[0])}"
+
+    def _announce_verification(self) -> None:
+        names = [name for name in self.task.added_names if name in self._checks.unrouted_names]
+        if names and not self._options.always_proposes:
+            note = f"Once the site has the route, the server verifies that these names point here: {', '.join(names)}."
+            self.task = attrs.evolve(self.task, notes=[*self.task.notes, note])
 
     def _hold_back_drops(self, other_holders: Sequence[str]) -> None:
         if not self.task.dropped_names or (self._options.may_drop and not other_holders):

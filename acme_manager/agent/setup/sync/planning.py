@@ -20,6 +20,10 @@ from acme_manager.agent.setup.sync.decisions import NameChecks, TaskReview
 from acme_manager.agent.setup.sync.model import SyncAction, SyncNotice, SyncOptions, SyncPlan
 from acme_manager.agent.setup.sync.name_verification import verify_names
 from acme_manager.agent.setup.sync.tasks import describe_unchanged_sites, list_tasks
+from acme_manager.agent.site_changes.blocks import HAPROXY
+from acme_manager.agent.site_changes.model import SiteComparison
+from acme_manager.agent.web_config.files import ConfigFiles
+from acme_manager.common.errors import Conflict
 from acme_manager.domain.hosts.migration import MAX_PROPOSED_CERTIFICATES, MAX_PROPOSED_NAMES
 from acme_manager.domain.hosts.sync import NameStatus, SyncExamination, SyncExaminationParams
 
@@ -47,8 +51,10 @@ def plan_sync(facts: HostFacts, host: HostEnroller, candidates: CandidateBuilder
             _require_route_in_site_files(facts, review)
     for review in removals:
         removal = examination.removals.get(review.task.installed.uid) if review.task.installed else None
-        review.apply_removal(removal, _list_readers(facts, review.task.identity) if options.may_drop else ())
+        review.apply_removal(removal, _list_other_local_users(facts, review.task.identity) if options.may_drop else ())
     tasks = [review.task for review in reviews if review.task.action is not SyncAction.KEEP]
+    if tasks:
+        _require_certificate_files(comparison, options)
     return SyncPlan(
         tasks=tasks,
         notices=[
@@ -59,6 +65,20 @@ def plan_sync(facts: HostFacts, host: HostEnroller, candidates: CandidateBuilder
         issuer=examination.issuer,
         uses_port_80=any(task.needs_route for task in tasks) and facts.web_servers.on_port_80 is None,
     )
+
+
+def _require_certificate_files(comparison: SiteComparison, options: SyncOptions) -> None:
+    """Raise Conflict if a site names a missing file, because its web server then fails every configuration test."""
+    advice = "remove its TLS lines, so that the site only listens on port 80"
+    if options.keeps_site_files:
+        advice = "render the site without TLS until its certificate exists"
+    for site in comparison.sites:
+        missing = [file for file in site.foreign_files if ConfigFiles().is_missing(file)]
+        if missing and site.web_server != HAPROXY:  # HAProxy's `crt` may name an alias
+            raise Conflict(
+                f"the web server can't load the site in {site.file}, because {missing[0]} does not exist. For a new "
+                f"site, {advice}. Then run this command again"
+            )
 
 
 def _check_names(facts: HostFacts, host: HostEnroller, names: Collection[str]) -> NameChecks:
@@ -117,8 +137,3 @@ def _list_other_local_users(facts: HostFacts, identity: str) -> Sequence[str]:
     if search.problems:
         return [f"possibly another service ({search.problems[0]})"]
     return [str(user) for user in facts.list_users(search.references) if not user.web_server]
-
-
-def _list_readers(facts: HostFacts, identity: str) -> Sequence[str]:
-    search = facts.find_readers(get_certificate_paths(facts.common, identity).list_public_paths())
-    return [*search.readers, *search.problems]

@@ -12,6 +12,7 @@ from functools import cached_property
 
 import attrs
 
+from acme_manager.agent.files.layout import get_certificate_paths
 from acme_manager.agent.setup.apply.model import HostResult, Output, ServerSession
 from acme_manager.agent.setup.apply.runner import apply_plan
 from acme_manager.agent.setup.desired.model import DesiredState
@@ -104,7 +105,7 @@ class HostSync:
             yield self._direct_plan
         dropped_names = _list_dropped_names(self.plan.tasks)
         if dropped_names or self.plan.removals:
-            yield self._plan_removals(self._facts, dropped_names, "").without_consequences()
+            yield self._plan_removals(self._facts, self.plan.removals, dropped_names, "").without_consequences()
         if self.plan.proposed_tasks:
             session = self._create_session(create_sync_request(self._host), self.plan.proposed_tasks)
             yield self._plan_session(self._facts, session).without_consequences()
@@ -127,14 +128,17 @@ class HostSync:
         elif not self._direct_plan.is_empty:
             self._apply(self._facts, self._direct_plan, output)
             self._result.has_changed = True
-        self._remove(self.plan.removals, self._result.results, output)
+        still_read = self._remove(self.plan.removals, self._result.results, output)
         for task in self._direct.deferred_tasks:
             output([f"\n{task.title} needs a person's confirmation, because {task.confirmation_reason}."])
         proposed_tasks = [*self.plan.proposed_tasks, *self._direct.deferred_tasks]
         if proposed_tasks:
             earlier_count = len(self._result.results)
             self._propose(proposed_tasks, output)
-            self._remove((), self._result.results[earlier_count:], output)
+            still_read = self._remove(still_read, self._result.results[earlier_count:], output)
+        for task in still_read:
+            message = "stays installed, because a site or service still reads its files."
+            self._result.notices.append(SyncNotice(subjects=[task.title], message=message))
         return self._result
 
     def _observe(self) -> HostFacts:
@@ -150,9 +154,9 @@ class HostSync:
         return plan_host(facts, desired)
 
     def _plan_removals(
-        self, facts: HostFacts, dropped_names: Collection[str], migration_id: str, *, removes_entries: bool = True
+        self, facts: HostFacts, removals: Sequence[SyncTask], dropped_names: Collection[str], migration_id: str
     ) -> HostPlan:
-        identities = [task.identity for task in self.plan.removals] if removes_entries else []
+        identities = [task.identity for task in removals]
         desired = build_state_without_certificates(
             facts, identities, dropped_names, migration_id, self._group, keeps_site_files=self._options.keeps_site_files
         )
@@ -186,16 +190,21 @@ class HostSync:
         if not request.needs_confirmation:
             journal.delete_migration(request.id)
 
-    def _remove(self, removals: Sequence[SyncTask], results: Sequence[TaskResult], output: Output) -> None:
-        """Remove entries, and stop the old client's renewal of their names and of the names that `results` dropped."""
+    def _remove(self, tasks: Sequence[SyncTask], results: Sequence[TaskResult], output: Output) -> Sequence[SyncTask]:
+        """Remove entries, and stop the old client's renewal of their names and of the names that `results` dropped.
+
+        Returns the tasks whose files are still read, as by a renamed site that has not got its new certificate.
+        """
+        facts = self._observe()
+        still_read = [task for task in tasks if _is_read(facts, task.identity)]
+        removals = [task for task in tasks if task not in still_read]
         done = [result.task for result in results if result.state is TaskState.DONE]
         dropped_names = _list_dropped_names([*removals, *done])
         if not (removals or dropped_names):
-            return
-        facts = self._observe()
+            return still_read
         request = create_sync_request(self._host)
         request.removed_uids = {task.identity: task.installed.uid for task in removals if task.installed}
-        plan = self._plan_removals(facts, dropped_names, request.id, removes_entries=bool(removals))
+        plan = self._plan_removals(facts, removals, dropped_names, request.id)
         state = TaskState.FAILED if plan.refusals else TaskState.DONE
         session = _RemovalSession(self._host, request)
         if not (plan.refusals or plan.is_empty):
@@ -204,6 +213,7 @@ class HostSync:
         for task in removals:
             detail = "\n".join(map(str, plan.refusals or session.describe_result(task)))
             self._result.results.append(TaskResult(task=task, state=state, detail=detail))
+        return still_read
 
     def _propose(self, tasks: Sequence[SyncTask], output: Output) -> None:
         """Submit or continue a proposal, and deploy what a person confirms."""
@@ -242,6 +252,10 @@ class HostSync:
         if not request.is_declined:
             facts = self._observe()
             self._deploy(facts, self._plan_session(facts, session), session, output)
+
+
+def _is_read(facts: HostFacts, identity: str) -> bool:
+    return facts.find_readers(get_certificate_paths(facts.common, identity).list_public_paths()).may_be_in_use
 
 
 def _list_dropped_names(tasks: Sequence[SyncTask]) -> Collection[str]:

@@ -195,6 +195,7 @@ class SyncSession(ServerSession):
             web_servers=[WEB_SERVERS[name] for name in candidate.web_servers] or [None],
             order=order,
             redirects_to_https=self._options.redirects_to_https,
+            explains_displaced_files=False,
             keeps_site_files=self._options.keeps_site_files,
         )
 
