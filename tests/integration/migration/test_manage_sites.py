@@ -198,6 +198,11 @@ async def try_to_get_name_of_other_host(lab: Lab, owner: Machine, other: Machine
         result = await sync_as_script(other)
     assert not result["changed"]
     assert {name for notice in result["notices"] for name in notice["subjects"]} == {LAWYER, alias}
+    await point_name(lab, LAWYER, other)
+    await sync_as_script(other, f"--propose --no-wait {LAWYER}", exit_code=EXIT_INCOMPLETE)
+    await lab.run_admin_cli("host", "decline", other.name)
+    result = await sync_as_script(other)
+    assert [item["state"] for item in result["certificates"]] == ["skipped"], "the permission overtakes no decision"
     disable_site(other, LAWYER)
     set_site_names(other, BLOG, BLOG)
     set_site_names(owner, MAIN, MAIN)

@@ -137,7 +137,7 @@ def _describe_migration_undo(
         if not migration.is_abandoned(key)
     ]
     if any(not candidate.installed_uid for candidate in candidates):
-        yield "The server deletes the certificates that the command has ordered, unless they are edited or in use."
+        yield "The server deletes each certificate that the command has ordered, unless it has new names or is in use."
     if any(candidate.installed_uid for candidate in candidates):
         yield "The server gives the changed certificates that stay installed their previous names."
     if any(migration.removed_uids for migration in select_migrations(migrations, undone)):

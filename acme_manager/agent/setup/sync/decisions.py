@@ -99,7 +99,7 @@ class TaskReview:
         if self.task.needs_order:
             reason = examined.confirmation_reason or self.explain_unverified_names()
             if self._options.always_proposes:
-                reason = reason or "--propose asks for a confirmation"
+                reason = reason or "--propose has asked for a confirmation"
             self.task = attrs.evolve(self.task, confirmation_reason=reason)
 
     def apply_removal(self, examined: ExaminedRemoval | None, readers: Sequence[str]) -> None:

@@ -81,6 +81,11 @@ class SyncTask:
         return SyncAction.REPAIR if self.unbound_names or self.unrouted_names else SyncAction.KEEP
 
     @property
+    def only_drops_names(self) -> bool:
+        """Whether the certificate shrinks, and no site needs an edit."""
+        return bool(self.dropped_names) and not (self.added_names or self.unbound_names)
+
+    @property
     def needs_order(self) -> bool:
         """Whether the CA has to issue a certificate, unless the host gets an existing one."""
         return self.action in {SyncAction.ORDER, SyncAction.UPDATE}
@@ -103,6 +108,7 @@ class SyncPlan:
     notices: Sequence[SyncNotice] = ()
     owner: str = ""
     issuer: str = ""
+    requested_names: Sequence[str] = ()  # that are proposed because of --propose, in this command or an earlier one
     uses_port_80: bool = False  # the tasks need the relay there, because no web server listens on that port
 
     @property

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from http import HTTPStatus
 
 import trio
@@ -51,7 +51,7 @@ def find_open_proposal(
     journal = Journal(host.places)
     found = None
     for request in _list_sync_requests(journal):
-        if not request.needs_confirmation or request.is_declined or request.is_finished:
+        if not _is_open_proposal(request):
             continue
         if found is None and _summarize(request.candidates) == _summarize(candidates):
             status = _find_status(MigrationClient(host, request))
@@ -61,6 +61,15 @@ def find_open_proposal(
         if not request.selections:
             journal.delete_migration(request.id)
     return found
+
+
+def list_requested_names(migrations: Mapping[str, MigrationRequest]) -> Collection[str]:
+    """Return the names whose proposal from `--propose` is still open. The host's permission must not overtake it."""
+    return {name for request in migrations.values() if _is_open_proposal(request) for name in request.requested_names}
+
+
+def _is_open_proposal(request: MigrationRequest) -> bool:
+    return request.needs_confirmation and not (request.is_declined or request.is_finished)
 
 
 def _list_sync_requests(journal: Journal) -> Sequence[MigrationRequest]:

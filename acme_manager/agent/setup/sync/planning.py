@@ -17,8 +17,9 @@ from acme_manager.agent.setup.left_out import list_left_out_names
 from acme_manager.agent.setup.site_observation import compare_host_sites
 from acme_manager.agent.setup.sync.candidates import CandidateBuilder, build_sync_proposal
 from acme_manager.agent.setup.sync.decisions import NameChecks, TaskReview
-from acme_manager.agent.setup.sync.model import SyncAction, SyncNotice, SyncOptions, SyncPlan
+from acme_manager.agent.setup.sync.model import SyncAction, SyncNotice, SyncOptions, SyncPlan, SyncTask
 from acme_manager.agent.setup.sync.name_verification import verify_names
+from acme_manager.agent.setup.sync.open_requests import list_requested_names
 from acme_manager.agent.setup.sync.tasks import describe_unchanged_sites, list_tasks
 from acme_manager.agent.site_changes.blocks import HAPROXY
 from acme_manager.agent.site_changes.model import SiteComparison
@@ -35,7 +36,11 @@ def plan_sync(facts: HostFacts, host: HostEnroller, candidates: CandidateBuilder
     comparison = compare_host_sites(facts, left_out_names=list_left_out_names(facts), named=options.site_names)
     tasks = list_tasks(comparison, trio.run(host.fetch_installed_enrollments), options)
     checks = _check_names(facts, host, [name for task in tasks if not task.is_unused for name in task.names])
-    reviews = [TaskReview(task, checks, options) for task in tasks]
+    requested_names = _select_requested_names(tasks, options, list_requested_names(facts.migrations))
+    reviews = [
+        TaskReview(task, checks, attrs.evolve(options, always_proposes=not requested_names.isdisjoint(task.names)))
+        for task in tasks
+    ]
     for review in reviews:
         review.remove_forbidden_names()
     removals = [review for review in reviews if review.task.is_unused]
@@ -63,8 +68,19 @@ def plan_sync(facts: HostFacts, host: HostEnroller, candidates: CandidateBuilder
         ],
         owner=examination.owner,
         issuer=examination.issuer,
+        requested_names=sorted(requested_names),
         uses_port_80=any(task.needs_route for task in tasks) and facts.web_servers.on_port_80 is None,
     )
+
+
+def _select_requested_names(tasks: Sequence[SyncTask], options: SyncOptions, earlier: Collection[str]) -> set[str]:
+    """Return the names of the orders for which a person has asked for a proposal, now or `earlier`."""
+    return {
+        name
+        for task in tasks
+        if task.needs_order and (options.always_proposes or not set(earlier).isdisjoint(task.names))
+        for name in task.names
+    }
 
 
 def _require_certificate_files(comparison: SiteComparison, options: SyncOptions) -> None:

@@ -219,6 +219,7 @@ class HostSync:
         """Submit or continue a proposal, and deploy what a person confirms."""
         session = self._create_session(create_sync_request(self._host), tasks)
         session.request.needs_confirmation = True
+        session.request.requested_names = tuple(self.plan.requested_names)
         session.propose_tasks(list(session.tasks))
         earlier = find_open_proposal(self._host, session.request.candidates)
         if earlier:

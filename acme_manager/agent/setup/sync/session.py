@@ -196,7 +196,8 @@ class SyncSession(ServerSession):
             order=order,
             redirects_to_https=self._options.redirects_to_https,
             explains_displaced_files=False,
-            keeps_site_files=self._options.keeps_site_files,
+            # A remaining name without a site would otherwise give TLS to the default site.
+            keeps_site_files=self._options.keeps_site_files or task.only_drops_names,
         )
 
     def _get_selection(self, key: str) -> SelectedCertificate:
