@@ -32,6 +32,7 @@ class Http01Fault(enum.StrEnum):
     HOST_LOST_ROUTE = "host without route"
     RELAY_DOWN = "relay down"
     NAME_MOVED = "name moved"
+    SITE_MOVED = "site moved"
     STRAY_ADDRESS = "stray address"
 
 

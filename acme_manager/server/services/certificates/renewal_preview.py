@@ -103,7 +103,7 @@ class RenewalPreviewer:
         verdict = await self.acceptance.preview(requested)
         refused = self.acceptance.list_refused_flaws(current)
         findings = await self.preflight.check_renewal(caller, requested, current, shared) if shared else []
-        findings = self.responders.explain(current, findings)
+        findings = await self.responders.explain(current, findings)
         findings += _describe_version_check(verdict, refused)
 
         expected = Verdict(flaws=[*verdict.blocking, *verdict.tolerated])

@@ -43,7 +43,7 @@ async def add_http01_diagnosis(
             await map_concurrently(check_name, ordered.identifiers, max_concurrency=_MAX_CONCURRENT_PROBES)
     current = deps.state.certificates.get(ordered.key)
     if current is not None:
-        findings = responders.explain(current, findings)
+        findings = await responders.explain(current, findings)
     # The CA takes another network path: a port that only this server can't reach does not explain a wrong answer.
     matching_verdict = None if is_connection_problem(error.problem) else False
     for finding in sorted(findings, key=lambda finding: finding.names):

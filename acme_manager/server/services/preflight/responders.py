@@ -1,7 +1,8 @@
 """Finds out who has answered a failed HTTP-01 request for an existing certificate, because the fix depends on that.
 
 The server knows an address as one of its own if an agent with the certificate connects from that address, or if a
-challenge for a name of the certificate has reached the server there.
+challenge for a name of the certificate has reached the server there. Any other address may belong to an enrolled host
+that does not have the certificate yet.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ class ChallengeResponders:
     reports: HostReportRegistry
     results: RenewalTestResults
 
-    def explain(self, certificate: Certificate, findings: Sequence[PreflightResult]) -> list[PreflightResult]:
+    async def explain(self, certificate: Certificate, findings: Sequence[PreflightResult]) -> list[PreflightResult]:
         """Return the findings, with the cause, the hosts and the advice that fit each failure."""
         previous = self.results.get(certificate)
         address_lists = [
@@ -46,7 +47,7 @@ class ChallengeResponders:
             *(previous.addresses.values() if previous else ()),
         ]
         working_addresses = {address for addresses in address_lists for address in addresses}
-        return [self._explain_finding(certificate, finding, working_addresses) for finding in findings]
+        return [await self._explain_finding(certificate, finding, working_addresses) for finding in findings]
 
     async def find_taken_names(self, certificate: Certificate, findings: Sequence[PreflightResult]) -> list[TakenName]:
         """Return the names that have moved from a host with the permission for `sync` to another enrolled host.
@@ -76,7 +77,7 @@ class ChallengeResponders:
                 taken_names.append(TakenName(name=name, former_host=former_host.report.host, new_host=new_host))
         return taken_names
 
-    def _explain_finding(
+    async def _explain_finding(
         self, certificate: Certificate, finding: PreflightResult, working_addresses: Collection[str]
     ) -> PreflightResult:
         if finding.ok is not False or not finding.runbook_key:
@@ -85,8 +86,29 @@ class ChallengeResponders:
             return finding  # an edit adds the name, which has never worked
         if finding.failed_address:
             finding = self._attribute_answer(certificate, finding, working_addresses)
+        if finding.runbook_key == Http01Fault.NAME_MOVED:
+            new_hosts = await self._find_new_hosts(certificate, finding)
+            if new_hosts:
+                finding = replace(finding, runbook_key=Http01Fault.SITE_MOVED.value, hosts=new_hosts)
         steps = build_validation_steps(finding.runbook_key, certificate, finding.names, finding.hosts)
         return replace(finding, remedy=format_remedy(steps))
+
+    async def _find_new_hosts(self, certificate: Certificate, finding: PreflightResult) -> tuple[str, ...]:
+        """Return the owner's hosts without the certificate that have the failed address, or a new site for a name.
+
+        A site has to suffice, because the server knows no address of a host that has never downloaded a certificate.
+        """
+        holders = {host.key for host, _ in self.reports.hosts_with_certificate(certificate.id)}
+        addresses_by_name = {name: [finding.failed_address] for name in finding.names}
+        matches_by_name = await self.host_names.find_answering_hosts(addresses_by_name, ALL_CERTIFICATES)
+        new_hosts = {
+            match.host.report.host
+            for matches in matches_by_name.values()
+            for match in matches
+            if match.host.owner == certificate.owner and match.host.key not in holders
+            if match.has_address or (match.site is not None and match.site.needs_sync)
+        }
+        return tuple(sorted(new_hosts)[:_MAX_NAMED_HOSTS])
 
     def _attribute_answer(
         self, certificate: Certificate, finding: PreflightResult, working_addresses: Collection[str]
@@ -113,7 +135,8 @@ def describe_responder(finding: PreflightResult) -> str:
     """Return a sentence that says who has answered; empty if the server does not know that."""
     names = format_truncated_name_list(finding.names)
     if finding.hosts:
-        return f"Requests for {names} arrive at the host {format_truncated_name_list(finding.hosts)}."
+        verb = "probably arrive" if finding.runbook_key == Http01Fault.SITE_MOVED else "arrive"
+        return f"Requests for {names} {verb} at the host {format_truncated_name_list(finding.hosts)}."
     if finding.runbook_key in {Http01Fault.NAME_MOVED, Http01Fault.STRAY_ADDRESS}:
         return f"Requests for {names} arrive at {finding.failed_address}, which is not a known host."
     return ""

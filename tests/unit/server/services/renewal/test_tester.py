@@ -150,6 +150,28 @@ async def test_advice_depends_on_who_answers(world, records, answer, runbook_key
     assert bool(alert.action) == ("acme-manager certificate" in alert.steps[0].command)
 
 
+@pytest.mark.parametrize("owner", ["alice", "bob"])
+async def test_site_that_moves_to_a_host_without_the_certificate_names_only_a_host_of_the_owner(world, owner):
+    await world.wait(HOUR)
+    neighbor = await enroll_host(world.api, world.clock, "web3")
+    world.dns.records_of.update({f"{name} A": [STRANGER] for name in (DOMAIN, WWW)})
+    for duration in (DAY, HOUR):
+        world.clock.at += duration
+        world.host.report([SHOP])
+        report = AgentHostReport(host="web3").with_sites([build_new_site(DOMAIN, WWW)])
+        world.api.services.hosts.reports.accept_report(owner, report, sender=neighbor.token_id)
+        await world.wait(timedelta())
+    (alert,) = await world.list_alerts()
+    if owner == "alice":
+        assert get_runbook_entry("site moved").title in alert.detail
+        assert "web3" in alert.steps[0].text
+        assert alert.steps[0].command == SYNC_COMMAND
+        assert "delete the certificate" not in alert.detail
+        assert "probably arrive at the host web3" in await world.fail_renewal()
+    else:
+        assert "web3" not in alert.detail
+
+
 async def test_relay_that_cannot_reach_the_server_is_listed_below_its_offline_host(world):
     world.answers[HOST] = attrs.evolve(NO_ROUTE, fault=Http01Fault.RELAY_CUT_OFF)
     assert await world.wait_for_alerts()
