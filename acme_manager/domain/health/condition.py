@@ -207,6 +207,7 @@ class ConditionInputs(msgspec.Struct, frozen=True, kw_only=True):
     has_acme_client: bool = False  # an ACME client renews the certificate, not the server
     is_renewed_manually: bool = False  # a person has to import the next version
     was_renewed: bool = False
+    has_single_name: bool = False  # only needed after a failure
     renewal_note: str = ""  # for that person
     expires_with_ca: bool = False  # `validity` ends with the CA certificate, before the leaf's own expiry
     is_paused: bool = False  # a user has paused automatic renewal, and nothing overrides the pause

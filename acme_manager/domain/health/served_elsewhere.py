@@ -8,6 +8,7 @@ from acme_manager.domain.alerts.runbook import get_runbook_entry
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.health.condition import CertificateCondition, ConditionCode, ConditionRemedy
 from acme_manager.domain.health.condition_traits import CONDITION_TRAITS
+from acme_manager.domain.orders.validation_advice import omit_removal_steps
 
 SERVED_ELSEWHERE_KEY = "served elsewhere"
 _SENTENCE = "The certificate is probably unused: visitors of all its names get another valid certificate."
@@ -29,7 +30,7 @@ def rate_as_unused(condition: CertificateCondition) -> CertificateCondition:
         severity=Severity.WARN,
         sentence=f"{_SENTENCE} {condition.sentence}",
         remedy=ConditionRemedy.HOSTS,
-        steps=(*get_runbook_entry(SERVED_ELSEWHERE_KEY).steps, *condition.steps),
+        steps=(*get_runbook_entry(SERVED_ELSEWHERE_KEY).steps, *omit_removal_steps(condition.steps)),
         runbook_key=SERVED_ELSEWHERE_KEY,
         outage_at=None,
         may_be_unused=True,

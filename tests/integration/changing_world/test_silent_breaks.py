@@ -68,7 +68,7 @@ async def test_silently_broken_renewals_are_announced_with_advice_that_works(tmp
             (about_move,) = (alert for alert in alerts if MOVED_NAME in alert["cause"])
             async with trio.open_nursery() as nursery:
                 for alert in alerts:
-                    if alert is not about_move:  # both this fix and `sync` change the files of web1
+                    if alert is not about_move:  # two fixes run `sync` on web1
                         nursery.start_soon(follow_advice, sites, alert)
             await follow_advice(sites, about_move)
             assert list_alerts(sites) == []
@@ -133,14 +133,16 @@ async def follow_advice(sites: PublicSites, alert: Mapping[str, Any]) -> None:
     """Take the first advice that the alert gives. Then test the renewal, as the alert also says."""
     fix, *other_steps = alert["steps"]
     if fix.get("command", "").startswith("sudo "):
-        host = sites.hosts[fix["text"].split()[-1]]
+        (host_name,) = (name for name in sites.hosts if re.search(rf"\b{name}\b", fix["text"]))
+        host = sites.hosts[host_name]
+        is_removal = "remove the name or its site from the web server" in fix["text"]
+        if is_removal:
+            site_file = f"/etc/nginx/sites-available/{SHOP_NAME}"
+            await run_on(host, f"sed -i 's/ {MOVED_NAME}//' {site_file}; systemctl reload nginx")
         command = f"timeout --foreground {SETTLE_TIMEOUT_SECONDS} {fix['command'].removeprefix('sudo ')}"
-        await trio.to_thread.run_sync(host.run_on_terminal, command)
-    elif "command" in fix:
-        await trio.to_thread.run_sync(sites.server.machine.run_on_terminal, fix["command"], "y")
-        assert other_steps[0]["text"].startswith("Also remove the name from the site")
-        site_file = f"/etc/nginx/sites-available/{SHOP_NAME}"
-        await run_on(sites.hosts["web1"], f"sed -i 's/ {MOVED_NAME}//' {site_file}; systemctl reload nginx")
+        await trio.to_thread.run_sync(host.run_on_terminal, command, "y" if is_removal else "")
+        if is_removal:
+            await remove_remaining_name(sites, other_steps[0])
     elif "AAAA record" in fix["text"]:
         name, address = search(r"result for (\S+): .*; (\S+) reaches a different server", alert["cause"])
         await sites.dns.remove(ZONE, name, "AAAA", address)
@@ -149,6 +151,14 @@ async def follow_advice(sites: PublicSites, alert: Mapping[str, Any]) -> None:
         await sites.dns.remove(ZONE, name, "CAA", value)
     (retest,) = (step["command"] for step in other_steps if step.get("command", "").endswith("--dry-run"))
     await run_on(sites.server.machine, retest)
+
+
+async def remove_remaining_name(sites: PublicSites, step: Mapping[str, str]) -> None:
+    """Take the step for a name that `sync` has kept, as it does if it is in any doubt."""
+    assert step["text"].startswith("If the certificate still has a name")
+    (certificate,) = (entry for entry in sites.server.get("/certificates") if SHOP_NAME in entry["names"])
+    if MOVED_NAME in certificate["names"]:
+        await trio.to_thread.run_sync(sites.server.machine.run_on_terminal, step["command"], "y")
 
 
 def search(pattern: str, text: str) -> tuple[str, ...]:

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from acme_manager.domain.alerts.runbook import load_runbook_entries
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.endpoints.state import EndpointEvidence
 from acme_manager.domain.health.condition import (
     FAILED_REQUEST_RETENTION,
     BlockingSetting,
@@ -426,3 +427,14 @@ def test_expired_import_has_no_renewal_deadline_in_the_past():
     imported = replace(HEALTHY, is_renewed_manually=True)
     assert "renewed manually by" in evaluate_condition(imported, DUE).sentence
     assert evaluate_condition(imported, VALIDITY.end).sentence.endswith("must be renewed manually now.")
+
+
+@pytest.mark.parametrize(
+    "changes", [{"has_single_name": True}, {"endpoint_evidence": EndpointEvidence.SERVED_ELSEWHERE}]
+)
+def test_advice_for_a_certificate_whose_names_have_all_moved_starts_on_the_host_and_deletes_once(changes) -> None:
+    renewal = replace(DNS, cause="challenge", runbook_key="name moved")
+    condition = evaluate_condition(replace(HEALTHY, renewal=renewal, **changes), DUE)
+    assert condition.steps[0].command.startswith("sudo acme-manager-client sync")
+    assert "--remove-domain" not in condition.advice
+    assert sum("certificate delete" in step.command for step in condition.steps) == 1

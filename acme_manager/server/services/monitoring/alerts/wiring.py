@@ -101,7 +101,11 @@ def build_alert_services(  # noqa: PLR0913, PLR0917 one parameter for each sourc
         tlsa=tlsa,
         renewal_tests=core.orders.renewal_tests,
         failed_renewal_tests=FailedRenewalTests(
-            deps=deps, results=core.orders.renewal_tests, plans=core.renewal.plans, dns_status=core.orders.dns_status
+            deps=deps,
+            results=core.orders.renewal_tests,
+            plans=core.renewal.plans,
+            dns_status=core.orders.dns_status,
+            reports=core.host_reports,
         ),
         endpoints=endpoints,
         acme_clients=acme_clients,

@@ -47,6 +47,7 @@ from acme_manager.domain.health.status import choose_unverified_label
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.domain.request_bodies import RevocationReason
+from acme_manager.domain.text.comma_lists import split_comma_list
 from acme_manager.domain.times import parse_timestamp
 from acme_manager.server.services.activity.attempts import REMOVED, make_unsuccessful_attempts_table
 from acme_manager.server.services.certificate_store.versions import RevokedSerials
@@ -312,6 +313,7 @@ class CatalogueRowCache:
             is_paused=is_paused,
             has_acme_client=certificate.renewer is Renewer.CLIENT,
             is_renewed_manually=certificate.renewer is Renewer.PERSON and not requirements.move_to,
+            has_single_name=bool(renewal.error) and set(split_comma_list(certificate.san)) <= {certificate.domain},
             was_renewed=certificate.renewal_count > 0,
             renewal_note=certificate.renewal_note,
             expires_with_ca=certificate.expires_with_ca,

@@ -33,6 +33,7 @@ WWW = f"www.{DOMAIN}"
 KEY = f"alice/test/{DOMAIN}"
 HOST = "192.0.2.1"
 STRANGER = "198.51.100.1"
+PRUNE_ON_HOST = f"from the web server of web1. Then run on that host {SYNC_COMMAND} --prune"
 HOUR = timedelta(hours=1)
 DAY = timedelta(days=1)
 WORKS = ReachabilityResult(True, "reached")
@@ -133,9 +134,9 @@ async def test_repeated_failure_puts_the_certificate_at_risk_until_a_manual_test
         ({}, NO_ROUTE, "host without route", SYNC_COMMAND),
         ({}, attrs.evolve(NO_ROUTE, fault=Http01Fault.ROUTE_FAILS), "relay down", "on web1 sudo systemctl"),
         ({}, attrs.evolve(NO_ROUTE, fault=Http01Fault.RELAY_CUT_OFF), "relay without server", "from web1 to"),
-        ({f"{WWW} A": [STRANGER]}, WORKS, "name moved", f"update {KEY} --remove-domain {WWW}"),
-        ({f"{WWW} A": []}, WORKS, "no address", f"update {KEY} --remove-domain {WWW}"),
-        ({f"{WWW} A": [STRANGER], f"{DOMAIN} A": [STRANGER]}, WORKS, "name moved", f"certificate delete {KEY}"),
+        ({f"{WWW} A": [STRANGER]}, WORKS, "name moved", PRUNE_ON_HOST),
+        ({f"{WWW} A": []}, WORKS, "no address", PRUNE_ON_HOST),
+        ({f"{WWW} A": [STRANGER], f"{DOMAIN} A": [STRANGER]}, WORKS, "name moved", PRUNE_ON_HOST),
         ({f"{WWW} AAAA": ["2001:db8::1"]}, WORKS, "stray address", "AAAA record"),
     ],
 )
@@ -146,8 +147,22 @@ async def test_advice_depends_on_who_answers(world, records, answer, runbook_key
     (alert,) = await world.wait_for_alerts()
     assert get_runbook_entry(runbook_key).title in alert.detail
     assert first_advice in f"{alert.steps[0].text} {alert.steps[0].command}"
-    assert (alert.by is None) == ("certificate delete" in first_advice)
-    assert bool(alert.action) == ("acme-manager certificate" in alert.steps[0].command)
+    assert (alert.by is None) == ("delete the certificate" in alert.detail) == (len(records) == 2)
+    assert not alert.action
+
+
+@pytest.mark.parametrize(
+    ("moved_names", "command"), [([WWW], f"update {KEY} --remove-domain {WWW}"), ([DOMAIN, WWW], f"delete {KEY}")]
+)
+async def test_removal_starts_on_the_server_if_no_host_has_the_certificate(world, moved_names, command):
+    await world.wait(HOUR)
+    world.dns.records_of.update({f"{name} A": [STRANGER] for name in moved_names})
+    await world.wait_for_alerts()
+    world.api.services.hosts.reports.collection.remove("alice/web1")
+    (alert,) = await world.list_alerts()
+    assert alert.steps[0].command == f"acme-manager certificate {command}"
+    assert alert.action
+    assert "--prune" not in alert.detail
 
 
 @pytest.mark.parametrize("owner", ["alice", "bob"])

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from datetime import datetime
 
@@ -29,6 +29,8 @@ from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.domain.renewal.renewal_tests import FailedCheck
 from acme_manager.domain.text.sentences import format_as_sentence
+from acme_manager.server.services.hosts.name_lookup import list_syncing_holders
+from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.server.services.issuers.dns_status import DnsStatusRecords
 from acme_manager.server.services.preflight.results import RenewalTestResults
 from acme_manager.server.services.renewal.plans import RenewalPlanner
@@ -52,6 +54,7 @@ class FailedRenewalTests:
     results: RenewalTestResults
     plans: RenewalPlanner
     dns_status: DnsStatusRecords
+    reports: HostReportRegistry
 
     def watch_changes(self, listener: Callable[[str], None]) -> AbstractContextManager[None]:
         """Call `listener` with the key of each certificate whose result changes, while the block runs."""
@@ -79,16 +82,19 @@ class FailedRenewalTests:
         if plan is None or self.deps.renewability.evaluate(certificate).blocker is not None:
             return []  # the certificate's status already says why there will be no renewal
         names = {name for identifier in certificate.identifiers for name in (str(identifier), identifier.base)}
+        holders = list_syncing_holders(self.reports, certificate)
         problems: dict[str, Problem] = {}
         for failure in result.failures:
             has_own_alert = bool(self.dns_status.get_failures_by_zone(failure.credentials))
             if failure.is_alerting and not has_own_alert and not names.isdisjoint(failure.names):
-                problem = _build_problem(certificate, failure, plan.due, now)
+                problem = _build_problem(certificate, failure, holders, plan.due, now)
                 problems.setdefault(problem.key, problem)
         return list(problems.values())
 
 
-def _build_problem(certificate: Certificate, failure: FailedCheck, due: datetime, now: datetime) -> Problem:
+def _build_problem(
+    certificate: Certificate, failure: FailedCheck, holders: Sequence[str], due: datetime, now: datetime
+) -> Problem:
     cause = failure.runbook_key or failure.check
     entry = find_runbook_entry(failure.runbook_key)
     validity = get_validity_period(certificate)
@@ -109,25 +115,25 @@ def _build_problem(certificate: Certificate, failure: FailedCheck, due: datetime
         outage_at=outage_at,
         names=(format_certificate_title(certificate),),
         reason=f"{summary} Test result for {failure.detail.removesuffix('.')}.",
-        steps=_build_steps(certificate, failure),
-        fix=_choose_fix(certificate, failure),
+        steps=_build_steps(certificate, failure, holders),
+        fix=_choose_fix(certificate, failure, holders),
         facts=CutOffRelay(certificate.owner, failure.hosts[0]) if is_cut_off else None,
         group=f"{_RUNBOOK_KEY} {cause} {certificate.owner} at {shared_cause}" if shared_cause else "",
     )
 
 
-def _build_steps(certificate: Certificate, failure: FailedCheck) -> Steps:
+def _build_steps(certificate: Certificate, failure: FailedCheck, holders: Sequence[str]) -> Steps:
     if find_runbook_entry(failure.runbook_key):  # a later release may have recorded an unknown key
-        steps = build_validation_steps(failure.runbook_key, certificate, failure.names, failure.hosts)
+        steps = build_validation_steps(failure.runbook_key, certificate, failure.names, failure.hosts, holders)
     else:
         steps = build_text_steps(format_as_sentence(failure.remedy))
     retest = get_runbook_entry(_RUNBOOK_KEY).alert_steps[1:]  # the first step stands for the advice above
     return steps + fill_argument(retest, "CERTIFICATE", shlex.quote(certificate.key))
 
 
-def _choose_fix(certificate: Certificate, failure: FailedCheck) -> Fix:
+def _choose_fix(certificate: Certificate, failure: FailedCheck, holders: Sequence[str]) -> Fix:
     page = build_certificate_page_url(certificate.id)
-    if failure.runbook_key not in LOST_NAME_FAULTS:
+    if failure.runbook_key not in LOST_NAME_FAULTS or holders:  # with holders, the removal starts on those hosts
         return Fix(page)
     if has_only_names(certificate, failure.names):
         delete_page = build_certificate_page_url(certificate.id, "certificate-delete")
