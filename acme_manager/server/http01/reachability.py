@@ -87,7 +87,7 @@ _OWN_RESPONDER = _Expectation(
     token=PROBE_TOKEN,
     is_met=lambda _status, body: str(ChallengeNotFound(PROBE_TOKEN)).encode() in body,
     success="reaches this server",
-    failure="reaches a different server",
+    failure="does not forward the request to this server, but answers",
 )
 
 
@@ -118,7 +118,7 @@ async def probe_name_challenge(domain: str, address: str, challenge: ChallengeWi
         token=challenge.token,
         is_met=lambda status, body: status == HTTPStatus.OK and body == challenge.value.encode(),
         success="reaches this host",
-        failure="reaches another host or a site without the challenge route",
+        failure="reaches another host or a site without the challenge route, which answers",
     )
     return await _probe_http01_address(domain, address, expectation)
 
@@ -187,7 +187,7 @@ def _describe_wrong_answer(
     if body == RELAY_WITHOUT_SERVER:
         return f"the relay at {address} can't reach this server", Http01Fault.RELAY_CUT_OFF
     fault = Http01Fault.ROUTE_FAILS if status in _GATEWAY_ERRORS else Http01Fault.NO_ROUTE
-    return f"{address} {expectation.failure}, which answers with status {status}", fault
+    return f"{address} {expectation.failure} with status {status}", fault
 
 
 def _format_url(url: httpx.URL) -> str:

@@ -70,7 +70,7 @@ async def test_certbot_certificate_is_imported_served_and_renewed_early(tmp_path
         refused = await agent.run("renew", NAME)
         output = f"{refused.stdout.decode()}{refused.stderr.decode()}"
         assert refused.returncode == INVALID, output
-        assert f"{ADDRESS} reaches a different server, which answers with status 404" in output
+        assert f"{ADDRESS} does not forward the request to this server, but answers with status 404" in output
         assert served_certificate(NAME) == before
         async with server.client() as api:
             assert (await api.get("/api/v1/certificate/metadata")).json() == []

@@ -144,7 +144,7 @@ async def follow_advice(sites: PublicSites, alert: Mapping[str, Any]) -> None:
         if is_removal:
             await remove_remaining_name(sites, other_steps[0])
     elif "AAAA record" in fix["text"]:
-        name, address = search(r"result for (\S+): .*; (\S+) reaches a different server", alert["cause"])
+        name, address = search(r"result for (\S+): .*; (\S+) does not forward the request", alert["cause"])
         await sites.dns.remove(ZONE, name, "AAAA", address)
     else:
         name, value = search(r"Remove the record: (\S+)\. CAA (.*)\.$", fix["text"])

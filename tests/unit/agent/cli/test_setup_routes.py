@@ -8,7 +8,7 @@ from acme_manager.agent.server.client import RenewalFailure
 from tests.unit.agent.cli.installing_host import InstallingHost
 
 INCLUDE_LINE = "include acme-manager/challenge-route*.conf;"
-NOT_REACHED = RenewalFailure("http-01", "192.0.2.1 reaches a different server", "run an install command")
+NOT_REACHED = RenewalFailure("http-01", "192.0.2.1 does not forward the request", "run an install command")
 
 
 @pytest.fixture(name="host")

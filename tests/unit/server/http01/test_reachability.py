@@ -53,9 +53,15 @@ needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="listens on port 80")
     ("status", "body", "headers", "ok", "expected_text"),
     [
         ("404 Not Found", f'{{"detail": "{OWN_RESPONSE}"}}', (), True, "reaches this server"),
-        ("404 Not Found", "<h1>nginx</h1>", (), False, "reaches a different server, which answers with status 404"),
+        (
+            "404 Not Found",
+            "<h1>nginx</h1>",
+            (),
+            False,
+            "does not forward the request to this server, but answers with status 404",
+        ),
         ("502 Bad Gateway", RELAY_WITHOUT_SERVER.decode(), (), False, "can't reach this server"),
-        ("200 OK", "Welcome!", (), False, "which answers with status 200"),
+        ("200 OK", "Welcome!", (), False, "but answers with status 200"),
         ("301 Moved", "", ("Location: /.well-known/acme-challenge/",), False, "too many times"),
         (
             "301 Moved",
