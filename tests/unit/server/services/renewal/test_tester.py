@@ -199,6 +199,22 @@ async def test_relay_that_cannot_reach_the_server_is_listed_below_its_offline_ho
     assert "would fail" in alert["consequences"][0]["title"]
 
 
+async def test_first_failed_renewal_and_its_prediction_are_one_alert(world):
+    await world.wait(HOUR)
+    world.dns.records_of[f"{WWW} A"] = [STRANGER]
+    assert await world.wait_for_alerts()
+    world.clock.at = world.api.services.renewal.plans.plan_renewal(world.host.certificate, world.clock.now()).due
+    world.host.report([SHOP])
+    problem = AcmeProblemDocument(type="urn:ietf:params:acme:error:unauthorized", detail="")
+    error = DomainValidationFailed("failed", problem)
+    world.api.services.renewal.scheduler._record_failure(world.host.certificate, error)
+    response = await world.api.client.get("/api/v1/alerts", headers={"X-API-Key": "admin"})
+    (alert,) = [alert for alert in await response.get_json() if DOMAIN in alert["title"]]
+    assert alert["title"].startswith("Renewal failed")
+    assert "would fail" in alert["consequences"][0]["title"]
+    assert await compute_notified_alerts(world.api.services.monitoring.alerts.collector, None)
+
+
 async def test_failed_order_says_who_has_answered(world):
     world.dns.records_of[f"{WWW} A"] = [STRANGER]
     output = await world.fail_renewal()

@@ -16,7 +16,7 @@ from acme_manager.domain.certificates.titles import build_certificate_page_url, 
 from acme_manager.domain.health.condition import CertificateCondition, ConditionCode
 from acme_manager.domain.health.condition_rules import EXPIRED_SENTENCE
 from acme_manager.domain.health.condition_traits import get_condition_label
-from acme_manager.domain.orders.causes import FailureRecovery
+from acme_manager.domain.orders.causes import CHALLENGE, FailureRecovery
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.server.services.monitoring.alerts.compatibility import (
@@ -50,9 +50,13 @@ def get_certificate_group(problems: Iterable[Problem]) -> CertificateCaseGroup |
 
 
 def find_failed_renewal_key(case: CertificateCase) -> str:
-    """Return the key of a certificate's problem if that notifies of a failed automatic renewal; otherwise ""."""
-    is_notified = bool(case.condition.next_try) and _needs_person(case.condition)
-    return list_certificate_problem_keys(case)[0] if is_notified else ""
+    """Return the key of a certificate's problem if that problem covers a failed renewal test; otherwise "".
+
+    A renewal that has failed for an unrelated, temporary reason must not hide the test's result.
+    """
+    condition = case.condition
+    covers_test = bool(condition.next_try) and (condition.cause == CHALLENGE or _needs_person(condition))
+    return list_certificate_problem_keys(case)[0] if covers_test else ""
 
 
 def _build_problem(case: CertificateCase, fix: Fix, forecast: OutageForecast) -> Problem:
