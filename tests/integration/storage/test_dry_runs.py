@@ -6,6 +6,7 @@ from contextlib import suppress
 
 import pyrage
 import pytest
+import trio
 from prometheus_client import CollectorRegistry
 
 from acme_manager.common.config.load import load_config
@@ -26,6 +27,7 @@ async def test_dry_runs_change_nothing(tmp_path, monkeypatch):
         (node,) = cluster.nodes
         await node.start()
         await cluster.command(node, "backup", str(files), recipient)
+        await trio.sleep(1)  # a backup in the same second would have the same file name
         await cluster.command(node, "storage", "snapshot", str(files / "snapshot"))
         await node.new_token()
         monkeypatch.chdir(node.folder)
