@@ -10,9 +10,9 @@ from collections.abc import Iterator, Mapping, Sequence
 import click
 
 from acme_manager import __version__
-from acme_manager.admin_cli.command import Group
-from acme_manager.admin_cli.errors import CliError, ExitCode
-from acme_manager.admin_cli.session import Session
+from acme_manager.admin_cli.api.session import Session
+from acme_manager.admin_cli.messages.errors import CliError, ExitCode
+from acme_manager.admin_cli.parsing.command import Group
 
 PROGRAM_NAME = "acme-manager"
 
@@ -29,7 +29,7 @@ _COMMAND_LOCATIONS = {
     "alert": "commands.monitoring.alert:group",
     "certificate": "commands.certificates.certificate:group",
     "operation": "commands.bulk_operations.operation:group",
-    "host": "commands.host:group",
+    "host": "commands.hosts.host:group",
     "discovery": "commands.monitoring.discovery:group",
     "endpoint": "commands.monitoring.endpoint:group",
     "issuer": "commands.issuers.issuer:group",

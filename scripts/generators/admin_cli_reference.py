@@ -15,8 +15,8 @@ from typing import NamedTuple
 
 import click
 
-from acme_manager.admin_cli.command import Command, GlobalOption
 from acme_manager.admin_cli.main import PROGRAM_NAME, root
+from acme_manager.admin_cli.parsing.command import Command, GlobalOption
 from scripts.support.markdown_pages import ROOT, escape_cell, markdown_table
 
 PAGE = "docs/reference/cli.md"

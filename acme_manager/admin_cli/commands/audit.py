@@ -8,23 +8,14 @@ from typing import Any
 
 import click
 
-from acme_manager.admin_cli.client import ApiClient, JsonObject
-from acme_manager.admin_cli.command import Group
+from acme_manager.admin_cli.api.client import ApiClient, JsonObject
+from acme_manager.admin_cli.api.session import Session
 from acme_manager.admin_cli.commands.certificates.lookup import (
     CertificateNotFound,
     find_certificate,
     find_deleted_certificate,
 )
-from acme_manager.admin_cli.errors import ExitCode
-from acme_manager.admin_cli.object_names import format_id, format_owner
-from acme_manager.admin_cli.options import (
-    combine_options,
-    output_option,
-    parse_date_option,
-    parse_time_option,
-    search_argument,
-)
-from acme_manager.admin_cli.output import (
+from acme_manager.admin_cli.local_io.output import (
     Colored,
     Columns,
     print_fields,
@@ -33,8 +24,17 @@ from acme_manager.admin_cli.output import (
     print_or_save,
     show_progress,
 )
-from acme_manager.admin_cli.session import Session
-from acme_manager.admin_cli.text import format_count, format_time
+from acme_manager.admin_cli.messages.errors import ExitCode
+from acme_manager.admin_cli.messages.text import format_count, format_time
+from acme_manager.admin_cli.parsing.command import Group
+from acme_manager.admin_cli.parsing.object_names import format_id, format_owner
+from acme_manager.admin_cli.parsing.options import (
+    combine_options,
+    output_option,
+    parse_date_option,
+    parse_time_option,
+    search_argument,
+)
 
 _ALERT_ACTION_NAMES = {"problem.begin": "alert.open", "problem.end": "alert.close"}  # --action takes both forms
 _MAX_PAGE_ENTRIES = 1000

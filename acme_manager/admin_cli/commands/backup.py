@@ -6,14 +6,14 @@ from pathlib import Path
 
 import click
 
-from acme_manager.admin_cli.client import JsonObject
-from acme_manager.admin_cli.command import Group
-from acme_manager.admin_cli.confirmation import dry_run_option, end_if_dry_run
-from acme_manager.admin_cli.errors import CliError, InvalidInput
-from acme_manager.admin_cli.files import STANDARD_STREAM, prepare_file
-from acme_manager.admin_cli.output import Columns, print_fields, print_json, print_section
-from acme_manager.admin_cli.session import Session
-from acme_manager.admin_cli.text import format_time_with_distance
+from acme_manager.admin_cli.api.client import JsonObject
+from acme_manager.admin_cli.api.session import Session
+from acme_manager.admin_cli.local_io.files import STANDARD_STREAM, prepare_file
+from acme_manager.admin_cli.local_io.output import Columns, print_fields, print_json, print_section
+from acme_manager.admin_cli.messages.errors import CliError, InvalidInput
+from acme_manager.admin_cli.messages.text import format_time_with_distance
+from acme_manager.admin_cli.parsing.command import Group
+from acme_manager.admin_cli.prompts.confirmation import dry_run_option, end_if_dry_run
 
 _DOWNLOAD_TIMEOUT_SECONDS = 120.0
 _COLUMNS: Columns = {"Node": "node", "Folder": "folder", "Newest file": "file", "Error": "error"}

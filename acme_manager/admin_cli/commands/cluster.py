@@ -4,16 +4,10 @@ from __future__ import annotations
 
 import click
 
-from acme_manager.admin_cli.client import JsonObject, build_path
-from acme_manager.admin_cli.command import Group
+from acme_manager.admin_cli.api.client import JsonObject, build_path
+from acme_manager.admin_cli.api.session import Session
 from acme_manager.admin_cli.commands.monitoring.status import describe_cluster_health
-from acme_manager.admin_cli.confirmation import (
-    confirm_action,
-    confirmation_options,
-    require_listed,
-)
-from acme_manager.admin_cli.errors import ApiError
-from acme_manager.admin_cli.output import (
+from acme_manager.admin_cli.local_io.output import (
     Colored,
     Columns,
     print_fields,
@@ -23,8 +17,14 @@ from acme_manager.admin_cli.output import (
     print_section,
     show_progress,
 )
-from acme_manager.admin_cli.session import Session
-from acme_manager.admin_cli.text import format_count, format_time, format_time_with_distance
+from acme_manager.admin_cli.messages.errors import ApiError
+from acme_manager.admin_cli.messages.text import format_count, format_time, format_time_with_distance
+from acme_manager.admin_cli.parsing.command import Group
+from acme_manager.admin_cli.prompts.confirmation import (
+    confirm_action,
+    confirmation_options,
+    require_listed,
+)
 
 _STORAGE_SCAN_TIMEOUT_SECONDS = 300.0
 _NODE_COLUMNS = {

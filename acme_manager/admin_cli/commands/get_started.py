@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import click
 
-from acme_manager.admin_cli.client import JsonObject
-from acme_manager.admin_cli.command import command
-from acme_manager.admin_cli.output import Columns, print_json, print_note
-from acme_manager.admin_cli.session import Session
-from acme_manager.admin_cli.text import format_command
+from acme_manager.admin_cli.api.client import JsonObject
+from acme_manager.admin_cli.api.session import Session
+from acme_manager.admin_cli.local_io.output import Columns, print_json, print_note
+from acme_manager.admin_cli.messages.text import format_command
+from acme_manager.admin_cli.parsing.command import command
 
 _COMMANDS_BY_STEP = {
     "issuer": "acme-manager issuer create letsencrypt --ca letsencrypt --contact EMAIL",

@@ -6,15 +6,15 @@ from collections.abc import Callable
 
 import click
 
-from acme_manager.admin_cli.client import ApiClient, JsonObject
-from acme_manager.admin_cli.command import Group
-from acme_manager.admin_cli.errors import InvalidInput
-from acme_manager.admin_cli.files import STANDARD_STREAM
-from acme_manager.admin_cli.object_names import format_owner
-from acme_manager.admin_cli.options import output_option
-from acme_manager.admin_cli.output import print_fields, print_heading, print_or_save, print_section
-from acme_manager.admin_cli.session import Session
-from acme_manager.admin_cli.text import format_time
+from acme_manager.admin_cli.api.client import ApiClient, JsonObject
+from acme_manager.admin_cli.api.session import Session
+from acme_manager.admin_cli.local_io.files import STANDARD_STREAM
+from acme_manager.admin_cli.local_io.output import print_fields, print_heading, print_or_save, print_section
+from acme_manager.admin_cli.messages.errors import InvalidInput
+from acme_manager.admin_cli.messages.text import format_time
+from acme_manager.admin_cli.parsing.command import Group
+from acme_manager.admin_cli.parsing.object_names import format_owner
+from acme_manager.admin_cli.parsing.options import output_option
 
 _AUTOMATION_LABELS = {
     "served": "Auto-renewed and verified",

@@ -7,14 +7,14 @@ import sys
 
 import click
 
-from acme_manager.admin_cli.client import JsonObject
-from acme_manager.admin_cli.command import command
-from acme_manager.admin_cli.errors import ExitCode
-from acme_manager.admin_cli.object_names import format_id
-from acme_manager.admin_cli.output import Columns, is_terminal, print_items, print_note
-from acme_manager.admin_cli.session import Session
-from acme_manager.admin_cli.status import format_status
-from acme_manager.admin_cli.text import format_time
+from acme_manager.admin_cli.api.client import JsonObject
+from acme_manager.admin_cli.api.session import Session
+from acme_manager.admin_cli.local_io.output import Columns, is_terminal, print_items, print_note
+from acme_manager.admin_cli.messages.errors import ExitCode
+from acme_manager.admin_cli.messages.text import format_time
+from acme_manager.admin_cli.parsing.command import command
+from acme_manager.admin_cli.parsing.object_names import format_id
+from acme_manager.admin_cli.resources.status import format_status
 
 _MAX_PRINTED_HOSTS = 3
 _HISTORY_COMMANDS = {

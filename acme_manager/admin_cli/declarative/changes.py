@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Literal, NamedTuple
 
-from acme_manager.admin_cli.client import JsonObject
+from acme_manager.admin_cli.api.client import JsonObject
 from acme_manager.admin_cli.declarative.model import TOKEN, Kind, Settings
 from acme_manager.admin_cli.declarative.parser import Sections
 from acme_manager.admin_cli.declarative.server_state import ExistingResource

@@ -10,15 +10,15 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 
-from acme_manager.admin_cli.command import command, yes_option
-from acme_manager.admin_cli.errors import CliError, ExitCode
-from acme_manager.admin_cli.files import STANDARD_STREAM, write_file
-from acme_manager.admin_cli.object_names import format_id
-from acme_manager.admin_cli.options import Function, combine_options
-from acme_manager.admin_cli.output import confirm, print_json, print_line, print_note, show_progress
-from acme_manager.admin_cli.overwriting import OverwriteRule
-from acme_manager.admin_cli.session import Session
-from acme_manager.admin_cli.text import escape_control_characters, format_count
+from acme_manager.admin_cli.api.session import Session
+from acme_manager.admin_cli.local_io.files import STANDARD_STREAM, write_file
+from acme_manager.admin_cli.local_io.output import confirm, print_json, print_line, print_note, show_progress
+from acme_manager.admin_cli.local_io.overwriting import OverwriteRule
+from acme_manager.admin_cli.messages.errors import CliError, ExitCode
+from acme_manager.admin_cli.messages.text import escape_control_characters, format_count
+from acme_manager.admin_cli.parsing.command import command, yes_option
+from acme_manager.admin_cli.parsing.object_names import format_id
+from acme_manager.admin_cli.parsing.options import Function, combine_options
 
 if TYPE_CHECKING:
     from acme_manager.admin_cli.declarative.changes import Plan

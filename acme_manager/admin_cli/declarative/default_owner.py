@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from acme_manager.admin_cli.client import ApiClient
+from acme_manager.admin_cli.api.client import ApiClient
 from acme_manager.admin_cli.declarative.mistakes import InvalidFile
 from acme_manager.admin_cli.declarative.parser import Declaration
 

@@ -8,20 +8,20 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Literal, NamedTuple
 
-from acme_manager.admin_cli.address_confirmation import (
-    omit_empty_confirmation,
-)
-from acme_manager.admin_cli.client import ORDER_TIMEOUT_SECONDS, ApiClient, build_path
+from acme_manager.admin_cli.api.client import ORDER_TIMEOUT_SECONDS, ApiClient, build_path
+from acme_manager.admin_cli.api.session import Session
 from acme_manager.admin_cli.commands.certificates.lookup import CertificateRef
 from acme_manager.admin_cli.declarative.changes import Change
 from acme_manager.admin_cli.declarative.model import CERTIFICATE, ENDPOINT, ISSUER, TEAM, TOKEN, Kind
 from acme_manager.admin_cli.declarative.server_settings import Secrets, change_server_settings, sort_by_dependency
 from acme_manager.admin_cli.declarative.server_state import ExistingResource, build_request_body
 from acme_manager.admin_cli.declarative.token_secrets import TokenDirectory
-from acme_manager.admin_cli.errors import ApiError, CliError, ConnectionLost, ExitCode, NoAccess
-from acme_manager.admin_cli.output import print_note
-from acme_manager.admin_cli.session import Session
-from acme_manager.admin_cli.text import format_count
+from acme_manager.admin_cli.local_io.output import print_note
+from acme_manager.admin_cli.messages.errors import ApiError, CliError, ConnectionLost, ExitCode, NoAccess
+from acme_manager.admin_cli.messages.text import format_count
+from acme_manager.admin_cli.prompts.address_confirmation import (
+    omit_empty_confirmation,
+)
 from acme_manager.common.portable.object_ids import strip_default_owner
 
 Status = Literal["applied", "failed", "pending", "skipped"]

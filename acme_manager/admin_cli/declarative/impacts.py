@@ -6,13 +6,13 @@ from collections import defaultdict
 from collections.abc import Sequence
 from http import HTTPStatus
 
-from acme_manager.admin_cli.client import ApiClient, JsonObject
+from acme_manager.admin_cli.api.client import ApiClient, JsonObject
 from acme_manager.admin_cli.declarative.changes import Change
 from acme_manager.admin_cli.declarative.model import CERTIFICATE, DNS_CREDENTIALS, ENDPOINT, ISSUER, TOKEN
-from acme_manager.admin_cli.errors import ApiError, CliError
-from acme_manager.admin_cli.impact import DEFAULT_KEY_TYPE, fetch_impacts, fetch_impacts_after_deletions
-from acme_manager.admin_cli.output import print_note
-from acme_manager.admin_cli.text import format_count
+from acme_manager.admin_cli.local_io.output import print_note
+from acme_manager.admin_cli.messages.errors import ApiError, CliError
+from acme_manager.admin_cli.messages.text import format_count
+from acme_manager.admin_cli.resources.impact import DEFAULT_KEY_TYPE, fetch_impacts, fetch_impacts_after_deletions
 from acme_manager.common.portable.object_ids import strip_default_owner
 
 _STATUSES_OF_OLDER_SERVERS = {HTTPStatus.NOT_FOUND, HTTPStatus.METHOD_NOT_ALLOWED}

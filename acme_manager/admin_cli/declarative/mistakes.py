@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from acme_manager.admin_cli.errors import InvalidInput
-from acme_manager.admin_cli.text import format_count
+from acme_manager.admin_cli.messages.errors import InvalidInput
+from acme_manager.admin_cli.messages.text import format_count
 
 MAX_MISTAKES = 1000  # the search in a file stops at this number
 _MAX_LISTED_MISTAKES = 100

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from http import HTTPStatus
 
-from acme_manager.admin_cli.client import ApiClient
+from acme_manager.admin_cli.api.client import ApiClient
 from acme_manager.admin_cli.declarative.changes import Change, Plan, PlanRequest
 from acme_manager.admin_cli.declarative.default_owner import fill_omitted_owners
 from acme_manager.admin_cli.declarative.impacts import add_impacts
@@ -36,7 +36,7 @@ from acme_manager.admin_cli.declarative.server_state import (
     omit_defaults,
 )
 from acme_manager.admin_cli.declarative.token_access import list_accessible_kinds, require_accessible_sections
-from acme_manager.admin_cli.errors import ApiError, CliError
+from acme_manager.admin_cli.messages.errors import ApiError, CliError
 
 
 def compute_plan(client: ApiClient, request: PlanRequest) -> Plan:

@@ -10,10 +10,10 @@ from typing import Any
 
 from acme_manager.admin_cli.declarative.changes import Change, Plan
 from acme_manager.admin_cli.declarative.execution import Outcome
-from acme_manager.admin_cli.errors import ExitCode
-from acme_manager.admin_cli.impact import describe_impact, is_noteworthy
-from acme_manager.admin_cli.output import Color, print_json, print_line, print_note
-from acme_manager.admin_cli.text import escape_control_characters, format_count, format_value
+from acme_manager.admin_cli.local_io.output import Color, print_json, print_line, print_note
+from acme_manager.admin_cli.messages.errors import ExitCode
+from acme_manager.admin_cli.messages.text import escape_control_characters, format_count, format_value
+from acme_manager.admin_cli.resources.impact import describe_impact, is_noteworthy
 from acme_manager.common.portable.object_ids import strip_default_owner
 
 _SYMBOL_BY_ACTION = {"create": "+", "rename": ">", "update": "~", "replace": "!", "delete": "-"}

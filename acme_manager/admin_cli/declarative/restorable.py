@@ -6,13 +6,13 @@ from collections import defaultdict
 from collections.abc import Sequence
 from http import HTTPStatus
 
-from acme_manager.admin_cli.client import ApiClient
+from acme_manager.admin_cli.api.client import ApiClient
 from acme_manager.admin_cli.declarative.changes import Change
 from acme_manager.admin_cli.declarative.model import CERTIFICATE
-from acme_manager.admin_cli.deleted_certificates import find_restorable_ids
-from acme_manager.admin_cli.errors import ApiError
-from acme_manager.admin_cli.output import print_note
-from acme_manager.admin_cli.text import format_command
+from acme_manager.admin_cli.local_io.output import print_note
+from acme_manager.admin_cli.messages.errors import ApiError
+from acme_manager.admin_cli.messages.text import format_command
+from acme_manager.admin_cli.resources.deleted_certificates import find_restorable_ids
 
 _STATUSES_OF_OLDER_SERVERS = {HTTPStatus.NOT_FOUND, HTTPStatus.METHOD_NOT_ALLOWED}
 

@@ -11,16 +11,16 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from acme_manager.admin_cli.client import JsonObject
-from acme_manager.admin_cli.contexts import Context
+from acme_manager.admin_cli.api.client import JsonObject
+from acme_manager.admin_cli.api.contexts import Context
 from acme_manager.admin_cli.declarative.changes import Change, Plan, PlanRequest
 from acme_manager.admin_cli.declarative.mistakes import InvalidFile
 from acme_manager.admin_cli.declarative.model import FORMAT_VERSION, MOVED_FROM
 from acme_manager.admin_cli.declarative.parser import MAX_FILE_CHARACTERS, Declaration, parse_resource_file
 from acme_manager.admin_cli.declarative.report import change_to_json
 from acme_manager.admin_cli.declarative.server_state import omit_defaults
-from acme_manager.admin_cli.errors import CliError, InvalidInput
-from acme_manager.admin_cli.files import MAX_INPUT_BYTES, read_text_file, write_file
+from acme_manager.admin_cli.local_io.files import MAX_INPUT_BYTES, read_text_file, write_file
+from acme_manager.admin_cli.messages.errors import CliError, InvalidInput
 
 _PLAN_VERSION = 1
 _TYPE_BY_KEY = {"url": str, "cluster_id": str, "prune": bool, "owners": list, "changes": list, "resources": dict}

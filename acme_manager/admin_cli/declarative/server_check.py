@@ -8,12 +8,12 @@ from collections.abc import Iterator, Sequence
 from http import HTTPStatus
 from typing import NamedTuple
 
-from acme_manager.admin_cli.client import ApiClient, JsonObject
+from acme_manager.admin_cli.api.client import ApiClient, JsonObject
 from acme_manager.admin_cli.declarative.mistakes import InvalidFile, Mistake
 from acme_manager.admin_cli.declarative.model import KINDS, MOVED_FROM, TEAM, Kind
 from acme_manager.admin_cli.declarative.parser import Declaration
 from acme_manager.admin_cli.declarative.server_state import build_request_body, omit_defaults
-from acme_manager.admin_cli.errors import ApiError
+from acme_manager.admin_cli.messages.errors import ApiError
 
 # The server accepts 1 MiB, and 5,000 entries per list. A batch can exceed its limit by one team, and its first
 # resource can have the maximum size.

@@ -6,15 +6,15 @@ from collections.abc import Mapping, Sequence
 from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
 
-from acme_manager.admin_cli.client import ApiClient, build_path
+from acme_manager.admin_cli.api.client import ApiClient, build_path
 from acme_manager.admin_cli.declarative.changes import Change
 from acme_manager.admin_cli.declarative.model import DNS_CREDENTIALS, ISSUER, PRIVATE_CA_TYPE
 from acme_manager.admin_cli.declarative.parser import Declaration
 from acme_manager.admin_cli.declarative.server_state import ExistingResource
-from acme_manager.admin_cli.errors import InvalidInput
-from acme_manager.admin_cli.files import read_multiline_secret
-from acme_manager.admin_cli.output import print_note
-from acme_manager.admin_cli.text import escape_control_characters
+from acme_manager.admin_cli.local_io.files import read_multiline_secret
+from acme_manager.admin_cli.local_io.output import print_note
+from acme_manager.admin_cli.messages.errors import InvalidInput
+from acme_manager.admin_cli.messages.text import escape_control_characters
 
 Secrets = Mapping[tuple[str, str], Mapping[str, str]]
 """The values of secret fields, by the section and the name of their resource."""

@@ -7,8 +7,8 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from http import HTTPStatus
 from typing import Any, NamedTuple
 
-from acme_manager.admin_cli.agent_tokens import is_agent_with_implied_names, is_agent_without_certificates
-from acme_manager.admin_cli.client import ApiClient, JsonObject
+from acme_manager.admin_cli.api.client import ApiClient, JsonObject
+from acme_manager.admin_cli.api.session import SERVER_OWNER
 from acme_manager.admin_cli.declarative.model import (
     CERTIFICATE,
     DNS_CREDENTIALS,
@@ -23,9 +23,9 @@ from acme_manager.admin_cli.declarative.model import (
     Kind,
     Settings,
 )
-from acme_manager.admin_cli.errors import ApiError, InvalidInput
-from acme_manager.admin_cli.session import SERVER_OWNER
-from acme_manager.admin_cli.text import to_display_challenge_name
+from acme_manager.admin_cli.messages.errors import ApiError, InvalidInput
+from acme_manager.admin_cli.messages.text import to_display_challenge_name
+from acme_manager.admin_cli.resources.agent_tokens import is_agent_with_implied_names, is_agent_without_certificates
 from acme_manager.common.portable.labels import split_labels
 
 _LIST_PATH_BY_SECTION = {

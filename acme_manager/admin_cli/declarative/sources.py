@@ -11,9 +11,9 @@ from pathlib import Path
 from acme_manager.admin_cli.declarative.mistakes import InvalidFile, Mistake
 from acme_manager.admin_cli.declarative.model import KINDS
 from acme_manager.admin_cli.declarative.parser import Declaration, Sections, parse_resource_file
-from acme_manager.admin_cli.errors import InvalidInput
-from acme_manager.admin_cli.files import STANDARD_STREAM, read_text_file
-from acme_manager.admin_cli.output import print_note
+from acme_manager.admin_cli.local_io.files import STANDARD_STREAM, read_text_file
+from acme_manager.admin_cli.local_io.output import print_note
+from acme_manager.admin_cli.messages.errors import InvalidInput
 
 _RESOURCE_SUFFIXES = (".yml", ".yaml", ".json")
 _DOCUMENTATION_SUFFIXES = (".md", ".rst", ".adoc")  # their examples look like resource files

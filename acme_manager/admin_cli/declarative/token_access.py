@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
-from acme_manager.admin_cli.client import ApiClient
+from acme_manager.admin_cli.api.client import ApiClient
 from acme_manager.admin_cli.declarative.changes import Change
 from acme_manager.admin_cli.declarative.model import CERTIFICATE, ENDPOINT, KINDS, Kind
-from acme_manager.admin_cli.errors import CliError, NoAccess
+from acme_manager.admin_cli.messages.errors import CliError, NoAccess
 
 _SCOPE_BY_ACTION = {"create": "create", "update": "update", "replace": "update", "rename": "update", "delete": "delete"}
 

@@ -8,10 +8,10 @@ from pathlib import Path
 from urllib.parse import quote
 
 from acme_manager.admin_cli.declarative.changes import Change
-from acme_manager.admin_cli.errors import CliError, InvalidInput
-from acme_manager.admin_cli.files import prepare_file
-from acme_manager.admin_cli.output import print_note
-from acme_manager.admin_cli.overwriting import build_token_rule
+from acme_manager.admin_cli.local_io.files import prepare_file
+from acme_manager.admin_cli.local_io.output import print_note
+from acme_manager.admin_cli.local_io.overwriting import build_token_rule
+from acme_manager.admin_cli.messages.errors import CliError, InvalidInput
 
 SecretWriter = Callable[[str], Path | None]
 """Writes a secret and returns its file. Returns None if the secret is not in a file, and has to be printed."""

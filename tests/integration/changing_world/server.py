@@ -10,7 +10,7 @@ from typing import Any
 import httpx
 import yaml
 
-from acme_manager.admin_cli.connection import compute_public_key_pin
+from acme_manager.admin_cli.api.connection import compute_public_key_pin
 from tests.integration.machines import Machine
 from tests.support.network_location import here, trusting
 from tests.support.priority import get_node_niceness, set_session_niceness

@@ -12,7 +12,7 @@ from pathlib import Path
 import attrs
 import trio
 
-from acme_manager.admin_cli.connection import compute_public_key_pin
+from acme_manager.admin_cli.api.connection import compute_public_key_pin
 from tests.integration.agent.web_host import TLS
 from tests.integration.machines import Machine, boot_machine
 from tests.support.namespace_hosts import Network, open_hosts

@@ -11,8 +11,8 @@ import click
 import pytest
 from structlog.testing import capture_logs
 
-from acme_manager.admin_cli.command import GlobalOption
 from acme_manager.admin_cli.main import root
+from acme_manager.admin_cli.parsing.command import GlobalOption
 from tests.support.admin_cli import CliResult, run_cli
 from tests.unit.server.access.harness import Scene, open_scene
 from tests.unit.server.access.principals import Principal

@@ -19,7 +19,7 @@ FILE = b"version: 1\ncertificates: [{owner: web, issuer: test, domain: www.examp
 DRAW_WITH_RICH = """
 import sys
 sys.path.insert(0, sys.argv[1])
-from acme_manager.admin_cli import terminal
+from acme_manager.admin_cli.local_io import terminal
 with terminal.show_progress_bar("Ordering") as update:
     update("Ordering", 1, 2)
 terminal.print_wrapped_table(["NAME"], [[("\\u65e5\\u672c.example", "red")]])

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from acme_manager.admin_cli.client import JsonObject
-from acme_manager.admin_cli.object_names import format_id
-from acme_manager.admin_cli.output import Columns, print_line, print_note, print_section
-from acme_manager.admin_cli.text import format_count, format_relative_time, format_time
+from acme_manager.admin_cli.api.client import JsonObject
+from acme_manager.admin_cli.local_io.output import Columns, print_line, print_note, print_section
+from acme_manager.admin_cli.messages.text import format_count, format_relative_time, format_time
+from acme_manager.admin_cli.parsing.object_names import format_id
 from acme_manager.common.portable.object_ids import DEFAULT_OWNER
 
 

@@ -6,25 +6,25 @@ from typing import Any
 
 import click
 
-from acme_manager.admin_cli.client import ApiClient, JsonObject, build_path
-from acme_manager.admin_cli.command import Base64IdArgument, Group
+from acme_manager.admin_cli.api.client import ApiClient, JsonObject, build_path
+from acme_manager.admin_cli.api.session import Session
 from acme_manager.admin_cli.commands.access.token import (
     encode_duration,
     find_token,
     require_support_for_machine_tokens,
     warn_about_unknown_issuers,
 )
-from acme_manager.admin_cli.confirmation import (
+from acme_manager.admin_cli.local_io.output import Columns, print_fields, print_json, print_note
+from acme_manager.admin_cli.messages.errors import CliError, InvalidInput
+from acme_manager.admin_cli.messages.text import format_relative_time, format_time
+from acme_manager.admin_cli.parsing.command import Base64IdArgument, Group
+from acme_manager.admin_cli.parsing.object_names import split_owner
+from acme_manager.admin_cli.parsing.options import list_option, omit_unset
+from acme_manager.admin_cli.prompts.confirmation import (
     confirm_action,
     confirmation_options,
     require_listed,
 )
-from acme_manager.admin_cli.errors import CliError, InvalidInput
-from acme_manager.admin_cli.object_names import split_owner
-from acme_manager.admin_cli.options import list_option, omit_unset
-from acme_manager.admin_cli.output import Columns, print_fields, print_json, print_note
-from acme_manager.admin_cli.session import Session
-from acme_manager.admin_cli.text import format_relative_time, format_time
 
 group = Group(
     "acme-client",

@@ -4,22 +4,22 @@ from __future__ import annotations
 
 import click
 
-from acme_manager.admin_cli.client import build_path
-from acme_manager.admin_cli.command import Group
+from acme_manager.admin_cli.api.client import build_path
+from acme_manager.admin_cli.api.session import Session
 from acme_manager.admin_cli.commands.certificates.lookup import (
     list_readable_ids,
     select_certificate,
 )
-from acme_manager.admin_cli.confirmation import (
+from acme_manager.admin_cli.local_io.output import Columns, print_fields, print_json, print_section
+from acme_manager.admin_cli.messages.errors import InvalidInput
+from acme_manager.admin_cli.messages.text import format_time, format_time_with_distance
+from acme_manager.admin_cli.parsing.command import Group
+from acme_manager.admin_cli.parsing.options import limit_option
+from acme_manager.admin_cli.prompts.confirmation import (
     confirm_action,
     confirmation_options,
     require_listed,
 )
-from acme_manager.admin_cli.errors import InvalidInput
-from acme_manager.admin_cli.options import limit_option
-from acme_manager.admin_cli.output import Columns, print_fields, print_json, print_section
-from acme_manager.admin_cli.session import Session
-from acme_manager.admin_cli.text import format_time, format_time_with_distance
 
 _COLUMNS: Columns = {
     "ID": "id",

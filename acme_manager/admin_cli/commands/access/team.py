@@ -6,10 +6,16 @@ from typing import Any
 
 import click
 
-from acme_manager.admin_cli.client import JsonObject, build_path
-from acme_manager.admin_cli.command import Group
+from acme_manager.admin_cli.api.client import JsonObject, build_path
+from acme_manager.admin_cli.api.session import Session
 from acme_manager.admin_cli.commands.access.access_review import print_access_review
-from acme_manager.admin_cli.confirmation import (
+from acme_manager.admin_cli.local_io.output import Columns, print_fields
+from acme_manager.admin_cli.messages.errors import CliError, InvalidInput
+from acme_manager.admin_cli.messages.text import format_command, format_count
+from acme_manager.admin_cli.parsing.command import Group
+from acme_manager.admin_cli.parsing.durations import DAYS
+from acme_manager.admin_cli.parsing.options import combine_options, limit_option, list_option, omit_unset
+from acme_manager.admin_cli.prompts.confirmation import (
     confirm_action,
     confirm_update,
     confirmation_options,
@@ -17,12 +23,6 @@ from acme_manager.admin_cli.confirmation import (
     dry_run_option,
     request_impacts,
 )
-from acme_manager.admin_cli.durations import DAYS
-from acme_manager.admin_cli.errors import CliError, InvalidInput
-from acme_manager.admin_cli.options import combine_options, limit_option, list_option, omit_unset
-from acme_manager.admin_cli.output import Columns, print_fields
-from acme_manager.admin_cli.session import Session
-from acme_manager.admin_cli.text import format_command, format_count
 
 _EMPTY_SETTINGS: JsonObject = {
     "groups": [],

@@ -11,11 +11,24 @@ from typing import Any
 
 import click
 
-from acme_manager.admin_cli.agent_tokens import is_agent_with_implied_names, is_agent_without_certificates
-from acme_manager.admin_cli.client import ApiClient, JsonObject, build_path
-from acme_manager.admin_cli.command import Group
+from acme_manager.admin_cli.api.client import ApiClient, JsonObject, build_path
+from acme_manager.admin_cli.api.session import Session
 from acme_manager.admin_cli.commands.access.access_review import print_access_review
-from acme_manager.admin_cli.confirmation import (
+from acme_manager.admin_cli.local_io.files import STANDARD_STREAM, prepare_file
+from acme_manager.admin_cli.local_io.output import Columns, print_fields, print_json, print_line, print_note
+from acme_manager.admin_cli.local_io.overwriting import build_token_rule
+from acme_manager.admin_cli.messages.errors import ApiError, CliError, InvalidInput
+from acme_manager.admin_cli.messages.text import format_relative_time, format_time, format_time_with_distance
+from acme_manager.admin_cli.parsing.command import Group
+from acme_manager.admin_cli.parsing.object_names import format_owner, format_with_owner, split_owner
+from acme_manager.admin_cli.parsing.options import (
+    combine_options,
+    limit_option,
+    list_option,
+    omit_unset,
+    search_argument,
+)
+from acme_manager.admin_cli.prompts.confirmation import (
     confirm_action,
     confirm_update,
     confirmation_options,
@@ -23,15 +36,8 @@ from acme_manager.admin_cli.confirmation import (
     dry_run_option,
     request_impacts,
 )
-from acme_manager.admin_cli.errors import ApiError, CliError, InvalidInput
-from acme_manager.admin_cli.files import STANDARD_STREAM, prepare_file
-from acme_manager.admin_cli.object_names import format_owner, format_with_owner, split_owner
-from acme_manager.admin_cli.options import combine_options, limit_option, list_option, omit_unset, search_argument
-from acme_manager.admin_cli.output import Columns, print_fields, print_json, print_line, print_note
-from acme_manager.admin_cli.overwriting import build_token_rule
-from acme_manager.admin_cli.session import Session
-from acme_manager.admin_cli.sync_permission import describe_token_permission
-from acme_manager.admin_cli.text import format_relative_time, format_time, format_time_with_distance
+from acme_manager.admin_cli.prompts.sync_permission import describe_token_permission
+from acme_manager.admin_cli.resources.agent_tokens import is_agent_with_implied_names, is_agent_without_certificates
 from acme_manager.common.portable.token_scopes import SCOPE_DESCRIPTIONS, list_default_agent_scopes
 
 _NEVER = "never"

@@ -8,18 +8,10 @@ from typing import Any
 
 import click
 
-from acme_manager.admin_cli.client import JsonObject
-from acme_manager.admin_cli.command import Group
+from acme_manager.admin_cli.api.client import JsonObject
+from acme_manager.admin_cli.api.session import Session
 from acme_manager.admin_cli.commands.access.access_review import print_access_review
-from acme_manager.admin_cli.confirmation import (
-    confirm_action,
-    confirmation_options,
-    describe_changes,
-    end_if_dry_run,
-)
-from acme_manager.admin_cli.errors import ApiError, CliError, InvalidInput
-from acme_manager.admin_cli.options import combine_options, limit_option, list_option
-from acme_manager.admin_cli.output import (
+from acme_manager.admin_cli.local_io.output import (
     Columns,
     can_prompt,
     confirm,
@@ -28,8 +20,16 @@ from acme_manager.admin_cli.output import (
     print_note,
     print_section,
 )
-from acme_manager.admin_cli.session import Session
-from acme_manager.admin_cli.text import format_count, format_time
+from acme_manager.admin_cli.messages.errors import ApiError, CliError, InvalidInput
+from acme_manager.admin_cli.messages.text import format_count, format_time
+from acme_manager.admin_cli.parsing.command import Group
+from acme_manager.admin_cli.parsing.options import combine_options, limit_option, list_option
+from acme_manager.admin_cli.prompts.confirmation import (
+    confirm_action,
+    confirmation_options,
+    describe_changes,
+    end_if_dry_run,
+)
 
 _ROLES = click.Choice(["viewer", "administrator", "admin"])
 _ROLE_HELP = "A viewer changes nothing, and gets no private keys."

@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import click
 
-from acme_manager.admin_cli.client import build_path
-from acme_manager.admin_cli.command import Group
+from acme_manager.admin_cli.api.client import build_path
+from acme_manager.admin_cli.api.session import Session
 from acme_manager.admin_cli.commands.bulk_operations import start as operation_start
 from acme_manager.admin_cli.commands.bulk_operations.progress import print_operation, wait_for_operation
-from acme_manager.admin_cli.confirmation import (
+from acme_manager.admin_cli.local_io.output import Colored, Columns
+from acme_manager.admin_cli.messages.text import format_count, format_relative_time
+from acme_manager.admin_cli.parsing.command import Group
+from acme_manager.admin_cli.parsing.options import limit_option
+from acme_manager.admin_cli.prompts.confirmation import (
     confirm_action,
     confirmation_options,
 )
-from acme_manager.admin_cli.options import limit_option
-from acme_manager.admin_cli.output import Colored, Columns
-from acme_manager.admin_cli.session import Session
-from acme_manager.admin_cli.text import format_count, format_relative_time
 
 _COLUMNS: Columns = {
     "ID": "id",

@@ -2,12 +2,19 @@
 
 from __future__ import annotations
 
-from acme_manager.admin_cli.client import ORDER_TIMEOUT_SECONDS, JsonObject, build_path
-from acme_manager.admin_cli.errors import ExitCode
-from acme_manager.admin_cli.output import Colored, print_fields, print_json, print_note, print_section, show_progress
-from acme_manager.admin_cli.session import Session
-from acme_manager.admin_cli.text import format_command, format_duration, format_time_with_distance
-from acme_manager.admin_cli.waiting import poll
+from acme_manager.admin_cli.api.client import ORDER_TIMEOUT_SECONDS, JsonObject, build_path
+from acme_manager.admin_cli.api.session import Session
+from acme_manager.admin_cli.api.waiting import poll
+from acme_manager.admin_cli.local_io.output import (
+    Colored,
+    print_fields,
+    print_json,
+    print_note,
+    print_section,
+    show_progress,
+)
+from acme_manager.admin_cli.messages.errors import ExitCode
+from acme_manager.admin_cli.messages.text import format_command, format_duration, format_time_with_distance
 from acme_manager.common.portable.object_ids import DEFAULT_OWNER
 
 FAILURE_COLUMNS = {"Certificate": "key", "Cause": "cause", "Error": "error"}

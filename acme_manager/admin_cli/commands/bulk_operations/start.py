@@ -6,19 +6,24 @@ from typing import Any
 
 import click
 
-from acme_manager.admin_cli.client import ORDER_TIMEOUT_SECONDS, JsonObject
-from acme_manager.admin_cli.command import command
+from acme_manager.admin_cli.api.client import ORDER_TIMEOUT_SECONDS, JsonObject
+from acme_manager.admin_cli.api.session import Session
 from acme_manager.admin_cli.commands.access.token import find_token_id
 from acme_manager.admin_cli.commands.bulk_operations.progress import wait_for_operation
-from acme_manager.admin_cli.confirmation import (
-    confirmation_options,
+from acme_manager.admin_cli.local_io.files import read_text_file
+from acme_manager.admin_cli.local_io.output import confirm, print_json, print_line, print_note, show_progress
+from acme_manager.admin_cli.messages.errors import ExitCode, InvalidInput
+from acme_manager.admin_cli.messages.text import (
+    describe_token,
+    format_command,
+    format_count,
+    format_duration,
+    format_value,
 )
-from acme_manager.admin_cli.durations import DAYS
-from acme_manager.admin_cli.errors import ExitCode, InvalidInput
-from acme_manager.admin_cli.files import read_text_file
-from acme_manager.admin_cli.impact import describe_impact
-from acme_manager.admin_cli.object_names import format_id, format_owner
-from acme_manager.admin_cli.options import (
+from acme_manager.admin_cli.parsing.command import command
+from acme_manager.admin_cli.parsing.durations import DAYS
+from acme_manager.admin_cli.parsing.object_names import format_id, format_owner
+from acme_manager.admin_cli.parsing.options import (
     combine_options,
     list_option,
     no_wait_option,
@@ -27,9 +32,10 @@ from acme_manager.admin_cli.options import (
     parse_time_option,
     reason_option,
 )
-from acme_manager.admin_cli.output import confirm, print_json, print_line, print_note, show_progress
-from acme_manager.admin_cli.session import Session
-from acme_manager.admin_cli.text import describe_token, format_command, format_count, format_duration, format_value
+from acme_manager.admin_cli.prompts.confirmation import (
+    confirmation_options,
+)
+from acme_manager.admin_cli.resources.impact import describe_impact
 from acme_manager.common.portable.key_types import normalize_key_type
 
 _MAX_CERTIFICATES_IN_PROMPT = 20

@@ -8,9 +8,8 @@ from typing import Any
 
 import click
 
-from acme_manager.admin_cli.advice import format_remedy
-from acme_manager.admin_cli.client import JsonObject
-from acme_manager.admin_cli.command import Group
+from acme_manager.admin_cli.api.client import JsonObject
+from acme_manager.admin_cli.api.session import Session
 from acme_manager.admin_cli.commands.certificates import deleted as certificate_deleted
 from acme_manager.admin_cli.commands.certificates import download as certificate_download
 from acme_manager.admin_cli.commands.certificates import imports as certificate_import
@@ -28,11 +27,8 @@ from acme_manager.admin_cli.commands.certificates.lookup import (
     find_certificate_or_order,
     format_certificate_command,
 )
-from acme_manager.admin_cli.errors import ApiError, CliError, ExitCode
-from acme_manager.admin_cli.files import STANDARD_STREAM
-from acme_manager.admin_cli.object_names import format_id
-from acme_manager.admin_cli.options import csv_option, expires_within_option, limit_option, list_option, search_argument
-from acme_manager.admin_cli.output import (
+from acme_manager.admin_cli.local_io.files import STANDARD_STREAM
+from acme_manager.admin_cli.local_io.output import (
     Columns,
     color_by_severity,
     print_fields,
@@ -44,9 +40,9 @@ from acme_manager.admin_cli.output import (
     print_or_save,
     print_section,
 )
-from acme_manager.admin_cli.session import Session
-from acme_manager.admin_cli.status import format_health, format_status, merge_status_columns, merge_status_fields
-from acme_manager.admin_cli.text import (
+from acme_manager.admin_cli.messages.advice import format_remedy
+from acme_manager.admin_cli.messages.errors import ApiError, CliError, ExitCode
+from acme_manager.admin_cli.messages.text import (
     format_challenge,
     format_command,
     format_count,
@@ -54,6 +50,21 @@ from acme_manager.admin_cli.text import (
     format_time,
     format_time_with_distance,
     format_value,
+)
+from acme_manager.admin_cli.parsing.command import Group
+from acme_manager.admin_cli.parsing.object_names import format_id
+from acme_manager.admin_cli.parsing.options import (
+    csv_option,
+    expires_within_option,
+    limit_option,
+    list_option,
+    search_argument,
+)
+from acme_manager.admin_cli.resources.status import (
+    format_health,
+    format_status,
+    merge_status_columns,
+    merge_status_fields,
 )
 from acme_manager.common.portable.key_types import normalize_key_type
 

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import click
 
-from acme_manager.admin_cli.client import JsonObject
-from acme_manager.admin_cli.command import command
-from acme_manager.admin_cli.object_names import format_id
-from acme_manager.admin_cli.options import limit_option, search_argument
-from acme_manager.admin_cli.output import Columns, print_note
-from acme_manager.admin_cli.session import Session
-from acme_manager.admin_cli.text import format_command, format_time
+from acme_manager.admin_cli.api.client import JsonObject
+from acme_manager.admin_cli.api.session import Session
+from acme_manager.admin_cli.local_io.output import Columns, print_note
+from acme_manager.admin_cli.messages.text import format_command, format_time
+from acme_manager.admin_cli.parsing.command import command
+from acme_manager.admin_cli.parsing.object_names import format_id
+from acme_manager.admin_cli.parsing.options import limit_option, search_argument
 
 
 def _describe_restorability(entry: JsonObject) -> str:

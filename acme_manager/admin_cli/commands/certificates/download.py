@@ -11,12 +11,8 @@ from typing import Any
 
 import click
 
-from acme_manager.admin_cli.address_confirmation import (
-    confirm_address_option,
-    send_with_address_confirmation,
-)
-from acme_manager.admin_cli.client import ApiClient, JsonObject
-from acme_manager.admin_cli.command import command
+from acme_manager.admin_cli.api.client import ApiClient, JsonObject
+from acme_manager.admin_cli.api.session import Session
 from acme_manager.admin_cli.commands.certificates.key_files import (
     KeyMatch,
     build_download_rule,
@@ -29,17 +25,28 @@ from acme_manager.admin_cli.commands.certificates.lookup import (
     find_certificate,
     format_certificate_command,
 )
-from acme_manager.admin_cli.confirmation import (
+from acme_manager.admin_cli.local_io.files import STANDARD_STREAM, write_file
+from acme_manager.admin_cli.local_io.output import (
+    can_prompt,
+    is_terminal,
+    print_json,
+    print_note,
+    print_or_save,
+    read_secret,
+)
+from acme_manager.admin_cli.local_io.overwriting import check_overwrite
+from acme_manager.admin_cli.messages.errors import ApiError, CliError, InvalidInput, NoAccess
+from acme_manager.admin_cli.messages.text import format_command
+from acme_manager.admin_cli.parsing.command import command
+from acme_manager.admin_cli.prompts.address_confirmation import (
+    confirm_address_option,
+    send_with_address_confirmation,
+)
+from acme_manager.admin_cli.prompts.confirmation import (
     confirm_action,
     confirmation_options,
     end_if_dry_run,
 )
-from acme_manager.admin_cli.errors import ApiError, CliError, InvalidInput, NoAccess
-from acme_manager.admin_cli.files import STANDARD_STREAM, write_file
-from acme_manager.admin_cli.output import can_prompt, is_terminal, print_json, print_note, print_or_save, read_secret
-from acme_manager.admin_cli.overwriting import check_overwrite
-from acme_manager.admin_cli.session import Session
-from acme_manager.admin_cli.text import format_command
 
 _SECRET_PARTS = frozenset({"key", "combined", "pkcs12"})
 _PKCS12_SUFFIXES = (".pfx", ".p12")

@@ -7,8 +7,8 @@ from typing import Any
 
 import click
 
-from acme_manager.admin_cli.client import ORDER_TIMEOUT_SECONDS, ApiClient, JsonObject
-from acme_manager.admin_cli.command import command
+from acme_manager.admin_cli.api.client import ORDER_TIMEOUT_SECONDS, ApiClient, JsonObject
+from acme_manager.admin_cli.api.session import Session
 from acme_manager.admin_cli.commands.certificates.lookup import (
     CertificateNotFound,
     CertificateRef,
@@ -18,7 +18,16 @@ from acme_manager.admin_cli.commands.certificates.lookup import (
 )
 from acme_manager.admin_cli.commands.certificates.preflight import choose_issuer
 from acme_manager.admin_cli.commands.certificates.update import check_automation
-from acme_manager.admin_cli.confirmation import (
+from acme_manager.admin_cli.declarative.model import NEW_CERTIFICATE_DEFAULTS
+from acme_manager.admin_cli.local_io.files import read_input_file
+from acme_manager.admin_cli.local_io.output import Columns, can_prompt, print_note, read_secret, show_progress
+from acme_manager.admin_cli.messages.errors import ApiError, CliError, InvalidInput
+from acme_manager.admin_cli.messages.text import format_command, format_relative_time, format_time
+from acme_manager.admin_cli.parsing.command import command
+from acme_manager.admin_cli.parsing.durations import convert_day_range
+from acme_manager.admin_cli.parsing.object_names import format_id, format_owner, split_owner
+from acme_manager.admin_cli.parsing.options import limit_option, list_option, new_key_type_option, omit_unset
+from acme_manager.admin_cli.prompts.confirmation import (
     IRREVERSIBLE,
     allow_in_use_option,
     confirm_action,
@@ -28,16 +37,7 @@ from acme_manager.admin_cli.confirmation import (
     reject_lost_names,
     request_impacts,
 )
-from acme_manager.admin_cli.declarative.model import NEW_CERTIFICATE_DEFAULTS
-from acme_manager.admin_cli.durations import convert_day_range
-from acme_manager.admin_cli.errors import ApiError, CliError, InvalidInput
-from acme_manager.admin_cli.files import read_input_file
-from acme_manager.admin_cli.impact import is_noteworthy
-from acme_manager.admin_cli.object_names import format_id, format_owner, split_owner
-from acme_manager.admin_cli.options import limit_option, list_option, new_key_type_option, omit_unset
-from acme_manager.admin_cli.output import Columns, can_prompt, print_note, read_secret, show_progress
-from acme_manager.admin_cli.session import Session
-from acme_manager.admin_cli.text import format_command, format_relative_time, format_time
+from acme_manager.admin_cli.resources.impact import is_noteworthy
 
 _IMPORTED_ISSUER = "imported"
 _CSR_COLUMNS: Columns = {

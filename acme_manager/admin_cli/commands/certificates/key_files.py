@@ -8,8 +8,8 @@ from collections.abc import Callable
 from enum import Enum, auto
 from pathlib import Path
 
-from acme_manager.admin_cli.overwriting import OverwriteRule, SecretKind, detect_secret
-from acme_manager.admin_cli.x509 import decode_pem, parse_certificate
+from acme_manager.admin_cli.local_io.overwriting import OverwriteRule, SecretKind, detect_secret
+from acme_manager.admin_cli.local_io.x509 import decode_pem, parse_certificate
 
 # Scripts append the key to a downloaded chain, or the chain to a downloaded key.
 _REPLACEABLE_KINDS_BY_PART = {

@@ -9,12 +9,12 @@ from typing import NamedTuple
 
 import click
 
-from acme_manager.admin_cli.client import ApiClient, JsonObject, build_path
-from acme_manager.admin_cli.errors import ApiError, CliError, InvalidInput
-from acme_manager.admin_cli.object_names import format_id, split_owner
-from acme_manager.admin_cli.options import combine_options
-from acme_manager.admin_cli.session import SERVER_OWNER
-from acme_manager.admin_cli.text import format_command, format_count
+from acme_manager.admin_cli.api.client import ApiClient, JsonObject, build_path
+from acme_manager.admin_cli.api.session import SERVER_OWNER
+from acme_manager.admin_cli.messages.errors import ApiError, CliError, InvalidInput
+from acme_manager.admin_cli.messages.text import format_command, format_count
+from acme_manager.admin_cli.parsing.object_names import format_id, split_owner
+from acme_manager.admin_cli.parsing.options import combine_options
 
 _MAX_CANDIDATES = 10
 

@@ -10,26 +10,26 @@ from typing import Any
 
 import click
 
-from acme_manager.admin_cli.client import ORDER_TIMEOUT_SECONDS, ApiClient, Response
-from acme_manager.admin_cli.command import command
+from acme_manager.admin_cli.api.client import ORDER_TIMEOUT_SECONDS, ApiClient, Response
+from acme_manager.admin_cli.api.session import Session
 from acme_manager.admin_cli.commands.certificates.lookup import (
     CertificateRef,
     certificate_argument,
     find_certificate_or_order,
 )
-from acme_manager.admin_cli.confirmation import (
-    confirm_action,
-    confirmation_options,
-)
-from acme_manager.admin_cli.errors import CliError, ExitCode
-from acme_manager.admin_cli.object_names import format_id
-from acme_manager.admin_cli.output import (
+from acme_manager.admin_cli.local_io.output import (
     is_terminal,
     print_note,
     show_progress,
 )
-from acme_manager.admin_cli.session import Session
-from acme_manager.admin_cli.text import format_command, format_time
+from acme_manager.admin_cli.messages.errors import CliError, ExitCode
+from acme_manager.admin_cli.messages.text import format_command, format_time
+from acme_manager.admin_cli.parsing.command import command
+from acme_manager.admin_cli.parsing.object_names import format_id
+from acme_manager.admin_cli.prompts.confirmation import (
+    confirm_action,
+    confirmation_options,
+)
 
 _PROGRESS_INTERVAL_SECONDS = 0.5
 

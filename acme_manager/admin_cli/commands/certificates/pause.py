@@ -6,13 +6,13 @@ from typing import Any
 
 import click
 
-from acme_manager.admin_cli.command import command
+from acme_manager.admin_cli.api.session import Session
 from acme_manager.admin_cli.commands.certificates.lookup import (
     certificate_argument,
     find_certificate,
     format_certificate_command,
 )
-from acme_manager.admin_cli.session import Session
+from acme_manager.admin_cli.parsing.command import command
 
 
 @command("pause", examples="acme-manager certificate pause www.example.com")

@@ -4,23 +4,23 @@ from __future__ import annotations
 
 from http import HTTPStatus
 
-from acme_manager.admin_cli.client import ApiClient, JsonObject
+from acme_manager.admin_cli.api.client import ApiClient, JsonObject
+from acme_manager.admin_cli.api.session import Session
 from acme_manager.admin_cli.commands.certificates.lookup import (
     CertificateRef,
 )
-from acme_manager.admin_cli.errors import ApiError, CliError, ExitCode, InvalidInput
-from acme_manager.admin_cli.impact import describe_impact
-from acme_manager.admin_cli.options import (
-    omit_unset,
-)
-from acme_manager.admin_cli.output import (
+from acme_manager.admin_cli.local_io.output import (
     print_json,
     print_line,
     print_note,
     show_progress,
 )
-from acme_manager.admin_cli.preflight import print_findings
-from acme_manager.admin_cli.session import Session
+from acme_manager.admin_cli.messages.errors import ApiError, CliError, ExitCode, InvalidInput
+from acme_manager.admin_cli.parsing.options import (
+    omit_unset,
+)
+from acme_manager.admin_cli.resources.impact import describe_impact
+from acme_manager.admin_cli.resources.preflight import print_findings
 
 MISSING_ROUTE_STATUSES = {HTTPStatus.NOT_FOUND, HTTPStatus.METHOD_NOT_ALLOWED}
 

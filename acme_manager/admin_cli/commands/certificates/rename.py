@@ -8,19 +8,19 @@ from typing import Any
 
 import click
 
-from acme_manager.admin_cli.client import ApiClient, JsonObject
-from acme_manager.admin_cli.command import command
+from acme_manager.admin_cli.api.client import ApiClient, JsonObject
+from acme_manager.admin_cli.api.session import Session
 from acme_manager.admin_cli.commands.certificates.lookup import (
     CertificateRef,
     certificate_argument,
     find_certificate,
     format_certificate_command,
 )
-from acme_manager.admin_cli.confirmation import confirm_action, confirmation_options
-from acme_manager.admin_cli.errors import ApiError, CliError, InvalidInput
-from acme_manager.admin_cli.impact import is_noteworthy
-from acme_manager.admin_cli.output import print_note
-from acme_manager.admin_cli.session import Session
+from acme_manager.admin_cli.local_io.output import print_note
+from acme_manager.admin_cli.messages.errors import ApiError, CliError, InvalidInput
+from acme_manager.admin_cli.parsing.command import command
+from acme_manager.admin_cli.prompts.confirmation import confirm_action, confirmation_options
+from acme_manager.admin_cli.resources.impact import is_noteworthy
 
 
 @command("rename", examples="acme-manager certificate rename www.example.com website")

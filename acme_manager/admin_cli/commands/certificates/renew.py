@@ -7,8 +7,8 @@ from typing import Any
 
 import click
 
-from acme_manager.admin_cli.client import ORDER_TIMEOUT_SECONDS, ApiClient
-from acme_manager.admin_cli.command import command
+from acme_manager.admin_cli.api.client import ORDER_TIMEOUT_SECONDS, ApiClient
+from acme_manager.admin_cli.api.session import Session
 from acme_manager.admin_cli.commands.certificates.lookup import (
     CertificateRef,
     find_certificate,
@@ -21,22 +21,22 @@ from acme_manager.admin_cli.commands.certificates.preflight import (
     check_renewal,
     print_check_report,
 )
-from acme_manager.admin_cli.confirmation import (
-    allow_in_use_option,
-    reject_lost_names,
-)
-from acme_manager.admin_cli.errors import ApiError, CliError, ExitCode, InvalidInput, NoAccess
-from acme_manager.admin_cli.impact import describe_impact
-from acme_manager.admin_cli.object_names import format_id
-from acme_manager.admin_cli.output import (
+from acme_manager.admin_cli.local_io.output import (
     can_prompt,
     confirm,
     print_line,
     print_note,
     show_progress,
 )
-from acme_manager.admin_cli.session import Session
-from acme_manager.admin_cli.text import format_command
+from acme_manager.admin_cli.messages.errors import ApiError, CliError, ExitCode, InvalidInput, NoAccess
+from acme_manager.admin_cli.messages.text import format_command
+from acme_manager.admin_cli.parsing.command import command
+from acme_manager.admin_cli.parsing.object_names import format_id
+from acme_manager.admin_cli.prompts.confirmation import (
+    allow_in_use_option,
+    reject_lost_names,
+)
+from acme_manager.admin_cli.resources.impact import describe_impact
 
 
 @command(

@@ -7,8 +7,8 @@ from typing import Any
 
 import click
 
-from acme_manager.admin_cli.client import ORDER_TIMEOUT_SECONDS, ApiClient, JsonObject
-from acme_manager.admin_cli.command import command
+from acme_manager.admin_cli.api.client import ORDER_TIMEOUT_SECONDS, ApiClient, JsonObject
+from acme_manager.admin_cli.api.session import Session
 from acme_manager.admin_cli.commands.certificates.lookup import (
     CertificateRef,
 )
@@ -31,15 +31,15 @@ from acme_manager.admin_cli.commands.certificates.settings import (
     warn_about_zero_renewal_days,
 )
 from acme_manager.admin_cli.declarative.model import NEW_CERTIFICATE_DEFAULTS
-from acme_manager.admin_cli.errors import InvalidInput
-from acme_manager.admin_cli.object_names import split_owner, split_owner_of_address
-from acme_manager.admin_cli.output import (
+from acme_manager.admin_cli.local_io.output import (
     ask_yes_or_no,
     can_prompt,
     confirm,
     print_note,
 )
-from acme_manager.admin_cli.session import Session
+from acme_manager.admin_cli.messages.errors import InvalidInput
+from acme_manager.admin_cli.parsing.command import command
+from acme_manager.admin_cli.parsing.object_names import split_owner, split_owner_of_address
 
 _SPIFFE_SCHEME = "spiffe://"
 

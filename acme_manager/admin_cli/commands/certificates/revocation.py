@@ -7,8 +7,9 @@ from typing import Any
 
 import click
 
-from acme_manager.admin_cli.client import ORDER_TIMEOUT_SECONDS, JsonObject
-from acme_manager.admin_cli.command import command
+from acme_manager.admin_cli.api.client import ORDER_TIMEOUT_SECONDS, JsonObject
+from acme_manager.admin_cli.api.session import Session
+from acme_manager.admin_cli.api.waiting import poll
 from acme_manager.admin_cli.commands.access.token import find_token_id
 from acme_manager.admin_cli.commands.certificates.lookup import (
     CertificateRef,
@@ -17,21 +18,20 @@ from acme_manager.admin_cli.commands.certificates.lookup import (
     find_deleted_certificate,
     format_certificate_command,
 )
-from acme_manager.admin_cli.confirmation import (
+from acme_manager.admin_cli.local_io.output import print_note, show_progress
+from acme_manager.admin_cli.messages.errors import ApiError, CliError, ExitCode, InvalidInput
+from acme_manager.admin_cli.messages.text import describe_token, format_command
+from acme_manager.admin_cli.parsing.command import command
+from acme_manager.admin_cli.parsing.object_names import format_id
+from acme_manager.admin_cli.parsing.options import list_option, no_wait_option, reason_option
+from acme_manager.admin_cli.prompts.confirmation import (
     IRREVERSIBLE,
     confirm_action,
     confirmation_options,
     request_impacts,
     require_existing,
 )
-from acme_manager.admin_cli.deleted_certificates import find_deleted_certificates
-from acme_manager.admin_cli.errors import ApiError, CliError, ExitCode, InvalidInput
-from acme_manager.admin_cli.object_names import format_id
-from acme_manager.admin_cli.options import list_option, no_wait_option, reason_option
-from acme_manager.admin_cli.output import print_note, show_progress
-from acme_manager.admin_cli.session import Session
-from acme_manager.admin_cli.text import describe_token, format_command
-from acme_manager.admin_cli.waiting import poll
+from acme_manager.admin_cli.resources.deleted_certificates import find_deleted_certificates
 
 _REVOCATION_GRACE_SECONDS = 120
 _DEPLOYMENT_TIMEOUT_SECONDS = 30.0  # a connected agent needs a few seconds

@@ -7,16 +7,16 @@ from typing import Any
 
 import click
 
-from acme_manager.admin_cli.client import JsonObject
+from acme_manager.admin_cli.api.client import JsonObject
 from acme_manager.admin_cli.declarative.model import CERTIFICATE
-from acme_manager.admin_cli.durations import DAYS, convert_day_range
-from acme_manager.admin_cli.errors import InvalidInput
-from acme_manager.admin_cli.files import read_input_file
-from acme_manager.admin_cli.options import combine_options, list_option, new_key_type_option, omit_unset
-from acme_manager.admin_cli.output import (
+from acme_manager.admin_cli.local_io.files import read_input_file
+from acme_manager.admin_cli.local_io.output import (
     print_note,
 )
-from acme_manager.admin_cli.x509 import check_csr
+from acme_manager.admin_cli.local_io.x509 import check_csr
+from acme_manager.admin_cli.messages.errors import InvalidInput
+from acme_manager.admin_cli.parsing.durations import DAYS, convert_day_range
+from acme_manager.admin_cli.parsing.options import combine_options, list_option, new_key_type_option, omit_unset
 
 SETTING_FIELDS = ("csr", "renewal_note", *(field.api_key for field in CERTIFICATE.fields if field.key != "owner"))
 CLEARABLE_SETTINGS = ("csr", "days", "profile", "renewal-days", "dns-challenge", "http-challenge", "labels")

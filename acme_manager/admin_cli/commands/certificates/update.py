@@ -9,8 +9,8 @@ from typing import Any
 
 import click
 
-from acme_manager.admin_cli.client import ORDER_TIMEOUT_SECONDS, ApiClient, JsonObject
-from acme_manager.admin_cli.command import command
+from acme_manager.admin_cli.api.client import ORDER_TIMEOUT_SECONDS, ApiClient, JsonObject
+from acme_manager.admin_cli.api.session import Session
 from acme_manager.admin_cli.commands.certificates.lookup import (
     CertificateNotFound,
     CertificateRef,
@@ -34,7 +34,15 @@ from acme_manager.admin_cli.commands.certificates.settings import (
     skip_checks_option,
     warn_about_zero_renewal_days,
 )
-from acme_manager.admin_cli.confirmation import (
+from acme_manager.admin_cli.local_io.output import (
+    ask_yes_or_no,
+    can_prompt,
+    print_note,
+)
+from acme_manager.admin_cli.messages.errors import CliError, InvalidInput
+from acme_manager.admin_cli.parsing.command import command
+from acme_manager.admin_cli.parsing.options import edit_domains, list_option, omit_unset
+from acme_manager.admin_cli.prompts.confirmation import (
     IRREVERSIBLE,
     confirm_action,
     confirm_update,
@@ -43,16 +51,8 @@ from acme_manager.admin_cli.confirmation import (
     end_if_dry_run,
     request_impacts,
 )
-from acme_manager.admin_cli.errors import CliError, InvalidInput
-from acme_manager.admin_cli.impact import DEFAULT_KEY_TYPE, is_noteworthy
-from acme_manager.admin_cli.labels import edit_labels
-from acme_manager.admin_cli.options import edit_domains, list_option, omit_unset
-from acme_manager.admin_cli.output import (
-    ask_yes_or_no,
-    can_prompt,
-    print_note,
-)
-from acme_manager.admin_cli.session import Session
+from acme_manager.admin_cli.resources.impact import DEFAULT_KEY_TYPE, is_noteworthy
+from acme_manager.admin_cli.resources.labels import edit_labels
 from acme_manager.common.portable.labels import split_labels
 from acme_manager.common.portable.object_ids import name_after_domain
 

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import click
 
-from acme_manager.admin_cli.advice import format_remedy
-from acme_manager.admin_cli.client import build_path
-from acme_manager.admin_cli.command import Group
+from acme_manager.admin_cli.api.client import build_path
+from acme_manager.admin_cli.api.session import Session
 from acme_manager.admin_cli.commands.issuers import dns_credentials
 from acme_manager.admin_cli.commands.issuers.stored_settings import print_test_result, request_test
-from acme_manager.admin_cli.errors import CliError, InvalidInput
-from acme_manager.admin_cli.options import search_argument
-from acme_manager.admin_cli.output import print_json, print_section
-from acme_manager.admin_cli.session import Session
+from acme_manager.admin_cli.local_io.output import print_json, print_section
+from acme_manager.admin_cli.messages.advice import format_remedy
+from acme_manager.admin_cli.messages.errors import CliError, InvalidInput
+from acme_manager.admin_cli.parsing.command import Group
+from acme_manager.admin_cli.parsing.options import search_argument
 
 group = Group(
     "dns",

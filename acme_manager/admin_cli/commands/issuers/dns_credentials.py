@@ -7,14 +7,11 @@ from typing import Any
 
 import click
 
-from acme_manager.admin_cli.client import JsonObject
-from acme_manager.admin_cli.command import command
+from acme_manager.admin_cli.api.client import JsonObject
+from acme_manager.admin_cli.api.session import Session
 from acme_manager.admin_cli.commands.issuers.stored_settings import SettingsCollection, force_option, no_test_option
-from acme_manager.admin_cli.confirmation import confirm_action, confirmation_options, describe_changes, request_impacts
-from acme_manager.admin_cli.errors import InvalidInput
-from acme_manager.admin_cli.files import STANDARD_STREAM, read_multiline_secret
-from acme_manager.admin_cli.options import combine_options, edit_domains, list_option
-from acme_manager.admin_cli.output import (
+from acme_manager.admin_cli.local_io.files import STANDARD_STREAM, read_multiline_secret
+from acme_manager.admin_cli.local_io.output import (
     Colored,
     Columns,
     can_prompt,
@@ -23,8 +20,16 @@ from acme_manager.admin_cli.output import (
     print_section,
     read_secret,
 )
-from acme_manager.admin_cli.session import Session
-from acme_manager.admin_cli.text import escape_control_characters, format_command, format_relative_time
+from acme_manager.admin_cli.messages.errors import InvalidInput
+from acme_manager.admin_cli.messages.text import escape_control_characters, format_command, format_relative_time
+from acme_manager.admin_cli.parsing.command import command
+from acme_manager.admin_cli.parsing.options import combine_options, edit_domains, list_option
+from acme_manager.admin_cli.prompts.confirmation import (
+    confirm_action,
+    confirmation_options,
+    describe_changes,
+    request_impacts,
+)
 
 CREDENTIALS = SettingsCollection("DNS credentials", "dns", ("dns", "credentials"), "dns_credentials")
 

@@ -4,21 +4,11 @@ from __future__ import annotations
 
 import click
 
-from acme_manager.admin_cli.client import JsonObject, build_path
-from acme_manager.admin_cli.command import Group
+from acme_manager.admin_cli.api.client import JsonObject, build_path
+from acme_manager.admin_cli.api.session import Session
 from acme_manager.admin_cli.commands.issuers import issuer_settings
-from acme_manager.admin_cli.confirmation import (
-    IRREVERSIBLE,
-    confirm_action,
-    confirmation_options,
-    request_impacts,
-    require_existing,
-)
-from acme_manager.admin_cli.errors import CliError, InvalidInput
-from acme_manager.admin_cli.files import read_pem_blocks
-from acme_manager.admin_cli.object_names import format_id
-from acme_manager.admin_cli.options import limit_option, output_option, search_argument
-from acme_manager.admin_cli.output import (
+from acme_manager.admin_cli.local_io.files import read_pem_blocks
+from acme_manager.admin_cli.local_io.output import (
     Colored,
     Columns,
     print_fields,
@@ -27,9 +17,19 @@ from acme_manager.admin_cli.output import (
     print_or_save,
     print_section,
 )
-from acme_manager.admin_cli.session import Session
-from acme_manager.admin_cli.text import format_command, format_count, format_relative_time, format_time
-from acme_manager.admin_cli.x509 import decode_pem, parse_certificate
+from acme_manager.admin_cli.local_io.x509 import decode_pem, parse_certificate
+from acme_manager.admin_cli.messages.errors import CliError, InvalidInput
+from acme_manager.admin_cli.messages.text import format_command, format_count, format_relative_time, format_time
+from acme_manager.admin_cli.parsing.command import Group
+from acme_manager.admin_cli.parsing.object_names import format_id
+from acme_manager.admin_cli.parsing.options import limit_option, output_option, search_argument
+from acme_manager.admin_cli.prompts.confirmation import (
+    IRREVERSIBLE,
+    confirm_action,
+    confirmation_options,
+    request_impacts,
+    require_existing,
+)
 from acme_manager.common.portable.existing_root import OFFLINE_REVOCATION_ADVICE
 
 _ROOT_COLUMNS: Columns = {

@@ -9,28 +9,28 @@ from typing import Any
 
 import click
 
-from acme_manager.admin_cli.client import JsonObject, build_path
-from acme_manager.admin_cli.command import command
+from acme_manager.admin_cli.api.client import JsonObject, build_path
+from acme_manager.admin_cli.api.session import Session
 from acme_manager.admin_cli.commands.issuers.stored_settings import (
     SettingsCollection,
     force_option,
     no_test_option,
     print_test_result,
 )
-from acme_manager.admin_cli.confirmation import (
+from acme_manager.admin_cli.declarative.model import ISSUER
+from acme_manager.admin_cli.local_io.files import read_pem_blocks
+from acme_manager.admin_cli.local_io.output import read_secret
+from acme_manager.admin_cli.messages.errors import InvalidInput
+from acme_manager.admin_cli.messages.text import format_count
+from acme_manager.admin_cli.parsing.command import command
+from acme_manager.admin_cli.parsing.options import combine_options, list_option, omit_unset
+from acme_manager.admin_cli.prompts.confirmation import (
     confirm_action,
     confirm_update,
     confirmation_options,
     describe_changes,
     request_impacts,
 )
-from acme_manager.admin_cli.declarative.model import ISSUER
-from acme_manager.admin_cli.errors import InvalidInput
-from acme_manager.admin_cli.files import read_pem_blocks
-from acme_manager.admin_cli.options import combine_options, list_option, omit_unset
-from acme_manager.admin_cli.output import read_secret
-from acme_manager.admin_cli.session import Session
-from acme_manager.admin_cli.text import format_count
 from acme_manager.common.portable.existing_root import CRL_REMINDER, EXISTING_ROOT_INSTRUCTIONS, Instruction
 
 _ISSUERS = SettingsCollection("issuer", "issuer", ("issuers",), "issuers")

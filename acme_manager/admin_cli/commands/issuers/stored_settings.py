@@ -6,12 +6,12 @@ from typing import NamedTuple
 
 import click
 
-from acme_manager.admin_cli.client import JsonObject, build_path
-from acme_manager.admin_cli.confirmation import IRREVERSIBLE, confirm_action, request_impacts
-from acme_manager.admin_cli.errors import ApiError, CliError, ExitCode
-from acme_manager.admin_cli.output import print_json, print_note, show_progress
-from acme_manager.admin_cli.session import Session
-from acme_manager.admin_cli.text import escape_control_characters, format_command
+from acme_manager.admin_cli.api.client import JsonObject, build_path
+from acme_manager.admin_cli.api.session import Session
+from acme_manager.admin_cli.local_io.output import print_json, print_note, show_progress
+from acme_manager.admin_cli.messages.errors import ApiError, CliError, ExitCode
+from acme_manager.admin_cli.messages.text import escape_control_characters, format_command
+from acme_manager.admin_cli.prompts.confirmation import IRREVERSIBLE, confirm_action, request_impacts
 
 _TEST_TIMEOUT_SECONDS = 120.0
 

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import click
 
-from acme_manager.admin_cli.client import JsonObject
-from acme_manager.admin_cli.command import Group, complete_context_name
-from acme_manager.admin_cli.confirmation import (
+from acme_manager.admin_cli.api.client import JsonObject
+from acme_manager.admin_cli.api.contexts import CONTEXT_VARIABLE, Context, ContextStore
+from acme_manager.admin_cli.api.session import Session
+from acme_manager.admin_cli.local_io.output import Columns, print_fields, print_json, print_note
+from acme_manager.admin_cli.messages.errors import ApiError, ExitCode, NoAccess
+from acme_manager.admin_cli.parsing.command import Group, complete_context_name
+from acme_manager.admin_cli.prompts.confirmation import (
     confirm_action,
     confirmation_options,
 )
-from acme_manager.admin_cli.contexts import CONTEXT_VARIABLE, Context, ContextStore
-from acme_manager.admin_cli.errors import ApiError, ExitCode, NoAccess
-from acme_manager.admin_cli.output import Columns, print_fields, print_json, print_note
-from acme_manager.admin_cli.session import Session
 from acme_manager.common.portable.object_ids import DEFAULT_OWNER
 
 group = Group(

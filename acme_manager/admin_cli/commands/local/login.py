@@ -12,11 +12,9 @@ from urllib.parse import urlsplit
 
 import click
 
-from acme_manager.admin_cli.client import AnonymousClient
-from acme_manager.admin_cli.command import command
-from acme_manager.admin_cli.commands.local.context import describe_identity
-from acme_manager.admin_cli.connection import Connection, UntrustedServer
-from acme_manager.admin_cli.contexts import (
+from acme_manager.admin_cli.api.client import AnonymousClient
+from acme_manager.admin_cli.api.connection import Connection, UntrustedServer
+from acme_manager.admin_cli.api.contexts import (
     CONTEXT_VARIABLE,
     DEFAULT_SERVER_PORT,
     Context,
@@ -24,10 +22,19 @@ from acme_manager.admin_cli.contexts import (
     parse_pins,
     parse_server_urls,
 )
-from acme_manager.admin_cli.errors import ApiError, InvalidInput, NoAccess
-from acme_manager.admin_cli.output import can_prompt, confirm, print_fields, print_json, print_note, read_secret
-from acme_manager.admin_cli.session import Session
-from acme_manager.admin_cli.text import format_time_with_distance
+from acme_manager.admin_cli.api.session import Session
+from acme_manager.admin_cli.commands.local.context import describe_identity
+from acme_manager.admin_cli.local_io.output import (
+    can_prompt,
+    confirm,
+    print_fields,
+    print_json,
+    print_note,
+    read_secret,
+)
+from acme_manager.admin_cli.messages.errors import ApiError, InvalidInput, NoAccess
+from acme_manager.admin_cli.messages.text import format_time_with_distance
+from acme_manager.admin_cli.parsing.command import command
 from acme_manager.common.portable.no_proxy import is_local_host
 
 _OVERRIDING_VARIABLES = (CONTEXT_VARIABLE, "ACME_MANAGER_URL", "ACME_MANAGER_API_KEY", "ACME_MANAGER_TOKEN")

@@ -6,8 +6,8 @@ import click
 from click.shell_completion import get_completion_class
 
 from acme_manager import __version__
-from acme_manager.admin_cli.command import command
-from acme_manager.admin_cli.session import Session
+from acme_manager.admin_cli.api.session import Session
+from acme_manager.admin_cli.parsing.command import command
 
 
 def render_completion_script(shell: str, root: click.Command) -> str:

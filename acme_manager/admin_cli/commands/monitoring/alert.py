@@ -7,21 +7,26 @@ from urllib.parse import parse_qsl, urlsplit
 
 import click
 
-from acme_manager.admin_cli.advice import format_remedy
-from acme_manager.admin_cli.client import JsonObject, build_path
-from acme_manager.admin_cli.command import Group
+from acme_manager.admin_cli.api.client import JsonObject, build_path
+from acme_manager.admin_cli.api.session import Session
 from acme_manager.admin_cli.commands.certificates.lookup import (
     CertificateRef,
     complete_certificate_command,
     format_certificate_command,
 )
-from acme_manager.admin_cli.durations import Duration
-from acme_manager.admin_cli.errors import CliError
-from acme_manager.admin_cli.object_names import format_id, format_owner
-from acme_manager.admin_cli.options import limit_option, search_argument
-from acme_manager.admin_cli.output import Columns, color_by_severity, print_fields, print_json, print_line
-from acme_manager.admin_cli.session import Session
-from acme_manager.admin_cli.text import format_command, format_count, format_relative_time, format_time_with_distance
+from acme_manager.admin_cli.local_io.output import Columns, color_by_severity, print_fields, print_json, print_line
+from acme_manager.admin_cli.messages.advice import format_remedy
+from acme_manager.admin_cli.messages.errors import CliError
+from acme_manager.admin_cli.messages.text import (
+    format_command,
+    format_count,
+    format_relative_time,
+    format_time_with_distance,
+)
+from acme_manager.admin_cli.parsing.command import Group
+from acme_manager.admin_cli.parsing.durations import Duration
+from acme_manager.admin_cli.parsing.object_names import format_id, format_owner
+from acme_manager.admin_cli.parsing.options import limit_option, search_argument
 from acme_manager.common.portable.object_ids import DEFAULT_OWNER
 
 _MAX_SUMMARIZED_CERTIFICATES = 3

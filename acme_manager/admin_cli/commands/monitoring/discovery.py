@@ -7,20 +7,10 @@ from typing import Any
 
 import click
 
-from acme_manager.admin_cli.client import build_path
-from acme_manager.admin_cli.command import Base64IdArgument, Group
-from acme_manager.admin_cli.confirmation import confirm_action, confirmation_options
-from acme_manager.admin_cli.errors import InvalidInput
-from acme_manager.admin_cli.files import STANDARD_STREAM, read_input_file
-from acme_manager.admin_cli.object_names import format_id, format_owner
-from acme_manager.admin_cli.options import (
-    csv_option,
-    expires_within_option,
-    limit_option,
-    parse_future_time_option,
-    search_argument,
-)
-from acme_manager.admin_cli.output import (
+from acme_manager.admin_cli.api.client import build_path
+from acme_manager.admin_cli.api.session import Session
+from acme_manager.admin_cli.local_io.files import STANDARD_STREAM, read_input_file
+from acme_manager.admin_cli.local_io.output import (
     Columns,
     color_by_severity,
     print_fields,
@@ -28,8 +18,23 @@ from acme_manager.admin_cli.output import (
     print_or_save,
     print_section,
 )
-from acme_manager.admin_cli.session import Session
-from acme_manager.admin_cli.text import format_count, format_relative_time, format_time, format_time_with_distance
+from acme_manager.admin_cli.messages.errors import InvalidInput
+from acme_manager.admin_cli.messages.text import (
+    format_count,
+    format_relative_time,
+    format_time,
+    format_time_with_distance,
+)
+from acme_manager.admin_cli.parsing.command import Base64IdArgument, Group
+from acme_manager.admin_cli.parsing.object_names import format_id, format_owner
+from acme_manager.admin_cli.parsing.options import (
+    csv_option,
+    expires_within_option,
+    limit_option,
+    parse_future_time_option,
+    search_argument,
+)
+from acme_manager.admin_cli.prompts.confirmation import confirm_action, confirmation_options
 from acme_manager.common.portable.key_types import normalize_key_type
 
 _COLUMNS: Columns = {

@@ -8,42 +8,48 @@ from typing import Any
 
 import click
 
-from acme_manager.admin_cli.address_confirmation import (
-    confirm_address_option,
-    send_with_address_confirmation,
-)
-from acme_manager.admin_cli.advice import format_remedy
-from acme_manager.admin_cli.client import ApiClient, JsonObject, build_path
-from acme_manager.admin_cli.command import Group
+from acme_manager.admin_cli.api.client import ApiClient, JsonObject, build_path
+from acme_manager.admin_cli.api.session import Session
+from acme_manager.admin_cli.api.waiting import poll
 from acme_manager.admin_cli.commands.certificates.lookup import certificate_argument, find_certificate
-from acme_manager.admin_cli.confirmation import confirm_action, confirmation_options
-from acme_manager.admin_cli.errors import CliError, ExitCode, InvalidInput
-from acme_manager.admin_cli.files import read_csv_file
-from acme_manager.admin_cli.lan_names import (
-    describe_lan_names,
-    list_unconfirmed_addresses,
-    preview_lan_names,
-    send_confirmation,
-)
-from acme_manager.admin_cli.object_names import (
-    format_id,
-    format_owner,
-    format_with_owner,
-    split_owner,
-    split_owner_of_address,
-)
-from acme_manager.admin_cli.options import combine_options, limit_option, no_wait_option, omit_unset, search_argument
-from acme_manager.admin_cli.output import (
+from acme_manager.admin_cli.local_io.files import read_csv_file
+from acme_manager.admin_cli.local_io.output import (
     Columns,
     print_fields,
     print_note,
     print_section,
     show_progress,
 )
-from acme_manager.admin_cli.session import Session
-from acme_manager.admin_cli.status import format_health, merge_status_columns, merge_status_fields
-from acme_manager.admin_cli.text import format_count, format_relative_time, format_time_with_distance
-from acme_manager.admin_cli.waiting import poll
+from acme_manager.admin_cli.messages.advice import format_remedy
+from acme_manager.admin_cli.messages.errors import CliError, ExitCode, InvalidInput
+from acme_manager.admin_cli.messages.text import format_count, format_relative_time, format_time_with_distance
+from acme_manager.admin_cli.parsing.command import Group
+from acme_manager.admin_cli.parsing.object_names import (
+    format_id,
+    format_owner,
+    format_with_owner,
+    split_owner,
+    split_owner_of_address,
+)
+from acme_manager.admin_cli.parsing.options import (
+    combine_options,
+    limit_option,
+    no_wait_option,
+    omit_unset,
+    search_argument,
+)
+from acme_manager.admin_cli.prompts.address_confirmation import (
+    confirm_address_option,
+    send_with_address_confirmation,
+)
+from acme_manager.admin_cli.prompts.confirmation import confirm_action, confirmation_options
+from acme_manager.admin_cli.prompts.lan_names import (
+    describe_lan_names,
+    list_unconfirmed_addresses,
+    preview_lan_names,
+    send_confirmation,
+)
+from acme_manager.admin_cli.resources.status import format_health, merge_status_columns, merge_status_fields
 
 _ID_PATTERN = re.compile("[0-9a-f]{20}")
 _CHECK_TIMEOUT_SECONDS = 90.0

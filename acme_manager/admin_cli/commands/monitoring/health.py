@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import click
 
-from acme_manager.admin_cli.client import JsonObject
-from acme_manager.admin_cli.command import command
-from acme_manager.admin_cli.options import limit_option
-from acme_manager.admin_cli.output import Columns
-from acme_manager.admin_cli.session import Session
-from acme_manager.admin_cli.status import format_health, merge_status_columns
-from acme_manager.admin_cli.text import format_relative_time
+from acme_manager.admin_cli.api.client import JsonObject
+from acme_manager.admin_cli.api.session import Session
+from acme_manager.admin_cli.local_io.output import Columns
+from acme_manager.admin_cli.messages.text import format_relative_time
+from acme_manager.admin_cli.parsing.command import command
+from acme_manager.admin_cli.parsing.options import limit_option
+from acme_manager.admin_cli.resources.status import format_health, merge_status_columns
 
 
 def _describe_reasons(problem: JsonObject) -> str:

@@ -9,20 +9,10 @@ from typing import Any
 
 import click
 
-from acme_manager.admin_cli.client import JsonObject, build_path
-from acme_manager.admin_cli.command import Group
-from acme_manager.admin_cli.confirmation import (
-    confirm_action,
-    confirmation_options,
-    describe_changes,
-    dry_run_option,
-    end_if_dry_run,
-)
-from acme_manager.admin_cli.durations import Duration
-from acme_manager.admin_cli.errors import ApiError, CliError, ExitCode, InvalidInput
-from acme_manager.admin_cli.files import STANDARD_STREAM, EmptySecret, read_secret_file
-from acme_manager.admin_cli.options import combine_options, list_option, omit_unset
-from acme_manager.admin_cli.output import (
+from acme_manager.admin_cli.api.client import JsonObject, build_path
+from acme_manager.admin_cli.api.session import Session
+from acme_manager.admin_cli.local_io.files import STANDARD_STREAM, EmptySecret, read_secret_file
+from acme_manager.admin_cli.local_io.output import (
     Colored,
     Columns,
     can_prompt,
@@ -30,8 +20,18 @@ from acme_manager.admin_cli.output import (
     read_secret,
     show_progress,
 )
-from acme_manager.admin_cli.session import Session
-from acme_manager.admin_cli.text import format_command, format_relative_time
+from acme_manager.admin_cli.messages.errors import ApiError, CliError, ExitCode, InvalidInput
+from acme_manager.admin_cli.messages.text import format_command, format_relative_time
+from acme_manager.admin_cli.parsing.command import Group
+from acme_manager.admin_cli.parsing.durations import Duration
+from acme_manager.admin_cli.parsing.options import combine_options, list_option, omit_unset
+from acme_manager.admin_cli.prompts.confirmation import (
+    confirm_action,
+    confirmation_options,
+    describe_changes,
+    dry_run_option,
+    end_if_dry_run,
+)
 
 _TEST_TIMEOUT_SECONDS = 120.0
 _SETTING_FIELDS = ("type", "min_severity", "owners", "quiet_hours", "timezone", "delay_seconds", "digest")

@@ -7,14 +7,14 @@ from http import HTTPStatus
 
 import click
 
-from acme_manager.admin_cli.client import ApiClient, JsonObject
-from acme_manager.admin_cli.command import command
+from acme_manager.admin_cli.api.client import ApiClient, JsonObject
+from acme_manager.admin_cli.api.session import Session
 from acme_manager.admin_cli.commands.monitoring.alert import print_alert
-from acme_manager.admin_cli.errors import ApiError, ExitCode
-from acme_manager.admin_cli.object_names import format_id
-from acme_manager.admin_cli.output import Colored, color_by_severity, print_fields, print_json, print_line
-from acme_manager.admin_cli.session import Session
-from acme_manager.admin_cli.text import format_count, format_time, format_time_with_distance
+from acme_manager.admin_cli.local_io.output import Colored, color_by_severity, print_fields, print_json, print_line
+from acme_manager.admin_cli.messages.errors import ApiError, ExitCode
+from acme_manager.admin_cli.messages.text import format_count, format_time, format_time_with_distance
+from acme_manager.admin_cli.parsing.command import command
+from acme_manager.admin_cli.parsing.object_names import format_id
 
 _MAX_PRINTED_ALERTS = 10
 _MIN_DATED_OUTAGE_AGE = timedelta(minutes=1)  # the server reports the present for an unknown start

@@ -12,8 +12,8 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key, pkcs12
 
-from acme_manager.admin_cli import client
-from acme_manager.admin_cli.client import ApiClient
+from acme_manager.admin_cli.api import client
+from acme_manager.admin_cli.api.client import ApiClient
 from acme_manager.common.errors import IssuanceFailed, StorageUnavailable
 from acme_manager.domain.certificates.names import derive_certificate_name
 from tests.integration.site import case
@@ -382,7 +382,7 @@ async def test_audit_entry_is_one_line_with_details_on_request():
 
 async def test_audit_list_names_alerts_and_takes_today_and_yesterday(monkeypatch):
     async with open_cli() as cli, audited(cli.scene):
-        monkeypatch.setattr("acme_manager.admin_cli.options.get_current_time", cli.scene.services.clock.now)
+        monkeypatch.setattr("acme_manager.admin_cli.parsing.options.get_current_time", cli.scene.services.clock.now)
         cli.scene.services.audit.record_system_action("problem.begin", None, detail="The CA is unavailable")
         for options in ("--since today --through today", "--since Yesterday --action alert.open"):
             output = await cli.text(f"audit list {options}")

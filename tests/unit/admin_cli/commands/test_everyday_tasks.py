@@ -21,7 +21,7 @@ REQUEST = "certificate request default/nas.example.com b.example.com --issuer te
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("is_manual", [True, False])
 async def test_removed_name_is_an_outage_only_for_scripts(monkeypatch, is_manual):
-    for module in ("client", "commands.certificates.download"):
+    for module in ("api.client", "commands.certificates.download"):
         monkeypatch.setattr(f"acme_manager.admin_cli.{module}.can_prompt", lambda: is_manual, raising=False)
     async with open_cli() as cli:
         await cli.run(REQUEST)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from acme_manager.admin_cli.declarative import impacts
-from acme_manager.admin_cli.errors import ApiError
+from acme_manager.admin_cli.messages.errors import ApiError
 from tests.unit.admin_cli.declarative.sample_host import FILE, report_host
 from tests.unit.admin_cli.declarative.site import open_site
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shlex
 
-from acme_manager.admin_cli import deleted_certificates
+from acme_manager.admin_cli.resources import deleted_certificates
 from tests.unit.admin_cli.declarative.site import open_site
 
 

@@ -9,7 +9,7 @@ import pytest
 from acme_manager.admin_cli.declarative import server_check
 from acme_manager.admin_cli.declarative.mistakes import InvalidFile
 from acme_manager.admin_cli.declarative.sources import read_declarations
-from acme_manager.admin_cli.errors import InvalidInput
+from acme_manager.admin_cli.messages.errors import InvalidInput
 from acme_manager.domain.certificates.certificate import Certificate
 from tests.unit.admin_cli.declarative.site import open_site
 from tests.unit.server.services.harness import token_params

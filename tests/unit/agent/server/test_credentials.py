@@ -17,7 +17,7 @@ import trustme
 from prometheus_client import CollectorRegistry
 from structlog.testing import capture_logs
 
-from acme_manager.admin_cli.contexts import parse_server_urls
+from acme_manager.admin_cli.api.contexts import parse_server_urls
 from acme_manager.agent.flags import AgentFlags
 from acme_manager.agent.run.runner import AgentRunner
 from acme_manager.agent.server.connection import ServerConnectionSettings

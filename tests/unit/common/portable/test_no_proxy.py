@@ -7,7 +7,7 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from acme_manager.admin_cli.connection import _select_proxy
+from acme_manager.admin_cli.api.connection import _select_proxy
 from acme_manager.common.net.proxy_config import select_proxy_for_url
 from acme_manager.shipped_plugin import proxy_handlers
 

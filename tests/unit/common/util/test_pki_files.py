@@ -24,9 +24,9 @@ from cryptography.hazmat.primitives.serialization import (
     pkcs12,
 )
 
-from acme_manager.admin_cli import connection
-from acme_manager.admin_cli.errors import InvalidInput
-from acme_manager.admin_cli.files import read_pem_blocks
+from acme_manager.admin_cli.api import connection
+from acme_manager.admin_cli.local_io.files import read_pem_blocks
+from acme_manager.admin_cli.messages.errors import InvalidInput
 from acme_manager.agent.discovery.importable import scan_for_certificates
 from acme_manager.agent.flags import AgentFlags
 from acme_manager.agent.monitoring import metrics as agent_metrics

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import yaml
 
-from acme_manager.admin_cli import text as cli_text
+from acme_manager.admin_cli.messages import text as cli_text
 from acme_manager.agent.config_file.load import load_agent_config
 from acme_manager.agent.run.plan.diff import digest_configured_settings, find_differing_fields
 from acme_manager.agent.server.client import build_request_params

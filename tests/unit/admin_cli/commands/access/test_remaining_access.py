@@ -55,7 +55,7 @@ async def test_host_removal_names_the_token_that_stays():
 @pytest.mark.exhaustive
 @pytest.mark.parametrize(("option", "answer", "is_kept"), [("", True, False), ("", False, True), ("--yes", True, True)])
 async def test_host_removal_asks_about_the_token(monkeypatch, option, answer, is_kept):
-    for module in ("commands.host", "output"):
+    for module in ("commands.hosts.host", "local_io.output"):
         monkeypatch.setattr(f"acme_manager.admin_cli.{module}.can_prompt", lambda: True)
     monkeypatch.setattr("click.confirm", lambda question, **_: answer or question.startswith("Remove"))
     async with open_cli() as cli:
@@ -67,7 +67,7 @@ async def test_host_removal_asks_about_the_token(monkeypatch, option, answer, is
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("is_agent_gone", [True, False])
 async def test_host_removal_keeps_the_token_of_an_active_agent_by_default(monkeypatch, is_agent_gone):
-    for module in ("commands.host", "output"):
+    for module in ("commands.hosts.host", "local_io.output"):
         monkeypatch.setattr(f"acme_manager.admin_cli.{module}.can_prompt", lambda: True)
     monkeypatch.setattr("click.confirm", lambda question, default=False, **_: default or question.startswith("Remove"))
     evaluator = "acme_manager.server.services.hosts.status.evaluator.HostEvaluator"
@@ -80,7 +80,7 @@ async def test_host_removal_keeps_the_token_of_an_active_agent_by_default(monkey
 
 @pytest.mark.exhaustive
 async def test_host_removal_revokes_a_shared_token_only_by_choice(monkeypatch):
-    for module in ("commands.host", "output"):
+    for module in ("commands.hosts.host", "local_io.output"):
         monkeypatch.setattr(f"acme_manager.admin_cli.{module}.can_prompt", lambda: True)
     monkeypatch.setattr("click.confirm", lambda *_, **__: True)
     async with open_cli() as cli:

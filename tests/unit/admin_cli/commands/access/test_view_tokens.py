@@ -64,7 +64,7 @@ async def test_revocation_succeeds_if_the_first_use_is_recorded_during_the_quest
             trio.from_thread.run(cli.scene.services.activity.fetches.flush)
             return True
 
-        monkeypatch.setattr("acme_manager.admin_cli.output.can_prompt", lambda: True)
+        monkeypatch.setattr("acme_manager.admin_cli.local_io.output.can_prompt", lambda: True)
         monkeypatch.setattr(click, "confirm", agree_after_first_use)
         await cli.run(f"token revoke {cli.scene.tokens[VIEW].id}")
         await Caller(cli.scene, VIEW).get("/certificates", status=401)

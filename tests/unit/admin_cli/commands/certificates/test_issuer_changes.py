@@ -4,8 +4,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from acme_manager.admin_cli.errors import ApiError
-from acme_manager.admin_cli.impact import fetch_impacts
+from acme_manager.admin_cli.messages.errors import ApiError
+from acme_manager.admin_cli.resources.impact import fetch_impacts
 from acme_manager.domain.versions import check
 from acme_manager.domain.versions.model import Flaw, FlawKind, Hold
 from tests.fakes.offline_ca import CA_BUNDLE, sign_csr

@@ -9,7 +9,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from acme_manager.admin_cli.client import ApiClient
+from acme_manager.admin_cli.api.client import ApiClient
 from acme_manager.admin_cli.commands.certificates import revocation as certificate_revocation
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.alerts.runbook import get_runbook_entry

@@ -71,7 +71,7 @@ async def test_advised_command_keeps_the_name():
 
 @pytest.mark.exhaustive
 async def test_person_is_asked_on_a_terminal(monkeypatch):
-    for module in ("output", "commands.certificates.renew"):
+    for module in ("local_io.output", "commands.certificates.renew"):
         monkeypatch.setattr(f"acme_manager.admin_cli.{module}.can_prompt", lambda: True)
     answers = [False, True]
     monkeypatch.setattr(click, "confirm", lambda *_, **__: answers.pop(0))

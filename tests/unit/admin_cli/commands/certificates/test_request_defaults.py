@@ -257,7 +257,7 @@ async def test_terminal_asks_before_ordering_covered_names(monkeypatch):
     async with open_site() as site:
         await site.request("cli", DOMAIN)
         monkeypatch.setattr("acme_manager.admin_cli.commands.certificates.request.can_prompt", lambda: True)
-        monkeypatch.setattr("acme_manager.admin_cli.output.can_prompt", lambda: True)
+        monkeypatch.setattr("acme_manager.admin_cli.local_io.output.can_prompt", lambda: True)
         monkeypatch.setattr("click.confirm", lambda *_args, **_options: False)
         assert "canceled" in await site.run(f"certificate request {DOMAIN} --name second", 1)
         await site.run(f"certificate request {DOMAIN} --name second --skip-checks")

@@ -6,7 +6,7 @@ from unittest import mock
 
 import pytest
 
-from acme_manager.admin_cli import impact
+from acme_manager.admin_cli.resources import impact
 from acme_manager.common.errors import InvalidRequest
 from acme_manager.domain.bulk_operations.operation import BulkOperationKind
 from acme_manager.domain.certificates.certificate import CertificateId

@@ -11,8 +11,9 @@ import pytest
 import trio
 from structlog.testing import capture_logs
 
-from acme_manager.admin_cli import lan_names, output
-from acme_manager.admin_cli.commands import host_migration
+from acme_manager.admin_cli.commands.hosts import migration
+from acme_manager.admin_cli.local_io import output
+from acme_manager.admin_cli.prompts import lan_names
 from acme_manager.domain.access.invitation_code import InvitationCode
 from tests.fakes.ca import MemoryCa
 from tests.unit.admin_cli.small_site import Site
@@ -110,7 +111,7 @@ async def test_page_and_terminal_offer_the_checks_on_the_lan():
 
 async def test_terminal_asks_about_the_exceptions(monkeypatch):
     async with add_host() as (site, host):
-        for module in (host_migration, output):
+        for module in (migration, output):
             monkeypatch.setattr(module, "can_prompt", lambda: True)
             monkeypatch.setattr(module, "ask_yes_or_no", lambda question, default: default or "Migrate 2" in question)
         await site.run("host confirm web-7 --no-wait")
@@ -121,7 +122,7 @@ async def test_terminal_selects_all_with_one_question_and_names_the_stop_command
     proposal = [propose(name, old_client="certbot", unselected_reason="a reason") for name in (SHOP, BLOG)]
     async with add_host(proposal=proposal) as (site, host):
         ask = mock.Mock(return_value=True)
-        for module in (host_migration, output):
+        for module in (migration, output):
             monkeypatch.setattr(module, "can_prompt", lambda: True)
             monkeypatch.setattr(module, "ask_yes_or_no", ask)
         await site.run("host confirm web-7 --no-wait")
@@ -144,8 +145,8 @@ async def test_host_add_waits_for_the_proposal_and_the_results(monkeypatch):
                 await host.order(SHOP)
                 await host.report("migrated", SHOP)
 
-        monkeypatch.setattr(host_migration, "poll", lambda _timeout: [trio.from_thread.run(advance_host)])
-        for module in (host_migration, output):
+        monkeypatch.setattr(migration, "poll", lambda _timeout: [trio.from_thread.run(advance_host)])
+        for module in (migration, output):
             monkeypatch.setattr(module, "can_prompt", lambda: True)
             monkeypatch.setattr(module, "ask_yes_or_no", lambda _question, default: True)
         assert f"{SHOP}: Migrated" in await site.run("host add --issuer test --wait")

@@ -86,7 +86,7 @@ async def test_terminal_asks_for_missing_fields_and_hides_secrets(monkeypatch):
     async with open_cli() as cli:
         await cli.run(f"{CREATE} --no-test")
         assert cli.scene.services.settings.config.dns_credentials["lab"].env[SECRET_FIELD] == SECRET
-        monkeypatch.setattr("acme_manager.admin_cli.output.can_prompt", lambda: True)
+        monkeypatch.setattr("acme_manager.admin_cli.local_io.output.can_prompt", lambda: True)
         for options, typed, expected in (
             ("", "", SECRET),
             ("--add-zone b.example", SECRET.swapcase(), SECRET),

@@ -10,7 +10,7 @@ from unittest import mock
 import attrs
 import pytest
 
-from acme_manager.admin_cli import sync_permission
+from acme_manager.admin_cli.prompts import sync_permission
 from acme_manager.common.errors import AccessDenied, NameNotAllowed
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.certificates.certificate import Certificate

@@ -58,7 +58,7 @@ async def test_copy_for_a_csr_is_named_and_replaced_in_the_web_ui():
 
 @pytest.mark.exhaustive
 async def test_copy_for_a_csr_is_named_and_replaced_in_a_terminal(tmp_path, monkeypatch):
-    monkeypatch.setattr("acme_manager.admin_cli.client.can_prompt", lambda: True)
+    monkeypatch.setattr("acme_manager.admin_cli.api.client.can_prompt", lambda: True)
     async with open_site() as site, serving(site.api.app) as server:
         environ = {"ACME_MANAGER_URL": server.url, "ACME_MANAGER_TOKEN": site.token["Authorization"].split()[1]}
 

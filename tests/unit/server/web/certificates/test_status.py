@@ -8,7 +8,7 @@ from datetime import timedelta
 import pytest
 from msgspec.structs import replace
 
-from acme_manager.admin_cli.status import format_status
+from acme_manager.admin_cli.resources.status import format_status
 from acme_manager.common.errors import IssuerUnavailable
 from acme_manager.domain.certificates.certificate import encode_quoted_text
 from acme_manager.domain.health.health import HealthReason, evaluate_health
@@ -104,7 +104,7 @@ async def test_interfaces_show_one_status_and_the_cause_with_its_consequence(tmp
         assert re.search(r"Health: +At risk\n", await cli.text(f"certificate show {DOMAIN}"))
         assert re.search(r"HEALTH +OUTAGE +REASONS", await cli.text("health"))
         assert (await Caller(scene).get(f"/search?q={DOMAIN}"))["results"][0]["status_label"] == "At risk"
-        for module in ("status", "commands.search"):
+        for module in ("resources.status", "commands.search"):
             monkeypatch.setattr(f"acme_manager.admin_cli.{module}.is_terminal", lambda _stream: True)
         for command in ("certificate list", f"certificate show {DOMAIN}", "health", f"search {DOMAIN}"):
             assert "At risk: Renewal failed" in await cli.text(command)

@@ -176,7 +176,7 @@ async def test_commands_and_apply_confirm_the_addresses_of_each_name(monkeypatch
         assert "PRIVATE KEY" in (await site.run(*download, "--confirm-address", NAS)).stdout
         confirm = mock.Mock()
         with mock.patch.multiple(
-            "acme_manager.admin_cli.address_confirmation", can_prompt=lambda: True, confirm=confirm
+            "acme_manager.admin_cli.prompts.address_confirmation", can_prompt=lambda: True, confirm=confirm
         ):
             await site.run("endpoint", None, "add-certificate", "web", "--no-wait")
         confirm.assert_called_once()

@@ -1,0 +1,1 @@
+"""Access to the server's API: saved contexts, verified connections and requests."""

@@ -1,0 +1,1 @@
+"""The command `host`. host.py assembles its subcommands."""

@@ -1,0 +1,1 @@
+"""Input and output on this machine: files, standard streams and the terminal."""

@@ -1,0 +1,1 @@
+"""Errors with their exit codes, and the formatting of text from the server."""

@@ -1,0 +1,1 @@
+"""Parses the command line: command classes, shared options, aliases and shell completion."""

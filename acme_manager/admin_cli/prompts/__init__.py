@@ -1,0 +1,1 @@
+"""Questions and confirmations that several commands share."""

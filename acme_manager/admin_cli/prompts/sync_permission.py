@@ -1,0 +1,65 @@
+"""Offers and describes a host's permission to get certificates for the names that it answers for."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Sequence
+from http import HTTPStatus
+from typing import Any
+
+import click
+
+from acme_manager.admin_cli.api.client import JsonObject
+from acme_manager.admin_cli.api.session import Session
+from acme_manager.admin_cli.local_io.output import ask_yes_or_no, can_prompt, is_terminal
+from acme_manager.admin_cli.messages.errors import ApiError
+
+
+def allow_sync_option(default_help: str) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
+    """Return the option `--allow-sync/--no-allow-sync`, whose value is None if neither is given."""
+    help_text = f"Let the host get certificates for the names that it answers for. {default_help}".rstrip()
+    return click.option("--allow-sync/--no-allow-sync", default=None, help=help_text)
+
+
+def decide_sync_permission(
+    session: Session,
+    given: bool | None,
+    *,
+    unattended: bool,
+    owner: str | None,
+    issuer: str | None = None,
+    names: Sequence[str] = (),
+    certificate_id: str | None = None,
+) -> bool:
+    """Return the value of the option. Without the option, ask on a terminal if the issuer is suitable."""
+    if given is not None:
+        return given
+    if unattended or session.json or not (can_prompt() and is_terminal(sys.stdout)):
+        return False
+    query = {"owner": owner, "names": names[0] if names else None, "certificate": certificate_id}
+    try:
+        choices = session.admin_client.get("/hosts/sync-issuers", query)
+    except ApiError as error:
+        if error.status != HTTPStatus.NOT_FOUND:  # an older server lacks the route
+            raise
+        return False
+    issuer = issuer or choices["default_issuer"]
+    question = f"Let the host get certificates from '{issuer}' for the names that it answers for, without confirmation?"
+    return issuer in choices["issuers"] and ask_yes_or_no(question, default=True)
+
+
+def describe_host_permission(host: JsonObject) -> str:
+    """Return the state of a host's permission; empty if the server is too old to know the permission."""
+    if "sync_issuer" not in host:
+        return ""
+    if host["sync_obstacle"]:
+        return f"suspended: {host['sync_obstacle']}"
+    return f"allowed, with the issuer {host['sync_issuer']}" if host["sync_issuer"] else "needs a confirmation"
+
+
+def describe_token_permission(token: JsonObject) -> str:
+    """Return the issuer of a token's permission, and who has granted the permission; empty if there is none."""
+    permission = token.get("sync_permission")
+    if permission is None:
+        return ""
+    return f"allowed, with the issuer {permission['issuer']}, by {permission['granted_by']['creator']}"

@@ -1,0 +1,1 @@
+"""Looks up and describes the server's resources, for several commands."""
