@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
+import pytest
 import trio
 
 from tests.integration.machines import Machine
@@ -42,7 +45,7 @@ _SET_UP_WEBROOT = f"""
 printf '#!/bin/sh\\necho $RENEWED_LINEAGE >>{HOOK_LOG}; systemctl reload nginx\\n' | install /dev/stdin {HOOK}
 certbot certonly --webroot -w /var/www/{WEBROOT_NAME} -d {WEBROOT_NAME} --deploy-hook {HOOK}
 """
-_SET_UP_APACHE = f"""
+SET_UP_APACHE = f"""
 printf '<VirtualHost *:80>\\n  ServerName {APACHE_NAME}\\n  DocumentRoot /var/www/html\\n</VirtualHost>\\n' \\
     >/etc/apache2/sites-available/wiki.conf
 a2ensite wiki
@@ -72,8 +75,6 @@ END
 apachectl graceful
 """
 _SET_UP_HAPROXY = f"""
-systemctl stop apache2
-rm -r /etc/letsencrypt/live /etc/letsencrypt/archive /etc/letsencrypt/renewal /etc/cron.d/dehydrated
 mkdir {HAPROXY_FOLDER}
 install /dev/stdin /usr/local/bin/deploy-to-haproxy <<'END'
 #!/bin/sh
@@ -137,12 +138,23 @@ async def set_up_hosts(lab: Lab) -> None:
             nginx,
             "\n".join(["systemctl start nginx", *set_up_lego, _SET_UP_WEBROOT, enable_webroot_tls, *commands]),
         )
-        nursery.start_soon(run_on, apache, _SET_UP_APACHE + _SET_UP_DEHYDRATED)
+        nursery.start_soon(run_on, apache, SET_UP_APACHE + _SET_UP_DEHYDRATED)
         nursery.start_soon(run_on, mail, _SET_UP_MAIL)
     await lab.dns.remove(ZONE, DEAD_NAME, "A")
 
 
-async def replace_apache_with_haproxy(lab: Lab, machine: Machine) -> None:
+def require_apache_plugin() -> None:
+    if not Path("/usr/lib/python3/dist-packages/certbot_apache").is_dir():
+        pytest.skip("certbot's Apache plugin is not installed: apt install python3-certbot-apache")
+
+
+async def remove_apache(machine: Machine) -> None:
+    """Stop Apache, and delete the certificates and jobs of its ACME clients."""
+    files = "/etc/letsencrypt/live /etc/letsencrypt/archive /etc/letsencrypt/renewal /etc/cron.d/dehydrated"
+    await run_on(machine, f"systemctl stop apache2; rm -r {files}")
+
+
+async def set_up_haproxy(lab: Lab, machine: Machine) -> None:
     """Set up HAProxy with a certificate folder, which the deploy hook of a standalone certbot fills."""
     await lab.publish(machine, *HAPROXY_KEY_TYPES)
     options = "--standalone --http-01-port 8888 --deploy-hook /usr/local/bin/deploy-to-haproxy"

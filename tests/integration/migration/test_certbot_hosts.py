@@ -33,7 +33,9 @@ from tests.integration.migration.certbot_hosts import (
     SHOP_NAME,
     WEBROOT_NAME,
     format_lego_command,
-    replace_apache_with_haproxy,
+    remove_apache,
+    require_apache_plugin,
+    set_up_haproxy,
     set_up_hosts,
 )
 from tests.integration.migration.lab import API_PORT, ISSUER, OWNER, ZONE, Lab, open_lab, run_on
@@ -45,7 +47,6 @@ from tests.support.program import find_program
 
 pytestmark = pytest.mark.starts_first
 
-APACHE_PLUGIN = trio.Path("/usr/lib/python3/dist-packages/certbot_apache")
 EXIT_MANUAL_STEP = 3
 NGINX_LINEAGES = {WEBROOT_NAME, *(names[0] for names in NGINX_PLUGIN_SITES)}
 NAME_SETS = [
@@ -73,8 +74,7 @@ async def test_old_clients_keep_renewing_after_a_migration_until_they_are_stoppe
         "dovecot",
     ):
         find_program(program)
-    if not await APACHE_PLUGIN.is_dir():
-        pytest.skip("certbot's Apache plugin is not installed: apt install python3-certbot-apache")
+    require_apache_plugin()
     if reason := why_no_hosts():
         pytest.skip(reason)
     async with open_lab(tmp_path, MACHINES) as lab:
@@ -165,7 +165,8 @@ async def migrate_mail(lab: Lab, machine: Machine) -> None:
 
 async def migrate_haproxy(lab: Lab, machine: Machine) -> None:
     """Check that clients get the server's certificates, also after certbot's hook has rewritten HAProxy's folder."""
-    await replace_apache_with_haproxy(lab, machine)
+    await remove_apache(machine)
+    await set_up_haproxy(lab, machine)
     await migrate(lab, machine)
     endpoints = [Endpoint(name, machine.address) for name in HAPROXY_KEY_TYPES]
     hash_folder = f"sha256sum {HAPROXY_FOLDER}/*"

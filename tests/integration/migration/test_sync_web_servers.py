@@ -1,0 +1,105 @@
+"""Runs `sync` on hosts with Apache and HAProxy, against a validating CA. `test_manage_sites.py` covers nginx."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+import trio
+
+from tests.integration.machines import Machine
+from tests.integration.migration.certbot_hosts import (
+    APACHE_NAME,
+    HAPROXY_KEY_TYPES,
+    SET_UP_APACHE,
+    require_apache_plugin,
+    set_up_haproxy,
+)
+from tests.integration.migration.lab import ZONE, Lab, open_lab, run_on
+from tests.integration.migration.site_owner import (
+    enroll,
+    expect_current_certificates,
+    find_certificate,
+    list_certificates,
+    observe,
+    renew_and_wait,
+    sync_as_script,
+)
+from tests.support import closing_check
+from tests.support.namespace_hosts import why_no_hosts
+from tests.support.program import find_program
+
+pytestmark = pytest.mark.starts_first
+
+NEW_APACHE_NAME = f"docs.{ZONE}"
+NEW_HAPROXY_NAME = f"status.{ZONE}"
+
+
+async def test_certificates_follow_the_sites_of_apache_and_haproxy(tmp_path: Path) -> None:
+    for program in ("systemd-nspawn", "certbot", "apache2", "haproxy"):
+        find_program(program)
+    require_apache_plugin()
+    if reason := why_no_hosts():
+        pytest.skip(reason)
+    async with open_lab(tmp_path, ("apache", "haproxy")) as lab:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(edit_apache_sites, lab, lab.machines["apache"])
+            nursery.start_soon(edit_haproxy_sites, lab, lab.machines["haproxy"])
+        await closing_check.run_now()
+        assert [alert for alert in lab.server.read_api("/alerts") if alert["severity"] != "info"] == []
+
+
+async def edit_apache_sites(lab: Lab, machine: Machine) -> None:
+    """Add a site, add and remove a name of certbot's former site, and remove the new site."""
+    alias = f"www.{APACHE_NAME}"
+    await lab.publish(machine, APACHE_NAME, alias, NEW_APACHE_NAME)
+    await run_on(machine, SET_UP_APACHE)
+    await enroll(lab, machine, "--allow-sync")
+    with observe(lab, machine, APACHE_NAME).expect_no_failed_handshake():
+        machine.file("/etc/apache2/sites-available/docs.conf").write_text(
+            f"<VirtualHost *:80>\n  ServerName {NEW_APACHE_NAME}\n  DocumentRoot /var/www/html\n</VirtualHost>\n"
+        )
+        await run_on(
+            machine,
+            f"""
+sed -i '/ServerName/a ServerAlias {alias}' /etc/apache2/sites-available/wiki*.conf
+a2ensite docs
+systemctl reload apache2
+""",
+        )
+        await sync_as_script(machine)
+        expect_current_certificates(lab, machine, APACHE_NAME, alias, NEW_APACHE_NAME)
+        assert find_certificate(lab, alias)["names"] == [APACHE_NAME, alias]
+        redirect = machine.run(f"curl -s -o /dev/null -w '%{{redirect_url}}' http://{NEW_APACHE_NAME}/page?query")
+        assert redirect.strip() == f"https://{NEW_APACHE_NAME}/page?query"
+        await renew_and_wait(lab, machine, [alias, NEW_APACHE_NAME])
+
+        await run_on(
+            machine,
+            """
+sed -i /ServerAlias/d /etc/apache2/sites-available/wiki*.conf
+a2dissite docs
+systemctl reload apache2
+""",
+        )
+        await sync_as_script(machine, "--prune")
+        assert find_certificate(lab, APACHE_NAME)["names"] == [APACHE_NAME]
+        assert frozenset([NEW_APACHE_NAME]) not in list_certificates(lab)
+        expect_current_certificates(lab, machine, APACHE_NAME)
+        assert not (await sync_as_script(machine, "--prune"))["changed"]
+
+
+async def edit_haproxy_sites(lab: Lab, machine: Machine) -> None:
+    """Add a rule for a new name, and renew that name's certificate."""
+    await set_up_haproxy(lab, machine)
+    await enroll(lab, machine, "--allow-sync")
+    with observe(lab, machine, *HAPROXY_KEY_TYPES).expect_no_failed_handshake():
+        await lab.publish(machine, NEW_HAPROXY_NAME)
+        rule = f"use_backend application if {{ hdr(host) -i {NEW_HAPROXY_NAME} }}"
+        await run_on(
+            machine, f"sed -i '/default_backend/i\\    {rule}' /etc/haproxy/haproxy.cfg; systemctl reload haproxy"
+        )
+        await sync_as_script(machine)
+        expect_current_certificates(lab, machine, NEW_HAPROXY_NAME, *HAPROXY_KEY_TYPES)
+        await renew_and_wait(lab, machine, [NEW_HAPROXY_NAME])
+        assert not (await sync_as_script(machine, "--prune"))["changed"]
