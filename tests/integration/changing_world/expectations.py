@@ -48,9 +48,9 @@ def find_false_alarms(world: World, rename_seconds: float = RENAME_SECONDS) -> I
 
 
 def _list_notifications(inbox: Inbox, site: Site, at: datetime) -> list[Notification]:
-    """Return the unresolved notifications that name a site, or the host that serves the site."""
-    return [
-        notification
-        for notification in inbox.list_unresolved(at)
-        if notification.mentions(site.domain) or notification.mentions(site.host.name)
-    ]
+    """Return the unresolved notifications that name a site, or the host that serves the site.
+
+    A former host name counts too, because the site's alerts belong to that name for up to `RENAME_SECONDS`.
+    """
+    names = [site.domain, site.host.name, *site.renamed_at]
+    return [notification for notification in inbox.list_unresolved(at) if any(map(notification.mentions, names))]

@@ -123,7 +123,16 @@ class Trial:
             )
         step = f"install (exit code {exit_code})"
         self.faults += (f"{step}: {fault}" for fault in result.find_report_faults())
-        return await self._observe(step, result.find_faults)
+        observation = await self._observe(step, result.find_faults)
+        self._allow_alerts_about_uncovered_names(observation)
+        return observation
+
+    def _allow_alerts_about_uncovered_names(self, observation: Observation) -> None:
+        """Accept the alert for a site's name whose clients get a new certificate, and reject that certificate."""
+        for visit, answer in observation.answers.items():
+            if answer.serial in self._serials and not answer.is_trusted:
+                reason = "the site has a name that the certificate lacks, and the observer judges that change"
+                closing_check.allow("alert", about=f"Hostname mismatch for {visit.name}", reason=reason)
 
     async def _restart(self, before: Observation) -> None:
         await self._host.stop(self._web_server)
