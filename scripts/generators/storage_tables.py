@@ -88,6 +88,6 @@ TABLES = {
     "docs/internals/storage.md": {
         "Paths of collections": _build_collection_table,
         "Records outside collections": _build_own_store_table,
+        "Retention and the effect of a restore": _build_restore_table,
     },
-    "docs/operations/data-retention.md": {"Effect of a restore on each kind of data": _build_restore_table},
 }
