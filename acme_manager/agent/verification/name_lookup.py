@@ -66,8 +66,8 @@ async def find_names_without_visitors(
     """Return the uncovered names that have no DNS record, or that point to another machine.
 
     Each certificate has its uncovered and its covered names. The covered names show how visitors reach this host.
-    A missing record is believed only if a covered name has a public address: clients in a private network may use
-    another resolver, or a hosts file.
+    If no covered name has an address other than loopback, this host's resolver doesn't see the visitors' DNS records,
+    so every name may have visitors.
     """
     if not names_by_identity:
         return {}
@@ -88,8 +88,6 @@ async def find_names_without_visitors(
 
 
 def _leads_elsewhere(addresses: Collection[str], own_addresses: Collection[str]) -> bool:
-    if not addresses:
-        return any(ip_address(address).is_global for address in own_addresses)
     if all(ip_address(address).is_loopback for address in own_addresses):  # from the hosts file, or no answer
         return False
     return not any(address in own_addresses or _is_local(address) for address in addresses)

@@ -122,15 +122,18 @@ async def test_haproxy_site_is_current_while_a_folder_still_has_its_old_file(
     assert await web.report() == [site(BOTH, "current", "haproxy", certificate="web")]
 
 
-async def test_name_that_does_not_point_to_the_host_is_not_reported_as_uncovered(web: WebHost) -> None:
+@pytest.mark.parametrize("own_address", ["93.184.215.14", "10.0.0.5"])
+async def test_name_that_does_not_point_to_the_host_is_not_reported_as_uncovered(
+    web: WebHost, own_address: str
+) -> None:
     web.write_sites(f"{BOTH} soon.test")
-    web.addresses = {("a.test", 4): ["93.184.215.14"], ("soon.test", 4): (), ("soon.test", 6): ()}
+    web.addresses = {("a.test", 4): [own_address], ("soon.test", 4): (), ("soon.test", 6): ()}
     assert await web.report() == [
         site(f"{BOTH} soon.test", "names_changed", certificate="web", added_names=["soon.test"])
     ]
     web.addresses["soon.test", 4] = ["198.51.100.7"]
     assert "uncovered_names" not in (await web.report())[0]
-    for address in ("93.184.215.14", "127.0.0.1"):
+    for address in (own_address, "127.0.0.1"):
         web.addresses["soon.test", 4] = [address]
         assert (await web.report())[0]["uncovered_names"] == ["soon.test"]
 

@@ -180,10 +180,11 @@ async def test_name_must_work_where_it_resolves(
         (PUBLIC, PUBLIC, True),
         (socket.EAI_AGAIN, PUBLIC, True),
         (socket.EAI_NONAME, socket.EAI_NONAME, True),
-        (socket.EAI_NONAME, "10.0.0.1", True),
+        (socket.EAI_NONAME, "10.0.0.1", False),
+        (socket.EAI_NONAME, "127.0.0.1", True),
     ],
 )
-async def test_removed_name_is_no_fault_after_it_has_left_public_dns(
+async def test_removed_name_is_no_fault_after_it_has_left_dns(
     monkeypatch, removed_answer, remaining_answer, is_fault
 ) -> None:
     async def resolve(name, _port, family, kind):
