@@ -15,6 +15,7 @@ from acme_manager.domain.endpoints.certificate_rules import ServedChain
 from acme_manager.domain.endpoints.probe_report import NAME_NOT_FOUND_ERROR
 from acme_manager.domain.endpoints.state import (
     CHECK_INTERVAL_SECONDS,
+    RETRY_INTERVAL_SECONDS,
     AddressResult,
     EndpointProblem,
     EndpointProblemCode,
@@ -73,6 +74,19 @@ def record_automatic_check(
 def has_foreign_problem(state: EndpointState, certificate: Certificate) -> bool:
     """Return True if an endpoint has a problem, and serves no version of a managed certificate."""
     return bool(state.problems) and not any(served.is_version_of(certificate) for served in state.certificates)
+
+
+def defer_first_rejection(previous: EndpointState, state: EndpointState, certificate: Certificate) -> EndpointState:
+    """Count the first invalid certificate in place of a managed certificate as a failed check, which is retried.
+
+    The name of a deleted site gets the certificate of the default site, before the host has reported the deletion.
+    """
+    was_served = any(served.is_version_of(certificate) for served in previous.certificates)
+    rejections = [problem for problem in state.problems if problem.code is EndpointProblemCode.REJECTED]
+    if previous.problems or not (was_served and rejections and has_foreign_problem(state, certificate)):
+        return state
+    retry_at = state.checked_at + RETRY_INTERVAL_SECONDS
+    return replace(state, problems=(), error=rejections[0].reason, failures=1, due_at=retry_at)
 
 
 def outlasts_site(name: str, state: EndpointState, certificate: Certificate, host_addresses: Collection[str]) -> bool:

@@ -32,6 +32,7 @@ from acme_manager.domain.discovery.discovered import (
     extract_display_names,
 )
 from acme_manager.domain.endpoints.automatic_rules import (
+    defer_first_rejection,
     has_foreign_problem,
     record_automatic_check,
     select_automatic_problems,
@@ -138,12 +139,13 @@ class EndpointCheckRecorder:
             int(self._deps.clock.now().timestamp()),
             resolution_error=report.error,
         )
+        self._checks.labels("failure" if state.failures else "success").inc()
         state = self._discard_problems_of_deleted_site(endpoint, state)
+        state = self._await_report_of_deletion(endpoint, previous, state)
         self._registry.results.put(endpoint.key, replace(state, omitted_addresses=report.omitted_addresses))
         codes = {problem.code for problem in state.problems}
         if codes != {problem.code for problem in previous.problems} or state.validated_in != previous.validated_in:
             self._registry.results.request_early_flush()
-        self._checks.labels("failure" if state.failures else "success").inc()
         if endpoint.is_automatic:  # in discovery, a CDN's certificates would raise alerts
             return
         self._confirm_downloads(endpoint, state)
@@ -158,6 +160,20 @@ class EndpointCheckRecorder:
         if certificate is None or not has_foreign_problem(state, certificate):
             return state
         return replace(state, problems=(), validated_in=None)
+
+    def _await_report_of_deletion(
+        self, endpoint: MonitoredEndpoint, previous: EndpointState, state: EndpointState
+    ) -> EndpointState:
+        """Return a state that leaves time for a new report, if a host's last report contradicts a new problem."""
+        if not (isinstance(endpoint, AutomaticEndpoint) and state.problems):
+            return state
+        certificate = self._deps.state.certificates.get(endpoint.source_certificate)
+        if certificate is None:
+            return state
+        probes = (installed.served for _, installed in self._reports.hosts_with_certificate(certificate.id))
+        if not any(probe is not None and probe.ok for probe in probes):
+            return state
+        return defer_first_rejection(previous, state, certificate)
 
     def _confirm_downloads(self, endpoint: MonitoredEndpoint, state: EndpointState) -> None:
         """End the reminders for an endpoint's downloads if all of its addresses serve the current version."""

@@ -72,12 +72,28 @@ async def test_endpoint_of_a_deleted_site_ends_without_an_alert(is_refused):
 
 
 @pytest.mark.exhaustive
+async def test_check_before_the_report_of_a_deletion_raises_no_alert():
+    async with open_shop() as shop:
+        await shop.report(HTTPS)
+        await shop.check()
+        shop.serve(issue_chain("other.example.test"))
+        assert "subjectAltName" in (await shop.check(hours=1))[HTTPS]["error"]
+        assert await shop.list_alerts() == []
+        await shop.report(served=None)
+        for _ in range(3):
+            endpoints = await shop.check(minutes=1)
+            assert await shop.list_alerts() == []
+        assert not endpoints
+
+
+@pytest.mark.exhaustive
 async def test_deleting_a_site_ends_the_alert_of_its_endpoint():
     async with open_shop() as shop:
         await shop.report(HTTPS)
         await shop.check()
         shop.serve(issue_chain("other.example.test"))
         await shop.check(hours=1)
+        await shop.check(minutes=2)
         assert await shop.list_alerts() == ["endpoint_rejected"]
         await shop.report(served=None)
         assert not await shop.check()
