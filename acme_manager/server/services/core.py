@@ -32,6 +32,7 @@ from acme_manager.server.services.issuer_settings.store import IssuerSettingsSto
 from acme_manager.server.services.leader.wiring import LeaderServices, build_leader_services
 from acme_manager.server.services.limits.wiring import LimitServices, build_limit_services
 from acme_manager.server.services.orders.wiring import OrderServices, build_order_services
+from acme_manager.server.services.preflight.results import RenewalTestResults
 from acme_manager.server.services.renewal.crls import RevocationTimeReader
 from acme_manager.server.services.renewal.wiring import RenewalServices, build_renewal_services
 from acme_manager.server.services.revocation.wiring import RevocationServices, build_revocation_services
@@ -101,6 +102,7 @@ def build_core(deps: NodeDeps, owners: OwnerDirectory, ports: CorePorts) -> Core
         reports=host_reports,
         downloads=DownloadedCopies(deps, activity.fetches, host_reports),
         endpoints=ports.endpoints,
+        renewal_tests=RenewalTestResults(deps, activity.attempts),
     )
     orders = build_order_services(
         deps,

@@ -22,6 +22,7 @@ from acme_manager.domain.certificates.keys import (
 )
 from acme_manager.domain.certificates.names import parse_san_leniently
 from acme_manager.domain.certificates.wildcards import is_name_covered
+from acme_manager.domain.endpoints.visitor_paths import find_departed_names
 from acme_manager.domain.refs import ObjectKind
 from acme_manager.domain.relations import Relation
 from acme_manager.domain.request_bodies import RevocationReason
@@ -38,6 +39,7 @@ from acme_manager.server.services.hosts.reports.verified_sites import select_use
 from acme_manager.server.services.impact.effects import get_outages
 from acme_manager.server.services.impact.model import ImpactAction
 from acme_manager.server.services.issuers.ca_identity import derive_ca_id_from_download_url, identify_ca, parse_ca_id
+from acme_manager.server.services.preflight.results import RenewalTestResults
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
 
@@ -50,6 +52,7 @@ class VersionChecker:
     reports: HostReportRegistry
     downloads: DownloadedCopies
     endpoints: MonitoredEndpoints
+    renewal_tests: RenewalTestResults
 
     def check(
         self,
@@ -164,10 +167,13 @@ class VersionChecker:
         hosts = self.reports.list_holdings(certificate)
         names = {name for _, installed in hosts for name in split_comma_list(installed.extra_names)}
         stale_before = to_unix_milliseconds(self.deps.clock.now() - UNVERIFIED_AFTER)
-        for _, installed in hosts:
+        departed_names = self._find_departed_names(certificate)
+        for host, installed in hosts:
             if names.issuperset(requested_names):
                 break
-            names |= select_used_names(installed, requested_names)
+            used_names = select_used_names(installed, requested_names)
+            # A destination may be the unknown machine to which a name now points.
+            names |= used_names if host.report.delivering_host else used_names - departed_names
         needs_all_names_by_relation = {
             Relation.HOST_HAS_CERTIFICATE: any(
                 host.last_reported_at(installed) < stale_before for host, installed in hosts
@@ -194,6 +200,13 @@ class VersionChecker:
             if needs_all_names_by_relation[relation]:
                 names |= requested_names
         return names
+
+    def _find_departed_names(self, certificate: Certificate) -> set[str]:
+        """Return the names whose visitors no longer reach a host, even if the host still has a site for the name."""
+        result = self.renewal_tests.get(certificate)
+        if result is None or not result.failures:
+            return set()
+        return find_departed_names(certificate, result, self.endpoints.list_automatic_statuses(certificate.key))
 
 
 def _hash_key(stored: StoredCertificate) -> str:

@@ -21,6 +21,7 @@ from acme_manager.server.services.hosts.status.catalogue import HostCatalogue
 from acme_manager.server.services.impact.wiring import ImpactServices
 from acme_manager.server.services.issuers.dns_status import DnsStatusRecords
 from acme_manager.server.services.monitoring.alerts.alerts import AlertCollector
+from acme_manager.server.services.monitoring.alerts.health.endpoint_evidence import EndpointVerifier
 from acme_manager.server.services.monitoring.alerts.health.failed_renewal_tests import FailedRenewalTests
 from acme_manager.server.services.monitoring.alerts.health.obstacles import RenewalObstacleTracker
 from acme_manager.server.services.monitoring.alerts.node_alerts import NodeAlertExchange
@@ -125,7 +126,8 @@ def build_alert_services(  # noqa: PLR0913, PLR0917 one parameter for each sourc
     for rule in RULES:
         if rule.reasons is not None:
             catalogue.certificates.add_reason_source(rule.reasons(alerts))
-    catalogue.certificates.set_endpoint_verifier(endpoints.verify_certificate)
+    verifier = EndpointVerifier(endpoints=endpoints, renewal_tests=core.orders.renewal_tests, reports=core.host_reports)
+    catalogue.certificates.set_endpoint_verifier(verifier.verify_certificate)
     obstacles = RenewalObstacleTracker(
         find_blocking_problems=alerts.list_blocking_problems,
         context=alert_context,

@@ -80,14 +80,14 @@ argument_specs:
         no_log: true
       agent_token_duration:
         description: >-
-          The lifetime of each secret. C(auto) gives the host a token that does not expire, or means 90d if you set
-          C(agent_token_renewable_for). A change applies at the next enrollment.
+          The lifetime of each secret. If this variable and agent_token_renewable_for are both auto, the host gets an
+          agent token, which does not expire. Otherwise, auto means 90d. A change applies at the next enrollment.
         type: str
         default: auto
       agent_token_renewable_for:
         description: >-
-          How long the agent can renew its token. C(auto) means 10y if you set C(agent_token_duration). A change
-          applies at the next enrollment.
+          How long the agent can renew its token. If you set agent_token_duration, auto means 10y. A change applies at
+          the next enrollment.
         type: str
         default: auto
       agent_timeout:

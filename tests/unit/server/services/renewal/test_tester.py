@@ -378,3 +378,24 @@ async def test_nothing_is_recorded_while_an_older_node_is_in_the_cluster(world):
         await world.host.run_cli(f"certificate renew {KEY} --dry-run")
         assert world.result is None
     assert await world.wait(HOUR) == 1
+
+
+@pytest.mark.parametrize(
+    ("addresses", "has_passed", "is_in_use"),
+    [([STRANGER], True, False), ([], True, False), ([HOST], True, True), ([STRANGER], False, True)],
+    ids=["stranger", "no address", "lost route", "split DNS"],
+)
+async def test_dropping_a_name_that_has_left_the_host_predicts_no_outage(addresses, has_passed, is_in_use):
+    async with open_world() as world:
+        world.clock.at += HOUR
+        if has_passed:
+            await world.host.run_cli(f"certificate renew {KEY} --dry-run")
+        world.dns.records_of[f"{WWW} A"] = addresses
+        if addresses == [HOST]:
+            world.answers[HOST] = NO_ROUTE
+        await world.host.run_cli(f"certificate renew {KEY} --dry-run")
+        output = await world.host.run_cli(f"certificate update {KEY} --remove-domain {WWW} --yes --skip-checks")
+        assert "Updated" in output
+        assert ("Possible outage" in output) is is_in_use
+        assert ("names were removed" in output) is is_in_use
+        assert ("Names were removed" in await world.host.run_cli("alert list")) is is_in_use

@@ -13,6 +13,7 @@ from tests.unit.server.services.features.endpoints.monitoring import (
     LOOPBACK_CONFIG,
     SHOP,
     Monitor,
+    issue_chain,
     open_monitor,
 )
 
@@ -81,6 +82,19 @@ async def open_shop():
         issued = await monitor.send("POST", "certificate", REQUEST, headers=shop.token, status=201)
         shop.serve(issued["cert"] + issued["ca_issuer"])
         yield shop
+
+
+def issue_other_chain(shop, days, name=SHOP):
+    now = shop.services.clock.now()
+    return issue_chain(name, start=now - timedelta(days=1), end=now + timedelta(days=days))
+
+
+async def move_site(shop, san=""):
+    """Let a provider serve the main name. The agent keeps reporting until the host is removed from the list."""
+    await shop.monitor.send("PUT", "certificate?owner=alice", REQUEST | {"san": san})
+    await shop.report(HTTPS)
+    shop.serve(issue_other_chain(shop, 398))
+    await shop.check()
 
 
 @pytest.fixture(autouse=True)

@@ -13,26 +13,14 @@ from tests.unit.server.services.features.endpoints.monitoring import SHOP, issue
 from tests.unit.server.services.features.endpoints.shop import (
     HTTPS,
     REFUSED,
-    REQUEST,
+    issue_other_chain,
+    move_site,
     open_shop,
     skip_pauses,  # noqa: F401 a fixture
 )
 from tests.unit.server.web.browser import administrator
 
 WWW = f"www.{SHOP}"
-
-
-def issue_other_chain(shop, days, name=SHOP):
-    now = shop.services.clock.now()
-    return issue_chain(name, start=now - timedelta(days=1), end=now + timedelta(days=days))
-
-
-async def move_site(shop, san=""):
-    """Let a provider serve the main name. The agent keeps reporting until the host is removed from the list."""
-    await shop.monitor.send("PUT", "certificate?owner=alice", REQUEST | {"san": san})
-    await shop.report(HTTPS)
-    shop.serve(issue_other_chain(shop, 398))
-    await shop.check()
 
 
 @pytest.mark.parametrize("has_host", [True, pytest.param(False, marks=pytest.mark.exhaustive)])
