@@ -18,6 +18,7 @@ _REMOVE_NAME_OPTION = "--remove-domain NAME"
 _DELETE_COMMAND = "acme-manager certificate delete CERTIFICATE"
 _PRUNE_COMMAND = f"{SYNC_COMMAND} --prune"
 _HOST_PLACEHOLDER = "the host that answers"
+_CLOSED_HOST_PLACEHOLDER = "the host to which the name points"
 _HOLDER_PLACEHOLDER = "each enrolled host with the certificate"
 
 
@@ -33,6 +34,7 @@ class Http01Fault(enum.StrEnum):
     UNREACHABLE = "port 80 unreachable"
     # What follows from who has answered
     HOST_LOST_ROUTE = "host without route"
+    HOST_PORT_CLOSED = "host port closed"
     RELAY_DOWN = "relay down"
     NAME_MOVED = "name moved"
     SITE_MOVED = "site moved"
@@ -41,6 +43,9 @@ class Http01Fault(enum.StrEnum):
 
 LOST_NAME_FAULTS = frozenset({Http01Fault.NO_ADDRESS, Http01Fault.NAME_MOVED})
 """The faults whose first advice is to give up the name."""
+
+CLOSED_PORT_FAULTS = frozenset({Http01Fault.UNREACHABLE, Http01Fault.HOST_PORT_CLOSED})
+"""The faults that a stopped machine or web server causes too."""
 
 
 def has_only_names(certificate: Certificate, names: Collection[str]) -> bool:
@@ -62,6 +67,7 @@ def build_validation_steps(
     if not holders:
         steps = tuple(step for step in steps if _HOLDER_PLACEHOLDER not in step.text)
     steps = _fill_hosts(steps, _HOLDER_PLACEHOLDER, holders)
+    steps = _fill_hosts(steps, _CLOSED_HOST_PLACEHOLDER, hosts)
     return _fill_hosts(steps, _HOST_PLACEHOLDER, hosts)
 
 

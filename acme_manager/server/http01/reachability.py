@@ -23,10 +23,12 @@ from acme_manager.domain.orders.validation_advice import Http01Fault
 from acme_manager.server.http01.external_store import WELL_KNOWN
 
 _PROBE_TIMEOUT_SECONDS = 4.0  # addresses are probed concurrently
+_CONNECT_TIMEOUT_SECONDS = 3.5  # tells a port that drops packets from a slow web server
 _MAX_ADDRESSES = 4
 _MAX_REDIRECTS = 5
 _MAX_RESPONSE_BYTES = 64 * 1024
 _MAX_DISPLAYED_PATH_CHARACTERS = 100
+_NO_ANSWER = "does not answer requests from this server"
 _GATEWAY_ERRORS = frozenset({502, 503, 504})
 _NO_IPV6_ERRORS = frozenset({errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL, errno.ENETUNREACH})
 
@@ -43,6 +45,7 @@ class ReachabilityResult:
     server_lacks_ipv6: bool = False  # so the address was not probed
     failed_address: str = ""  # has given a wrong answer
     reached_addresses: tuple[str, ...] = ()  # have passed the request to this server
+    closed_addresses: tuple[str, ...] = ()  # all probed addresses, if none has accepted a connection on port 80
 
     @property
     def remedy(self) -> str:
@@ -99,6 +102,12 @@ async def check_http01_reachability(domain: str, addresses: Sequence[str]) -> Re
     probed = addresses[:_MAX_ADDRESSES]
     results = await map_concurrently(lambda address: _probe_http01_address(domain, address, _OWN_RESPONDER), probed)
     by_address = dict(zip(probed, results, strict=True))
+    if all(result.closed_addresses for result in results):
+        routed = [address for address in probed if _find_route_error(address) is None]
+        if not routed:  # the fault is in this server's own network
+            return attrs.evolve(results[0], closed_addresses=())
+        # IPv4 addresses come last. More sites and servers have working IPv4 than IPv6.
+        return attrs.evolve(by_address[routed[-1]], closed_addresses=tuple(probed))
     address = next(
         address for verdict in (False, True, None) for address in probed if by_address[address].ok is verdict
     )
@@ -106,6 +115,7 @@ async def check_http01_reachability(domain: str, addresses: Sequence[str]) -> Re
         by_address[address],
         failed_address=address if by_address[address].ok is False else "",
         reached_addresses=tuple(address for address in probed if by_address[address].ok),
+        closed_addresses=(),
     )
 
 
@@ -130,13 +140,19 @@ def parse_unmapped_address(address: str) -> IPv4Address | IPv6Address:
 
 
 def _lacks_ipv6_route(address: str) -> bool:
+    error = _find_route_error(address)
+    return error is not None and error.errno in _NO_IPV6_ERRORS
+
+
+def _find_route_error(address: str) -> OSError | None:
     """Ask this machine's routing table. Connecting a UDP socket sends nothing, so no peer can influence the result."""
+    family = socket.AF_INET6 if ":" in address else socket.AF_INET
     try:
-        with socket.socket(socket.AF_INET6, socket.SOCK_DGRAM) as udp_socket:
+        with socket.socket(family, socket.SOCK_DGRAM) as udp_socket:
             udp_socket.connect((address, 80))
     except OSError as error:
-        return error.errno in _NO_IPV6_ERRORS
-    return False
+        return error
+    return None
 
 
 async def _probe_http01_address(domain: str, address: str, expectation: _Expectation) -> ReachabilityResult:
@@ -159,7 +175,7 @@ async def _probe_http01_address(domain: str, address: str, expectation: _Expecta
         try:
             for _ in range(_MAX_REDIRECTS):
                 headers = {"Host": url.netloc.decode("ascii")}
-                extensions = {"sni_hostname": domain}
+                extensions = {"sni_hostname": domain, "timeout": {"connect": _CONNECT_TIMEOUT_SECONDS}}
                 request = httpx.Request("GET", url.copy_with(host=address), headers=headers, extensions=extensions)
                 response = await connections.handle_async_request(request)
                 body = await read_response_body(response, _MAX_RESPONSE_BYTES)
@@ -175,10 +191,18 @@ async def _probe_http01_address(domain: str, address: str, expectation: _Expecta
                     return ReachabilityResult(None, detail, final_url=_format_url(url), has_external_redirect=True)
                 is_redirected = True
         except (httpx.TransportError, httpx.InvalidURL) as error:
-            return describe_failure(None, f"this server can't connect to {address}: {error}", Http01Fault.UNREACHABLE)
+            result = describe_failure(None, _describe_request_error(address, error), Http01Fault.UNREACHABLE)
+            is_closed = isinstance(error, httpx.ConnectError | httpx.ConnectTimeout) and not is_redirected
+            return attrs.evolve(result, closed_addresses=(address,) if is_closed else ())
         detail = f"{address} redirects the challenge request too many times"
         return ReachabilityResult(False, detail, Http01Fault.REDIRECTED, _format_url(url))
-    return describe_failure(None, f"{address} does not answer requests from this server", Http01Fault.UNREACHABLE)
+    return describe_failure(None, f"{address} {_NO_ANSWER}", Http01Fault.UNREACHABLE)
+
+
+def _describe_request_error(address: str, error: Exception) -> str:
+    if isinstance(error, httpx.ConnectTimeout):
+        return f"{address} {_NO_ANSWER}"
+    return f"this server can't connect to {address}: {error}"
 
 
 def _describe_wrong_answer(

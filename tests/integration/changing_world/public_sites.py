@@ -31,6 +31,7 @@ MOVED_NAME = f"moved.{ZONE}"  # the second name of the shop's certificate
 CAA_NAME = f"caa.{ZONE}"
 IPV6_NAME = f"ipv6.{ZONE}"
 RELAY_NAME = f"relay.{ZONE}"
+CLOSED_NAME = f"closed.{ZONE}"
 SILENT_NAME = f"silent.{ZONE}"
 ROUTER_NAME = f"router.{ZONE}"
 STRANGER_IPV6 = "2001:db8::100"
@@ -38,7 +39,9 @@ SITES_BY_HOST = {
     "web1": [(ROUTE_NAME,), (SHOP_NAME, MOVED_NAME), (CAA_NAME,), (IPV6_NAME,)],
     "web2": [(RELAY_NAME,)],
     "web3": [(SILENT_NAME,), (ROUTER_NAME,)],  # behind NAT
+    "web4": [(CLOSED_NAME,)],
 }
+OTHER_HTTP_PORT = 8080
 _SERVER_IPV6 = "2001:db8::1"
 _ROUTER_ADDRESS = "192.0.2.200"
 _DNS_PORT = 53
@@ -78,7 +81,7 @@ class PublicSites:
             Path("/proc/sys/net/ipv4/conf/eth0/arp_ignore").write_text("1")
 
     async def break_renewals(self) -> None:
-        """Apply the five changes."""
+        """Apply the six changes."""
         site_file = self.hosts["web1"].file(f"/etc/nginx/sites-available/{ROUTE_NAME}")
         lines = site_file.read_text().splitlines(keepends=True)
         site_file.write_text("".join(line for line in lines if ROUTE_LINES[0] not in line))
@@ -89,6 +92,12 @@ class PublicSites:
         await self.dns.add(ZONE, CAA_NAME, "CAA", '128 future "x"')
         await self.dns.add(ZONE, IPV6_NAME, "AAAA", STRANGER_IPV6)
         self.hosts["web2"].run("systemctl stop acme-manager-client-relay.socket acme-manager-client-relay.service")
+        self.move_http_listeners("web4", _HTTP_PORT, OTHER_HTTP_PORT)
+
+    def move_http_listeners(self, host_name: str, old_port: int, new_port: int) -> None:
+        """Make all nginx sites of a host listen on another port."""
+        script = rf"s/(listen +(\S+:)?){old_port}\b/\1{new_port}/"
+        self.hosts[host_name].run(f"sed -i -E '{script}' /etc/nginx/sites-available/*; systemctl restart nginx")
 
 
 @asynccontextmanager

@@ -14,8 +14,10 @@ import trio
 from tests.integration.changing_world.inbox import Inbox, open_inbox
 from tests.integration.changing_world.public_sites import (
     CAA_NAME,
+    CLOSED_NAME,
     IPV6_NAME,
     MOVED_NAME,
+    OTHER_HTTP_PORT,
     RELAY_NAME,
     ROUTE_NAME,
     ROUTER_NAME,
@@ -35,7 +37,7 @@ from tests.support.program import find_program
 
 pytestmark = pytest.mark.starts_first
 
-BROKEN_NAMES = (ROUTE_NAME, SHOP_NAME, CAA_NAME, IPV6_NAME, RELAY_NAME)
+BROKEN_NAMES = (ROUTE_NAME, SHOP_NAME, CAA_NAME, IPV6_NAME, RELAY_NAME, CLOSED_NAME)
 MAX_DELAY = timedelta(days=2)
 HOUR = timedelta(hours=1)
 STEPS_UNTIL_ALERT = (24 * HOUR, HOUR)  # the daily test, and its repetition
@@ -143,6 +145,9 @@ async def follow_advice(sites: PublicSites, alert: Mapping[str, Any]) -> None:
         await trio.to_thread.run_sync(host.run_on_terminal, command, "y" if is_removal else "")
         if is_removal:
             await remove_remaining_name(sites, other_steps[0])
+    elif fix["text"].startswith("Open port"):
+        port, host_name = search(r"Open port (\d+) on (\w+): make the web server listen on that port", fix["text"])
+        await trio.to_thread.run_sync(sites.move_http_listeners, host_name, OTHER_HTTP_PORT, int(port))
     elif "AAAA record" in fix["text"]:
         name, address = search(r"result for (\S+): .*; (\S+) does not forward the request", alert["cause"])
         await sites.dns.remove(ZONE, name, "AAAA", address)

@@ -105,7 +105,9 @@ def build_order_services(  # noqa: PLR0913 one parameter for each dependency
     key_reuse = KeyReusePolicy(deps.state, reports, revocation.revoked)
     acceptance = OrderAcceptance(deps, version_checker, store)
     renewal_tests = RenewalTestResults(deps, activity.attempts)
-    responders = ChallengeResponders(host_names=host_names, reports=reports, results=renewal_tests)
+    responders = ChallengeResponders(
+        host_names=host_names, reports=reports, results=renewal_tests, issuer_health=deps.context.issuer_health
+    )
     ca_orders = CaOrderRunner(
         deps=deps,
         spool=spool,

@@ -45,10 +45,11 @@ async def add_http01_diagnosis(
     if current is not None:
         findings = await responders.explain(current, findings)
     # The CA takes another network path: a port that only this server can't reach does not explain a wrong answer.
-    matching_verdict = None if is_connection_problem(error.problem) else False
+    could_ca_connect = not is_connection_problem(error.problem)
     for finding in sorted(findings, key=lambda finding: finding.names):
+        is_wrong_answer = finding.ok is False and not finding.closed_addresses
         # The CA has found an address, so a name without one is a matter of this server's own DNS.
-        if finding.runbook_key not in {"", Http01Fault.NO_ADDRESS} and finding.ok is matching_verdict:
+        if finding.runbook_key not in {"", Http01Fault.NO_ADDRESS} and is_wrong_answer == could_ca_connect:
             error.runbook_key = finding.runbook_key
             responder_sentence = describe_responder(finding)
             if responder_sentence:

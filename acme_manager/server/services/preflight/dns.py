@@ -211,6 +211,7 @@ async def check_challenge_addresses(
             runbook_key=probed.fault.value if probed.fault else "",
             reached_addresses=probed.reached_addresses,
             failed_address=probed.failed_address,
+            closed_addresses=probed.closed_addresses,
         )
 
     results = await map_concurrently(

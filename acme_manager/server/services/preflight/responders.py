@@ -20,6 +20,7 @@ from acme_manager.domain.request_bodies import PreflightResult
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.server.services.hosts.name_lookup import HostNameLookup, list_syncing_holders
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
+from acme_manager.server.services.issuers.health import IssuerHealthRegistry
 from acme_manager.server.services.preflight.results import RenewalTestResults
 
 _MAX_NAMED_HOSTS = 10
@@ -28,6 +29,7 @@ _FAULTS_ON_OWN_HOST = {
     Http01Fault.REDIRECTED: Http01Fault.HOST_LOST_ROUTE,
     Http01Fault.ROUTE_FAILS: Http01Fault.RELAY_DOWN,
     Http01Fault.RELAY_CUT_OFF: Http01Fault.RELAY_CUT_OFF,
+    Http01Fault.UNREACHABLE: Http01Fault.HOST_PORT_CLOSED,
 }
 
 
@@ -38,6 +40,7 @@ class ChallengeResponders:
     host_names: HostNameLookup
     reports: HostReportRegistry
     results: RenewalTestResults
+    issuer_health: IssuerHealthRegistry
 
     async def explain(self, certificate: Certificate, findings: Sequence[PreflightResult]) -> list[PreflightResult]:
         """Return the findings, with the cause, the hosts and the advice that fit each failure."""
@@ -47,7 +50,16 @@ class ChallengeResponders:
             *(previous.addresses.values() if previous else ()),
         ]
         working_addresses = {address for addresses in address_lists for address in addresses}
-        return [await self._explain_finding(certificate, finding, working_addresses) for finding in findings]
+        reached_names = previous.addresses.keys() if previous else ()
+        explained = []
+        for finding in findings:
+            if finding.closed_addresses and any(name in reached_names for name in finding.names):
+                explained.append(await self._explain_closed_port(certificate, finding, working_addresses))
+            elif finding.ok is False:
+                explained.append(await self._explain_failure(certificate, finding, working_addresses))
+            else:
+                explained.append(finding)
+        return explained
 
     async def find_taken_names(self, certificate: Certificate, findings: Sequence[PreflightResult]) -> list[TakenName]:
         """Return the names that have moved from a host with the permission for `sync` to another enrolled host.
@@ -77,10 +89,28 @@ class ChallengeResponders:
                 taken_names.append(TakenName(name=name, former_host=former_host.report.host, new_host=new_host))
         return taken_names
 
-    async def _explain_finding(
+    async def _explain_closed_port(
         self, certificate: Certificate, finding: PreflightResult, working_addresses: Collection[str]
     ) -> PreflightResult:
-        if finding.ok is not False or not finding.runbook_key:
+        """Return a failure for names that earlier tests have reached, unless more than port 80 is unreachable.
+
+        If the CA is unreachable too, this server may have lost its network. If the agents are gone too, their hosts are
+        down or cut off. Both cases have their own alerts, so the result stays unknown.
+        """
+        known_addresses = (address for address in finding.closed_addresses if address in working_addresses)
+        finding = replace(finding, failed_address=next(known_addresses, finding.closed_addresses[-1]))
+        finding = await self._explain_failure(certificate, finding, working_addresses)
+        ca_health = self.issuer_health.get(certificate.next_issuer)
+        is_ca_unreachable = ca_health is not None and not ca_health.directory
+        holders = (host for host, _ in self.reports.hosts_with_certificate(certificate.id))
+        hosts = [host for host in holders if host.report.host in finding.hosts]
+        are_hosts_gone = bool(hosts) and all(host.disconnected_at or self.reports.is_offline(host) for host in hosts)
+        return finding if is_ca_unreachable or are_hosts_gone else replace(finding, ok=False)
+
+    async def _explain_failure(
+        self, certificate: Certificate, finding: PreflightResult, working_addresses: Collection[str]
+    ) -> PreflightResult:
+        if not finding.runbook_key:
             return finding
         if not {str(identifier) for identifier in certificate.identifiers}.issuperset(finding.names):
             return finding  # an edit adds the name, which has never worked
@@ -135,6 +165,8 @@ class ChallengeResponders:
 def describe_responder(finding: PreflightResult) -> str:
     """Return a sentence that says who has answered; empty if the server does not know that."""
     names = format_truncated_name_list(finding.names)
+    if finding.runbook_key == Http01Fault.HOST_PORT_CLOSED:
+        return f"Port 80 for {names} is closed on the host {format_truncated_name_list(finding.hosts)}."
     if finding.hosts:
         verb = "probably arrive" if finding.runbook_key == Http01Fault.SITE_MOVED else "arrive"
         return f"Requests for {names} {verb} at the host {format_truncated_name_list(finding.hosts)}."

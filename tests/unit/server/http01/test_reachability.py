@@ -115,6 +115,35 @@ async def test_failure_has_the_final_url_and_one_fix(status, location, fault):
     assert "CNAME" not in result.remedy
 
 
+@needs_root
+async def test_port_is_closed_only_if_no_address_accepts_a_connection():
+    other_address = f"{ADDRESS.rpartition('.')[0]}.250"
+    addresses = (other_address, ADDRESS)
+    assert (await check_http01_reachability(NAME, addresses)).closed_addresses == addresses
+    async with web_server("nonsense"):
+        assert (await check_http01_reachability(NAME, addresses)).closed_addresses == ()
+    async with web_server("301 Moved", "", f"Location: https://{NAME}/"):  # port 443 is closed
+        assert (await check_http01_reachability(NAME, addresses)).closed_addresses == ()
+
+
+async def test_port_that_drops_packets_is_closed(monkeypatch, autojump_clock):
+    async def wait_for_connection(_host, _port):
+        await trio.sleep_forever()
+
+    monkeypatch.setattr(trio, "open_tcp_stream", wait_for_connection)
+    result = await check_http01_reachability(NAME, [ADDRESS])
+    assert (result.ok, result.closed_addresses) == (None, (ADDRESS,))
+    assert "does not answer" in result.detail
+
+
+async def test_port_is_not_closed_if_this_server_has_no_route(monkeypatch):
+    error = OSError(errno.ENETUNREACH, "Network is unreachable")
+    monkeypatch.setattr(trio, "open_tcp_stream", MagicMock(side_effect=error))
+    monkeypatch.setattr("acme_manager.server.http01.reachability._find_route_error", lambda _address: error)
+    result = await check_http01_reachability(NAME, [ADDRESS])
+    assert (result.ok, result.closed_addresses) == (None, ())
+
+
 async def test_closed_port_suggests_cname_delegation():
     assert "CNAME delegation" in (await check_http01_reachability(NAME, [ADDRESS])).remedy
 

@@ -11,10 +11,10 @@ import pytest
 from msgspec.structs import replace
 
 from acme_manager.common.config.model import CommonConfig
-from acme_manager.common.errors import AcmeProblemDocument, DnsFailed, DomainValidationFailed
+from acme_manager.common.errors import AcmeDirectoryUnavailable, AcmeProblemDocument, DnsFailed, DomainValidationFailed
 from acme_manager.domain.alerts.runbook import get_runbook_entry
 from acme_manager.domain.cluster import formats
-from acme_manager.domain.hosts.host_report import AgentHostReport
+from acme_manager.domain.hosts.host_report import AgentHostReport, ServedCertificateProbe
 from acme_manager.domain.hosts.sync import SYNC_COMMAND
 from acme_manager.domain.orders.validation_advice import Http01Fault
 from acme_manager.server.dns.preflight import HostedZoneCache
@@ -39,6 +39,7 @@ DAY = timedelta(days=1)
 WORKS = ReachabilityResult(True, "reached")
 NO_ROUTE = ReachabilityResult(False, "status 404", Http01Fault.NO_ROUTE)
 TIMEOUT = ReachabilityResult(None, "no answer", Http01Fault.UNREACHABLE)
+CLOSED = ReachabilityResult(None, "connection refused", Http01Fault.UNREACHABLE, closed_addresses=(HOST,))
 
 
 @attrs.frozen
@@ -68,10 +69,19 @@ class World:
         self.host.report([SHOP])
         return await self.list_alerts()
 
-    async def fail_renewal(self):
+    def disconnect_host(self):
+        reports = self.api.services.hosts.reports
+        host = reports.all_reports()["alice/web1"]
+        reports.publish_report(replace(host, keeps_stream=True, disconnected_at=host.at))
+
+    async def fetch_api_alerts(self):
+        response = await self.api.client.get("/api/v1/alerts", headers={"X-API-Key": "admin"})
+        return await response.get_json()
+
+    async def fail_renewal(self, problem_type="unauthorized"):
         async def fail_validation(step):
             if step == "validate":
-                problem = AcmeProblemDocument(type="urn:ietf:params:acme:error:unauthorized", detail="")
+                problem = AcmeProblemDocument(type=f"urn:ietf:params:acme:error:{problem_type}", detail="")
                 raise DomainValidationFailed("failed", problem)
 
         with mock.patch.object(self.api.harness.ca, "_before", fail_validation):
@@ -90,6 +100,7 @@ async def open_world(**options):
     with (
         mock.patch("tests.unit.server.services.harness.fake_http01_probe", check_http01_reachability),
         mock.patch("acme_manager.server.http01.reachability._probe_http01_address", probe_address),
+        mock.patch("acme_manager.server.http01.reachability._find_route_error", return_value=None),
     ):
         async with open_api(clock=clock, lookup=dns, **options) as api:
             await api.harness.certificates.request(ALICE, certificate_params(domain=DOMAIN, san=WWW))
@@ -193,8 +204,7 @@ async def test_relay_that_cannot_reach_the_server_is_listed_below_its_offline_ho
     await world.wait(8 * DAY)
     world.api.services.hosts.reports.mark_offline_hosts()
     assert await world.list_alerts() == []
-    response = await world.api.client.get("/api/v1/alerts", headers={"X-API-Key": "admin"})
-    (alert,) = [alert for alert in await response.get_json() if alert["consequences"]]
+    (alert,) = [alert for alert in await world.fetch_api_alerts() if alert["consequences"]]
     assert "web1" in alert["title"]
     assert "would fail" in alert["consequences"][0]["title"]
 
@@ -208,8 +218,7 @@ async def test_first_failed_renewal_and_its_prediction_are_one_alert(world):
     problem = AcmeProblemDocument(type="urn:ietf:params:acme:error:unauthorized", detail="")
     error = DomainValidationFailed("failed", problem)
     world.api.services.renewal.scheduler._record_failure(world.host.certificate, error)
-    response = await world.api.client.get("/api/v1/alerts", headers={"X-API-Key": "admin"})
-    (alert,) = [alert for alert in await response.get_json() if DOMAIN in alert["title"]]
+    (alert,) = [alert for alert in await world.fetch_api_alerts() if DOMAIN in alert["title"]]
     assert alert["title"].startswith("Renewal failed")
     assert "would fail" in alert["consequences"][0]["title"]
     assert await compute_notified_alerts(world.api.services.monitoring.alerts.collector, None)
@@ -258,6 +267,85 @@ async def test_unknown_result_raises_no_alert_and_ends_an_alert_only_if_it_repea
     assert await world.list_alerts()
     await world.wait(HOUR)
     assert await world.list_alerts() == []
+
+
+async def test_closed_port_alerts_with_the_host_and_a_manual_test_agrees(world):
+    world.dns.records_of[f"{WWW} AAAA"] = ["2001:db8::1"]
+    world.answers["2001:db8::1"] = attrs.evolve(CLOSED, closed_addresses=("2001:db8::1",))  # has never worked
+    await world.wait(HOUR)
+    world.answers[HOST] = CLOSED
+    (alert,) = await world.wait_for_alerts()
+    assert alert.steps[0].text.startswith("Open port 80 on web1")
+    output = await world.host.run_cli(f"certificate renew {KEY} --dry-run")
+    assert "A check failed" in output
+    assert "port 80 on web1" in output
+    assert await world.list_alerts()
+    assert "the host web1" in await world.fail_renewal("connection")
+
+    world.answers[HOST] = WORKS
+    await world.host.run_cli(f"certificate renew {KEY} --dry-run")
+    assert await world.list_alerts() == []
+
+
+async def test_closed_port_alerts_without_an_enrolled_host(world):
+    world.api.services.hosts.reports.collection.remove("alice/web1")
+    await world.wait(HOUR)
+    world.answers[HOST] = CLOSED
+    await world.wait(DAY)
+    await world.wait(HOUR)
+    (alert,) = await world.list_alerts()
+    assert get_runbook_entry(Http01Fault.UNREACHABLE).title in alert.detail
+
+
+async def test_port_that_no_test_has_found_open_stays_unknown(world):
+    world.answers[HOST] = CLOSED  # NAT, or a port that is open only during a validation
+    await world.host.download_from(HOST)
+    await world.wait(HOUR)
+    assert await world.wait_for_alerts() == []
+    assert world.result.outcome == "unknown"
+
+
+async def test_port_that_is_closed_during_a_restart_raises_no_alert(world):
+    await world.wait(HOUR)
+    world.answers[HOST] = CLOSED
+    await world.wait(DAY)
+    await world.wait(timedelta(minutes=5))
+    await world.host.run_cli(f"certificate renew {KEY} --dry-run")
+    assert world.result.outcome == "failed"
+    assert await world.list_alerts() == []
+    world.answers[HOST] = WORKS
+    await world.wait(HOUR)
+    assert world.result.failures == ()
+
+
+@pytest.mark.parametrize("unreachable", ["CA", "host"])
+async def test_closed_port_stays_unknown_while_more_is_unreachable(world, unreachable):
+    await world.wait(HOUR)
+    world.answers[HOST] = CLOSED
+    if unreachable == "CA":
+        issuer_health = world.api.services.renewal_tester.deps.context.issuer_health
+        issuer_health.record_check("test", AcmeDirectoryUnavailable("timeout", 5.0))
+    else:
+        world.disconnect_host()
+    await world.wait(DAY)
+    await world.wait(HOUR)
+    assert world.result.outcome == "unknown"
+    assert world.result.failures == ()
+
+
+@pytest.mark.parametrize("cause", ["host", "web server"])
+async def test_closed_port_is_listed_below_its_stopped_host_or_web_server(world, cause):
+    await world.wait(HOUR)
+    world.answers[HOST] = CLOSED
+    assert await world.wait_for_alerts()
+    if cause == "host":
+        world.disconnect_host()
+    else:
+        world.host.report([SHOP], ServedCertificateProbe(why="localhost:443: connection refused"))
+    assert await world.list_alerts() == []
+    (alert,) = [alert for alert in await world.fetch_api_alerts() if alert["consequences"]]
+    assert "web1" in alert["title"]
+    assert "would fail" in alert["consequences"][0]["title"]
 
 
 async def test_validation_by_the_ca_overrules_a_failure_that_only_the_server_sees(world):

@@ -10,11 +10,11 @@ from acme_manager.domain.alerts.problem import Problem
 from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.deployments.assumed import DownloadStatus
 from acme_manager.domain.endpoints.automatic_rules import is_explained_by_site_host
-from acme_manager.domain.endpoints.endpoint import AutomaticEndpoint, MonitoredEndpoint
+from acme_manager.domain.endpoints.endpoint import HTTPS_PORT, AutomaticEndpoint, MonitoredEndpoint
 from acme_manager.domain.endpoints.state import EndpointProblemCode
 from acme_manager.domain.endpoints.status import EndpointStatus, build_endpoint_alert_key
 from acme_manager.domain.health.condition import ConditionCode
-from acme_manager.domain.hosts.facts import ManualStep, ManualStepCode
+from acme_manager.domain.hosts.facts import ManualStep, ManualStepCode, ServiceFaultCode
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 from acme_manager.domain.hosts.legacy_reports import (
     is_quoted_by_probe,
@@ -25,6 +25,7 @@ from acme_manager.server.services.hosts.status.problems import HostFacts, HostPr
 from acme_manager.server.services.hosts.status.refusal import RefusalReason
 from acme_manager.server.services.monitoring.alerts.causes.installation import InstallationCauses
 from acme_manager.server.services.monitoring.alerts.grouping import CertificateCase
+from acme_manager.server.services.monitoring.alerts.health.failed_renewal_tests import ClosedPort
 from acme_manager.server.services.monitoring.alerts.health.renewal_blockers import TOKEN_ALERT_PREFIX
 
 _OLD_VERSION_CAUSES = frozenset({ManualStepCode.RELOAD_FAILED, ManualStepCode.STALE_MOUNT})
@@ -65,15 +66,19 @@ class DeploymentCauses:
         self._stopped_hosts: dict[tuple[str, str], HostStatus] = {}  # by owner and name
         self._deletions: dict[str, str] = {}  # by certificate key
         self._downloads: dict[tuple[str, str], str] = {}  # by endpoint key and serial number
+        self._unreachable_sites: dict[tuple[str, str], str] = {}  # by owner and name
         self._indexed_host: tuple[HostStatus, Mapping[str, HostDeployment]] | None = None
 
     def add_possible_cause(self, problem: Problem) -> None:
-        """Index a problem of a certificate, a host or a downloaded file."""
+        """Index a problem of a certificate, a host, an endpoint or a downloaded file."""
         facts = problem.facts
         if isinstance(facts, CertificateCase):
             self._certificates[facts.id.key] = (problem.key, facts)
         elif isinstance(facts, DownloadStatus):
             self._downloads[facts.deployment.endpoint_key, facts.deployment.serial] = problem.key
+        elif isinstance(facts, EndpointStatus):
+            if problem.code == EndpointProblemCode.UNREACHABLE and facts.endpoint.port == HTTPS_PORT:
+                self._unreachable_sites[facts.endpoint.owner, facts.endpoint.host] = problem.key
         elif isinstance(facts, HostFacts) and facts.kind is HostProblemKind.UNCOVERED_NAMES:
             for name in self._get_deployment(facts.host, facts.certificate_key).uncovered_names:
                 self._uncovered_names.setdefault((facts.certificate_key, name), problem.key)
@@ -101,6 +106,24 @@ class DeploymentCauses:
     def find_unreachable_agent(self, owner: str, host_name: str) -> str:
         """Return the problem of a host that no longer reports."""
         return self._unreachable_agents.get((owner, host_name), "")
+
+    def find_closed_port_cause(self, facts: ClosedPort) -> str:
+        """Return the problem that shows that the whole machine or web server is down, not only its port 80."""
+        causes = [
+            *(self.find_unreachable_agent(facts.owner, host_name) for host_name in facts.hosts),
+            *(self._find_stopped_service(facts.certificate_key, host_name) for host_name in facts.hosts),
+            *(self._unreachable_sites.get((facts.owner, name), "") for name in facts.names),
+        ]
+        return next(filter(None, causes), "")
+
+    def _find_stopped_service(self, certificate_key: str, host_name: str) -> str:
+        """Return the problem of a host whose agent gets no certificate at all from the certificate's service."""
+        problem = self._deployments[certificate_key].get(host_name)
+        if problem is None or not isinstance(problem.facts, HostFacts):
+            return ""
+        served = self._get_deployment(problem.facts.host, certificate_key).installed.served
+        is_stopped = served is not None and not served.shown and served.list_faults(ServiceFaultCode.OTHER)
+        return problem.key if is_stopped else ""
 
     def find_host_cause(self, facts: HostFacts) -> str:
         """Return the cause of a host's problem."""

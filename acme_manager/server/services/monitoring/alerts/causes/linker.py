@@ -18,7 +18,7 @@ from acme_manager.server.services.monitoring.alerts.causes.installation import I
 from acme_manager.server.services.monitoring.alerts.causes.orders import OrderCauses
 from acme_manager.server.services.monitoring.alerts.fixes.certificate_fix import BlockerFixes, CertificateFixes
 from acme_manager.server.services.monitoring.alerts.grouping import CertificateCase
-from acme_manager.server.services.monitoring.alerts.health.failed_renewal_tests import CutOffRelay
+from acme_manager.server.services.monitoring.alerts.health.failed_renewal_tests import ClosedPort, CutOffRelay
 from acme_manager.server.services.monitoring.alerts.node_state import NodeState
 
 _RETRY_ADVICE = "The cause of this failure is no longer detected. Retry now, or wait for the next automatic attempt."
@@ -68,4 +68,6 @@ def _find_cause(
         return deployments.find_endpoint_cause(problem.code, facts)
     if isinstance(facts, CutOffRelay):
         return deployments.find_unreachable_agent(facts.owner, facts.host)
+    if isinstance(facts, ClosedPort):
+        return deployments.find_closed_port_cause(facts)
     return installation.find_cause(problem)

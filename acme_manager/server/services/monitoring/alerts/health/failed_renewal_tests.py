@@ -20,6 +20,7 @@ from acme_manager.domain.certificates.titles import build_certificate_page_url, 
 from acme_manager.domain.health.health import HealthReason, rate_outage
 from acme_manager.domain.health.reasons import ReasonCode
 from acme_manager.domain.orders.validation_advice import (
+    CLOSED_PORT_FAULTS,
     LOST_NAME_FAULTS,
     Http01Fault,
     build_validation_steps,
@@ -44,6 +45,15 @@ class CutOffRelay(msgspec.Struct, ProblemFacts, frozen=True):
 
     owner: str
     host: str
+
+
+class ClosedPort(msgspec.Struct, ProblemFacts, frozen=True):
+    """Names of a certificate whose port 80 is closed, and the enrolled hosts to which the names point."""
+
+    owner: str
+    certificate_key: str
+    names: tuple[str, ...]
+    hosts: tuple[str, ...]
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
@@ -106,7 +116,6 @@ def _build_problem(
     ref = Ref(kind=ObjectKind.CERTIFICATE, name=certificate.key, owner=certificate.owner)
     # One repair on a host, or of DNS credentials, fixes all their certificates.
     shared_cause = ",".join(failure.hosts) or failure.credentials
-    is_cut_off = failure.runbook_key == Http01Fault.RELAY_CUT_OFF and len(failure.hosts) == 1
     return Problem(
         key=f"{_RUNBOOK_KEY} {cause} {certificate.key}",
         code=_RUNBOOK_KEY,
@@ -117,9 +126,17 @@ def _build_problem(
         reason=f"{summary} Test result for {failure.detail.removesuffix('.')}.",
         steps=_build_steps(certificate, failure, holders),
         fix=_choose_fix(certificate, failure, holders),
-        facts=CutOffRelay(certificate.owner, failure.hosts[0]) if is_cut_off else None,
+        facts=_build_facts(certificate, failure),
         group=f"{_RUNBOOK_KEY} {cause} {certificate.owner} at {shared_cause}" if shared_cause else "",
     )
+
+
+def _build_facts(certificate: Certificate, failure: FailedCheck) -> ProblemFacts | None:
+    if failure.runbook_key in CLOSED_PORT_FAULTS:
+        return ClosedPort(certificate.owner, certificate.key, failure.names, failure.hosts)
+    if failure.runbook_key == Http01Fault.RELAY_CUT_OFF and len(failure.hosts) == 1:
+        return CutOffRelay(certificate.owner, failure.hosts[0])
+    return None
 
 
 def _build_steps(certificate: Certificate, failure: FailedCheck, holders: Sequence[str]) -> Steps:
