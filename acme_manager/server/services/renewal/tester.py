@@ -14,6 +14,7 @@ from acme_manager.common.util.concurrency import WakeupEvent, map_concurrently
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.hosts.host_report import AgentHostReport
+from acme_manager.domain.orders.causes import CHALLENGE
 from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.domain.renewal.renewal_tests import TEST_INTERVAL, compute_next_test_time
 from acme_manager.server.dns.preflight import HostedZoneCache
@@ -101,7 +102,9 @@ class RenewalTester:
                 continue
             result = self.results.get(certificate)
             is_new = result is None or result.version != certificate.serial
-            has_changed = certificate.key in self._keys_with_changed_sites
+            has_changed = certificate.key in self._keys_with_changed_sites or (
+                result is not None and self._has_failed_validation(certificate, result.tested_at, now)
+            )
             # A result from the future was recorded by a node whose clock was ahead.
             is_current = result is not None and result.tested_at <= now < compute_next_test_time(
                 certificate.key, result
@@ -114,6 +117,11 @@ class RenewalTester:
                 routine.append(certificate)
         # Many failing certificates must not keep the other certificates from being tested.
         return [item for pair in zip_longest(urgent, routine) for item in pair if item is not None]
+
+    def _has_failed_validation(self, certificate: Certificate, since: datetime, now: datetime) -> bool:
+        """Return True if a renewal has failed at its challenge. The alert takes its advice from the next test."""
+        renewal = self.deps.state.get_renewal_state(certificate)
+        return renewal.cause == CHALLENGE and renewal.noted_at is not None and since < renewal.noted_at <= now
 
     def _is_ready(self, certificate: Certificate, now: datetime) -> bool:
         """Return True if the certificate has a planned renewal, and no order is running or has just ended."""

@@ -14,6 +14,7 @@ from acme_manager.common.config.model import CommonConfig
 from acme_manager.common.errors import AcmeDirectoryUnavailable, AcmeProblemDocument, DnsFailed, DomainValidationFailed
 from acme_manager.domain.alerts.runbook import get_runbook_entry
 from acme_manager.domain.cluster import formats
+from acme_manager.domain.hosts.facts import ServiceFault, ServiceFaultCode
 from acme_manager.domain.hosts.host_report import AgentHostReport, ServedCertificateProbe
 from acme_manager.domain.hosts.sync import SYNC_COMMAND
 from acme_manager.domain.orders.validation_advice import Http01Fault
@@ -224,6 +225,23 @@ async def test_first_failed_renewal_and_its_prediction_are_one_alert(world):
     assert await compute_notified_alerts(world.api.services.monitoring.alerts.collector, None)
 
 
+@pytest.mark.parametrize("diagnosis", ["", Http01Fault.HOST_LOST_ROUTE.value])
+async def test_alert_of_a_failed_renewal_names_the_host_and_its_fix(world, diagnosis):
+    renewal = world.api.services.renewal
+    await world.wait(renewal.plans.plan_renewal(world.host.certificate, world.clock.now()).due - world.clock.now())
+    world.host.report([SHOP])
+    world.answers[HOST] = NO_ROUTE  # after the last daily test
+    world.clock.at += timedelta(seconds=1)
+    problem = AcmeProblemDocument(type="urn:ietf:params:acme:error:unauthorized", detail="")
+    error = DomainValidationFailed("failed", problem)
+    error.runbook_key = diagnosis
+    renewal.scheduler._record_failure(world.host.certificate, error)
+    assert [await world.wait(timedelta(seconds=1)) for _ in range(2)] == [1, 0]
+    (alert,) = [alert for alert in await world.fetch_api_alerts() if alert["title"].startswith("Renewal failed")]
+    assert alert["steps"][0]["text"] == "Restore the challenge route on web1"
+    assert alert["steps"][0]["command"] == SYNC_COMMAND
+
+
 async def test_failed_order_says_who_has_answered(world):
     world.dns.records_of[f"{WWW} A"] = [STRANGER]
     output = await world.fail_renewal()
@@ -341,7 +359,8 @@ async def test_closed_port_is_listed_below_its_stopped_host_or_web_server(world,
     if cause == "host":
         world.disconnect_host()
     else:
-        world.host.report([SHOP], ServedCertificateProbe(why="localhost:443: connection refused"))
+        fault = ServiceFault(code=ServiceFaultCode.OTHER, message="nginx is not running")
+        world.host.report([SHOP], ServedCertificateProbe(why=fault.message, faults=(fault,)))
     assert await world.list_alerts() == []
     (alert,) = [alert for alert in await world.fetch_api_alerts() if alert["consequences"]]
     assert "web1" in alert["title"]
@@ -400,6 +419,12 @@ async def test_certificates_of_one_host_share_an_alert_and_the_answer_of_the_ca(
     await world.wait(HOUR)
     (alert,) = await world.list_alerts()
     assert f"{DOMAIN}, {WWW}" in alert.title
+
+    world.answers[HOST] = WORKS
+    (retest,) = (step.command for step in alert.steps if step.command.endswith("--dry-run"))
+    assert retest in alert.detail
+    await world.host.run_cli(retest.removeprefix("acme-manager "))
+    assert await world.list_alerts() == []
 
 
 @pytest.mark.parametrize("has_permission", [True, False])

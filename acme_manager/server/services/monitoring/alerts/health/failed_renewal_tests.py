@@ -9,12 +9,15 @@ from datetime import datetime
 
 import attrs
 import msgspec
+from msgspec.structs import replace
 
+from acme_manager.domain.alerts.active_alert import describe_from_runbook
 from acme_manager.domain.alerts.advice import Steps, build_text_steps, fill_argument
 from acme_manager.domain.alerts.facts import ProblemFacts
 from acme_manager.domain.alerts.problem import Fix, Problem
 from acme_manager.domain.alerts.runbook import find_runbook_entry, get_runbook_entry
-from acme_manager.domain.alerts.visibility import Subject, Visibility
+from acme_manager.domain.alerts.text import AlertText
+from acme_manager.domain.alerts.visibility import Reader, Subject, Visibility
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.titles import build_certificate_page_url, format_certificate_title
 from acme_manager.domain.health.health import HealthReason, rate_outage
@@ -38,6 +41,7 @@ from acme_manager.server.services.renewal.plans import RenewalPlanner
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
 _RUNBOOK_KEY = "renewal test"
+_MAX_RETESTED_CERTIFICATES = 50  # in one command, which must fit into a notification
 
 
 class CutOffRelay(msgspec.Struct, ProblemFacts, frozen=True):
@@ -101,6 +105,18 @@ class FailedRenewalTests:
                 problems.setdefault(problem.key, problem)
         return list(problems.values())
 
+    def find_failure_on_host(self, certificate: Certificate) -> FailedCheck | None:
+        """Return the last test's failure for which an enrolled host has the fix, even before the failure repeats."""
+        result = self.results.get(certificate)
+        if result is None or not self.results.is_enabled:
+            return None
+        failures = (failure for failure in result.failures if failure.hosts and failure.is_credible)
+        return next((failure for failure in failures if find_runbook_entry(failure.runbook_key)), None)
+
+    def build_fix_steps(self, certificate: Certificate, failure: FailedCheck) -> Steps:
+        """Return a failure's advice, without the step that repeats the test."""
+        return _build_fix_steps(certificate, failure, list_syncing_holders(self.reports, certificate))
+
 
 def _build_problem(
     certificate: Certificate, failure: FailedCheck, holders: Sequence[str], due: datetime, now: datetime
@@ -124,7 +140,8 @@ def _build_problem(
         outage_at=outage_at,
         names=(format_certificate_title(certificate),),
         reason=f"{summary} Test result for {failure.detail.removesuffix('.')}.",
-        steps=_build_steps(certificate, failure, holders),
+        steps=_build_fix_steps(certificate, failure, holders) + _build_retest_steps([certificate.key]),
+        describe=_describe,
         fix=_choose_fix(certificate, failure, holders),
         facts=_build_facts(certificate, failure),
         group=f"{_RUNBOOK_KEY} {cause} {certificate.owner} at {shared_cause}" if shared_cause else "",
@@ -139,13 +156,29 @@ def _build_facts(certificate: Certificate, failure: FailedCheck) -> ProblemFacts
     return None
 
 
-def _build_steps(certificate: Certificate, failure: FailedCheck, holders: Sequence[str]) -> Steps:
+def _build_fix_steps(certificate: Certificate, failure: FailedCheck, holders: Sequence[str]) -> Steps:
     if find_runbook_entry(failure.runbook_key):  # a later release may have recorded an unknown key
-        steps = build_validation_steps(failure.runbook_key, certificate, failure.names, failure.hosts, holders)
-    else:
-        steps = build_text_steps(format_as_sentence(failure.remedy))
-    retest = get_runbook_entry(_RUNBOOK_KEY).alert_steps[1:]  # the first step stands for the advice above
-    return steps + fill_argument(retest, "CERTIFICATE", shlex.quote(certificate.key))
+        return build_validation_steps(failure.runbook_key, certificate, failure.names, failure.hosts, holders)
+    return build_text_steps(format_as_sentence(failure.remedy))
+
+
+def _build_retest_steps(certificate_keys: Sequence[str]) -> Steps:
+    retest, *other_steps = get_runbook_entry(_RUNBOOK_KEY).alert_steps[1:]  # the first step stands for the fix
+    if len(certificate_keys) > 1:  # a button tests only one certificate
+        retest = replace(retest, text="Then test the renewals", action="")
+    steps = (retest, *other_steps)
+    if len(certificate_keys) > _MAX_RETESTED_CERTIFICATES:
+        steps += build_text_steps("The server tests the other certificates again within an hour.")
+    return fill_argument(steps, "CERTIFICATE", shlex.join(certificate_keys[:_MAX_RETESTED_CERTIFICATES]))
+
+
+def _describe(problems: Sequence[Problem], reader: Reader) -> AlertText:
+    """Return the text of a group, whose advice retests all certificates, because the alert ends only then."""
+    first, *others = problems
+    keys = [problem.subject.ref.name for problem in problems if problem.subject.ref]
+    single_retest = _build_retest_steps(keys[:1])
+    fix_steps = tuple(step for step in first.steps if step not in single_retest)
+    return describe_from_runbook([replace(first, steps=fix_steps + _build_retest_steps(keys)), *others], reader)
 
 
 def _choose_fix(certificate: Certificate, failure: FailedCheck, holders: Sequence[str]) -> Fix:

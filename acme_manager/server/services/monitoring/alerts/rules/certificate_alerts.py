@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
+from msgspec.structs import replace
+
 from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.alerts.explanation import ISSUER_ALERT_CAUSES
 from acme_manager.domain.alerts.forecast import OutageForecast
@@ -29,6 +31,7 @@ from acme_manager.server.services.monitoring.alerts.grouping import (
     CertificateCase,
     CertificateCaseGroup,
 )
+from acme_manager.server.services.monitoring.alerts.health.failed_renewal_tests import FailedRenewalTests
 from acme_manager.server.services.monitoring.alerts.node_state import NodeState
 
 _TRANSIENT_FAILURE_THRESHOLD = 3  # consecutive failures before an alert; that takes two hours
@@ -40,7 +43,11 @@ async def find_certificate_problems(state: NodeState) -> Sequence[Problem]:
     """Return a problem for each certificate and each failed request. The rule for hosts reports deployments."""
     cases = CooperativeIterator(state.cases)
     fixes = CertificateFixes(state.sources)
-    return [_build_problem(case, fixes.choose(case), state.forecast) async for case in cases]
+    failed_tests = state.sources.failed_renewal_tests
+    return [
+        _add_host_advice(_build_problem(case, fixes.choose(case), state.forecast), case, failed_tests)
+        async for case in cases
+    ]
 
 
 def get_certificate_group(problems: Iterable[Problem]) -> CertificateCaseGroup | None:
@@ -76,6 +83,24 @@ def _build_problem(case: CertificateCase, fix: Fix, forecast: OutageForecast) ->
         needs_person=case.has_certificate and _needs_person(case.condition),
         notified_as=build_certificate_notification_key(case),
         supersedes=tuple(lesser_keys),
+    )
+
+
+def _add_host_advice(problem: Problem, case: CertificateCase, failed_tests: FailedRenewalTests) -> Problem:
+    """Give a failed validation the advice of the renewal test, if that test has found the fault on an enrolled host."""
+    condition = case.condition
+    if condition.cause != CHALLENGE or not condition.next_try:
+        return problem
+    failure = failed_tests.find_failure_on_host(case.about)
+    if failure is None or condition.runbook_key not in {CHALLENGE, failure.runbook_key}:
+        return problem
+    steps = failed_tests.build_fix_steps(case.about, failure)
+    if condition.runbook_key == CHALLENGE:  # the CA may have met another fault
+        steps += condition.steps
+    return replace(
+        problem,
+        facts=replace(case, condition=replace(condition, steps=steps)),
+        group="\0".join((problem.group, failure.runbook_key, *failure.hosts)),
     )
 
 
