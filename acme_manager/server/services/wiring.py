@@ -411,7 +411,12 @@ def _build_administration(
     deployments = DeploymentCollector(deps=deps, reports=core.host_reports, downloads=downloads, endpoints=endpoints)
     impact, host_access = _build_impact_analysis(deps, core, downloads, acme_clients, deployments)
     preflight = build_preflight_checker(
-        deps, core.activity.attempts, core.limits, core.certificates.authorization, core.host_names
+        deps,
+        core.activity.attempts,
+        core.limits,
+        core.certificates.authorization,
+        core.host_names,
+        core.orders.renewal_tests,
     )
     moves = _build_certificate_moves(deps, core, owners)
     schedule_interrupted_requests(deps, core.orders, core.certificates, moves, access)

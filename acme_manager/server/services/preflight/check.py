@@ -69,6 +69,7 @@ from acme_manager.server.services.preflight.request import (
     check_requested_lifetime,
     collect_validation_failures,
 )
+from acme_manager.server.services.preflight.results import RenewalTestResults
 from acme_manager.server.services.preflight.validation import preparse_large_san_and_csr
 from acme_manager.server.services.runtime.background_tasks import WorkerStats
 from acme_manager.server.services.runtime.dependencies import NodeDeps
@@ -83,12 +84,13 @@ class SkippedChallengeMonitor:
 
     Let's Encrypt reuses a name's validation for some days. Meanwhile, broken DNS provider credentials go unnoticed, and
     a six-day certificate has little time left once the CA validates again. Runs on the leader, and logs each problem
-    once.
+    once, unless the renewal test raises an alert for it.
     """
 
     deps: NodeDeps
     attempts: IssuanceAttemptLog
     dns: DnsSolverFactory
+    renewal_tests: RenewalTestResults
     _logged_errors: dict[str, str] = attrs.field(factory=dict, init=False)
 
     async def check_skipped_challenges(self) -> WorkerStats:
@@ -99,6 +101,7 @@ class SkippedChallengeMonitor:
             certificate
             async for certificate in certificates.iter_records_cooperatively()
             if certificate.next_issuer in reusing_issuers and self.attempts.was_challenge_skipped(certificate.id)
+            if not self._is_left_to_renewal_test(certificate)
         ]
         errors = await map_concurrently(
             self._check_challenge_and_log, candidates, max_concurrency=_MAX_CONCURRENT_CHALLENGE_CHECKS
@@ -107,6 +110,14 @@ class SkippedChallengeMonitor:
             certificate.id.key: error for certificate, error in zip(candidates, errors, strict=True) if error
         }
         return {"checked": len(candidates), "failing": len(self._logged_errors)}
+
+    def _is_left_to_renewal_test(self, certificate: Certificate) -> bool:
+        """Return False if the tests are off, or if the last test has found only failures that raise no alert."""
+        if not self.renewal_tests.is_enabled:
+            return False
+        result = self.renewal_tests.get(certificate)
+        failures = result.failures if result else ()
+        return not failures or any(failure.is_credible for failure in failures)
 
     async def _find_issuers_reusing_validations(self) -> set[str]:
         """Return the issuers whose CA is known to accept earlier validations for a while."""
