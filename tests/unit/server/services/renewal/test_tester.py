@@ -293,6 +293,7 @@ async def test_closed_port_alerts_with_the_host_and_a_manual_test_agrees(world):
     await world.wait(HOUR)
     world.answers[HOST] = CLOSED
     (alert,) = await world.wait_for_alerts()
+    assert get_runbook_entry("host port closed").title in alert.detail
     assert alert.steps[0].text.startswith("Open port 80 on web1")
     output = await world.host.run_cli(f"certificate renew {KEY} --dry-run")
     assert "A check failed" in output

@@ -100,7 +100,7 @@ def _add_host_advice(problem: Problem, case: CertificateCase, failed_tests: Fail
     return replace(
         problem,
         facts=replace(case, condition=replace(condition, steps=steps)),
-        group="\0".join((problem.group, failure.runbook_key, *failure.hosts)),
+        group=f"{problem.group}\0{failure.runbook_key} at {','.join(failure.hosts)}",
     )
 
 

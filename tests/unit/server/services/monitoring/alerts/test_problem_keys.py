@@ -34,6 +34,7 @@ RELEASED_KEYS = {
     "backup failed … …",
     "backups off",
     "certificates\0…",
+    "…\0… at …",
     "config.yml",
     "damaged records",
     "deploying after expiry",
