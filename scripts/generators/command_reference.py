@@ -123,7 +123,7 @@ def _render_own_flags(
 
 
 def _render_description(command: CliCommand) -> str:
-    sentences = [command.summary, command.details, *(f"Alias: `{alias}`." for alias in command.aliases)]
+    sentences = [command.summary, command.details]
     return _wrap_paragraph(" ".join(filter(None, sentences)))
 
 

@@ -50,7 +50,7 @@ async def _measure_test() -> float:
             host = lab.machines["web"]
             add_nginx_site(host, *_NAMES)
             await lab.publish(host, *_NAMES)
-            options = (f"--owner={OWNER}", f"--issuer={ISSUER}", "--unattended", f"--names={','.join(_NAMES)}")
+            options = (f"--owner={OWNER}", f"--issuer={ISSUER}", "--unattended", f"--domain={','.join(_NAMES)}")
             command = await lab.run_admin_cli("host", "add", *options)
             await run_on(host, f"systemctl restart nginx; {command.stdout.replace('sudo ', '')}")
             async with lab.server.anonymous(**AS_ADMINISTRATOR) as admin:

@@ -88,7 +88,7 @@ DNS_CREDENTIALS = Kind(
     "DNS credentials. Their secrets are not in the file: 'apply --secret-dir' reads dns_credentials/NAME/FIELD.",
     (
         Field("name", ValueType.TEXT, "Identifies the credentials.", required=True),
-        Field("provider", ValueType.TEXT, "A name from 'acme-manager dns providers'.", required=True),
+        Field("provider", ValueType.TEXT, "A name from 'acme-manager dns list-providers'.", required=True),
         Field("zones", ValueType.LIST, "The zones for which the credentials are used.", required=True),
         Field("owners", ValueType.LIST, "Patterns of the owners that may use the credentials. Empty: all owners."),
         Field(

@@ -48,7 +48,7 @@ _SERVICE_COMMAND = CliCommand(
     details="Run the commands as root. They use /etc/acme-manager/client-config.yml, and need no enrollment token.",
     arguments="COMMAND",
     min_arguments=1,
-    examples=("list", "change app --owner=1000", "remove app --dry-run"),
+    examples=("list", "update app --owner=1000", "remove app --dry-run"),
     flags_class=f"{_SERVICE_FLAGS_MODULE}:ServiceFlags",
     manual_page="deployment/install.md",
     commands=(
@@ -62,7 +62,7 @@ _SERVICE_COMMAND = CliCommand(
             manual_page="deployment/install.md",
         ),
         CliCommand(
-            name="change",
+            name="update",
             summary="Change some answers of a service or destination, and keep the other answers.",
             details="Each question has the same flag as in the install command, and 'none' clears an answer. Without "
             "flags, the command asks each question. The plan shows the old and new values.",
@@ -71,6 +71,7 @@ _SERVICE_COMMAND = CliCommand(
             max_arguments=1,
             examples=("app --check=localhost:8443", "app --certificate=wildcard", "nas --password-file=/root/password"),
             flags_class=f"{_SERVICE_FLAGS_MODULE}:ServiceChangeFlags",
+            aliases=("change",),
             manual_page="deployment/install.md",
         ),
         CliCommand(
@@ -212,6 +213,7 @@ AGENT = CliCommand(
             "enrollment token from ACME_MANAGER_CODE or asks for it, and shows each change before making it.",
             examples=("--server=https://acme.example.com:8989", "--retry", "--undo"),
             flags_class="acme_manager.agent.cli.setup_flags:SetupFlags",
+            flag_aliases={"pinned-key": "client.tls-pinned-key"},
             manual_page="deployment/install.md",
         ),
         _SERVICE_COMMAND,

@@ -1,4 +1,4 @@
-"""`acme-manager-client service change`: applies the install command's plan to an existing service or destination."""
+"""`acme-manager-client service update`: applies the install command's plan to an existing service or destination."""
 
 from __future__ import annotations
 
@@ -153,7 +153,7 @@ def _reject_foreign_flags(name: str, target: Target, flags: ServiceChangeFlags) 
     for flag, value in flags.answers.items():
         if value and flag not in own_flags:
             exit_with_usage_error(
-                f"acme-manager-client service change: --{flag} does not apply to {name}: use --{', --'.join(own_flags)}"
+                f"acme-manager-client service update: --{flag} does not apply to {name}: use --{', --'.join(own_flags)}"
             )
 
 

@@ -34,7 +34,7 @@ class ServiceEditFlags(ServiceFlags):
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class ServiceChangeFlags(ServiceEditFlags):
-    """The flags of `service change`."""
+    """The flags of `service update`."""
 
     certificate: str = flag("certificate", "", "Switch to this certificate of the host, by its name or domain.")
     answers: Mapping[str, str] = flag_group("", declare_question_flags())

@@ -42,7 +42,7 @@ def _run_subcommand(invocation: ParsedCommandLine) -> int:
         case "list":
             list_flags = _parse_flags(ServiceListFlags, invocation)
             return list_services(_find_installation(list_flags), names, as_json=list_flags.json)
-        case "change":
+        case "update":
             change_flags = _parse_flags(ServiceChangeFlags, invocation)
             return change_service(_find_installation(change_flags), names[0], change_flags)
         case _:

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 import attrs
 
-from acme_manager.agent.setup.installation.agent_files import CERT_FLAG, KEY_FLAG
+from acme_manager.agent.setup.installation.agent_files import CERT_FLAG, KEY_FLAG, PIN_FLAG
 from acme_manager.agent.setup.targets.dialogue import declare_question_flags
 from acme_manager.agent.setup.web_servers.detection import NO_WEB_SERVER, WEB_SERVERS
 from acme_manager.common.config.flag_types import flag, flag_group
@@ -22,7 +22,7 @@ class SetupFlags:
 
     server: str = flag("server", "", "URL of the ACME Manager server, such as https://HOST:8989.")
     pinned_key: str = flag(
-        "pinned-key", "", "The server's public key pin (sha256//…). Empty: verify the server with the system's CAs."
+        PIN_FLAG, "", "The server's public key pin (sha256//…). Empty: verify the server with the system's CAs."
     )
     client_cert_file: str = flag(
         CERT_FLAG,

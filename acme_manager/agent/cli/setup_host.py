@@ -59,7 +59,7 @@ def main(words: Sequence[str]) -> int:
     if flags.retry and (flags.undo or flags.server or flags.pinned_key):
         exit_with_usage_error(
             "acme-manager-client setup: --retry repeats the most recent setup with its server: run "
-            "`acme-manager-client setup --retry` without --undo, --server and --pinned-key"
+            "`acme-manager-client setup --retry` without --undo, --server and --client.tls-pinned-key"
         )
     _reject_misplaced_migration_flags(flags)
     if flags.undo and flags.web_server:
@@ -132,7 +132,7 @@ def _find_request_to_retry(places: AgentInstallation) -> InstallRequest | Migrat
     if request is None:
         raise Conflict(
             "this host has no unfinished setup to retry. To verify or correct an existing service, run "
-            f"`{SERVICE_COMMAND} change NAME`. To add a service, run a new install command"
+            f"`{SERVICE_COMMAND} update NAME`. To add a service, run a new install command"
         )
     return request
 
@@ -169,7 +169,7 @@ def _reject_flags_of_single_certificates(flags: SetupFlags) -> None:
         if value:
             exit_with_usage_error(
                 f"acme-manager-client setup: --{name} does not apply to a migration, which finds the services itself: "
-                f"remove --{name}. To change a service afterwards, use `{SERVICE_COMMAND} change SERVICE`"
+                f"remove --{name}. To change a service afterwards, use `{SERVICE_COMMAND} update SERVICE`"
             )
 
 

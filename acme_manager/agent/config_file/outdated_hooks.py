@@ -17,7 +17,7 @@ def describe_outdated_hook(service: LocalService) -> str:
         return ""
     return (
         f"a renewal starts {service.name} even if you have stopped that service. To correct the hook, run "
-        f"`sudo acme-manager-client service change {shlex.quote(service.name)} --reload-command=default --yes`"
+        f"`sudo acme-manager-client service update {shlex.quote(service.name)} --reload-command=default --yes`"
     )
 
 

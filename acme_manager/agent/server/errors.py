@@ -73,7 +73,7 @@ def _suggest_connection_remedy(error: httpx.HTTPError, settings: ServerConnectio
         )
     return choose_untrusted_certificate_advice(
         untrusted,
-        "; if the server's certificate is self-signed, set --client.tls-pinned-key (for `setup`: --pinned-key) to the "
+        "; if the server's certificate is self-signed, set --client.tls-pinned-key to the "
         "tls_key value in the server's log; otherwise set --client.tls-ca-file to a file with the certificate of the "
         f"server's CA{apply_hint}",
         f"; set --client.manager-url to a host name that the server's certificate covers{apply_hint}",

@@ -80,7 +80,7 @@ class InstallSession(ServerSession):
 def follow_service_change(
     places: AgentInstallation, target: Target, enrollment: HostEnrollment, old_key: str, new_key: str
 ) -> None:
-    """Keep `setup --retry` from bringing back the answers or the certificate that `service change` has replaced."""
+    """Keep `setup --retry` from bringing back the answers or the certificate that `service update` has replaced."""
     journal = Journal(places)
     request = journal.find_install_request()
     if request and request.service_key == old_key:

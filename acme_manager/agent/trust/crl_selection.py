@@ -33,7 +33,7 @@ _MAX_SERIALS_IN_MESSAGE = 3
 _EXPIRY_TOLERANCE = timedelta(minutes=1)
 _UNRESTORED_ADVICE = (
     "the agent asks the server again at the next run. If the CA is offline, import its latest CRL on the server with "
-    "`acme-manager-server storage ca-signed FILE`"
+    "`acme-manager-server storage ca-import FILE`"
 )
 _ROUTE_MISSING = frozenset({httpx.codes.NOT_FOUND, httpx.codes.METHOD_NOT_ALLOWED})
 
@@ -158,7 +158,7 @@ class CrlSelector:
                 chosen.append(installed)
                 problems.append(
                     f"the server sent no CRL for the root '{signer.name}', so the installed CRL was kept. "
-                    "On the server, run `acme-manager-server storage ca-signed root.crl`"
+                    "On the server, run `acme-manager-server storage ca-import root.crl`"
                 )
         if problems and not self.installed:  # a first file with only some CRLs of the chain would refuse every client
             return CrlSelection(problems=problems)

@@ -130,7 +130,7 @@ def format_crl_expiry_warning(crl: InstalledCrl, now: datetime, *, agent_stopped
     return (
         f"the CRL {expiry}, and from then on services that use it refuse all clients. "
         "If the CRL is that of an existing or offline root, create a new CRL with the root's tool, and run "
-        "`acme-manager-server storage ca-signed FILE` on the server. Otherwise, make sure that the agent runs and "
+        "`acme-manager-server storage ca-import FILE` on the server. Otherwise, make sure that the agent runs and "
         f"reaches the server. If no service uses {_CRL_FILE}, remove the issuer from the agent's configuration and "
         "delete the file"
     )

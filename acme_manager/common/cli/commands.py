@@ -19,6 +19,7 @@ from acme_manager.common.cli.goflags import (
     find_argument_positions,
     format_flags_help,
     parse_flags,
+    replace_flag_aliases,
 )
 from acme_manager.common.config.flag_types import Flag, list_declared_flags
 from acme_manager.common.portable.suggestions import suggest_name
@@ -35,6 +36,9 @@ class CliCommand(msgspec.Struct, frozen=True, kw_only=True):
 
     `flags_class` is a `module:Class` reference, so that only the command in use is imported. Without it, a command
     accepts the flags of its parent. If `shown_flags` is set, the help shows only those flags.
+
+    `aliases` are the command's names in earlier releases, and `flag_aliases` maps earlier names of its flags to their
+    current names. Both are accepted, but help, completion and references don't show them.
     """
 
     name: str
@@ -47,6 +51,7 @@ class CliCommand(msgspec.Struct, frozen=True, kw_only=True):
     flags_class: str = ""
     shown_flags: Sequence[str] = ()
     aliases: Sequence[str] = ()
+    flag_aliases: Mapping[str, str] = {}
     commands: Sequence[CliCommand] = ()
     manual_page: str = ""
 
@@ -118,18 +123,21 @@ def parse_command_line(program: CliCommand, words: Sequence[str]) -> ParsedComma
 
 
 def _resolve_subcommands(invocation: ParsedCommandLine) -> ParsedCommandLine:
-    """Move the command from the words to the path. A command's name may also be the value of a flag before it."""
-    words = invocation.words
+    """Move the command from the words to the path, and replace the aliases of its flags.
+
+    A command's name may also be the value of a flag before it.
+    """
     resolved = invocation
-    for position, word in enumerate(words):
+    for position, word in enumerate(invocation.words):
         command = invocation.path[-1].find_subcommand(word)
         if command is None:
             continue
-        candidate = ParsedCommandLine((*invocation.path, command), [*words[:position], *words[position + 1 :]])
-        flags = [*invocation.declared_flags, *candidate.declared_flags]
+        path = (*invocation.path, command)
+        flags = [*invocation.declared_flags, *ParsedCommandLine(path, []).declared_flags]
+        words = replace_flag_aliases(flags, invocation.words, command.flag_aliases)
         if find_argument_positions(flags, words)[:1] == [position]:
             # The last match wins: in `--issuer backup init`, only `init` knows that --issuer has a value.
-            resolved = candidate
+            resolved = ParsedCommandLine(path, [*words[:position], *words[position + 1 :]])
     return resolved if resolved is invocation else _resolve_subcommands(resolved)
 
 
@@ -207,8 +215,6 @@ def format_help_text(invocation: ParsedCommandLine, *, all_flags: bool) -> str:
         f"Usage: {invocation.synopsis}",
         textwrap.fill(description, _HELP_WIDTH_COLUMNS, break_on_hyphens=False),
     ]
-    if command.aliases:
-        sections.append(f"Also accepted as: {', '.join(command.aliases)}")
     if command.commands:
         sections.append(_format_command_list({subcommand.name: subcommand.summary for subcommand in command.commands}))
     if listed_flags:

@@ -14,12 +14,12 @@ class Instruction(NamedTuple):
 
 CRL_REMINDER = (
     "The root's CRL stays with your own tool and database. Create a new CRL after each revocation with that tool, and "
-    "before the CRL expires. Import each new CRL with: acme-manager-server storage ca-signed FILE"
+    "before the CRL expires. Import each new CRL with: acme-manager-server storage ca-import FILE"
 )
 
 OFFLINE_REVOCATION_ADVICE = (
     "The server can't revoke a certificate that an existing or offline CA has signed directly. Revoke that certificate "
-    "with the CA's own tool, create a new CRL, and import the CRL with: acme-manager-server storage ca-signed FILE"
+    "with the CA's own tool, create a new CRL, and import the CRL with: acme-manager-server storage ca-import FILE"
 )
 
 EASY_RSA_COMMANDS = """\
@@ -62,6 +62,6 @@ EXISTING_ROOT_INSTRUCTIONS = (
     Instruction(
         "3. Copy signed.pem to the server, and import the file. If the built-in CA exists already, this is a root "
         "rotation: the command lists the affected certificates, and asks for confirmation.",
-        "acme-manager-server storage ca-signed signed.pem",
+        "acme-manager-server storage ca-import signed.pem",
     ),
 )

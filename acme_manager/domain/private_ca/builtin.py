@@ -104,7 +104,7 @@ def add_new_root_to_bundle(bundle: str, now: datetime, crl_base_url: str = "") -
         raise Conflict(
             "the root of this private CA can't be rotated here, because the root key is offline. On this server, run "
             "'acme-manager-server storage ca-request FILE'. On the offline machine, create a new root and sign the "
-            "request with it. Then import the result on this server with 'acme-manager-server storage ca-signed FILE'"
+            "request with it. Then import the result on this server with 'acme-manager-server storage ca-import FILE'"
         )
     root = _create_ca_certificate("root", None, now - _BACKDATING, _ROOT_LIFETIME)
     intermediate = _create_ca_certificate("CA", root, now - _BACKDATING, _INTERMEDIATE_LIFETIME, crl_base_url)

@@ -62,4 +62,4 @@ def require_target(target_id: str) -> Target:
     suggestion = " or ".join(match.id for match in search_targets(typed_id)[:_MAX_SUGGESTIONS])
     suggestion = suggestion or suggest_name(typed_id, (known.id for known in list_offered_targets()))
     advice = f"use {suggestion}, or list all targets" if suggestion else "list the targets"
-    raise InvalidRequest(f"there is no target '{typed_id}': {advice} with `acme-manager host targets`", "target")
+    raise InvalidRequest(f"there is no target '{typed_id}': {advice} with `acme-manager host list-targets`", "target")

@@ -100,7 +100,7 @@ class PendingAccounts:
         if account is None:
             raise NotFound(
                 f"no ACME client with the account '{account_id}' is waiting for approval: check the ID on the ACME "
-                "clients page (`acme-manager acme-client pending`)"
+                "clients page (`acme-manager acme-client list-pending`)"
             )
         return account
 

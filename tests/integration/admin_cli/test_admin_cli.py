@@ -29,6 +29,6 @@ async def test_client_certificate_from_request_to_revocation(tmp_path, monkeypat
         assert ("client auth" in shown, SPIFFE_ID in shown) == (True, True)
         assert "worker.key" in await run("certificate download worker")
         assert "revoked the old certificate" in await run("certificate replace-key worker --yes")
-        assert "1 of 1" in await run("operation replace --name worker --revoke --yes")
+        assert "1 of 1" in await run("operation replace --name worker --revoke-old --yes")
         await run("certificate revoke worker --yes")
         assert "Already revoked" in await run(f"issuer revoke {CLIENT_ISSUER} --file worker.crt --yes")

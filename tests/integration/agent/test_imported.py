@@ -105,7 +105,7 @@ async def test_certificate_of_an_offline_ca_is_deployed_renewed_and_automated(tm
             assert "Ask Pat" not in (await client.get("/api/v1/alerts")).text
 
         with case("switch to ACME"):
-            await run_command("automate alice/shop --to pebble --yes")
+            await run_command("automate alice/shop --new-issuer pebble --yes")
             await eventually(is_verified)
             details = await get_details()
             assert (details["issued_by"], details["key_source"]) == ("pebble", key_holder)

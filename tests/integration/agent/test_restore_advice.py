@@ -22,9 +22,9 @@ LOST_CHANGES = {
     "names": ["certificate update alice/names --add-domain '*.api.example.test' --remove-domain old.example.test"],
     "primary": ["certificate update alice/primary --domain new.example.test --key-type ec384"],
     "issuer": [f"certificate update alice/issuer --new-issuer {CLIENT_ISSUER}"],
-    "moved": [f"operation move --name moved --to {CLIENT_ISSUER}"],
+    "moved": [f"operation move --name moved --new-issuer {CLIENT_ISSUER}"],
     "both": [
-        f"operation move --name both --to {CLIENT_ISSUER}",
+        f"operation move --name both --new-issuer {CLIENT_ISSUER}",
         "certificate update alice/both --add-domain api.example.test",
     ],
 }

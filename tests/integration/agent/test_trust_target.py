@@ -65,7 +65,7 @@ def test_nginx_refuses_a_revoked_client_or_the_host_has_an_alert(tmp_path: Path)
         wait_for_shell_condition(machine, f"[ {STATUS_CODE} = 400 ]")
         assert [host["status"] for host in server.read_api("/hosts")] == ["ok"]
 
-        machine.run("acme-manager-client service change nginx-clients --folder=/etc/moved --yes; ls /etc/moved/crl.pem")
+        machine.run("acme-manager-client service update nginx-clients --folder=/etc/moved --yes; ls /etc/moved/crl.pem")
         assert "installed in /etc/ssl/" in machine.run("acme-manager-client setup --undo --yes")
         refusal = machine.run("set +e; acme-manager-client service remove nginx-clients --yes 2>&1; [ $? = 1 ]")
         assert "/etc/nginx/clients.conf:" in refusal

@@ -66,7 +66,7 @@ class PublicSites:
             add_nginx_site(host, *names)
             for site_name in names:
                 await self.dns.add(ZONE, site_name, "A", _ROUTER_ADDRESS if site_name == ROUTER_NAME else host.address)
-        options = " ".join(f"--names {','.join(names)}" for names in SITES_BY_HOST[name])
+        options = " ".join(f"--domain {','.join(names)}" for names in SITES_BY_HOST[name])
         command = await run_on(self.server.machine, f"acme-manager host add --owner web --unattended {options} 2>log")
         await run_on(host, f"systemctl restart nginx; {command.replace('sudo ', '')}")
 

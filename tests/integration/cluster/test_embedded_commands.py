@@ -54,16 +54,16 @@ async def restore_snapshot_into_same_and_new_cluster(cluster: Embedded, tmp_path
     assert (status["healthy"], status["failure_tolerance"], len(status["nodes"])) == (True, 1, 3)
     await eventually(lambda: is_noted(first, "storage.snapshot", by="system"), within=2 * WAIT_TIMEOUT_SECONDS)
     later = await until_written(first)
-    output = await cluster.command(second, "storage", "restore", str(snapshot))
+    output = await cluster.command(second, "storage", "restore-snapshot", str(snapshot))
     await eventually(lambda: lacks(third, later))  # the nodes bring their copies in line with it
     assert token in await tokens_shown_by(third)
-    await cluster.command(second, "storage", "restore", output.split()[-1])  # what was there before
+    await cluster.command(second, "storage", "restore-snapshot", output.split()[-1])  # what was there before
     await eventually(lambda: compares(first))
     await eventually(lambda: shows(third, later))
     for node in cluster.nodes:
         cluster.power_off(node)
         cluster.lose_data(node)
-    await cluster.command(second, "storage", "restore", str(snapshot))
+    await cluster.command(second, "storage", "restore-snapshot", str(snapshot))
     for node in cluster.nodes:
         node.program.start()
     await cluster.until_whole()
@@ -83,7 +83,7 @@ async def follow_advice_after_foreign_snapshot(cluster: Embedded, tmp_path: Path
         node.program.start()
     await cluster.until_whole()
     await until_written(first)
-    await cluster.command(first, "storage", "restore", snapshot)
+    await cluster.command(first, "storage", "restore-snapshot", snapshot)
     await eventually(lambda: advises(first, "Switching the whole cluster to this node's storage"))
     async with first.anonymous(**AS_ADMINISTRATOR) as client:
         (await client.post("/api/v1/operations/accept-storage", timeout=WAIT_TIMEOUT_SECONDS)).raise_for_status()
@@ -261,9 +261,9 @@ async def test_a_snapshot_with_another_secret_is_refused(tmp_path: Path) -> None
         await node.start()
         token = await until_written(node)
         with pytest.raises(CommandFailed, match="different storage secret, so nothing was restored"):
-            await cluster.command(node, "storage", "restore", str(tmp_path / "snapshot"))
+            await cluster.command(node, "storage", "restore-snapshot", str(tmp_path / "snapshot"))
         (tmp_path / "snapshot").write_bytes((tmp_path / "snapshot").read_bytes()[:-100])
         with pytest.raises(CommandFailed, match="not a complete snapshot"):
-            await cluster.command(node, "storage", "restore", str(tmp_path / "snapshot"))
+            await cluster.command(node, "storage", "restore-snapshot", str(tmp_path / "snapshot"))
         await until_written(node)
         assert token in await tokens_shown_by(node)

@@ -129,8 +129,8 @@ class Trial:
         current = certificates.pop(name, "")
         for other in certificates.values():
             if any(key in current and key in other for key in SITES):
-                return f"{_AGENT} service change {name} --yes --certificate={other}"
-        return f"{_AGENT} service change {name} --yes --check=127.0.0.1:{HTTPS_PORT}"
+                return f"{_AGENT} service update {name} --yes --certificate={other}"
+        return f"{_AGENT} service update {name} --yes --check=127.0.0.1:{HTTPS_PORT}"
 
     async def _run_and_check(self, command: str, kill_point: int | None = None) -> tuple[int, str]:
         before = await self._observer.visit_sites()

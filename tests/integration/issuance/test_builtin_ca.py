@@ -71,7 +71,7 @@ SPIFFE_ID = "spiffe://example.com/payments/Worker"
 async def sign_intermediate_with_offline_root(cluster, node, folder):
     await cluster.command(node, "storage", "ca-request", str(folder / "ca.csr"))
     await trio.run_process(["bash", "-euc", ROOT], cwd=folder, capture_stderr=True)
-    import_signed = ("storage", "ca-signed", str(folder / "signed.pem"))
+    import_signed = ("storage", "ca-import", str(folder / "signed.pem"))
     assert "Would import the CRL" in await cluster.command(node, *import_signed, "--dry-run")
     await cluster.command(node, *import_signed)
 

@@ -58,7 +58,7 @@ async def import_offline_root(running: Node, bao: OpenBao, folder: Path) -> str:
     offline_root = make_ca("Offline root")
     crl = build_root_crl(offline_root.certificate, offline_root.key, SystemClock().now())
     (folder / "root.crl").write_text(crl)
-    import_crl = ("storage", "ca-signed", f"{folder}/root.crl")
+    import_crl = ("storage", "ca-import", f"{folder}/root.crl")
     refused = await completed(import_crl, folder=running.folder, env={})
     assert b"is not signed by a known CA" in refused.stderr
     await bao.api("POST", "pki/issuers/import/cert", {"pem_bundle": to_pem(offline_root.certificate)})

@@ -38,12 +38,12 @@ async def test_dry_runs_change_nothing(tmp_path, monkeypatch):
             "backup": ((str(files), recipient, "--backup.keep=1"), f"Would delete {files}/acme-manager-"),
             "restore": (restore, f"Would delete {token_folder}"),
             "storage ca-request": ((str(files / "existing"),), "is not a CSR"),
-            "storage ca-signed": ((str(files / "existing"),), str(files / "existing")),
+            "storage ca-import": ((str(files / "existing"),), str(files / "existing")),
             "storage create": ((), "already initialized"),
             "storage forget": (("127.0.0.1",), "is healthy"),
             "storage recover": ((), "recovery refused"),
             "storage reset": ((), "may have the only copy"),
-            "storage restore": ((str(files / "snapshot"),), f"Would overwrite or delete {token_folder}"),
+            "storage restore-snapshot": ((str(files / "snapshot"),), f"Would overwrite or delete {token_folder}"),
             "storage snapshot": ((str(files / "snapshot"),), f"Would overwrite {files / 'snapshot'}"),
         }
         assert sorted(scenarios) == DESTRUCTIVE_COMMANDS
@@ -87,7 +87,7 @@ async def test_dry_runs_change_nothing(tmp_path, monkeypatch):
 
         await node.program.stop()
         cluster.lose_data(node)
-        for words in (("restore", *restore), ("storage", "restore", str(files / "snapshot"))):
+        for words in (("restore", *restore), ("storage", "restore-snapshot", str(files / "snapshot"))):
             assert "Would create storage" in await cluster.command(node, *words, "--dry-run")
         with suppress(CommandFailed):
             await cluster.command(node, "storage", "reset", "--dry-run")

@@ -34,7 +34,7 @@ group = Group(
     """,
     examples="""
     acme-manager acme-client add shop --domain shop.example.com
-    acme-manager acme-client pending
+    acme-manager acme-client list-pending
     """,
 )
 _token_argument = click.argument("token", required=False)
@@ -122,7 +122,7 @@ def list_accounts(session: Session, token: str | None) -> None:
     session.print_list(accounts, columns, empty="No ACME accounts.")
 
 
-@group.command("pending", examples="acme-manager acme-client pending")
+@group.command("list-pending", examples="acme-manager acme-client list-pending")
 @click.pass_obj
 def list_pending_accounts(session: Session) -> None:
     """List the ACME clients without EAB credentials that wait for approval."""

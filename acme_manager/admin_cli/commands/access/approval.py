@@ -142,7 +142,7 @@ def _decide(session: Session, request_ids: tuple[str, ...], action: str, reason:
     session.print_result(requests, "\n".join(lines))
 
 
-@group.command("queue", examples="acme-manager approval queue")
+@group.command("list-queued", examples="acme-manager approval list-queued")
 @click.pass_obj
 def list_queued_certificates(session: Session) -> None:
     """List the certificates that wait for an approval, or could not be issued after it."""
@@ -162,7 +162,7 @@ def cancel_queued_certificate(session: Session, certificate: str, yes: bool) -> 
     """Remove a waiting certificate from the queue, so that it is not issued after the approval."""
     reference = select_certificate(list_readable_ids(session.client, "/approvals/queued", {}), certificate)
     if reference is None:
-        raise InvalidInput(f"no request for '{certificate}' is waiting", "Run 'acme-manager approval queue'.")
+        raise InvalidInput(f"no request for '{certificate}' is waiting", "Run 'acme-manager approval list-queued'.")
     if session.is_dry_run:
         certificates = [queued["certificate"] for queued in session.client.get_all("/approvals/queued")]
         require_listed(certificates, "id", reference.id, f"no request for {reference.label} is waiting")

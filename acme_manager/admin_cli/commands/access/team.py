@@ -52,7 +52,7 @@ group = Group(
     TEAM is the team's name, which is the owner of its certificates and tokens. These commands need an admin API key.
     """,
     examples="""
-    acme-manager team create shop --group shop-team --allow-name '*.shop.example.com'
+    acme-manager team create shop --group shop-team --domain '*.shop.example.com'
     acme-manager team list
     acme-manager team delete shop
     """,
@@ -66,8 +66,8 @@ _team_argument = click.argument("name", metavar="TEAM")
 _setting_options = combine_options(
     list_option("--group", "groups", metavar="GROUP", help="The single sign-on groups whose users are members."),
     click.option("--contact", metavar="ADDRESS", help="The address for people who need the team's approval."),
-    list_option("--allow-name", "names", metavar="PATTERN", help="The team may request only these names."),
-    list_option("--allow-issuer", "issuers", metavar="ISSUER", help="The team may use only these issuers."),
+    list_option("--domain", "names", metavar="PATTERN", help="The team may request only these names."),
+    list_option("--issuer", "issuers", metavar="ISSUER", help="The team may use only these issuers."),
     list_option("--protect-name", "protected_names", metavar="PATTERN", help="Others need approval for these names."),
     list_option("--approved-name", "approved_names", metavar="NAME", help="The team needs no approval for this name."),
     click.option("--max-certificates", type=_LIMIT, metavar="N", help="The certificate quota."),
@@ -128,7 +128,7 @@ def _print_team(team: JsonObject) -> None:
 @group.command(
     "create",
     examples="""
-    acme-manager team create shop --group shop-team --allow-name '*.shop.example.com' --max-certificates 100
+    acme-manager team create shop --group shop-team --domain '*.shop.example.com' --max-certificates 100
     acme-manager team create pay --contact pay@example.com --protect-name '*.pay.example.com'
     """,
 )

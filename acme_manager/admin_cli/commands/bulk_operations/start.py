@@ -73,14 +73,16 @@ def renew(session: Session, /, **options: Any) -> int:
     "replace",
     examples="""
     # Many keys have leaked
-    acme-manager operation replace --name '*.shop.example.com' --revoke --reason keyCompromise
+    acme-manager operation replace --name '*.shop.example.com' --revoke-old --reason keyCompromise
     # A CA has announced a mass revocation
     acme-manager operation replace --ari
     acme-manager operation replace --key-type rsa2048 --new-key-type ec256 --days 7
     """,
 )
 @_selection_options
-@click.option("--revoke", is_flag=True, help="Revoke each old certificate once the new certificate is stored.")
+@click.option(
+    "--revoke-old", "revoke", is_flag=True, help="Revoke each old certificate once the new certificate is stored."
+)
 @reason_option()
 @list_option("--revoke-token", "end_tokens", metavar="TOKEN", help="With keyCompromise, first revoke this token.")
 @click.option("--same-key", is_flag=True, help="With keyCompromise, let hosts keep the keys that they generated.")
@@ -110,8 +112,10 @@ def revoke(session: Session, /, **options: Any) -> int:
     return _start_operation(session, "revoke", "Revoke and delete {}? This can't be undone.", options)
 
 
-@command("move", examples="acme-manager operation move --issuer old --to new")
-@click.option("--to", required=True, metavar="ISSUER", help="The issuer for these certificates and their renewals.")
+@command("move", examples="acme-manager operation move --issuer old --new-issuer new")
+@click.option(
+    "--new-issuer", "to", required=True, metavar="ISSUER", help="The issuer for these certificates and their renewals."
+)
 @_selection_options
 @no_wait_option
 @click.pass_obj
@@ -120,8 +124,8 @@ def move(session: Session, /, **options: Any) -> int:
     return _start_operation(session, "move", "Reissue {} from the new issuer?", options)
 
 
-@command("transfer", examples="acme-manager operation transfer --owner anna --to web")
-@click.option("--to", required=True, metavar="OWNER", help="The new owner.")
+@command("transfer", examples="acme-manager operation transfer --owner anna --new-owner web")
+@click.option("--new-owner", "to", required=True, metavar="OWNER", help="The new owner.")
 @_selection_options
 @click.pass_obj
 def transfer(session: Session, /, **options: Any) -> int:
@@ -129,9 +133,9 @@ def transfer(session: Session, /, **options: Any) -> int:
     return _apply_change(session, "transfer", "Transfer {}? The current owners lose access.", options)
 
 
-@command("label", examples="acme-manager operation label --all --add env=prod --remove stage")
-@list_option("--add", metavar="KEY=VALUE", help="Set this label.")
-@list_option("--remove", metavar="KEY", help="Remove this label.")
+@command("label", examples="acme-manager operation label --all --add-label env=prod --remove-label stage")
+@list_option("--add-label", "add", metavar="KEY=VALUE", help="Set this label.")
+@list_option("--remove-label", "remove", metavar="KEY", help="Remove this label.")
 @_selection_options
 @click.pass_obj
 def label(session: Session, /, **options: Any) -> int:

@@ -237,10 +237,12 @@ def cancel_csr(session: Session, certificate: str, owner: str | None, yes: bool)
     session.print_result({"id": reference.id}, f"Canceled the CSR of {reference.label}.")
 
 
-@command("automate", examples="acme-manager certificate automate shop --to letsencrypt")
+@command("automate", examples="acme-manager certificate automate shop --new-issuer letsencrypt")
 @click.argument("certificate")
 @_owner_option
-@click.option("--to", "issuer", metavar="ISSUER", help="The CA. Default: the default issuer, or the only issuer.")
+@click.option(
+    "--new-issuer", "issuer", metavar="ISSUER", help="The CA. Default: the default issuer, or the only issuer."
+)
 @click.option("--dns-challenge", metavar="PROVIDER", help="Validate with DNS-01 at this provider; see 'dns show'.")
 @click.option("--http-challenge", metavar="SOLVER", help="Validate with HTTP-01, such as with 'builtin'.")
 @confirmation_options
@@ -254,7 +256,7 @@ def automate_renewal(session: Session, /, certificate: str, owner: str | None, y
     reference = find_certificate(session.client, certificate, owner, None)
     client = session.client
     if settings["issuer"] is None:
-        settings["issuer"] = choose_issuer(client, reference.owner, "--to")
+        settings["issuer"] = choose_issuer(client, reference.owner, "--new-issuer")
     issuer = settings["issuer"]
     records = client.get("/certificate/metadata", reference.query)
     if not records:

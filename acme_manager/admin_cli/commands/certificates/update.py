@@ -146,7 +146,7 @@ def update_certificate(
     if "move_to" in body and response.status == HTTPStatus.OK and _get_next_issuer(response.json()) != body["move_to"]:
         raise CliError(
             f"{target.label} was not moved, because the server runs an older release",
-            "Upgrade all nodes, or use 'acme-manager operation move --name NAME --to ISSUER'.",
+            "Upgrade all nodes, or use 'acme-manager operation move --name NAME --new-issuer ISSUER'.",
         )
     exit_code = print_order_result(session, response, "Updated")
     if "impact" in response.json():

@@ -220,7 +220,7 @@ def show_host(session: Session, name: str, owner: str | None) -> None:
     )
     print_note(
         "\nTo see services and destinations, run `sudo acme-manager-client service list` on the agent's host.\n"
-        "Change them there with `service change NAME` or `service remove NAME`."
+        "Change them there with `service update NAME` or `service remove NAME`."
     )
 
 
@@ -228,7 +228,7 @@ def show_host(session: Session, name: str, owner: str | None) -> None:
     "add",
     examples="""
     acme-manager host add
-    acme-manager host add --names example.com,www.example.com --names shop.example.com
+    acme-manager host add --domain example.com,www.example.com --domain shop.example.com
     acme-manager host add --allow-sync --unattended
     acme-manager host add www.example.com
     acme-manager host add www.example.com --target container
@@ -240,17 +240,19 @@ def show_host(session: Session, name: str, owner: str | None) -> None:
 @click.option("--owner", metavar="OWNER", help="The owner of the certificates, if there are several owners.")
 @click.option("--issuer", metavar="ISSUER", help="The issuer of the certificates, if there are several issuers.")
 @click.option(
-    "--names",
+    "--domain",
+    "names",
     metavar="NAMES",
     multiple=True,
     help="Confirm a certificate in advance, by its comma-separated names. Repeat for more certificates.",
 )
-@click.option("--names-file", metavar="FILE", help="Like --names, with one certificate on each line.")
+@click.option("--domain-file", "names_file", metavar="FILE", help="Like --domain, with one certificate on each line.")
 @click.option("--wait/--no-wait", default=None, help="Wait for the proposal and the results. Default: on a terminal.")
 @click.option(
     "--target",
     metavar="ID",
-    help="What will use the certificate: see `host targets`. Default: a question on a terminal, otherwise web-server.",
+    help="What will use the certificate: see `host list-targets`. Default: a question on a terminal, otherwise "
+    "web-server.",
 )
 @click.option("--unattended", is_flag=True, help="Print a command that asks no questions.")
 @allow_sync_option("Default: a question on a terminal, otherwise no.")
@@ -277,8 +279,8 @@ def add_host(
         if target is not None:
             if names or wait is not None or confirmed_addresses or allow_sync:
                 raise InvalidInput(
-                    "--names, --names-file, --wait, --allow-sync and --confirm-address don't apply to --target without "
-                    "a certificate",
+                    "--domain, --domain-file, --wait, --allow-sync and --confirm-address don't apply to --target "
+                    "without a certificate",
                     "Omit these options, or --target.",
                 )
             _add_trust_target(session, target, selection["owner"], selection["issuer"], unattended=unattended)
@@ -295,7 +297,7 @@ def add_host(
         return
     if names or wait is not None:
         raise InvalidInput(
-            "--names, --names-file and --wait apply only without a certificate", "Omit these options, or CERTIFICATE."
+            "--domain, --domain-file and --wait apply only without a certificate", "Omit these options, or CERTIFICATE."
         )
     _add_host_to_certificate(session, target, unattended, confirmed_addresses, allow_sync, **selection)
 
@@ -391,7 +393,7 @@ for migration_command in migration.COMMANDS:
     group.add_command(migration_command)
 
 
-@group.command("targets", examples="acme-manager host targets\nacme-manager host targets synology")
+@group.command("list-targets", examples="acme-manager host list-targets\nacme-manager host list-targets synology")
 @search_argument
 @click.pass_obj
 def list_targets(session: Session, words: tuple[str, ...]) -> None:
@@ -408,7 +410,7 @@ def _describe_command_content(command: JsonObject) -> str:
     return format_id(command["certificate_id"]) or "proposed by the host"
 
 
-@group.command("install-commands", examples="acme-manager host install-commands")
+@group.command("list-install-commands", examples="acme-manager host list-install-commands")
 @limit_option
 @click.pass_obj
 def list_install_commands(session: Session, limit: int | None) -> None:
@@ -428,7 +430,7 @@ def list_install_commands(session: Session, limit: int | None) -> None:
 @dry_run_option
 @click.pass_obj
 def cancel_install_command(session: Session, command_id: str) -> None:
-    """Cancel an install command. 'acme-manager host install-commands' shows the IDs."""
+    """Cancel an install command. 'acme-manager host list-install-commands' shows the IDs."""
     if session.is_dry_run:
         commands = session.admin_client.get_all("/enrollments")
         command = require_listed(commands, "id", command_id, f"there is no usable install command {command_id}")

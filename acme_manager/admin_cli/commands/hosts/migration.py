@@ -68,7 +68,7 @@ def start_migration(session: Session, body: JsonObject, *, unattended: bool, wai
         wait = can_prompt() and is_terminal(sys.stdout) and not (unattended or session.json)
     if wait and (session.json or not (body["names"] or can_prompt())):
         raise InvalidInput(
-            "--wait needs a terminal or --names, and can't be combined with --json",
+            "--wait needs a terminal or --domain, and can't be combined with --json",
             "Omit --wait, and then run 'acme-manager host confirm ID --yes'.",
         )
     try:
@@ -135,7 +135,11 @@ def decline_migration(session: Session, reference: str) -> None:
     session.print_result(declined, "Declined the migration.")
 
 
-@click.command("migrations", cls=Command, examples="acme-manager host migrations\nacme-manager host migrations web-3")
+@click.command(
+    "list-migrations",
+    cls=Command,
+    examples="acme-manager host list-migrations\nacme-manager host list-migrations web-3",
+)
 @click.argument("reference", metavar="[ID|HOST]", required=False)
 @limit_option
 @click.pass_obj
@@ -171,7 +175,8 @@ def _find_migration(client: ApiClient, reference: str) -> JsonObject:
         if len(candidates) != 1:
             raise CliError(
                 f"the host '{reference}' has {format_count(len(candidates), 'proposal')}",
-                "Use the ID that the install command prints on the host. 'acme-manager host migrations' lists the IDs.",
+                "Use the ID that the install command prints on the host. 'acme-manager host list-migrations' "
+                "lists the IDs.",
             )
         migration_id = candidates[0]["id"]
     migration: JsonObject = client.get(build_path("migrations", migration_id))

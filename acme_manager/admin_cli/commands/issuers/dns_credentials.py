@@ -1,4 +1,4 @@
-"""`acme-manager dns list`, `providers`, `create`, `update` and `delete`."""
+"""`acme-manager dns list`, `list-providers`, `create`, `update` and `delete`."""
 
 from __future__ import annotations
 
@@ -113,10 +113,10 @@ def print_credentials(credentials: JsonObject) -> None:
 
 
 @command(
-    "providers",
+    "list-providers",
     examples="""
-    acme-manager dns providers
-    acme-manager dns providers cloudflare
+    acme-manager dns list-providers
+    acme-manager dns list-providers cloudflare
     """,
 )
 @click.argument("provider", required=False)
@@ -165,7 +165,7 @@ def _fetch_provider(session: Session, name: str, *, is_new: bool = False) -> Jso
     """,
 )
 @click.argument("name")
-@click.option("--provider", required=True, metavar="PROVIDER", help="A name from 'acme-manager dns providers'.")
+@click.option("--provider", required=True, metavar="PROVIDER", help="A name from 'acme-manager dns list-providers'.")
 @list_option("--zone", "zones", required=True, metavar="DOMAIN", help="Use the credentials for these zones.")
 @_setting_options
 @click.pass_obj

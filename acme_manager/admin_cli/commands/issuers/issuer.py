@@ -116,7 +116,7 @@ for _command in issuer_settings.COMMANDS:
     group.add_command(_command)
 
 
-@group.command("rate-limits", examples="acme-manager issuer rate-limits example.com")
+@group.command("list-rate-limits", examples="acme-manager issuer list-rate-limits example.com")
 @search_argument
 @limit_option
 @click.pass_obj

@@ -97,7 +97,7 @@ def print_alert(alert: JsonObject) -> None:
     if alert.get("silenced_until"):
         lines.append(f"Silenced until {format_time_with_distance(alert['silenced_until'])}")
     if alert.get("move_from_issuer"):
-        command = format_command("operation", "move", "--issuer", alert["move_from_issuer"], "--to", "ISSUER")
+        command = format_command("operation", "move", "--issuer", alert["move_from_issuer"], "--new-issuer", "ISSUER")
         lines.append(f"Move to another issuer: {command}")
     if alert["remedy"]:
         lines.append(f"Fix: {_describe_fix(alert)}")
@@ -177,9 +177,9 @@ def dismiss_alert(session: Session, alert_id: str) -> None:
     session.print_result(result, f"Dismissed {dismissed}.")
 
 
-@group.command("silence", examples="acme-manager alert silence 3f2a9c41d07e --for 12h --reason 'CA maintenance'")
+@group.command("silence", examples="acme-manager alert silence 3f2a9c41d07e --duration 12h --reason 'CA maintenance'")
 @_id_argument
-@click.option("--for", "seconds", type=Duration(), required=True, help="How long, such as 12h. At most 30d.")
+@click.option("--duration", "seconds", type=Duration(), required=True, help="How long, such as 12h. At most 30d.")
 @click.option("--reason", required=True, help="Why. The reason is recorded in the audit log.")
 @click.pass_obj
 def silence_alert(session: Session, alert_id: str, seconds: int, reason: str) -> None:
@@ -191,7 +191,7 @@ def silence_alert(session: Session, alert_id: str, seconds: int, reason: str) ->
     )
 
 
-@group.command("silences", examples="acme-manager alert silences")
+@group.command("list-silences", examples="acme-manager alert list-silences")
 @click.pass_obj
 def list_silences(session: Session) -> None:
     """List the active silences."""
@@ -206,7 +206,7 @@ def end_silence(session: Session, id: str) -> None:
     silences = [silence for silence in session.client.get("/silences") if id in {silence["id"], silence["alert_id"]}]
     if len(silences) != 1:
         problem = "several silences have" if silences else "no silence has"
-        raise CliError(f"{problem} the ID '{id}': use an ID from `acme-manager alert silences`")
+        raise CliError(f"{problem} the ID '{id}': use an ID from `acme-manager alert list-silences`")
     (silence,) = silences
     session.client.delete(build_path("silences", silence["id"]))
     session.print_result(silence, f"Ended the silence: {silence['title']}")

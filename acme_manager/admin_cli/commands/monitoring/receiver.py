@@ -80,7 +80,6 @@ _setting_options = combine_options(
     click.option("--timezone", metavar="ZONE", help="The time zone of the quiet hours. The default is UTC."),
     click.option(
         "--delay",
-        "--delay-seconds",
         "delay_seconds",
         type=Duration(allows_number=True),
         help="Send only alerts that last this long.",

@@ -68,7 +68,7 @@ def _format_advice(stored: StoredCertificate, installed_pem: str, entry: Certifi
     if next_issuer == IMPORTED_ISSUER and (certificate.imported or certificate.next_issuer != next_issuer):
         return f"To fix this, {_IMPORT_ADVICE}"
     if certificate.imported:  # the import comes first, because `automate` orders the names that the server has
-        automate = _format_command("certificate", "automate", certificate.key, "--to", next_issuer or "ISSUER")
+        automate = _format_command("certificate", "automate", certificate.key, "--new-issuer", next_issuer or "ISSUER")
         return f"To fix this, {_IMPORT_ADVICE}. If the server renewed the certificate, then run {automate}"
     commands = []
     options = _list_update_options(stored, installed_pem, entry)
@@ -79,7 +79,7 @@ def _format_advice(stored: StoredCertificate, installed_pem: str, entry: Certifi
         selection = ["--serial", certificate.serial]
         if options:  # the update changes the serial number
             selection = ["--owner", certificate.owner, "--name", certificate.name or certificate.domain]
-        commands.append(_format_command("operation", "move", *selection, "--to", moved_to))
+        commands.append(_format_command("operation", "move", *selection, "--new-issuer", moved_to))
     if commands:
         return f"Don't renew: the server has lost an edit. To fix this, run {' and then '.join(commands)}"
     return f"To fix this, run {_format_command('certificate', 'renew', certificate.key)}"

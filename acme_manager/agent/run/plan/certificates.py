@@ -58,7 +58,7 @@ def plan_installation(subject: CertificatePlanInput) -> PlannedStep | None:
     if server_certificate is None and subject.entry:
         names = ",".join(filter(None, (subject.entry.domain, subject.entry.san))) or "NAMES"
         retirement = format_retirement_advice(subject.identity)
-        replacement = f"the install command from `acme-manager host add --names {shlex.quote(names)}` here"
+        replacement = f"the install command from `acme-manager host add --domain {shlex.quote(names)}` here"
         if is_retired_by_sync(configured):
             retirement = f"To retire the certificate on this host, {RETIRE_SITES_ADVICE}"
             replacement = f"`{SYNC_COMMAND}`"

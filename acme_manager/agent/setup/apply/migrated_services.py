@@ -123,5 +123,5 @@ def _list_manual_steps(
             yield step
     if not plan.settings.post_cmd_run:
         yield "Set the command that reloads the service after a renewal, and the user who reads the files:"
-        yield f"    {SERVICE_COMMAND} change {plan.key} --reload-command='COMMAND' --owner=USER"
+        yield f"    {SERVICE_COMMAND} update {plan.key} --reload-command='COMMAND' --owner=USER"
         yield "If nothing needs a reload, use the command `true`."

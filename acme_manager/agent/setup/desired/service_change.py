@@ -1,4 +1,4 @@
-"""The desired state of `service change`, and the choice of a service's new certificate."""
+"""The desired state of `service update`, and the choice of a service's new certificate."""
 
 from __future__ import annotations
 

@@ -68,7 +68,7 @@ class Undo:
         if record.metadata.description and not self.reverts_agent_files:
             raise Conflict(
                 "the most recent change can't be undone, because the agent's files were edited at the same place "
-                f"afterwards. Nothing was changed. Revert that edit, or use `{SERVICE_COMMAND} change SERVICE`"
+                f"afterwards. Nothing was changed. Revert that edit, or use `{SERVICE_COMMAND} update SERVICE`"
             )
         identity = record.metadata.removed_identity
         config = self._facts.config

@@ -53,7 +53,7 @@ from acme_manager.domain.text.sanitize import clean_pasted_secret
 _SAFE_PATH_PATTERN = re.compile(r"[\w./*@:+-]+")
 _AGENT_UNIT_FILES = [f"{prefix}/systemd/system/acme-manager-client.service" for prefix in ("usr/lib", "etc")]
 _SERVED_SUFFIXES = (".fullchain.pem", ".combined.pem", ".crt")
-_PIN_FLAG = "client.tls-pinned-key"
+PIN_FLAG = "client.tls-pinned-key"
 _URL_VARIABLE = "ACME_MANAGER_URL"
 _MANUAL_CONNECTION_SETTINGS = frozenset(
     {"client.manager-url", "client.tls-ca-file", "ACME_MANAGER_CA_FILE", "ACME_MANAGER_PINNED_KEY"}
@@ -136,7 +136,7 @@ class AgentInstallation:
         """
         settings = {**self._read_service_variables(), **self._read_service_flag_values()}
         url = settings.get(_URL_VARIABLE, "")
-        pin = settings.get(_PIN_FLAG, "")
+        pin = settings.get(PIN_FLAG, "")
         has_several_values = re.search(r"[\s,;]", url + pin)
         if not url or has_several_values or settings.keys() & _MANUAL_CONNECTION_SETTINGS:
             return None
@@ -145,7 +145,7 @@ class AgentInstallation:
     def write_server_address(self, address: ServerAddress) -> None:
         """Set the server's URL and key pin for the service."""
         self._update_service_variables({_URL_VARIABLE: f"{address.url}{API_PATH}"})
-        self._update_service_flags({_PIN_FLAG: address.pinned_key})
+        self._update_service_flags({PIN_FLAG: address.pinned_key})
 
     def write_server_connection_settings(self, url: str, pin: str, token: str, environ: Mapping[str, str]) -> None:
         """Write the server URL, key pin, API token and proxy settings. Only root can read the token and passwords."""

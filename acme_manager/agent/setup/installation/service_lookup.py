@@ -59,7 +59,7 @@ def get_service_key(service: ServiceOrDestination) -> str:
 
 def describe_next_verification(key: str) -> str:
     """Return the advice for a service or destination that has failed its verification."""
-    command = f"{SERVICE_COMMAND} change {shlex.quote(key)} --yes"
+    command = f"{SERVICE_COMMAND} update {shlex.quote(key)} --yes"
     return f"To verify again, run `{command}`. To correct an answer, add its flag."
 
 

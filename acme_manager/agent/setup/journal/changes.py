@@ -52,7 +52,7 @@ class ChangeMetadata(msgspec.Struct, frozen=True, kw_only=True):
     permissions: ServicePermissions = {}  # before the change
     description: str = ""  # of a change that is no install command, without secrets
     removed_identity: str = ""  # of the entry from which `service remove` has removed a local service
-    changed_service: str = ""  # the key that a local service had before `service change`
+    changed_service: str = ""  # the key that a local service had before `service update`
     migration: str = ""  # the ID of a host migration, whose consecutive commands are undone together
     group: str = ""  # shared by the steps of one `sync`, which are undone together
     bindings: Sequence[RecordedBinding] = ()

@@ -23,7 +23,7 @@ class InstallRequest(msgspec.Struct, frozen=True, kw_only=True):
     enrollment: HostEnrollment  # is stored without its API token
     web_server: str = ""
     replace: bool = False
-    keeps_other_key_type: bool = False  # even with `replace`, as for `service change`
+    keeps_other_key_type: bool = False  # even with `replace`, as for `service update`
     target: str = DEFAULT_TARGET_ID
     answers: dict[str, str] = {}  # to the target's questions, by flag
     service_key: str = ""  # of the service or destination that the command has saved, which a retry changes

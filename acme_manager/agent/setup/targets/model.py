@@ -27,7 +27,7 @@ class TargetRequest:
     entry: EnrolledEntry
     existing_key: str = ""  # of the service or destination to change; empty: the answers tell whether one exists
     replaces_certificate: bool = False  # the existing service or destination may have another certificate
-    is_install: bool = True  # False: `service change`, which reloads or delivers only if a change needs that
+    is_install: bool = True  # False: `service update`, which reloads or delivers only if a change needs that
 
 
 @attrs.frozen(kw_only=True)

@@ -154,7 +154,7 @@ def deploy_trust_export(host: HostEnroller, export: TrustExport, *, force_hook: 
     if export.service in export.post_cmd_run and _is_unit_stopped(export.service):
         lines.append(
             f"Warning: {export.service} is not running. If the service has another name, the agent never reloads the "
-            f"service: run `{SERVICE_COMMAND} change {export.key} --service=NAME`."
+            f"service: run `{SERVICE_COMMAND} update {export.key} --service=NAME`."
         )
     return TargetResult(lines=[*lines, *problems], is_complete=True)
 

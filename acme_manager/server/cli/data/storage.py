@@ -78,7 +78,7 @@ from acme_manager.server.services.runtime.storage import must_start_embedded_sto
 from acme_manager.server.services.runtime.storage_node import build_storage_node
 
 PROGRAM = "acme-manager-server storage"
-_FLAGS_CLASSES: Mapping[str, type[Flags]] = {"status": StatusFlags, "ca-signed": CaImportFlags}
+_FLAGS_CLASSES: Mapping[str, type[Flags]] = {"status": StatusFlags, "ca-import": CaImportFlags}
 _LOGIN_AFTER_RESTORE_TIMEOUT_SECONDS = 60.0
 _WRITE_AFTER_RESTORE_TIMEOUT_SECONDS = 40.0
 
@@ -92,7 +92,7 @@ def main(words: Sequence[str]) -> int:
 
 async def _run_storage_command(action: str, arguments: list[str], flags: Flags) -> int:
     config = ConfigSources.from_flags(flags, os.environ).load_config(strict=False)
-    if config.embedded is None and action != "ca-signed":  # an external Vault may also need the root's CRL
+    if config.embedded is None and action != "ca-import":  # an external Vault may also need the root's CRL
         raise ConfigInvalid(
             flags.config_path,
             [
@@ -363,7 +363,9 @@ async def _write_to_restored_storage(
 
 
 def _build_restore_audit_command(snapshot_file: Path) -> AuditedCommand:
-    return AuditedCommand("storage restore", "storage.restore", Ref(kind=ObjectKind.FILE, name=str(snapshot_file)))
+    return AuditedCommand(
+        "storage restore-snapshot", "storage.restore", Ref(kind=ObjectKind.FILE, name=str(snapshot_file))
+    )
 
 
 async def _restore_before_first_start(node: StorageNode, config: Config, flags: Flags, snapshot_file: Path) -> None:
@@ -378,7 +380,7 @@ async def _restore_before_first_start(node: StorageNode, config: Config, flags: 
             config.vault,
             lambda restored: update_restored_crls(restored, config.vault.certificate_prefix, overwritten={}),
             problem="the CRL of an offline root may be outdated",
-            advice="If the private CA has such a root, import its current CRL with 'storage ca-signed'",
+            advice="If the private CA has such a root, import its current CRL with 'storage ca-import'",
         )
     print(
         "The snapshot was restored. Start the server on this host first. Then start the other nodes, which must have "
@@ -429,8 +431,8 @@ _ACTIONS: Mapping[str, Callable[..., Awaitable[None]]] = {
     "forget": _forget_node,
     "recover": _recover_quorum,
     "snapshot": _save_snapshot,
-    "restore": _restore_snapshot,
+    "restore-snapshot": _restore_snapshot,
     "reset": _reset_node_storage,
     "ca-request": write_intermediate_csr,
-    "ca-signed": import_signed_file,
+    "ca-import": import_signed_file,
 }

@@ -1,4 +1,4 @@
-"""`storage ca-request` and `storage ca-signed`: the exchange of files with an offline root CA."""
+"""`storage ca-request` and `storage ca-import`: the exchange of files with an offline root CA."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ async def write_intermediate_csr(config: Config, flags: DryRunFlags, target: str
     print(
         f"{file} written. Sign this CSR with your root CA as a CA certificate (keyUsage: keyCertSign, cRLSign). Put "
         "the result, the root certificate and the root's CRL in one PEM file, and run: "
-        "acme-manager-server storage ca-signed FILE",
+        "acme-manager-server storage ca-import FILE",
         file=choose_message_stream(file),
     )
 
@@ -105,7 +105,7 @@ async def import_signed_file(config: Config, flags: CaImportFlags, source: str) 
     if rotation and not flags.yes and sys.stdin.isatty():  # scripts for earlier releases pass no --yes
         _confirm_rotation()
     detail = f"dropped revocations: {format_serials(confirmed_serials)}" if confirmed_serials else ""
-    async with _open_storage_for_ca_command(config, "ca-signed", file, detail) as storage:
+    async with _open_storage_for_ca_command(config, "ca-import", file, detail) as storage:
         warnings = await import_file(storage, now=SystemClock().now())
     _print_warnings([warning for warning in warnings if warning not in preview_warnings])
     print(f"{file} was imported. The server loads the file within a minute.")

@@ -31,7 +31,7 @@ class DryRunFlags(Flags):
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class CaImportFlags(DryRunFlags):
-    """The flags of `storage ca-signed`."""
+    """The flags of `storage ca-import`."""
 
     drop_revocations: str = flag(
         "drop-revocations",

@@ -38,7 +38,7 @@ class BackupScheduleFlags(InstallationFlags):
     )
     remove_folder: tuple[str, ...] = flag("remove-folder", (), "Stop copying backups to this folder. Its files stay.")
     recipient: tuple[str, ...] = flag(
-        "recipient",
+        "backup.recipient",
         (),
         "Encrypt backups only to this age or SSH public key, so that the storage secret can't decrypt them. Repeat "
         "the flag for several keys. Replaces the earlier keys.",
@@ -111,7 +111,7 @@ def _apply_flags(current: BackupConfig, flags: BackupScheduleFlags) -> BackupCon
         folders.remove(folder)
     folders += map(backup_folders.name_backup_folder, flags.folder)
     for recipient in flags.recipient:
-        parse_flag_value("--recipient", parse_recipient_key, recipient)
+        parse_flag_value("--backup.recipient", parse_recipient_key, recipient)
     recipients = tuple(map(str.strip, flags.recipient)) or current.recipients
     return attrs.evolve(current, daily=True, folders=tuple(dict.fromkeys(folders)), recipients=recipients)
 

@@ -597,7 +597,7 @@ def require_names_reach_this_server(config: Config, names: Sequence[str]) -> Non
     for result in trio.run(check_challenge_addresses, lookup, identifiers, HTTP01, None, check_http01_reachability):
         if result.ok is False and issuer is not None:
             raise make_flag_error(
-                "--names",
+                "--server-domain",
                 f"{result.detail}. Nothing was changed: {result.remedy}, or skip this check with --check=false. "
                 f"{dns_hint}, and you can skip the check",
             )

@@ -59,7 +59,7 @@ external monitor, such as Healthchecks or Uptime Kuma:
 """
 _SELF_SIGNED_NOTICE = """\
 The browser will warn about the server's self-signed certificate. Accept the warning, or order a trusted certificate
-for a DNS name of this server: acme-manager-server init --names=acme.example.com{flags}
+for a DNS name of this server: acme-manager-server init --server-domain=acme.example.com{flags}
 Do that before you add hosts. Otherwise, agents use this IP address, and lose contact if the address changes."""
 _CERTIFICATE_PENDING_NOTICE = (
     "The browser will show a certificate warning until the CA has issued the server's certificate."

@@ -130,7 +130,7 @@ class InitFlags(NewKeyFlags):
         common=False,
     )
     names: str = flag(
-        "names",
+        "server-domain",
         "",
         "Comma-separated DNS names of this server. The server orders its own TLS certificate for them, and uses the "
         "first name in links and install commands.",
@@ -523,7 +523,9 @@ class InitQuestionnaire:
         def parse_dns_names(text: str) -> Sequence[str]:
             return () if text.lower() in _EMPTY_ANSWERS else read_server_names(text.replace(",", " ").split())
 
-        return self.dialogue.ask_setting("--names", question, parse_dns_names, answer=self.flags.names, default="")
+        return self.dialogue.ask_setting(
+            "--server-domain", question, parse_dns_names, answer=self.flags.names, default=""
+        )
 
     def ask_heartbeat_settings(self) -> Settings:
         """Ask for the heartbeat URL if --heartbeat is set, and return the settings for the `common` section."""

@@ -27,7 +27,7 @@ class StorageIdentity(msgspec.Struct, frozen=True, kw_only=True):
     `restoring` is the ID of a backup while that backup is being restored. No node may use storage meanwhile.
     `test_copy` marks data that was restored with `common.test_copy`.
     `generation` grows with each restored snapshot, because the record's version goes back.
-    `overwritten` is the state that `storage restore` has replaced, until a leader continues from the snapshot.
+    `overwritten` is the state that `storage restore-snapshot` has replaced, until a leader continues from the snapshot.
     """
 
     id: Annotated[str, Meta(min_length=1)]

@@ -78,7 +78,7 @@ async def update_restored_crls(storage: Storage, prefix: str, overwritten: Entri
     if current_count < published_count:
         _log.warning(
             "the restored CRL of the offline root lacks any later revocations, so services may admit revoked clients. "
-            "Once the server runs, import the root's current CRL with 'acme-manager-server storage ca-signed FILE'"
+            "Once the server runs, import the root's current CRL with 'acme-manager-server storage ca-import FILE'"
         )
 
 

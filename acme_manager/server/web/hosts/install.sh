@@ -59,6 +59,7 @@ main() {
     set -- --migrate "$@"
   fi
   export ACME_MANAGER_CODE="$code"
+  # Agents up to 0.5.0 know only --pinned-key. Later agents accept it for --client.tls-pinned-key.
   acme-manager-client setup --server="$url" --pinned-key="$pin" "$@"
 }
 

@@ -25,6 +25,7 @@ _NO_SITE_ERROR = "has no site or certificate to migrate"
 def propose(module: AnsibleModule) -> None:
     """Submit the proposal, and end the module."""
     params = module.params
+    # Agents up to 0.5.0 know only --pinned-key. Later agents accept it for --client.tls-pinned-key.
     command = [*_SETUP_COMMAND, "--migrate", "--no-wait", f"--server={params['url']}", f"--pinned-key={params['pin']}"]
     variables = {"ACME_MANAGER_CODE": params["enrollment_token"]}
     exit_code, output, error = run_command(module, command, variables, params["timeout"])

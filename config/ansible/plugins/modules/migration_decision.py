@@ -60,6 +60,7 @@ def main() -> None:
     }
     module = AnsibleModule(arguments)
     migration_id = module.params["id"]
+    # Releases up to 0.5.0 know only `migrations`. Later releases accept it for `list-migrations`.
     migration = run_cli(module, "host", "migrations", migration_id)
     if migration["state"] == "waiting_for_host":
         run_cli(module, "host", "cancel-install", migration_id)

@@ -193,7 +193,7 @@ async def test_tokens_teams_and_approvals(tmp_path):
             approve = (await cli.text(line, BLOG, expect=5)).partition("acme-manager ")[2]
             (request,) = await cli.json("approval list --status pending", SHOP)
             assert "checkout" in await cli.text(f"approval show {request['id']}", SHOP)
-            assert request["id"] in await cli.text("approval queue", BLOG)
+            assert request["id"] in await cli.text("approval list-queued", BLOG)
             await cli.confirm(f"approval cancel blog/test/{PROTECTED_DOMAIN}", BLOG)
             assert "is denied" in await cli.confirm(f"approval deny {request['id']} --reason reserved", SHOP)
             assert "reserved" in await cli.text(f"approval show {request['id']}", BLOG)
@@ -242,10 +242,10 @@ async def test_status_hosts_discovery_and_audit(tmp_path):
             assert entry["actor"] == f"token {cli.scene.plain_token.id}"
         with case("ACME clients and nodes"):
             await harness.given_pending_account(cli.scene)
-            (account,) = await cli.json("acme-client pending")
+            (account,) = await cli.json("acme-client list-pending")
             await cli.confirm(f"acme-client deny --reason unknown -- {account['id']}")
             await cli.run(f"acme-client approve --token {cli.scene.values['token']} -- {account['id']}")
-            assert await cli.json("acme-client pending") == []
+            assert await cli.json("acme-client list-pending") == []
             await cli.confirm(f"cluster remove-node {cli.scene.values['dead_node']}")
             await cli.confirm("cluster accept-storage")
 
@@ -254,10 +254,10 @@ async def test_bulk_operations_show_a_preview_and_need_a_selection():
     async with open_cli() as cli:
         assert "--all" in await cli.text("operation revoke --yes", expect=2)
         assert "0 certificates" in await cli.text("operation revoke --owner nobody --yes", expect=1)
-        assert (await cli.json("operation replace --owner shop --revoke --dry-run"))["total"] == 1
+        assert (await cli.json("operation replace --owner shop --revoke-old --dry-run"))["total"] == 1
         assert await cli.json("operation list") == []
-        assert "Changed 1" in await cli.confirm("operation label --owner shop --add env=prod")
-        assert "Not possible" in await cli.text("operation transfer --owner shop --to blog --yes", expect=4)
+        assert "Changed 1" in await cli.confirm("operation label --owner shop --add-label env=prod")
+        assert "Not possible" in await cli.text("operation transfer --owner shop --new-owner blog --yes", expect=4)
         assert "Selected: 1 certificate" in await cli.confirm("operation renew --label env=prod --no-wait")
         (operation,) = await cli.json("operation list")
         assert "is paused" in await cli.text(f"operation pause {operation['id']}")
@@ -287,7 +287,7 @@ async def test_read_commands_print_text_and_json():
         "host list --unreported": "No enrolled host",
         "issuer list": "https://ca.test/dir",
         "issuer show test": "other",
-        "issuer rate-limits": DOMAIN,
+        "issuer list-rate-limits": DOMAIN,
         "issuer list-roots test": "Root",
         "issuer download test": "BEGIN CERTIFICATE",
         "receiver list": "chat",

@@ -145,7 +145,7 @@ async def test_completion_offers_the_names_that_the_caller_can_see():
             f"cert show {DOMAIN[:5]}": DOMAIN,
             "certificate renew shop/te": f"shop/test/{DOMAIN}",
             f"host show {HOST[:2]}": HOST,
-            "operation move --to t": "test",
+            "operation move --new-issuer t": "test",
             "certificate list --owner sh": "shop",
             "team show ": "shop",
             "receivers get ": "pager",

@@ -10,7 +10,7 @@ from tests.unit.admin_cli.cli import list_commands, list_options
 # Options that don't select objects. For most of these, an empty value means the default, or removes a setting.
 SETTINGS = {
     *("--csr", "--dns-challenge", "--duration", "--http-challenge", "--new-issuer", "--out", "--output"),
-    *("--password-file", "--profile", "--purpose", "--reason", "--renewal-days", "--to", "--token-dir"),
+    *("--password-file", "--profile", "--purpose", "--reason", "--renewal-days", "--new-owner", "--token-dir"),
     *("--new-key-type", "--rate-limit-window", "--renewable-for", "--renewal-note", "--secret-dir"),
     *("--ca", "--ca-bundle", "--contact", "--description", "--eab-hmac-file", "--eab-kid", "--preferred-chain"),
     *("--place", "--monitor", "--sync-issuer", "--default-profile"),

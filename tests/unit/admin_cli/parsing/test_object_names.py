@@ -21,7 +21,7 @@ from tests.unit.server.api.socket_server import open_server
 UNWANTED_WORDS = re.compile(r"owner|\bteam\b|leader|default/|'default'", re.IGNORECASE)
 NAME_BY_PLACEHOLDER = {"CERTIFICATE": DOMAIN, "HOST": HOST, "ENDPOINT": f"{DOMAIN}:8443", "TOKEN": "ci"}
 REQUIRED_OPTIONS = {
-    "certificate automate": "--to test",
+    "certificate automate": "--new-issuer test",
     "certificate forget-copy": "--place NAS",
     "certificate rename": "renamed",
     "certificate update": "--label a=1",
@@ -139,7 +139,7 @@ async def test_sole_owner_is_never_needed_or_mentioned(tmp_path):
                 "certificate list-csrs",
                 "certificate cancel-csr mail --yes",
                 "certificate import shop.crt --yes",
-                "certificate automate shop.example.com --to test --yes",
+                "certificate automate shop.example.com --new-issuer test --yes",
                 "certificate show shop.example.com --issuer imported",
                 "certificate renew www.example.com",
                 "certificate show www.example.com",

@@ -40,7 +40,7 @@ DESTRUCTIVE = {
         ("setup --undo --yes", "Delete {folder}/root/etc/acme-manager/token"),
     ],
     "service": [
-        ("service change www --reload-command=true --yes", "none -> true"),
+        ("service update www --reload-command=true --yes", "none -> true"),
         ("service remove nas --yes", "removes nas"),
     ],
     "sync": [("sync --yes --prune", "moved: stop installing the certificate")],

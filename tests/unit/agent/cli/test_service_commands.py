@@ -1,4 +1,4 @@
-"""`service list`, `change` and `remove`, and repeated install commands, with a real agent and an in-memory server."""
+"""`service list`, `update` and `remove`, and repeated install commands, with a real agent and an in-memory server."""
 
 from __future__ import annotations
 
@@ -159,7 +159,7 @@ def test_list_needs_no_server(machine: Machine, host: Host) -> None:
 )
 def test_change_touches_one_setting_and_one_service(machine: Machine, arguments, plan, old, new, calls) -> None:
     before = machine.config
-    assert plan in machine.run(f"service change {arguments} --yes")
+    assert plan in machine.run(f"service update {arguments} --yes")
     assert (machine.config, machine.take_calls()) == (before.replace(old, new), calls)
     machine.run("setup --undo --yes")
     assert machine.config == before
@@ -169,8 +169,8 @@ def test_change_touches_one_setting_and_one_service(machine: Machine, arguments,
 @pytest.mark.parametrize(
     ("command", "key_file"),
     [
-        ("service change app", "app/privkey.pem"),
-        ("service change site", "certificates/www.key"),
+        ("service update app", "app/privkey.pem"),
+        ("service update site", "certificates/www.key"),
         ("setup --server=https://acme.test --target=container --container=app", "app/privkey.pem"),
     ],
 )
@@ -186,15 +186,15 @@ def test_undo_takes_the_key_back_from_a_new_owner(machine: Machine, command: str
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files away")
 def test_plan_says_who_can_read_the_key(machine: Machine) -> None:
-    machine.run("service change app --owner=daemon:daemon --yes")
-    output = machine.run("service change app --owner=none --yes")
+    machine.run("service update app --owner=daemon:daemon --yes")
+    output = machine.run("service update app --owner=none --yes")
     assert all(text in output for text in ("with the owner daemon:", "--owner=root", "group daemon loses"))
     (machine.root / "app/privkey.pem").chmod(0o640)
-    assert "none -> daemon:daemon" in machine.run("service change app --folder={root}/moved --dry-run --yes")
+    assert "none -> daemon:daemon" in machine.run("service update app --folder={root}/moved --dry-run --yes")
 
 
 def test_undo_names_the_change_and_verifies_the_service(machine: Machine) -> None:
-    machine.run("service change db --keystore-password-file={root}/password --yes")
+    machine.run("service update db --keystore-password-file={root}/password --yes")
     (machine.root / "bin/record").write_text("#!/bin/sh\nexit 1\n")
     output = machine.run("setup --undo --yes", 3)
     assert "undoes the change of db, which was:\n  * keystore-password" in output
@@ -205,15 +205,15 @@ def test_java_service_needs_a_readable_key_and_a_unit_that_has_not_failed(machin
     systemctl = machine.root / "bin/systemctl"
     systemctl.write_text("#!/bin/sh\necho LoadState=loaded; echo User=4711; echo ActiveState=failed\n")
     systemctl.chmod(0o755)
-    output = machine.run("service change db --reload-command='systemctl try-restart shop' --yes", 3)
+    output = machine.run("service update db --reload-command='systemctl try-restart shop' --yes", 3)
     assert "`sudo systemctl start shop`" in output
-    assert "pass --owner=4711" in machine.run("service change db --owner=4712 --yes", 1)
-    assert "Warning: shop runs as 4711" in machine.run("service change db --owner=root --dry-run --yes")
+    assert "pass --owner=4711" in machine.run("service update db --owner=4712 --yes", 1)
+    assert "Warning: shop runs as 4711" in machine.run("service update db --owner=root --dry-run --yes")
 
 
 def test_undo_needs_no_server(machine: Machine, host: Host) -> None:
     before = machine.config
-    machine.run("service change db --keystore-password-file={root}/password --yes")
+    machine.run("service update db --keystore-password-file={root}/password --yes")
     machine.take_calls()
     host.server.away = True
     machine.run("setup --undo --yes")
@@ -222,7 +222,7 @@ def test_undo_needs_no_server(machine: Machine, host: Host) -> None:
 
 def test_failed_change_names_the_renamed_service_and_offers_the_undo(machine: Machine) -> None:
     before = machine.config
-    output = machine.run("service change db --name=sql --reload-command=false --yes", 3)
+    output = machine.run("service update db --name=sql --reload-command=false --yes", 3)
     assert "settings of sql" in output
     assert "Configure the service" not in output
     assert "setup --undo" in output
@@ -231,15 +231,15 @@ def test_failed_change_names_the_renamed_service_and_offers_the_undo(machine: Ma
 
 
 def test_undo_warns_before_it_restores_a_keystore_password(machine: Machine) -> None:
-    machine.run("service change db --name=sql --yes")
+    machine.run("service update db --name=sql --yes")
     assert "previous password" not in machine.run("setup --undo --dry-run")
-    machine.run("service change sql --keystore-password-file={root}/password --yes")
+    machine.run("service update sql --keystore-password-file={root}/password --yes")
     assert "keystore of sql gets its previous password" in machine.run("setup --undo --dry-run")
 
 
 def test_undo_of_a_change_that_was_edited_afterwards_is_refused(machine: Machine, tmp_path: Path) -> None:
     before = machine.config
-    machine.run("service change db --reload-command='record x' --yes")
+    machine.run("service update db --reload-command='record x' --yes")
     changed = machine.config
     config_file = AgentInstallation(tmp_path).config
     config_file.write_text(changed.replace("record x", "record y"))
@@ -252,29 +252,29 @@ def test_undo_of_a_change_that_was_edited_afterwards_is_refused(machine: Machine
 
 def test_undo_keeps_the_retry_of_another_service(machine: Machine) -> None:
     machine.install("--target=container --container=typo --folder={root}/first --check=none", 3)
-    machine.run("service change db --name=sql --yes")
+    machine.run("service update db --name=sql --yes")
     machine.run("setup --undo --yes")
     machine.run("setup --retry --dry-run")
-    machine.run("service change typo --folder={root}/second --yes", 3)
+    machine.run("service update typo --folder={root}/second --yes", 3)
     machine.run("setup --undo --yes", 3)
-    assert "service change NAME" in machine.run("setup --retry --yes", 1)
+    assert "service update NAME" in machine.run("setup --retry --yes", 1)
 
 
 def test_refusals_and_dry_runs_change_nothing(machine: Machine) -> None:
     before = machine.config
     for command, exit_code, message in [
-        ("change dv --yes", 1, "choose one of site, db"),
-        ("change db --address=a --yes", 2, "does not apply to db"),
-        ("change db --owner= --yes", 2, "'none' to clear"),
-        ("change db --certificate=missing --yes", 1, "one of www, other"),
-        ("change db --folder={root}/app --yes", 1, "files of the service app"),
-        ("change db --reload-command=default --yes", 1, "has no default"),
-        ("change site --certificate=other --yes", 1, "named after its certificate"),
-        ("change db --name=app --yes", 1, "choose another --name"),
-        ("change db --name=nas --yes", 1, "choose another --name"),
-        ("change nas --name=new --yes", 1, "can't rename"),
-        ("change db --owner=none", 1, "add --yes"),
-        ("change db --owner=none --dry-run", 0, "-> none"),
+        ("update dv --yes", 1, "choose one of site, db"),
+        ("update db --address=a --yes", 2, "does not apply to db"),
+        ("update db --owner= --yes", 2, "'none' to clear"),
+        ("update db --certificate=missing --yes", 1, "one of www, other"),
+        ("update db --folder={root}/app --yes", 1, "files of the service app"),
+        ("update db --reload-command=default --yes", 1, "has no default"),
+        ("update site --certificate=other --yes", 1, "named after its certificate"),
+        ("update db --name=app --yes", 1, "choose another --name"),
+        ("update db --name=nas --yes", 1, "choose another --name"),
+        ("update nas --name=new --yes", 1, "can't rename"),
+        ("update db --owner=none", 1, "add --yes"),
+        ("update db --owner=none --dry-run", 0, "-> none"),
         ("remove site@www --dry-run", 0, "no longer run: record site"),
         ("remove db", 1, "add --yes"),
         ("remove nas --dry-run", 0, "Nothing was changed"),
@@ -290,7 +290,7 @@ def test_enter_keeps_each_answer(machine: Machine, monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr("acme_manager.common.cli.prompts.getpass", lambda _: "")
     for name in machine.list_services():
         exit_code = 3 if name == "nas" else 0  # nothing can verify that destination
-        assert "will serve the certificate" in machine.run(f"service change {name}", exit_code)
+        assert "will serve the certificate" in machine.run(f"service update {name}", exit_code)
     assert (machine.config, machine.take_calls()) == (before, [])
 
 
@@ -308,7 +308,7 @@ def test_warning_has_the_command_that_corrects_an_old_hook(machine: Machine) -> 
 
 def test_service_moves_between_certificates_with_all_its_settings(machine: Machine) -> None:
     export = yaml.safe_load(machine.config)["certificate"][0]["exports"][0]
-    assert "www -> other" in machine.run("service change db --certificate=other.example.com --yes")
+    assert "www -> other" in machine.run("service update db --certificate=other.example.com --yes")
     assert yaml.safe_load(machine.config)["certificate"][1]["exports"] == [export]
     assert (machine.root / "db/privkey.pem").read_text() == (machine.root / "certificates/other.key").read_text()
     assert machine.take_calls() == ["db"]
@@ -330,7 +330,7 @@ def test_second_install_command_keeps_the_answers(machine: Machine) -> None:
 def test_retry_replaces_its_service_and_respects_later_commands(machine: Machine) -> None:
     machine.install("--target=container --container=typo --folder={root}/first --check=none", 3)
     machine.run("setup --retry --yes --folder={root}/second", 3)
-    machine.run("service change typo --yes --folder={root}/third", 3)
+    machine.run("service update typo --yes --folder={root}/third", 3)
     machine.run("setup --retry --yes --container=shop")
     [_, _, export] = yaml.safe_load(machine.config)["certificate"][0]["exports"]
     assert export.pop("post_cmd_run").endswith("restart shop'")
@@ -345,10 +345,10 @@ def test_destination_is_saved_only_after_a_delivery(machine: Machine) -> None:
     before = machine.config
     variables = machine.root / "variables"
     variables.write_text("API_TOKEN=new-secret\nZONE=wrong")
-    assert "a -> wrong" in machine.run(f"service change nas --variables={variables} --yes", 1)
+    assert "a -> wrong" in machine.run(f"service update nas --variables={variables} --yes", 1)
     assert machine.config == before
     variables.write_text("API_TOKEN=new-secret")
-    machine.run(f"service change nas --variables={variables} --yes", 3)  # nothing can verify this program
+    machine.run(f"service update nas --variables={variables} --yes", 3)  # nothing can verify this program
     assert machine.take_calls() == ["nas:new-secret"]
     [destination] = yaml.safe_load(machine.config)["destinations"]
     assert (destination["timeout"], destination["env"]["ZONE"]) == (77, "a")
@@ -379,7 +379,7 @@ def test_each_removal_leaves_the_other_services_and_the_files(machine: Machine, 
     host.server.released.clear()
     machine.run("setup --undo --all --yes")
     assert machine.config == before
-    assert "problems" not in machine.run("service change db --yes")
+    assert "problems" not in machine.run("service update db --yes")
 
 
 def test_removal_ends_the_access_that_its_undo_needs(machine: Machine, host: Host) -> None:

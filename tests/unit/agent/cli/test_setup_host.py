@@ -206,9 +206,9 @@ def test_new_install_command_corrects_the_server_address_and_undo_keeps_the_corr
 ):
     places = AgentInstallation(tmp_path)
     offer(monkeypatch, tmp_path, "first", "ECDSA")
-    assert setup("--web-server=none", "--pinned-key=sha256//old=")[0] == 0
+    assert setup("--web-server=none", "--client.tls-pinned-key=sha256//old=")[0] == 0
     offer_to_enrolled_host(monkeypatch, tmp_path, "second")
-    flags = ("--web-server=none", "--server=https://new.test", f"--pinned-key={new_pin}")
+    flags = ("--web-server=none", "--server=https://new.test", f"--client.tls-pinned-key={new_pin}")
     output = setup(*flags, "--dry-run")[1]
     assert "https://acme.test -> https://new.test" in output
     assert ("sha256//old= ->" in output) == (new_pin != "sha256//old=")

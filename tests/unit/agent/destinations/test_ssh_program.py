@@ -101,4 +101,4 @@ def test_unknown_or_changed_host_key_is_reported_with_the_fix(tmp_path, banner):
     ssh_script = f"echo '{banner}' >&2; echo 'Host key verification failed.' >&2; exit 255"
     error = deploy(tmp_path, ssh_script, FULLCHAIN_PATH=tmp_path / "nas.pem")
     assert error.startswith("the SSH host key")
-    assert "service change NAME --fingerprint=" in error
+    assert "service update NAME --fingerprint=" in error

@@ -105,7 +105,12 @@ def test_version_is_a_command_and_a_flag(program, capsys):
         (SERVER, "--issuer backup init", "init", []),
         (SERVER, "--storage embedded init", "init", []),
         (SERVER, "--new api-key anna", "api-key", ["anna"]),
-        (SERVER, "--config-path c.yml storage --ring.instance-port 1 restore status", "storage restore", ["status"]),
+        (
+            SERVER,
+            "--config-path c.yml storage --ring.instance-port 1 restore-snapshot status",
+            "storage restore-snapshot",
+            ["status"],
+        ),
     ],
 )
 def test_flags_may_come_before_or_after_the_command(program, words, command, arguments):
@@ -199,7 +204,7 @@ def test_a_command_refuses_two_values_for_a_safeguard(program, words, capsys):
 
 @pytest.mark.parametrize(
     ("program", "command", "flag"),
-    [(SERVER, [], "--config-path"), (SERVER, ["init"], "--names"), (AGENT, [], "--client.manager-token")],
+    [(SERVER, [], "--config-path"), (SERVER, ["init"], "--server-domain"), (AGENT, [], "--client.manager-token")],
 )
 def test_an_overridden_flag_causes_a_warning_without_its_values(program, command, flag, capsys):
     parse_command_line(program, [f"{flag}=secret1", *command, flag, "secret2"])

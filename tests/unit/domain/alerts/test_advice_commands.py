@@ -104,7 +104,7 @@ def iter_commands_in_code(node: ast.AST) -> Iterator[str]:
 
 
 @pytest.mark.parametrize(
-    "command", ["acme-manager host remove", "acme-manager-server storage ca-signed", "acme-manager-client --unknown"]
+    "command", ["acme-manager host remove", "acme-manager-server storage ca-import", "acme-manager-client --unknown"]
 )
 def test_incomplete_or_unknown_command_is_not_accepted(command):
     assert not is_accepted(command)

@@ -1,4 +1,4 @@
-"""Tests that `storage ca-signed` rejects certificates and CRLs that TLS clients would reject."""
+"""Tests that `storage ca-import` rejects certificates and CRLs that TLS clients would reject."""
 
 from __future__ import annotations
 

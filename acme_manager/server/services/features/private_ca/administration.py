@@ -197,7 +197,7 @@ class PrivateCaService:
             if self._maintainer:
                 await self._maintainer.apply_changes()
             if self._restore_reviews.get_open_review() is not None:
-                await self._reconcile_engines()  # `storage restore` merges the revocations after the snapshot
+                await self._reconcile_engines()  # `storage restore-snapshot` merges the revocations after the snapshot
                 hold_names = partial(self._recovered_revocations.hold_restored_certificates, are_all_after_backup=True)
                 for ca in dict.fromkeys(cas.values()):
                     await ca.restore_from_memory(hold_names)

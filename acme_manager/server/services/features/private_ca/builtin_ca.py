@@ -57,7 +57,7 @@ class BuiltinCaMaintainer:
             return await self._update_ca_and_engines()
 
     async def apply_changes(self) -> None:
-        """Run early if `storage ca-signed` has changed the CA since the last run, or another intermediate is due."""
+        """Run early if `storage ca-import` has changed the CA since the last run, or another intermediate is due."""
         if self._last_run is None:
             return
         bundle = await self._ca_records.read_builtin_bundle()
@@ -184,7 +184,7 @@ async def check_offline_root_crl_expiry(deps: NodeDeps, engines: Iterable[PkiEng
         next_update = crl.next_update_utc
         if next_update and (next_update <= now or is_credential_expiring_soon(last_update, next_update, now)):
             name = crl.issuer.rfc4514_string()
-            command = "acme-manager-server storage ca-signed root.crl"
+            command = "acme-manager-server storage ca-import root.crl"
             problem = (
                 f"the CRL of the offline root {name} expires on {next_update:%-d %b %Y}, and services then refuse all "
                 "clients"

@@ -162,7 +162,7 @@ class PrivateCaRecords:
         await self._built_in_ca.edit("", partial(replace_bundle, expected, bundle))
 
     async def list_offline_root_crls(self, cas: Sequence[x509.Certificate]) -> list[str]:
-        """Return the CRLs (PEM) that `storage ca-signed` has imported for these CAs, unless their root is retired.
+        """Return the CRLs (PEM) that `storage ca-import` has imported for these CAs, unless their root is retired.
 
         Earlier releases also stored the CRLs of unrelated CAs.
         """

@@ -30,13 +30,13 @@ async def test_purchase_from_a_pkcs12_file_to_automatic_renewal(tmp_path):
         for line in (
             f"{command} new.crt",
             "certificate cancel-csr web/shop",
-            "certificate automate web/shop --to test",
+            "certificate automate web/shop --new-issuer test",
         ):
             assert "Nothing was changed" in await cli.text(f"{line} --dry-run")
         assert cli.scene.snapshot() == before
         assert "does not cover www.example.com" in await cli.confirm(f"{command} new.crt")
         assert "not replaced yet" in await cli.confirm("certificate replace-key web/shop", expect=4)
-        assert "renewed automatically" in await cli.confirm("certificate automate web/shop --to test")
+        assert "renewed automatically" in await cli.confirm("certificate automate web/shop --new-issuer test")
         assert "stays valid until you revoke it" in await cli.text("certificate replace-key web/shop --yes --no-wait")
         advice = "can't revoke imported versions"
         assert advice in await cli.text("certificate revoke web/shop --earlier-versions --yes", expect=4)

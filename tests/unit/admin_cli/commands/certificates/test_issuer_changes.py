@@ -20,7 +20,7 @@ async def test_automate_and_update_warn_about_the_new_issuer(tmp_path, monkeypat
     (tmp_path / "shop.pem").write_bytes(sign_csr(OWN_CSR) + CA_BUNDLE + OWN_KEY)
     async with open_cli() as cli:
         await cli.run("certificate import --owner web --name shop shop.pem")
-        assert "Nobody trusts" in await cli.text("certificate automate web/shop --to test --dry-run")
+        assert "Nobody trusts" in await cli.text("certificate automate web/shop --new-issuer test --dry-run")
         await cli.run("certificate request new.example.com --owner web --name new --issuer test")
         assert "Nobody trusts" in await cli.text(
             "certificate update web/new --new-issuer bare --http-challenge builtin --dry-run", expect=4

@@ -366,7 +366,7 @@ async def test_import_and_host_need_no_owner(tmp_path, interface):
             output = (await browser.submit(form)).text
         assert site.find("shop").imported
         assert "curl" in output
-        assert '"default/shop"' in await site.run("host install-commands --json")
+        assert '"default/shop"' in await site.run("host list-install-commands --json")
 
 
 @pytest.mark.exhaustive

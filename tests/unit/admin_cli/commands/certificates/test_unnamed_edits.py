@@ -56,7 +56,7 @@ async def test_move_warns_keeps_the_id_and_can_be_undone(interface):
     async with open_site() as site:
         for issuer in ("second", "test"):
             if interface == "cli":
-                assert ROOT_WARNING in await site.run(f"operation move --all --to {issuer} --dry-run")
+                assert ROOT_WARNING in await site.run(f"operation move --all --new-issuer {issuer} --dry-run")
                 assert ROOT_WARNING in await site.run(f"certificate update {DOMAIN} --new-issuer {issuer} --dry-run")
                 assert ROOT_WARNING in await site.run(f"certificate update {DOMAIN} --issuer {issuer}")
                 await site.run(f"certificate renew {DOMAIN}")
@@ -184,7 +184,7 @@ async def test_automation_gets_the_challenge_of_a_new_request(monkeypatch, tmp_p
     (tmp_path / "bought.pem").write_bytes(sign_csr(OWN_CSR) + CA_BUNDLE + OWN_KEY)
     async with open_site() as site:
         await site.run(f"certificate import {tmp_path}/bought.pem --yes")
-        assert "--to second" in await site.run("certificate automate shop.example.com", expect=2)
+        assert "--new-issuer second" in await site.run("certificate automate shop.example.com", expect=2)
         site.configure(issuers={"test": site.api.services.settings.issuers["test"]})
         site.api.services.preflight.dns.lookup = MemoryLookup({}, ["example.com"])
         await site.run("certificate automate shop.example.com --dry-run", expect=4)

@@ -50,7 +50,7 @@ async def test_host_without_token_is_an_outage_until_it_enrolls_again(path, monk
             await cli.run(f"token revoke {token_id} --yes")
             command = REPLACE_KEY
         elif path == "bulk":
-            command = f"operation replace --name {DOMAIN} --revoke --reason keyCompromise --revoke-token {token_id}"
+            command = f"operation replace --name {DOMAIN} --revoke-old --reason keyCompromise --revoke-token {token_id}"
         forecast = await cli.text(f"{command} --dry-run")
         assert REMEDY in forecast
         assert "No lasting outage" not in forecast

@@ -42,7 +42,7 @@ async def add_host(options="", proposal=PROPOSAL):
             site = Site(api, server.url)
             printed = await site.run(f"host add --issuer test {options}")
             assert "keys will be stored on the server" in printed
-            assert (f"Confirmed in advance: {SHOP}, {DEAD}" in printed) == ("--names-file" in options)
+            assert (f"Confirmed in advance: {SHOP}, {DEAD}" in printed) == ("--domain-file" in options)
             host = MigratingHost(api.client, re.search(r"/install/([\w-]+)", printed)[1])
             await host.submit(*proposal, searched=["/etc"])
             yield site, host
@@ -70,7 +70,7 @@ async def test_confirmation_of_a_sync_shows_changed_names_and_takes_another_issu
 @pytest.mark.exhaustive
 async def test_script_confirms_a_selection_and_gets_the_results():
     async with add_host() as (site, host):
-        assert host.id in await site.run("host migrations")
+        assert host.id in await site.run("host list-migrations")
         preview = await site.run("host confirm web-7 --dry-run")
         for text in (f"[x] {SHOP}", f"[ ] {BLOG}", f"Missing from DNS: {DEAD}", "selected: deploy.sh", "files: /etc"):
             assert text in preview
@@ -154,10 +154,10 @@ async def test_host_add_waits_for_the_proposal_and_the_results(monkeypatch):
 
 async def test_names_are_given_in_advance(tmp_path):
     (tmp_path / "sites").write_text(f"# new sites\n\n,\n{SHOP} {DEAD}\n")
-    async with add_host(f"--names {BLOG} --names-file {tmp_path}/sites") as (site, host):
+    async with add_host(f"--domain {BLOG} --domain-file {tmp_path}/sites") as (site, host):
         assert await list_selected_names(host) == [[SHOP, DEAD], [BLOG]]
         await site.run(f"host confirm web-7 --select {UNFORWARDED} --yes", expect=1)
-        await site.run(f"host add {SHOP} --names {BLOG}", expect=2)
+        await site.run(f"host add {SHOP} --domain {BLOG}", expect=2)
         await site.run("host add --target mail", expect=2)
         await site.run("host decline web-7")
         await host.send("orders", 409, keys=[BLOG])

@@ -43,7 +43,7 @@ async def test_target_is_only_a_flag_of_the_command() -> None:
 
 async def test_no_enrollment_token_is_created_without_a_usable_command() -> None:
     async with open_site() as site:
-        assert "synology" in await site.run("host targets nas")
+        assert "synology" in await site.run("host list-targets nas")
         assert "Trust the root on Android" in await site.run(f"{ADD} --target laptop")
         assert "wacs.exe --baseuri" in await site.run(f"{ADD} --target simple-acme")
         assert "no install command" in await site.run(f"{ADD} --target laptop --unattended", expect=2)
@@ -51,7 +51,7 @@ async def test_no_enrollment_token_is_created_without_a_usable_command() -> None
             body = {"issuer": "test", "domain": "example.com", "target": target}
             response = await site.api.client.post("/api/v1/enrollments?owner=alice", json=body, headers=ADMIN)
             assert response.status_code == 400
-        assert "No open install commands" in await site.run("host install-commands")
+        assert "No open install commands" in await site.run("host list-install-commands")
 
 
 @pytest.mark.exhaustive

@@ -55,7 +55,7 @@ async def test_default_profile_stays_until_it_is_cleared():
 @pytest.mark.exhaustive
 async def test_dns_secrets_never_come_from_arguments():
     async with open_cli() as cli:
-        assert f"--secret-file {SECRET_FIELD}=FILE" in await cli.text("dns providers rfc2136")
+        assert f"--secret-file {SECRET_FIELD}=FILE" in await cli.text("dns list-providers rfc2136")
         create = f"{CREATE} --set RFC2136_TSIG_KEY=acme"
         for option in (
             "",

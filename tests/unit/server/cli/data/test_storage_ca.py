@@ -1,4 +1,4 @@
-"""`storage ca-signed` asks before it changes the root of an existing CA."""
+"""`storage ca-import` asks before it changes the root of an existing CA."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`storage restore` keeps the facts, pauses bulk operations, notifies the nodes and opens a review."""
+"""`storage restore-snapshot` keeps the facts, pauses bulk operations, notifies the nodes and opens a review."""
 
 from contextlib import nullcontext
 from unittest.mock import AsyncMock, Mock

@@ -60,7 +60,7 @@ def test_folder_is_added_once_and_removed_with_its_permission(config, systemctl_
     assert list(tmp_path.iterdir()) == [config]
     assert load_config(config, {}).backup == BackupConfig()
 
-    assert run(config, f"--folder={tmp_path}", f"--recipient={recipient}") == 0
+    assert run(config, f"--folder={tmp_path}", f"--backup.recipient={recipient}") == 0
     assert run(config, f"--folder={folder}/") == 0
     assert load_config(config, {}).backup == BackupConfig(daily=True, folders=(folder,), recipients=(recipient,))
     assert 'ReadWritePaths="-/' in backup_folders.DROP_IN_FILE.read_text()
@@ -73,7 +73,8 @@ def test_folder_is_added_once_and_removed_with_its_permission(config, systemctl_
 
 
 @pytest.mark.parametrize(
-    "flag", ["--folder={}", "--folder={}/missing", "--folder=", "--remove-folder={}", "--recipient=AGE-SECRET-KEY-1X"]
+    "flag",
+    ["--folder={}", "--folder={}/missing", "--folder=", "--remove-folder={}", "--backup.recipient=AGE-SECRET-KEY-1X"],
 )
 def test_invalid_input_changes_nothing(config, tmp_path, capsys, flag):
     text = config.read_text()

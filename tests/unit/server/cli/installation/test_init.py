@@ -193,7 +193,7 @@ def test_without_a_terminal_a_missing_answer_is_named(run: Run) -> None:
         ("--issuer=our ca", "--issuer: must not contain spaces or slashes"),
         ("--contact=me", "--contact: must be an email address"),
         ("--challenge=clouflare", "did you mean 'cloudflare'?"),
-        ("--names=-our server-", "--names: must be domains and IP addresses"),
+        ("--server-domain=-our server-", "--server-domain: must be domains and IP addresses"),
         ("--ca-bundle=nowhere", "(--ca-bundle=nowhere)"),
     ],
 )
@@ -296,7 +296,7 @@ def test_next_steps_in_a_container_do_not_name_its_address(run: Run, monkeypatch
 def test_read_only_configuration_in_a_pod_points_to_the_values(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "127.0.0.1")
     monkeypatch.setattr("os.access", lambda *_: False)
-    code, output = run("--names=acme.example.com")
+    code, output = run("--server-domain=acme.example.com")
     assert code == 1
     assert "Change the Helm values or the Secret" in output
 
@@ -335,7 +335,7 @@ def test_tls_can_be_switched_on_later_without_locking_anybody_out(run: Run, monk
     assert "The Overview page in the web UI lists the clients that used plain HTTP" in output
     first = content()["tls"]
     assert first["allow_plain_http"] is True
-    assert run("--names=a.example.com,b.example.com", "--check=false")[0] == 0
+    assert run("--server-domain=a.example.com,b.example.com", "--check=false")[0] == 0
     assert content()["tls"] == {**first, "names": ["a.example.com", "b.example.com"]}
     assert "Nothing had to be changed" in run("--tls", "--check=false")[1]
 
@@ -353,16 +353,16 @@ def test_server_name_is_checked_for_reachability_before_the_next_steps(
         "elsewhere": "it leads to another one. Nothing was changed: configure the web server",
         "missing": "the name has neither an A nor an AAAA record",
     }.items():
-        code, output = run(f"--names={name}.example.com", "--contact=you@example.com")
+        code, output = run(f"--server-domain={name}.example.com", "--contact=you@example.com")
         assert (code, words in output, Path("config.yml").read_text()) == (1, True, text), output
 
     monkeypatch.setattr(ServerConfigWriter, "verify_installation", lambda *_: True)
-    code, output = run("--names=acme.example.com")
+    code, output = run("--server-domain=acme.example.com")
     assert code == 0, output
     assert "the CA connects to 192.0.2.1 on port 80; 192.0.2.1 leads to this server" in output
     assert "orders a certificate for acme.example.com" in output
     assert f"Copy the changes in {Path('config.yml').absolute()} (tls) to the other nodes: 192.0.2.8." in output
-    assert "orders a certificate" not in run("--names=acme.example.com")[1]
+    assert "orders a certificate" not in run("--server-domain=acme.example.com")[1]
 
 
 def test_tsig_algorithm_defaults_to_that_of_bind(run: Run) -> None:
@@ -484,7 +484,7 @@ def test_installation_without_an_issuer_can_be_changed_later(run: Run) -> None:
     code, output = run("--no-issuer", *VAULT)
     assert code == 0, output
     assert "issuer" not in content()
-    assert run("--names=acme.example.com", "--check=false")[0] == 0
+    assert run("--server-domain=acme.example.com", "--check=false")[0] == 0
     assert "name the CA to add" in run("--challenge=http-01", "--check=false")[1]
     assert run("--ca=letsencrypt", "--contact=me@example.com", "--challenge=http-01", "--check=false")[0] == 0
     assert list(content()["issuer"]) == ["letsencrypt"]

@@ -53,7 +53,7 @@ async def replace_data(content: bytes, storage: MemoryStorage) -> None:
 
 
 async def restore_as_snapshot(content: bytes, storage: MemoryStorage) -> None:
-    """Run `storage restore` with a snapshot that has the data of a backup."""
+    """Run `storage restore-snapshot` with a snapshot that has the data of a backup."""
 
     async def write_secrets(secrets):
         for secret in secrets:

@@ -48,4 +48,4 @@ async def test_restore_keeps_the_newer_crl_of_the_same_root(restore, saved, over
     with capture_logs() as logs:
         await restore(backup, storage)
     assert (await storage.get(PATH)).value["pem"] == bundles[expected]
-    assert any("storage ca-signed" in entry["event"] for entry in logs) == is_warned
+    assert any("storage ca-import" in entry["event"] for entry in logs) == is_warned

@@ -213,4 +213,4 @@ async def test_private_ca_form_has_the_steps_for_an_existing_root() -> None:
     async with open_api() as api:
         admin = await administrator(api)
         page = await admin.get("issuer-edit?ca=private")
-        assert "storage ca-signed signed.pem" in page.id("existing-root").text
+        assert "storage ca-import signed.pem" in page.id("existing-root").text

@@ -125,9 +125,9 @@ async def test_commands_silence_an_alert_and_refuse_to_retry_a_failed_edit(tmp_p
         ):
             cli = Cli(scene, server.url)
             alert_id = scene.values["alert"]
-            assert "Silenced until" in await cli.text(f"alert silence {alert_id} --for 12h --reason maintenance")
+            assert "Silenced until" in await cli.text(f"alert silence {alert_id} --duration 12h --reason maintenance")
             assert "(silenced)" in await cli.text("alert list")
-            assert "maintenance" in await cli.text("alert silences")
+            assert "maintenance" in await cli.text("alert list-silences")
             assert "End silence" in await read_page(scene, "")
             await cli.run(f"alert unsilence {alert_id}")
             await cli.run(f"alert unsilence {alert_id}", expect=1)

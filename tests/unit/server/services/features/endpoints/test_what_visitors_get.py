@@ -137,7 +137,7 @@ async def test_certificate_that_a_restore_has_lost_is_a_predicted_outage():
         (alert,) = await shop.monitor.list_notified_alerts()
         assert alert.by == expiry
         assert f"`{SYNC_COMMAND}`" in alert.detail
-        assert f"`acme-manager host add --names {WWW}`" in alert.detail
+        assert f"`acme-manager host add --domain {WWW}`" in alert.detail
         await shop.services.access.restore_reviews.record_rollback([], [])
         assert "'Restore'" not in str(await shop.monitor.send("GET", "alerts"))
         await shop.report(HTTPS)

@@ -50,7 +50,7 @@ def make_service_without_certificates(offline_revocations):
 @pytest.mark.parametrize(("serial", "force"), [("02", True), ("ff" * 16, True), (SERIAL, False)])
 async def test_serial_that_may_be_an_offline_roots_is_referred_to_the_roots_tool(serial, force):
     service, ca = make_service_without_certificates({"root": frozenset()})
-    with pytest.raises(InvalidRequest, match=r"own tool.*storage ca-signed"):
+    with pytest.raises(InvalidRequest, match=r"own tool.*storage ca-import"):
         await PrivateCaService.revoke_serial(service, "private", serial, force=force)
     ca.revoker.revoke_serials.assert_not_called()
 

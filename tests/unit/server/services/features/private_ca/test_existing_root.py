@@ -94,7 +94,7 @@ async def test_certificate_of_the_root_is_never_revoked_in_the_engine():
         trust=MagicMock(),
         offline_revocations={root.certificate: frozenset({revoked.serial_number})},
     )
-    with pytest.raises(RevocationFailed, match=r"its issuer is CN=Root.*own tool.*storage ca-signed"):
+    with pytest.raises(RevocationFailed, match=r"its issuer is CN=Root.*own tool.*storage ca-import"):
         await ca.revoke_certificate(valid)
     assert await ca.revoke_certificate(revoked) is False
     engine.send_request.assert_not_called()
