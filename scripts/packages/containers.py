@@ -20,6 +20,11 @@ EXAMPLES = {
 }
 """The files in the source tree that name an image, by their name in a release."""
 
+SERVER_IMAGE = "acme-manager"
+OPENBAO_IMAGE = "acme-manager-with-openbao"
+AGENT_IMAGE = "acme-manager-client"
+IMAGE_NAMES = (SERVER_IMAGE, OPENBAO_IMAGE, AGENT_IMAGE)
+
 Layers = Mapping[str, images.Layer]
 
 
@@ -45,28 +50,39 @@ def write_images(builder: PackageBuilder, layers: Layers, commit: str, out: Path
     agent_packages = images.build_addon_layer(bundle, builder.epoch, compressed=builder.compressed)
     server_layers = (layers["server"], layers["lego"], agent_packages)
     contents = {
-        "acme-manager": (images.SERVER, server_layers),
-        "acme-manager-with-openbao": (images.SERVER, (*server_layers, layers["openbao"])),
-        "acme-manager-client": (images.AGENT, (layers["agent"],)),
+        SERVER_IMAGE: (images.SERVER, server_layers),
+        OPENBAO_IMAGE: (images.SERVER, (*server_layers, layers["openbao"])),
+        AGENT_IMAGE: (images.AGENT, (layers["agent"],)),
     }
     for name, (program, image_layers) in contents.items():
         image = images.Image(name=name, version=builder.version, revision=commit, program=program, layers=image_layers)
-        archive = out / f"{name}_{builder.version}_{images.get_native_architecture()}.oci.tar"
+        archive = locate_image(out, name, builder.version, images.get_native_architecture())
         images.write_oci_archive(image, archive, builder.epoch)
+
+
+def locate_image(folder: Path, name: str, version: str, architecture: str) -> Path:
+    """Return the path of an image archive in a release's folder."""
+    return folder / f"{name}_{version}_{architecture}.oci.tar"
 
 
 def _locate_package(builder: PackageBuilder, name: str, architecture: str = "") -> Path:
     return builder.out / f"{name}_{builder.version}_{architecture or images.get_native_architecture()}.deb"
 
 
-def write_deployment_files(source: Path, version: str, epoch: int, out: Path) -> None:
-    """Write the chart archive and the examples of a source tree, with the image tag of `version` in all of them."""
+def locate_chart(folder: Path, version: str) -> Path:
+    """Return the path of the chart archive in a release's folder."""
+    return folder / f"acme-manager-chart_{version}.tgz"
+
+
+def write_deployment_files(source: Path, version: str, epoch: int, out: Path, registry: str = images.REGISTRY) -> None:
+    """Write the chart archive and the examples of a source tree. They use the images of `version` in `registry`."""
     tag = images.format_tag(version)
     metadata = (source / CHART / "Chart.yaml").read_text(encoding="utf-8")
     (source_tag,) = re.findall(r'(?m)^appVersion: "(.+)"$', metadata)
     source_tag_pattern = re.compile(rf"(?<![\d.]){re.escape(source_tag)}(?![\d.])")
     for name, path in EXAMPLES.items():
         text = (source / path).read_text(encoding="utf-8")
+        text = text.replace(f"{images.REGISTRY}/acme-manager", f"{registry}/acme-manager")
         (out / name).write_text(source_tag_pattern.sub(tag, text), encoding="utf-8")
     metadata = re.sub(r"(?m)^version: .*", f"version: {version}", metadata)
     metadata = re.sub(r"(?m)^appVersion: .*", f'appVersion: "{tag}"', metadata)
@@ -74,6 +90,14 @@ def write_deployment_files(source: Path, version: str, epoch: int, out: Path) ->
         chart = Path(folder, CHART.name)
         shutil.copytree(source / CHART, chart, ignore=shutil.ignore_patterns("__pycache__"))
         (chart / "Chart.yaml").write_text(metadata, encoding="utf-8")
+        _set_default_registry(chart, registry)
         archive = Path(folder, "chart.tar")
         images.write_reproducible_tar(Path(folder), archive, epoch, CHART.name)
-        (out / f"acme-manager-chart_{version}.tgz").write_bytes(gzip.compress(archive.read_bytes(), mtime=0))
+        locate_chart(out, version).write_bytes(gzip.compress(archive.read_bytes(), mtime=0))
+
+
+def _set_default_registry(chart: Path, registry: str) -> None:
+    """Change the default of `image.registry`, also in the template that tells the default from a user's value."""
+    for name, pattern in (("values.yaml", "registry: {}"), ("templates/_names.tpl", '$image.registry "{}"')):
+        text = (chart / name).read_text(encoding="utf-8")
+        (chart / name).write_text(text.replace(pattern.format(images.REGISTRY), pattern.format(registry)), "utf-8")

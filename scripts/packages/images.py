@@ -21,9 +21,9 @@ import msgspec
 _SUITE = "trixie"
 _INCLUDED = "base-files,python3-minimal,libpython3-stdlib,ca-certificates,netbase,util-linux"
 _USER_ID = 10001  # any other user works too, if it is in the group root or mounts its own data folder
-_MEDIA = "application/vnd.oci.image"
+MEDIA = "application/vnd.oci.image"
 
-# No registry has the images. With this host name, an engine never pulls a stranger's image of the same name.
+# The registry of unpublished images. With this host name, an engine never pulls a stranger's image of the same name.
 REGISTRY = "localhost"
 
 _SYSTEM_PROGRAMS = ("prlimit", "python3")  # kept in /usr/bin; prlimit starts plugins
@@ -102,7 +102,7 @@ class Layer(msgspec.Struct, frozen=True):
             archive = Path(folder, "layer")
             write_reproducible_tar(root, archive, epoch)
             content = archive.read_bytes()
-        return cls(gzip.compress(content, 6 if compressed else 0, mtime=0), _compute_digest(content))
+        return cls(gzip.compress(content, 6 if compressed else 0, mtime=0), compute_digest(content))
 
 
 class Image(msgspec.Struct, frozen=True, kw_only=True):
@@ -207,7 +207,23 @@ def extract_image(archive: Path, folder: Path) -> None:
 
 
 def _read_manifest(image: Path) -> Any:
+    return read_json_blob(image, read_descriptor(image))
+
+
+def read_descriptor(image: Path) -> Any:
+    """Return the descriptor of the only manifest in an image layout."""
     (descriptor,) = json.loads((image / "index.json").read_bytes())["manifests"]
+    return descriptor
+
+
+def write_index(image: Path, descriptor: Mapping[str, Any]) -> None:
+    """Make a folder of blobs an image layout with one manifest."""
+    (image / "index.json").write_bytes(encode_json({"schemaVersion": 2, "manifests": [descriptor]}))
+    (image / "oci-layout").write_bytes(encode_json({"imageLayoutVersion": "1.0.0"}))
+
+
+def read_json_blob(image: Path, descriptor: Mapping[str, Any]) -> Any:
+    """Return the decoded blob that a descriptor names."""
     return json.loads(_get_blob_path(image, descriptor["digest"]).read_bytes())
 
 
@@ -217,23 +233,22 @@ def _get_blob_path(image: Path, digest: str) -> Path:
 
 def _write_image_layout(image: Image, folder: Path, epoch: int) -> None:
     (folder / "blobs/sha256").mkdir(parents=True)
-    config = _write_blob(folder, f"{_MEDIA}.config.v1+json", _encode_json(_build_image_config(image, epoch)))
-    layers = [_write_blob(folder, f"{_MEDIA}.layer.v1.tar+gzip", layer.content) for layer in image.layers]
-    manifest = {"schemaVersion": 2, "mediaType": f"{_MEDIA}.manifest.v1+json", "config": config, "layers": layers}
-    descriptor = _write_blob(folder, f"{_MEDIA}.manifest.v1+json", _encode_json(manifest))
+    config = write_blob(folder, f"{MEDIA}.config.v1+json", encode_json(_build_image_config(image, epoch)))
+    layers = [write_blob(folder, f"{MEDIA}.layer.v1.tar+gzip", layer.content) for layer in image.layers]
+    manifest = {"schemaVersion": 2, "mediaType": f"{MEDIA}.manifest.v1+json", "config": config, "layers": layers}
+    descriptor = write_blob(folder, f"{MEDIA}.manifest.v1+json", encode_json(manifest))
     descriptor["annotations"] = {
         "org.opencontainers.image.ref.name": image.reference,
         "io.containerd.image.name": image.reference,
     }
-    (folder / "index.json").write_bytes(_encode_json({"schemaVersion": 2, "manifests": [descriptor]}))
-    (folder / "oci-layout").write_bytes(_encode_json({"imageLayoutVersion": "1.0.0"}))
+    write_index(folder, descriptor)
     # Before version 25, `docker load` reads only this file, and not the index.
     docker_manifest = {
         "Config": str(_get_blob_path(Path(), config["digest"])),
         "RepoTags": [image.reference],
         "Layers": [str(_get_blob_path(Path(), layer["digest"])) for layer in layers],
     }
-    (folder / "manifest.json").write_bytes(_encode_json([docker_manifest]))
+    (folder / "manifest.json").write_bytes(encode_json([docker_manifest]))
 
 
 def _build_image_config(image: Image, epoch: int) -> dict[str, Any]:
@@ -272,18 +287,20 @@ def _build_image_config(image: Image, epoch: int) -> dict[str, Any]:
     }
 
 
-def _write_blob(image: Path, media: str, content: bytes) -> dict[str, Any]:
+def write_blob(image: Path, media: str, content: bytes) -> dict[str, Any]:
     """Write a blob and return its OCI descriptor."""
-    digest = _compute_digest(content)
+    digest = compute_digest(content)
     _get_blob_path(image, digest).write_bytes(content)
     return {"mediaType": media, "digest": digest, "size": len(content)}
 
 
-def _compute_digest(content: bytes) -> str:
+def compute_digest(content: bytes) -> str:
+    """Return the OCI digest of a blob or a manifest."""
     return f"sha256:{hashlib.sha256(content).hexdigest()}"
 
 
-def _encode_json(value: Any) -> bytes:
+def encode_json(value: Any) -> bytes:
+    """Encode a value so that equal values have equal digests."""
     return json.dumps(value, sort_keys=True).encode()
 
 

@@ -29,6 +29,7 @@ ROOT = Path(__file__).parents[2]
 DIST = ROOT / "dist"
 LOCAL_DIST = DIST / "local"
 VENV_BIN_DIR = Path(sys.prefix, "bin")
+CHECKSUMS = "SHA256SUMS"
 
 # The licences that libraries may have. Each permits redistribution in a package that includes the licence text.
 LICENCES = (
@@ -212,10 +213,16 @@ def build_release(
     create_package_repository(out, commit, key)
     shutil.move(agent, out)  # not before: the repository would have these packages twice
     files = sorted(path for path in out.iterdir() if path.is_file())
-    (out / "SHA256SUMS").write_text("".join(f"{compute_sha256(path)}  {path.name}\n" for path in files))
-    if key:
-        repository.sign_file(out / "SHA256SUMS", key)
+    write_checksums(out, key)
     print_file_sizes(files)
+
+
+def write_checksums(folder: Path, key: str | None) -> None:
+    """List the checksums of a folder's files, and sign the list if there is a key."""
+    files = sorted(path for path in folder.iterdir() if path.is_file())
+    (folder / CHECKSUMS).write_text("".join(f"{compute_sha256(path)}  {path.name}\n" for path in files))
+    if key:
+        repository.sign_file(folder / CHECKSUMS, key)
 
 
 def print_file_sizes(files: Sequence[Path]) -> None:

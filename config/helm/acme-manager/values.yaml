@@ -2,7 +2,7 @@
 replicaCount: 3
 
 image:
-  # The registry to which you pushed the release's images. "localhost" works if you loaded them onto every node.
+  # The registry that has the release's images. "localhost" works if you loaded them onto every node.
   registry: localhost
   # Default: acme-manager-with-openbao for embedded storage, and acme-manager for Vault. A name that starts with a host,
   # such as registry.example.com/pki/acme-manager, needs no `registry`.

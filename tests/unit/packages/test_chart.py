@@ -467,6 +467,20 @@ def test_chart_has_no_symbolic_links_which_flux_would_drop() -> None:
     assert [path for path in CHART.rglob("*") if path.is_symlink()] == []
 
 
+@pytest.mark.exhaustive
+@pytest.mark.parametrize(
+    ("values", "image"),
+    [
+        ("{}", "registry.example.com/team/acme-manager-with-openbao:2.0.0"),
+        ("image: {repository: mirror.example.com/pki}", "mirror.example.com/pki:2.0.0"),
+    ],
+)
+def test_published_chart_uses_its_registry_unless_the_repository_names_a_host(values, image, tmp_path) -> None:
+    containers.write_deployment_files(ROOT, "2.0.0", 1_700_000_000, tmp_path, "registry.example.com/team")
+    result = run_helm("template", values, "--name-template=pki", chart=containers.locate_chart(tmp_path, "2.0.0"))
+    assert get_pod(parse_objects(result.stdout))["containers"][0]["image"] == image
+
+
 def test_release_files_name_the_images_of_the_release(tmp_path) -> None:
     containers.write_deployment_files(ROOT, "2.0.0+17.g1a2b3c4d", 1_700_000_000, tmp_path)
     for name in containers.EXAMPLES:

@@ -1,0 +1,1 @@
+"""Publishes a release on GitHub and in a container registry. See scripts/publish."""
