@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from acme_manager.domain.alerts.runbook import find_runbook_entry
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.identity import build_version_key, list_version_keys
+from acme_manager.domain.certificates.serials import Serial, normalize_serial
 from acme_manager.domain.clock_skew import should_wait_until
 
 CHECK_INTERVAL_SECONDS = 3600
@@ -94,6 +95,11 @@ class ServedCertificate(msgspec.Struct, frozen=True, kw_only=True, omit_defaults
     sha256: str
     not_after: int
     managed: str = ""
+
+    @property
+    def serial_number(self) -> Serial:
+        """The serial number in the form in which serial numbers are compared."""
+        return normalize_serial(self.serial)
 
     @property
     def version_key(self) -> str:

@@ -7,7 +7,6 @@ from operator import attrgetter
 
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.issued import find_previous_serials_in_use, iter_previous_certificates
-from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.certificates.version import is_same_version
 from acme_manager.domain.deployments.deployment import UNKNOWN_SERIAL, Deployment, Evidence, PlaceKind
 from acme_manager.domain.deployments.downloads import PlaceRecord
@@ -50,7 +49,7 @@ def build_endpoint_deployment(status: EndpointStatus, certificate: Certificate) 
         evidence=Evidence.HANDSHAKE,
         last_seen=datetime.fromtimestamp(state.checked_at, UTC) if state.checked_at else None,
         versions={
-            normalize_serial(served.serial): datetime.fromtimestamp(served.not_after, UTC)
+            served.serial_number: datetime.fromtimestamp(served.not_after, UTC)
             for served in sorted(state.certificates, key=attrgetter("not_after"))
             if served.is_version_of(certificate)
         },

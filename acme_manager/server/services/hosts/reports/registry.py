@@ -33,7 +33,7 @@ from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.certificates.identity import list_version_keys
 from acme_manager.domain.certificates.issued import find_previous_serials_in_use, iter_previous_certificates
 from acme_manager.domain.certificates.names import collect_certificate_names
-from acme_manager.domain.certificates.serials import normalize_serial
+from acme_manager.domain.certificates.serials import Serial
 from acme_manager.domain.certificates.version import is_same_version
 from acme_manager.domain.certificates.wildcards import is_name_covered
 from acme_manager.domain.cluster import formats
@@ -500,7 +500,7 @@ class HostReportRegistry:
         """Return whether a host should have the current certificate, and has another one installed."""
         if is_same_version(installed.fingerprint, certificate):
             return False
-        return not self._is_valid_acme_client_alternative(installed.serial, certificate)
+        return not self._is_valid_acme_client_alternative(installed.serial_number, certificate)
 
     def has_revoked_version(self, installed: InstalledCertificate, certificate: Certificate) -> bool:
         """Return whether a host has installed or serves a revoked earlier version of a certificate."""
@@ -515,9 +515,9 @@ class HostReportRegistry:
         old_serials = _list_old_serials(installed, certificate)
         return any(self._revoked.is_leaked_version(certificate, serial) for serial in old_serials)
 
-    def is_serial_untrusted(self, serial: str) -> bool:
+    def is_serial_untrusted(self, serial: Serial) -> bool:
         """Return whether clients reject the chain of the certificate with this serial number."""
-        return self._revoked.is_untrusted(normalize_serial(serial), self._revoking_issuers)
+        return self._revoked.is_untrusted(serial, self._revoking_issuers)
 
     def _is_host_down_since_renewal(
         self, host: HostReport, installed: InstalledCertificate, certificate: Certificate
@@ -531,7 +531,7 @@ class HostReportRegistry:
             return False
         missed_renewal = issued <= to_unix_milliseconds(self._clock.now()) - REFRESH_INTERVAL_MS
         return missed_renewal and self._is_other_serial_valid(
-            installed.serial, certificate, issued + 14 * MILLISECONDS_PER_DAY
+            installed.serial_number, certificate, issued + 14 * MILLISECONDS_PER_DAY
         )
 
     def is_not_served(self, installed: InstalledCertificate, certificate: Certificate) -> bool:
@@ -540,10 +540,10 @@ class HostReportRegistry:
         return (
             served is not None
             and not served.ok
-            and not self._is_valid_acme_client_alternative(served.serial, certificate)
+            and not self._is_valid_acme_client_alternative(served.serial_number, certificate)
         )
 
-    def _is_valid_acme_client_alternative(self, serial: str, certificate: Certificate) -> bool:
+    def _is_valid_acme_client_alternative(self, serial: Serial, certificate: Certificate) -> bool:
         """Return whether a host can have another certificate than the current one, because its ACME client renews it.
 
         Hosts share an account, or have an RSA certificate beside an ECDSA one. Agents install the current one.
@@ -552,11 +552,10 @@ class HostReportRegistry:
             return False
         return self._is_other_serial_valid(serial, certificate, to_unix_milliseconds(self._clock.now()))
 
-    def _is_other_serial_valid(self, serial: str, certificate: Certificate, at: int) -> bool:
+    def _is_other_serial_valid(self, serial: Serial, certificate: Certificate, at: int) -> bool:
         """Return whether a serial number belongs to another certificate of this record that is valid at that time."""
         if not (serial and certificate.others) or self.is_serial_untrusted(serial):
             return False
-        serial = normalize_serial(serial)
         issuers = {certificate.actual_issuer, certificate.issuer, certificate.next_issuer}
         return (
             serial in find_previous_serials_in_use(certificate, at)
@@ -718,12 +717,12 @@ class HostReportRegistry:
             self._tlsa_ports.add(certificate_key, installed)
 
 
-def _list_serials(installed: InstalledCertificate) -> set[str]:
+def _list_serials(installed: InstalledCertificate) -> set[Serial]:
     """Return the serial numbers of the installed and the served certificate."""
     return {copy.serial_number for copy in (installed, installed.served) if copy and copy.serial}
 
 
-def _list_old_serials(installed: InstalledCertificate, certificate: Certificate) -> set[str]:
+def _list_old_serials(installed: InstalledCertificate, certificate: Certificate) -> set[Serial]:
     return _list_serials(installed) - {certificate.serial_number}
 
 

@@ -551,7 +551,7 @@ class HostEvaluator:
             untrusted = self.reports.has_untrusted_version(installed, facts.certificate)
         else:
             revoked = self.state.serials.look_up(installed.serial_number).is_revoked
-            untrusted = self.reports.is_serial_untrusted(installed.serial)
+            untrusted = self.reports.is_serial_untrusted(installed.serial_number)
         has_leaked_key = use.is_outdated and self.reports.has_leaked_version(installed, facts.certificate)
         if revoked or untrusted or has_leaked_key:
             severity = Severity.BAD

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 
 from acme_manager.domain.alerts.explanation import ISSUER_ALERT_PREFIX
 from acme_manager.domain.alerts.problem import Problem
-from acme_manager.domain.certificates.serials import normalize_serial
+from acme_manager.domain.certificates.serials import Serial
 from acme_manager.domain.deployments.assumed import DownloadStatus
 from acme_manager.domain.endpoints.automatic_rules import is_explained_by_site_host
 from acme_manager.domain.endpoints.endpoint import HTTPS_PORT, AutomaticEndpoint, MonitoredEndpoint
@@ -155,7 +155,7 @@ class DeploymentCauses:
     def _find_cause_of_served_version(self, code: str, status: EndpointStatus) -> str:
         if code == EndpointProblemCode.OUTDATED and status.endpoint.certificate in self._deletions:
             return self._deletions[status.endpoint.certificate]
-        versions = {(served.managed, served.serial) for served in status.state.certificates}
+        versions = {(served.managed, served.serial_number) for served in status.state.certificates}
         if len(versions) != 1:
             return ""
         certificate_key, serial = versions.pop()
@@ -164,15 +164,15 @@ class DeploymentCauses:
             return mismatch
         return self._find_version_cause(code, status, certificate_key, serial)
 
-    def _find_version_cause(self, code: str, status: EndpointStatus, certificate_key: str, serial: str) -> str:
+    def _find_version_cause(self, code: str, status: EndpointStatus, certificate_key: str, serial: Serial) -> str:
         """Return the cause of the problem of an endpoint that serves only this version of a certificate."""
         if certificate_key in self._certificates:
             key, case = self._certificates[certificate_key]
-            if _is_same_serial(serial, case.about.serial):
+            if _is_same_serial(serial, case.about.serial_number):
                 return key if code in _ENDPOINT_SYMPTOMS.get(case.condition.code, ()) else ""
         if code not in _OLD_VERSION_SYMPTOMS:
             return ""
-        outdated_download = self._downloads.get((status.endpoint.key, normalize_serial(serial)))
+        outdated_download = self._downloads.get((status.endpoint.key, serial))
         cause = outdated_download or self._find_outdated_host(status.endpoint, certificate_key, serial)
         if not cause and code == EndpointProblemCode.EXPIRING:
             group = build_endpoint_alert_key(EndpointProblemCode.OUTDATED, status.endpoint.owner)
@@ -199,7 +199,7 @@ class DeploymentCauses:
         is_explained = is_explained_by_site_host(code, status, deployment.installed, is_agent_stopped=True)
         return self._stopped_agents[host.alert_key] if is_explained else ""
 
-    def _find_outdated_host(self, endpoint: MonitoredEndpoint, certificate_key: str, serial: str) -> str:
+    def _find_outdated_host(self, endpoint: MonitoredEndpoint, certificate_key: str, serial: Serial) -> str:
         """Return the problem of the host that an endpoint's address names, if both serve the same old version.
 
         The version alone is no evidence, because any other machine may have a copy.
@@ -210,7 +210,7 @@ class DeploymentCauses:
         if problem is None or not isinstance(problem.facts, HostFacts):
             return ""
         served = self._get_deployment(problem.facts.host, certificate_key).installed.served
-        return problem.key if served is not None and _is_same_serial(served.serial, serial) else ""
+        return problem.key if served is not None and _is_same_serial(served.serial_number, serial) else ""
 
     def _find_deployment_cause(self, host: HostStatus, certificate_key: str) -> str:
         if host.refusal:  # no other repair can be delivered or verified
@@ -240,7 +240,9 @@ class DeploymentCauses:
         if served is None or served.lacks_name or certificate_key not in self._certificates:
             return ""
         key, case = self._certificates[certificate_key]
-        is_explained = case.condition.code in _REJECTED_CODES and _is_same_serial(served.serial, case.about.serial)
+        is_explained = case.condition.code in _REJECTED_CODES and _is_same_serial(
+            served.serial_number, case.about.serial_number
+        )
         return key if is_explained else ""
 
     def _find_failed_step(self, host: HostStatus, steps: Iterable[ManualStep]) -> str:
@@ -278,5 +280,5 @@ class DeploymentCauses:
         return self._indexed_host[1][certificate_key]
 
 
-def _is_same_serial(first: str, second: str) -> bool:
-    return bool(first) and normalize_serial(first) == normalize_serial(second)
+def _is_same_serial(first: Serial, second: Serial) -> bool:
+    return bool(first) and first == second
