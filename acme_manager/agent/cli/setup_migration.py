@@ -34,7 +34,7 @@ from acme_manager.agent.setup.server_address import plan_server_address_change
 from acme_manager.common.cli.prompts import SettingPrompter
 from acme_manager.common.errors import AcmeManagerError, Conflict
 from acme_manager.domain.hosts.migration import MigrationState, MigrationStatus, SwitchOutcome
-from acme_manager.domain.hosts.sync import SYNC_COMMAND
+from acme_manager.domain.hosts.sites import SYNC_COMMAND
 
 _CONTINUE_ADVICE = f"To continue, run `{RETRY_COMMAND}`."
 _UNDO_ADVICE = "To undo these changes, run `sudo acme-manager-client setup --undo`."

@@ -68,7 +68,8 @@ def group_blocks(blocks: Iterable[SiteBlock]) -> Sequence[BlockGroup]:
     Blocks belong together if they share a name, or if their names differ only in `www.`. Sites with different
     certificates stay apart, and so do the sites that only share one redirect to HTTPS.
     """
-    names_by_block = {block: names for block in blocks if (names := select_site_names(block.names))}
+    selected_names = {block: select_site_names(block.names) for block in blocks}
+    names_by_block = {block: names for block, names in selected_names.items() if names}
     sets = _NameSets()
     for block, names in names_by_block.items():
         if block.has_tls:

@@ -47,7 +47,8 @@ def evaluate_condition(inputs: ConditionInputs, now: datetime) -> CertificateCon
 
 def list_conditions(inputs: ConditionInputs, now: datetime) -> list[CertificateCondition]:
     """Return all conditions that apply, apart from the expiry, the most urgent first. The list is never empty."""
-    conditions = [condition for rule in _RULES if (condition := rule(inputs, now)) is not None]
+    results = (rule(inputs, now) for rule in _RULES)
+    conditions = [condition for condition in results if condition is not None]
     if inputs.is_served_elsewhere and not any(map(_is_unsafe, conditions)):
         return list(map(rate_as_unused, conditions))
     return conditions

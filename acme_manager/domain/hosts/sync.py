@@ -11,10 +11,8 @@ import enum
 import attrs
 import msgspec
 
-from acme_manager.domain.hosts import sites
 from acme_manager.domain.hosts.migration import HostProposal
 
-SYNC_COMMAND = sites.SYNC_COMMAND  # defined there, because the server's core may not import migrations
 SYNC_API_PATH = "/sync"
 REMOVAL_KEY_PREFIX = "removed:"
 """Precedes the UID of a removed certificate in the key with which the host reports the undo of the removal."""

@@ -35,7 +35,7 @@ from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.certificates.version import is_same_version
 from acme_manager.domain.hosts.facts import ManualStepCode
-from acme_manager.domain.hosts.sync import SYNC_COMMAND
+from acme_manager.domain.hosts.sites import SYNC_COMMAND
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 
 _OTHER_VERSION_REASON = "the server has a different version of the certificate"

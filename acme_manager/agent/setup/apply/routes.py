@@ -27,7 +27,7 @@ from acme_manager.agent.setup.web_servers.detection import WEB_SERVERS
 from acme_manager.agent.trust.trust_store import read_trusted_roots
 from acme_manager.common.errors import AcmeManagerError, Conflict
 from acme_manager.domain.certificates.client_validation import TrustStore
-from acme_manager.domain.hosts.sync import SYNC_COMMAND
+from acme_manager.domain.hosts.sites import SYNC_COMMAND
 
 
 @contextmanager

@@ -7,13 +7,8 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 import attrs
 
 from acme_manager.agent.setup.sync.model import SyncNotice, SyncOptions, SyncTask
-from acme_manager.domain.hosts.sync import (
-    SYNC_COMMAND,
-    ExaminedCertificate,
-    ExaminedRemoval,
-    NameResult,
-    NameStatus,
-)
+from acme_manager.domain.hosts.sites import SYNC_COMMAND
+from acme_manager.domain.hosts.sync import ExaminedCertificate, ExaminedRemoval, NameResult, NameStatus
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 
 _NOT_CHECKED = NameResult(status=NameStatus.NOT_CHECKED)

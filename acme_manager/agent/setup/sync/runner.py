@@ -30,7 +30,7 @@ from acme_manager.agent.setup.sync.planning import plan_sync
 from acme_manager.agent.setup.sync.session import SyncSession, create_sync_request, submit_sync_request
 from acme_manager.common.errors import AcmeManagerError
 from acme_manager.domain.hosts.migration import MigrationState, MigrationStatus
-from acme_manager.domain.hosts.sync import SYNC_COMMAND
+from acme_manager.domain.hosts.sites import SYNC_COMMAND
 
 
 @attrs.define(kw_only=True)

@@ -12,8 +12,7 @@ from acme_manager.agent.setup.sync.model import SyncNotice, SyncOptions, SyncTas
 from acme_manager.agent.site_changes.model import CertificateChange, ComparedSite, ManagedCertificate, SiteComparison
 from acme_manager.common.errors import NotFound
 from acme_manager.domain.certificates.wildcards import is_name_covered
-from acme_manager.domain.hosts.sites import SiteStatus
-from acme_manager.domain.hosts.sync import SYNC_COMMAND
+from acme_manager.domain.hosts.sites import SYNC_COMMAND, SiteStatus
 
 _UNCHANGED_SITE_MESSAGES = {
     SiteStatus.LEFT_OUT: f"left out earlier. To get a certificate, run `{SYNC_COMMAND} NAME`.",

@@ -15,7 +15,7 @@ from acme_manager.domain.hosts.migration import (
     ProposedCertificate,
     SwitchOutcome,
 )
-from acme_manager.domain.hosts.sync import SYNC_COMMAND
+from acme_manager.domain.hosts.sites import SYNC_COMMAND
 from acme_manager.server.actions.hosts.migration_defaults import explain_unselected, predict_challenge
 from acme_manager.server.http_server.requests.request import current_services
 from acme_manager.server.services.features.migrations.record import Migration

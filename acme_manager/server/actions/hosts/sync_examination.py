@@ -122,7 +122,7 @@ def _uses_route(certificate: Certificate) -> bool:
 
 
 def _predict_refusal(requested: Certificate) -> str:
-    """Return the owner's limit that refuses a request whoever confirms. An approval is no refusal."""
+    """Return the owner's limit that no confirmation can lift. A required approval is no such limit."""
     return _predict_error(build_administrator_token(requested.owner), requested)
 
 

@@ -16,7 +16,7 @@ from acme_manager.domain.access.origin import CredentialOrigin
 from acme_manager.domain.access.token import Token
 from acme_manager.domain.alerts.advice import Steps
 from acme_manager.domain.hosts.host_report import UnmanagedCertificate
-from acme_manager.domain.hosts.sync import SYNC_COMMAND
+from acme_manager.domain.hosts.sites import SYNC_COMMAND
 from acme_manager.domain.request_bodies import EnrollmentParams
 from acme_manager.domain.targets.catalogue import require_target
 from acme_manager.domain.targets.model import TargetGroup

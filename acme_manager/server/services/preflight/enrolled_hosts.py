@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 
 import attrs
 
-from acme_manager.domain.hosts.sync import SYNC_COMMAND
+from acme_manager.domain.hosts.sites import SYNC_COMMAND
 from acme_manager.domain.orders.validation_advice import Http01Fault
 from acme_manager.domain.request_bodies import PreflightResult
 from acme_manager.domain.text.name_lists import format_truncated_name_list

@@ -36,7 +36,7 @@ from acme_manager.domain.hosts.service_snippets import (
     build_agent_config_entry,
     get_entry_file_stem,
 )
-from acme_manager.domain.hosts.sync import SYNC_COMMAND
+from acme_manager.domain.hosts.sites import SYNC_COMMAND
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.targets.catalogue import DEFAULT_TARGET_ID, list_offered_targets, require_target
 from acme_manager.domain.targets.instructions import build_acme_guides, explain_key_mismatch

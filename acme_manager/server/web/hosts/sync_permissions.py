@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 from quart import Blueprint, Response
 
-from acme_manager.domain.hosts.sync import SYNC_COMMAND
+from acme_manager.domain.hosts.sites import SYNC_COMMAND
 from acme_manager.server.actions.access.permissions import Viewer
 from acme_manager.server.actions.hosts.sync_permissions import (
     HostSyncPermission,

@@ -22,7 +22,7 @@ from acme_manager.agent.web_config.nginx import read_nginx_sites
 from acme_manager.common.errors import InputRejected
 from acme_manager.common.tls_probe import sampling
 from acme_manager.common.tls_probe.leaf import LeafCertificate
-from acme_manager.domain.hosts.sync import SYNC_COMMAND
+from acme_manager.domain.hosts.sites import SYNC_COMMAND
 from tests.support.self_signed import write_certificate
 from tests.unit.agent.harness import Host, host
 

@@ -17,7 +17,7 @@ from acme_manager.agent.verification.observations import ServedCertificateObserv
 from acme_manager.agent.verification.sites import SiteMatch
 from acme_manager.common.tls_probe import sampling
 from acme_manager.common.tls_probe.leaf import LeafCertificate
-from acme_manager.domain.hosts.sync import SYNC_COMMAND
+from acme_manager.domain.hosts.sites import SYNC_COMMAND
 from tests.unit.agent.harness import Host, host
 from tests.unit.domain.discovery.samples import make_certificate, pem
 

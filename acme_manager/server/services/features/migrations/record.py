@@ -22,7 +22,7 @@ from acme_manager.domain.hosts.migration import (
     ProposedCertificate,
     SwitchOutcome,
 )
-from acme_manager.domain.hosts.sync import SYNC_COMMAND
+from acme_manager.domain.hosts.sites import SYNC_COMMAND
 from acme_manager.domain.orders.http_challenge import STORED_BUILTIN
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.text.comma_lists import split_comma_list

@@ -12,7 +12,8 @@ from acme_manager.common.errors import AcmeManagerError, Conflict, OutcomeUnknow
 from acme_manager.common.portable.object_ids import shorten_id
 from acme_manager.domain.audit.actions import DELETE_ACTION, RESTORE_ACTION
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
-from acme_manager.domain.hosts.sync import SYNC_COMMAND, ExaminedRemoval
+from acme_manager.domain.hosts.sites import SYNC_COMMAND
+from acme_manager.domain.hosts.sync import ExaminedRemoval
 from acme_manager.server.services.access.tokens.service import Tokens
 from acme_manager.server.services.audit.log import AuditLog
 from acme_manager.server.services.certificate_store.archive import compute_deletion_id
@@ -127,7 +128,7 @@ class SyncRemovals:
         require_confirmer(migration)
         certificate = _find_of_owner(self.deps.state.uid_index.find_prepared(removal.uid), migration.owner)
         if certificate is None and not removal.deletion_id:
-            raise Conflict("somebody has deleted or transferred that certificate")
+            raise Conflict("that certificate was deleted or transferred")
         if certificate is None:
             restored = await self.restoration.restore(
                 CertificateId.from_key(binding.key), self.rights.get_caller(migration), deletion_id=removal.deletion_id

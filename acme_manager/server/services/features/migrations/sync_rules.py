@@ -15,7 +15,7 @@ from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.certificates.names import IdentifierType, parse_identifier
 from acme_manager.domain.hosts.sharing import is_shareable
-from acme_manager.domain.hosts.sync import SYNC_COMMAND
+from acme_manager.domain.hosts.sites import SYNC_COMMAND
 from acme_manager.domain.orders.http_challenge import STORED_BUILTIN
 from acme_manager.domain.relations import Relation
 from acme_manager.domain.text.name_lists import format_truncated_name_list

@@ -19,7 +19,8 @@ from acme_manager.domain.hosts.migration import (
     HostProposal,
     ProposedCertificate,
 )
-from acme_manager.domain.hosts.sync import REMOVAL_KEY_PREFIX, SYNC_COMMAND
+from acme_manager.domain.hosts.sites import SYNC_COMMAND
+from acme_manager.domain.hosts.sync import REMOVAL_KEY_PREFIX
 from acme_manager.domain.limits.sizes import truncate_text
 from acme_manager.domain.text.comma_lists import split_comma_list
 

@@ -16,7 +16,7 @@ from acme_manager.domain.alerts.runbook import get_runbook_entry
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.hosts.facts import ServiceFault, ServiceFaultCode
 from acme_manager.domain.hosts.host_report import AgentHostReport, ServedCertificateProbe
-from acme_manager.domain.hosts.sync import SYNC_COMMAND
+from acme_manager.domain.hosts.sites import SYNC_COMMAND
 from acme_manager.domain.orders.validation_advice import Http01Fault
 from acme_manager.server.dns.preflight import HostedZoneCache
 from acme_manager.server.http01.reachability import ReachabilityResult, check_http01_reachability

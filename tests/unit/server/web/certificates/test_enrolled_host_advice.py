@@ -7,8 +7,7 @@ from datetime import timedelta
 import pytest
 
 from acme_manager.domain.access.filter import ALL_CERTIFICATES
-from acme_manager.domain.hosts.sites import SiteStatus
-from acme_manager.domain.hosts.sync import SYNC_COMMAND
+from acme_manager.domain.hosts.sites import SYNC_COMMAND, SiteStatus
 from tests.fakes.dns import MemoryLookup
 from tests.unit.server.web.browser import administrator
 from tests.unit.server.web.hosts.site_host import SHOP, build_new_site, enroll_host, open_site_host

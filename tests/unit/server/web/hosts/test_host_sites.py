@@ -10,8 +10,7 @@ from msgspec.structs import replace
 
 from acme_manager.domain.hosts.facts import ServiceFault, ServiceFaultCode
 from acme_manager.domain.hosts.host_report import ServedCertificateProbe
-from acme_manager.domain.hosts.sites import MAX_REPORTED_SITES, SiteStatus
-from acme_manager.domain.hosts.sync import SYNC_COMMAND
+from acme_manager.domain.hosts.sites import MAX_REPORTED_SITES, SYNC_COMMAND, SiteStatus
 from tests.unit.server.api.harness import ADMIN
 from tests.unit.server.web.browser import administrator
 from tests.unit.server.web.hosts.site_host import DOMAIN, SHOP, build_new_site, enroll_host, open_site_host

@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from acme_manager.domain.hosts.migration import STOP_OLD_CLIENT_COMMAND
-from acme_manager.domain.hosts.sync import SYNC_COMMAND
+from acme_manager.domain.hosts.sites import SYNC_COMMAND
 from tests.fakes.ca import MemoryCa
 from tests.unit.server.api.harness import open_api
 from tests.unit.server.api.hosts.migrating_host import BLOG, DEAD, SHOP, MigratingHost, make_lookup, propose

@@ -7,7 +7,7 @@ from datetime import timedelta
 import pytest
 
 from acme_manager.domain.alerts.severity import Severity
-from acme_manager.domain.hosts.sync import SYNC_COMMAND
+from acme_manager.domain.hosts.sites import SYNC_COMMAND
 from tests.unit.server.access.credential_model import bearer_headers
 from tests.unit.server.services.features.endpoints.monitoring import SHOP, issue_chain
 from tests.unit.server.services.features.endpoints.shop import (
