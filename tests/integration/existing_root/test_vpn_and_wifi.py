@@ -52,7 +52,7 @@ def use_existing_root(machine: Machine) -> None:
     for command in (
         read_inline_command("ca-request ca.csr"),
         *signing.splitlines(),
-        read_inline_command("ca-signed signed.pem"),
+        read_inline_command("ca-import signed.pem"),
         f"acme-manager issuer create {ISSUER} --private-ca clients",
     ):
         assert command in printed_steps
@@ -113,14 +113,14 @@ def replace_intermediate(machine: Machine, expected: Mapping[str, str]) -> None:
         cd easy-rsa
         {read_inline_command("ca-request ca.csr")}
         {signing.replace("acme-manager", "second")}
-        {read_inline_command("ca-signed signed.pem")}
+        {read_inline_command("ca-import signed.pem")}
     """)
     wait_for_ca_certificates(machine, 3)
     for name in ("bare-valid", "bare-leaver"):
         wait_for_result(machine, name, expected[name])
 
     machine.run("cd easy-rsa; ./easyrsa revoke acme-manager; ./easyrsa gen-crl")
-    machine.run(f"cp easy-rsa/pki/crl.pem root.crl; {read_inline_command('ca-signed root.crl')}")
+    machine.run(f"cp easy-rsa/pki/crl.pem root.crl; {read_inline_command('ca-import root.crl')}")
     wait_for_ca_certificates(machine, 2)
     add_new_clients(machine, "bare-next")
     wait_for_result(machine, "bare-next", ADMITTED)
@@ -155,7 +155,7 @@ async def test_old_and_new_clients_connect_until_they_are_revoked(tmp_path: Path
             wait_for_result(machine, "bare-leaver", REVOKED)
 
             machine.run(f"cd easy-rsa; ./easyrsa revoke old-leaver; {read_inline_command('easyrsa gen-crl')}")
-            machine.run(f"cp easy-rsa/pki/crl.pem root.crl; {read_inline_command('ca-signed root.crl')}")
+            machine.run(f"cp easy-rsa/pki/crl.pem root.crl; {read_inline_command('ca-import root.crl')}")
             wait_for_result(machine, "old-leaver", REVOKED)
             expected |= {"bare-leaver": REVOKED, "old-leaver": REVOKED}
             expect_clients(machine, expected)

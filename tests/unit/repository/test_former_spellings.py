@@ -56,9 +56,10 @@ RENAMED_FLAGS = [
 ]
 # These spellings belong to no other command, so they are found without their command too.
 UNAMBIGUOUS_SPELLINGS = r"\bca-signed\b|--(?:names|names-file|allow-name|allow-issuer|delay-seconds|to|revoke)(?![\w-])"
-FOLDERS = ("acme_manager", "config", "plugins")
+FOLDERS = ("acme_manager", "config", "docs", "plugins")
 SUFFIXES = {"", ".py", ".html", ".toml", ".sh", ".md", ".yml", ".yaml", ".json", ".txt", ".service", ".1", ".8"}
 FILES_WITH_FORMER_SPELLINGS = {
+    # These pages describe earlier releases.
     "config/ansible/CHANGELOG.md",
     # These files declare the aliases.
     "acme_manager/admin_cli/parsing/aliases.py",
@@ -146,12 +147,12 @@ def test_help_shows_only_the_current_spellings():
         assert (former in terms, current in terms) == (False, True), command
 
 
-def test_messages_pages_and_examples_show_only_the_current_spellings():
+def test_messages_manual_and_examples_show_only_the_current_spellings():
     files = [file for folder in FOLDERS for file in (ROOT / folder).rglob("*") if file.suffix in SUFFIXES]
     found = []
-    for file in filter(Path.is_file, files):
+    for file in filter(Path.is_file, [ROOT / "README.md", *files]):
         path = str(file.relative_to(ROOT))
-        if path not in FILES_WITH_FORMER_SPELLINGS:
+        if path not in FILES_WITH_FORMER_SPELLINGS and not path.startswith("docs/operations/upgrade"):
             text = file.read_text("utf-8").replace("\\\n", " ")
             found += [f"{path}: {spelling}" for spelling in FORMER_SPELLINGS.findall(text)]
     assert found == []
