@@ -58,7 +58,7 @@ from acme_manager.server.services.access.tokens.validation import normalize_toke
 from acme_manager.server.services.access.wiring import AccessServices
 from acme_manager.server.services.certificates.moves import CertificateMoves
 from acme_manager.server.services.certificates.wiring import CertificateServices
-from acme_manager.server.services.limits.order_limits import OrderRateLimiter
+from acme_manager.server.services.limits.order_limits import OrderRateLimiter, counts_towards_weekly_limit
 from acme_manager.server.services.orders import changes
 from acme_manager.server.services.preflight.request import IssuerMetadataCache, PreflightRequest, check_profile
 from acme_manager.server.services.preflight.validation import check_token_may_modify, reject_move_outside_update
@@ -300,7 +300,7 @@ class DeclarationChecker:
         order_counts = Counter[str]()
         async for ordered, _, result in CooperativeIterator(planned):
             current = certificates.get(result.moved_from or result.id)
-            if current is None or set(current.identifiers) != set(ordered.identifiers):
+            if counts_towards_weekly_limit(current, ordered, self._deps.clock.now()):
                 order_counts[ordered.owner] += 1
         deleted_keys = set[str]()
         async for ordered, _, result in CooperativeIterator(planned):

@@ -27,6 +27,7 @@ from acme_manager.domain.clock_skew import is_recorded_in_future
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.orders.causes import REFUSED_KEY
 from acme_manager.domain.relations import HISTORY
+from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.domain.times import from_unix_milliseconds, parse_go_duration, to_unix_milliseconds
 from acme_manager.server.services.activity.attempts import IssuanceStepPublisher
 from acme_manager.server.services.collections.batch import WriteBatch, write_batch
@@ -37,6 +38,7 @@ from acme_manager.server.services.runtime.dependencies import NodeDeps
 
 _PREFIX = "ratelimit/"  # the Go original's name for these keys
 _WEEK_SECONDS = 7 * 86400.0
+_MIN_LIFETIME_SHARE_FOR_UNCOUNTED_DROP = 1 / 3  # renewals usually start after half of the lifetime or more
 
 
 class RequestLimit(msgspec.Struct, frozen=True):
@@ -109,6 +111,26 @@ def effective_limit_for_token(token: Token, default_limit: RequestLimit) -> Requ
     return RequestLimit(
         window, token.rate_limit_max_requests if token.rate_limit_max_requests > 0 else default_limit.max_requests
     )
+
+
+def counts_towards_weekly_limit(current: Certificate | None, requested: Certificate, at: datetime) -> bool:
+    """Return True if an order counts towards its team's weekly order limit.
+
+    Renewals don't count, whoever orders them, since ACME clients order their own. An order that only drops names
+    doesn't count either, because a dead name fails every renewal. That exception needs a version that is a week old, or
+    has used a third of its lifetime. Otherwise a team could get an uncounted certificate for each name that it drops.
+    """
+    if current is None:
+        return True
+    current_names = set(current.identifiers)
+    requested_names = set(requested.identifiers)
+    if requested_names == current_names:
+        return False
+    validity = get_validity_period(current)
+    if validity is None or not requested_names < current_names:
+        return True
+    min_age = min(timedelta(seconds=_WEEK_SECONDS), validity.length * _MIN_LIFETIME_SHARE_FOR_UNCOUNTED_DROP)
+    return at - validity.start < min_age
 
 
 def count_order(usage: Usage | None, id: CertificateId, limit: RequestLimit, at: datetime) -> Usage:
@@ -248,15 +270,14 @@ class OrderRateLimiter:
     def _compute_usage_after_order(self, caller: Token, requested: Certificate) -> Sequence[Usage]:
         """Return the counts with one more order: for the certificate, and for its owner if that is a limited team.
 
-        Renewals don't count against a team, whoever orders them, since ACME clients order their own. An order that
-        replaces a leaked key is never delayed by the limit for the certificate.
+        An order that replaces a leaked key is never delayed by the limit for the certificate.
         """
         current = self._state.certificates.get(requested.id.key)
         weekly_limit = self._state.get_team(requested.owner).orders_a_week
         limits = dict[CertificateId, RequestLimit]()
         if self._settings.common.rate_limit_enabled and not (current and self._needs_new_key(current)):
             limits[requested.id] = effective_limit_for_token(caller, self._default_limit())
-        if weekly_limit and not (current and set(current.identifiers) == set(requested.identifiers)):
+        if weekly_limit and counts_towards_weekly_limit(current, requested, self._clock.now()):
             limits[CertificateId(requested.owner)] = RequestLimit(_WEEK_SECONDS, weekly_limit)
         try:
             return [

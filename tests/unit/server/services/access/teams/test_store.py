@@ -14,6 +14,7 @@ from acme_manager.common.errors import CertificateExists, InvalidRequest, NameNo
 from acme_manager.domain.access.team import Team
 from acme_manager.domain.access.token import COMBINABLE_SCOPES
 from acme_manager.domain.bulk_operations.operation import BulkOperationKind
+from acme_manager.domain.certificates.certificate import CertificateParams
 from acme_manager.domain.request_bodies import OperationParams, RenewParams
 from tests.fakes.ca import MemoryCa
 from tests.fakes.storage import MemoryStorage
@@ -70,6 +71,34 @@ async def test_certificate_quota_and_weekly_order_limit_exempt_renewals() -> Non
         await harness.certificates.renew(certificate.id, "due")
         clock.at += timedelta(days=8)
         await harness.certificates.update(ALICE, certificate_params(domain="b.shop.example", san="c.shop.example"))
+
+
+@pytest.mark.parametrize(("lifetime_days", "age_days"), [(90, 7), (6, 2)])
+async def test_weekly_order_limit_exempts_one_order_that_only_drops_names(lifetime_days: int, age_days: int) -> None:
+    clock = MovableClock()
+    async with open_harness(clock=clock) as harness:
+        harness.ca.now = clock.now
+        harness.ca.lifetime = timedelta(days=lifetime_days)
+
+        def build_params(*labels: str) -> CertificateParams:
+            san = ",".join(f"{label}.shop.example" for label in labels)
+            return certificate_params(domain="a.shop.example", san=san)
+
+        await harness.certificates.request(ALICE, build_params("b", "c", "dead"))
+        clock.at += timedelta(days=age_days, hours=-1)
+        await harness.services.access.teams.save_team("alice", Team(orders_a_week=1))
+        await harness.certificates.request(ALICE, certificate_params(domain="other.shop.example"))
+        with pytest.raises(RateLimited):  # the certificate is far from its renewal
+            await harness.certificates.update(ALICE, build_params("b", "c"))
+
+        clock.at += timedelta(hours=2)
+        with pytest.raises(RateLimited):
+            await harness.certificates.update(ALICE, build_params("b", "new"))
+        await harness.certificates.update(ALICE, build_params("b", "c"))
+        assert harness.rate_limits.count_orders_this_week("alice") == 1
+        for labels in (["b"], ["b", "c", "dead"]):
+            with pytest.raises(RateLimited):
+                await harness.certificates.update(ALICE, build_params(*labels))
 
 
 async def test_new_team_limits_do_not_affect_existing_certificate_settings() -> None:
