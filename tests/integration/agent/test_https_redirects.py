@@ -202,7 +202,7 @@ def test_site_gets_no_redirect_unasked_or_if_it_already_has_tls(kind, tmp_path, 
     assert MARKER not in host.server.config.read_text()
 
 
-@pytest.mark.parametrize("later_edit", ["nothing", "other site"])
+@pytest.mark.parametrize("later_edit", ["nothing", "other site", "same site"])
 async def test_name_that_is_added_to_a_certbot_site_gets_the_redirect(later_edit, tmp_path, monkeypatch):
     host = RedirectingHost("nginx", tmp_path, monkeypatch, "server {\n    listen ADDRESS:80;\n", CERTBOT_BLOCKS)
     assert not host.plan(NEW).edits
@@ -217,6 +217,9 @@ async def test_name_that_is_added_to_a_certbot_site_gets_the_redirect(later_edit
     if later_edit == "other site":
         host.edit("/private", "/secret")
         expected = expected.replace("/private", "/secret")
+    elif later_edit == "same site":
+        host.edit("return 404;", "return 410;")
+        expected = expected.replace("return 404;", "return 410;")
     write_edits(host.plan_undo().edits)
     assert host.server.config.read_text() == expected
 

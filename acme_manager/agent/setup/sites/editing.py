@@ -15,6 +15,7 @@ from acme_manager.agent.setup.sites.blocks import (
 )
 from acme_manager.agent.setup.sites.originals import ChangedSite, DeletedSite, subtract_directives
 from acme_manager.agent.setup.web_servers.change import Replacement
+from acme_manager.agent.setup.web_servers.redirects import plan_redirect_removal
 from acme_manager.agent.web_config.model import Directive
 
 _TLS_TUNING = re.compile(r"ssl(?!.*(?:verify|require))\w+|http2|protocols")  # but no access rule
@@ -76,7 +77,7 @@ def restore_site(site: SiteBlock, change: ChangedSite, *, needs_names: bool = Fa
     if not any(list_certificates([*remaining, *unpaired])):  # the certificate that stayed beside the new one is gone
         unpaired += filter(is_certificate_setting, subtract_directives(original_directives, directives))
     _insert_directives(site, original, unpaired, indexes, texts)
-    return list(_list_replacements(site, texts))
+    return _remove_emptied_redirects(site, list(_list_replacements(site, texts)), texts)
 
 
 def remove_certificate(site: SiteBlock, files: Collection[str]) -> Sequence[Replacement]:
@@ -187,6 +188,21 @@ def _insert_directives(
             (top if index is None else texts[index]).append(original.get_text(directive))
     if top:
         texts[0] = top + texts[0]
+
+
+def _remove_emptied_redirects(
+    site: SiteBlock, replacements: Sequence[Replacement], texts: Mapping[int, Sequence[str]]
+) -> Sequence[Replacement]:
+    """Return the replacements, extended to the markers of a redirect to HTTPS that loses all its directives.
+
+    A later command would take the empty markers for a working redirect, and would add none.
+    """
+    for removal in plan_redirect_removal(site.file_text, site.block):
+        span = range(removal.start, removal.end)
+        marked_texts = [texts[index] for index, directive in enumerate(site.block.children) if directive.start in span]
+        if marked_texts and not any(marked_texts):
+            replacements = [removal, *(replacement for replacement in replacements if replacement.start not in span)]
+    return replacements
 
 
 def _list_replacements(site: SiteBlock, texts: Mapping[int, Sequence[str]]) -> Iterator[Replacement]:
