@@ -17,12 +17,12 @@ from acme_manager.domain.private_ca.crl_bundle import CRL_PEM_BLOCK
 from tests.fakes import unusual_csr as csrs
 from tests.integration.site import case, eventually, leaf
 from tests.support.agent import agent_of
+from tests.support.earlier_releases import extract_release, upgrade_node
 from tests.support.embedded_cluster import open_embedded_cluster
-from tests.support.fork_server import OurProgram
 from tests.support.mutual_tls import CLIENT_ISSUER, ISSUERS
 from tests.support.node import AS_ADMINISTRATOR, COMMAND
-from tests.support.program import WAIT_TIMEOUT_SECONDS, ProgramFailed
-from tests.support.source_tree import SourceTree, extract_commit
+from tests.support.program import WAIT_TIMEOUT_SECONDS
+from tests.support.source_tree import SourceTree
 
 ROOT = Path(__file__).parents[3]
 FORMAT_16_RELEASE = "4922e806fe355de419ee775895c315f20931b224"
@@ -56,14 +56,7 @@ CERTIFICATE = "/api/v1/certificate"
 )
 def earlier_release(request, tmp_path):
     """The source of the earlier release, from the history of this checkout."""
-    try:
-        source = extract_commit(request.param, tmp_path / request.param)
-    except ProgramFailed as error:
-        if os.environ.get("CI"):
-            raise
-        pytest.skip(str(error))
-    source.compile()  # or all three nodes would compile each module at the same time
-    return source.folder
+    return extract_release(request.param, tmp_path / request.param).folder
 
 
 async def run_agent(agent, source):
@@ -117,14 +110,6 @@ async def wait_until_earlier_release_is_set_up(cluster, token):
             node.program.start()
             await cluster.until_whole()
         await wait_until_usable(cluster, token)
-
-
-async def upgrade_node(node):
-    """Restart a node with this checkout's server, in the same folder and with the same flags."""
-    earlier = node.program
-    await earlier.stop()
-    node.program = OurProgram(argv=earlier.argv, folder=earlier.folder, place=earlier.place, niceness=earlier.niceness)
-    await node.start()
 
 
 async def check_audit_log(node, stage):

@@ -98,8 +98,13 @@ def add_nginx_site(machine: Machine, *names: str, directives: str = "") -> None:
 
 
 @asynccontextmanager
-async def open_lab(folder: Path, machine_names: Sequence[str]) -> AsyncIterator[Lab]:
-    """Start the lab, which needs root. The machines trust the CA, and their certbot uses the CA by default."""
+async def open_lab(
+    folder: Path, machine_names: Sequence[str], *, server_command: tuple[str, ...] = ()
+) -> AsyncIterator[Lab]:
+    """Start the lab, which needs root. The machines trust the CA, and their certbot uses the CA by default.
+
+    `server_command` starts another server than the one of this checkout.
+    """
     async with open_hosts(folder, ["server", *machine_names]) as network, AsyncExitStack() as stack:
         server_place, *places = network.hosts
         internet = network.services
@@ -116,7 +121,15 @@ async def open_lab(folder: Path, machine_names: Sequence[str]) -> AsyncIterator[
         environ = {"ACME_MANAGER_DNS_RESOLVERS": f"{dns.address}:{dns.port}", "SSL_CERT_FILE": str(roots)}
         with server_place.here():
             bao = await stack.enter_async_context(openbao(folder))
-            starting = node(folder, bao=bao, issuers={ISSUER: issuer}, environ=environ, sections=TLS, port=API_PORT)
+            starting = node(
+                folder,
+                bao=bao,
+                issuers={ISSUER: issuer},
+                environ=environ,
+                sections=TLS,
+                port=API_PORT,
+                command=server_command,
+            )
             server = await stack.enter_async_context(starting)
         yield Lab(
             network=network,
