@@ -342,7 +342,12 @@ def check_removal(system: DebianContainer) -> None:
     system.expect(
         "apt-get purge -y 'acme-manager-*'", "not removed, because the directory is not empty: /var/lib/acme-manager"
     )
-    expected_paths = ["/etc/acme-manager", "/var/lib/acme-manager", "/var/lib/acme-manager-client"]
+    expected_paths = [
+        "/etc/acme-manager",
+        "/etc/nginx/acme-manager",  # the challenge route, which belongs to nginx's configuration
+        "/var/lib/acme-manager",
+        "/var/lib/acme-manager-client",
+    ]
     remaining_paths = system.run(
         "find /etc /usr /var/lib -name '*acme*manager*' -prune -not -path '*/apt/*' | sort"
     ).split()
