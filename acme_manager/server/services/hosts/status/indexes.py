@@ -97,6 +97,17 @@ class HostIndexes:
             self._evaluator.expired_unmanaged.update(expired)
             self._invalidate(Input.EXPIRED_UNMANAGED)
 
+    def set_served_elsewhere(self, certificate_key: str, *, is_served_elsewhere: bool) -> None:
+        """Record whether a certificate's visitors get another certificate. Its expiry on a host is then no outage."""
+        keys = self._evaluator.served_elsewhere
+        if is_served_elsewhere == (certificate_key in keys):
+            return
+        if is_served_elsewhere:
+            keys.add(certificate_key)
+        else:
+            keys.remove(certificate_key)
+        self._invalidate_hosts(certificate_key, self._reports.host_keys_with_certificate(certificate_key))
+
     async def _refresh(self, index: HostIndex) -> None:
         self._reports.mark_offline_hosts()
         if self._settings.config is not self._config:

@@ -115,6 +115,8 @@ class HostOutagePredictor(msgspec.Struct, frozen=True, kw_only=True):
         is_untrusted = status.is_outdated and reports.has_untrusted_version(installed, certificate)
         if is_revoked or is_untrusted or status is HostDeploymentStatus.NOT_SERVED:
             yield self._build_outage(None, certificate=key)
+        elif key in self.evaluator.served_elsewhere:
+            return
         elif status.is_outdated or reports.is_outdated(installed, certificate):
             conditions = self.evaluator.get_rollout(facts).conditions
             reported_expiry = installed.expiry_in_use

@@ -221,6 +221,14 @@ class CatalogueRowCache:
         self._refreshed_at = now
         async for due_key in CooperativeIterator(self._refresh_schedule.pop_due(now.timestamp())):
             self._dirty_keys.add(due_key)
+        await self._evaluate_dirty_rows(now)
+        # The rows have shown which certificates are served elsewhere, which changes the outages on their hosts.
+        await self.health.refresh_hosts()
+        await self._evaluate_dirty_rows(now)
+        await self.health.refresh_obstacles(now)
+        return now
+
+    async def _evaluate_dirty_rows(self, now: datetime) -> None:
         async for key in CooperativeIterator(self._dirty_keys.drain()):  # a row with many hosts can take long
             try:
                 self._refresh_row(key, now)
@@ -231,8 +239,6 @@ class CatalogueRowCache:
                     key=key,
                 )
                 self._remove_row(key)
-        await self.health.refresh_obstacles(now)
-        return now
 
     def _refresh_row(self, key: str, now: datetime) -> None:
         self.problem_entries.pop(key, None)

@@ -79,7 +79,7 @@ class CertificateHealthIndex:
             yield
 
     async def refresh_hosts(self) -> None:
-        """Update the outages on hosts. Call this before rows are evaluated."""
+        """Update the outages on hosts. Call this before rows are evaluated, and afterwards."""
         index = await self._hosts.get_index(ALL_CERTIFICATES)
         if self._host_index is None:
             self._host_index = index
@@ -105,6 +105,7 @@ class CertificateHealthIndex:
         self, row: CatalogueRow, facts: ConditionInputs, conditions: Sequence[CertificateCondition], now: datetime
     ) -> tuple[HealthReason, ...]:
         """Return a certificate's reasons, without the obstacles."""
+        self._hosts.set_served_elsewhere(row.key, is_served_elsewhere=facts.is_served_elsewhere)
         host_outage = None if self._host_index is None else self._host_index.find_first_outage(row.key)
         reasons = list_certificate_reasons(facts, conditions, host_outage, now)
         for source in self.reason_sources:
@@ -136,6 +137,7 @@ class CertificateHealthIndex:
         """Stop counting a row."""
         self._count(row, -1)
         self._transitions.remove(row.key)
+        self._hosts.set_served_elsewhere(row.key, is_served_elsewhere=False)
 
     def count_by_level(self, owner: str | None) -> Mapping[HealthLevel, int]:
         """Return how many certificates of an owner, or of all owners, have each level."""

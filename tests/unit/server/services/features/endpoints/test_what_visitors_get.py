@@ -39,6 +39,22 @@ async def test_expired_certificate_of_a_moved_site_is_a_warning(has_host):
             assert "probably unused" in alert.detail
 
 
+async def test_offline_host_of_a_moved_site_is_no_outage_until_the_site_fails():
+    async with open_shop() as shop:
+        await move_site(shop)
+        for days in (85, 7):
+            await shop.check(days=days)
+            (certificate,) = await shop.monitor.send("GET", "certificates")
+            assert (certificate["health"]["level"], certificate["health"]["outage_at"]) == ("at_risk", None)
+            alerts = await shop.monitor.list_notified_alerts()
+            assert {alert.runbook_key for alert in alerts} == {"served elsewhere", "silent"}
+            assert {(alert.severity, alert.by) for alert in alerts} == {(Severity.WARN, None)}
+        shop.serve(REFUSED)
+        await shop.check_repeatedly()
+        (certificate,) = await shop.monitor.send("GET", "certificates")
+        assert "host_not_updated" in {reason["code"] for reason in certificate["health"]["reasons"]}
+
+
 @pytest.mark.exhaustive
 async def test_one_failed_check_of_a_moved_site_predicts_no_outage():
     async with open_shop() as shop:
