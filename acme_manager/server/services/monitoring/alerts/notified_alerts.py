@@ -172,8 +172,11 @@ def _list_certificates(alerts: Sequence[ActiveAlert]) -> str:
 
 
 def _list_parts(alerts: Sequence[ActiveAlert]) -> tuple[str, ...]:
-    """Name the problems that share a notification key, because each of them needs a person."""
-    roots = (problem for alert in alerts for problem in alert.roots if problem.needs_person)
+    """Name the problems that share a notification key, including a root that is sent only for its consequences.
+
+    A history without parts counts as that of an earlier release, and adopts the next parts without a notification.
+    """
+    roots = (problem for alert in alerts for problem in alert.roots)
     return tuple(part for problem in roots for part in list_notification_parts(problem))
 
 

@@ -17,6 +17,10 @@ from acme_manager.domain.cluster import formats
 from acme_manager.domain.hosts.facts import ServiceFault, ServiceFaultCode
 from acme_manager.domain.hosts.host_report import AgentHostReport, ServedCertificateProbe
 from acme_manager.domain.hosts.sites import SYNC_COMMAND
+from acme_manager.domain.notifications.delivery import mark_notification_delivered
+from acme_manager.domain.notifications.schedule import list_due_notifications
+from acme_manager.domain.notifications.state import NotificationState
+from acme_manager.domain.notifications.tracking import track_active_alerts
 from acme_manager.domain.orders.validation_advice import Http01Fault
 from acme_manager.server.dns.preflight import HostedZoneCache
 from acme_manager.server.http01.reachability import ReachabilityResult, check_http01_reachability
@@ -78,6 +82,13 @@ class World:
     async def fetch_api_alerts(self):
         response = await self.api.client.get("/api/v1/alerts", headers={"X-API-Key": "admin"})
         return await response.get_json()
+
+    def record_failed_validation(self, certificate, diagnosis=""):
+        """Record a failure of the automatic renewal."""
+        problem = AcmeProblemDocument(type="urn:ietf:params:acme:error:unauthorized", detail="")
+        error = DomainValidationFailed("failed", problem)
+        error.runbook_key = diagnosis
+        self.api.services.renewal.scheduler._record_failure(certificate, error)
 
     async def fail_renewal(self, problem_type="unauthorized"):
         async def fail_validation(step):
@@ -216,13 +227,48 @@ async def test_first_failed_renewal_and_its_prediction_are_one_alert(world):
     assert await world.wait_for_alerts()
     world.clock.at = world.api.services.renewal.plans.plan_renewal(world.host.certificate, world.clock.now()).due
     world.host.report([SHOP])
-    problem = AcmeProblemDocument(type="urn:ietf:params:acme:error:unauthorized", detail="")
-    error = DomainValidationFailed("failed", problem)
-    world.api.services.renewal.scheduler._record_failure(world.host.certificate, error)
+    world.record_failed_validation(world.host.certificate)
     (alert,) = [alert for alert in await world.fetch_api_alerts() if DOMAIN in alert["title"]]
     assert alert["title"].startswith("Renewal failed")
     assert "would fail" in alert["consequences"][0]["title"]
     assert await compute_notified_alerts(world.api.services.monitoring.alerts.collector, None)
+
+
+async def test_failure_that_is_notified_for_its_prediction_hides_no_later_failure_in_the_zone(world):
+    async def send_notifications(state):
+        unix_now = world.clock.now().timestamp()
+        alerts = await compute_notified_alerts(world.api.services.monitoring.alerts.collector, None)
+        state = track_active_alerts(state, alerts, unix_now, 0.0)
+        notifications = list_due_notifications(state, alerts, unix_now, 0.0)
+        for notification in notifications:
+            state = mark_notification_delivered(state, notification, unix_now)
+        return state, " ".join(notification.title for notification in notifications)
+
+    other_name = "cdn.example.com"
+    world.dns.records_of[f"{other_name} A"] = [HOST]
+    await world.api.harness.certificates.request(ALICE, certificate_params(domain=other_name))
+    other = world.api.services.renewal_tester.deps.state.certificates.get(f"alice/test/{other_name}")
+    await world.wait(HOUR)
+    world.dns.records_of[f"{WWW} A"] = [STRANGER]
+    assert await world.wait_for_alerts()
+    plans = world.api.services.renewal.plans
+    world.clock.at = max(plans.plan_renewal(item, world.clock.now()).due for item in (world.host.certificate, other))
+    world.host.report([SHOP])
+    world.record_failed_validation(world.host.certificate)
+    state, titles = await send_notifications(NotificationState())
+    assert f"Renewal failed: {DOMAIN}" in titles
+
+    world.clock.at += HOUR
+    for _ in range(3):
+        world.record_failed_validation(other)
+    state, titles = await send_notifications(state)
+    assert other_name in titles
+
+    world.clock.at += HOUR
+    for _ in range(2):
+        world.record_failed_validation(world.host.certificate)
+    _, titles = await send_notifications(state)
+    assert not titles
 
 
 @pytest.mark.parametrize("diagnosis", ["", Http01Fault.HOST_LOST_ROUTE.value])
@@ -232,10 +278,7 @@ async def test_alert_of_a_failed_renewal_names_the_host_and_its_fix(world, diagn
     world.host.report([SHOP])
     world.answers[HOST] = NO_ROUTE  # after the last daily test
     world.clock.at += timedelta(seconds=1)
-    problem = AcmeProblemDocument(type="urn:ietf:params:acme:error:unauthorized", detail="")
-    error = DomainValidationFailed("failed", problem)
-    error.runbook_key = diagnosis
-    renewal.scheduler._record_failure(world.host.certificate, error)
+    world.record_failed_validation(world.host.certificate, diagnosis)
     assert [await world.wait(timedelta(seconds=1)) for _ in range(2)] == [1, 0]
     (alert,) = [alert for alert in await world.fetch_api_alerts() if alert["title"].startswith("Renewal failed")]
     assert alert["steps"][0]["text"] == "Restore the challenge route on web1"
