@@ -156,6 +156,14 @@ def evaluate_renewal_test(previous: RenewalTestResult | None, run: RenewalTestRu
     )
 
 
+def has_passed_after_failure(previous: RenewalTestResult | None, run: RenewalTestRun) -> bool:
+    """Return True if all checks that failed in the previous test have passed now, and no other check has failed."""
+    if previous is None or not previous.failures or any(finding.ok is False for finding in run.findings):
+        return False
+    passed_now = _collect_passed_names(run)
+    return all(passed_now.get(failure.check, set()) >= run.names & set(failure.names) for failure in previous.failures)
+
+
 def collect_reached_addresses(findings: Iterable[PreflightResult]) -> dict[str, tuple[str, ...]]:
     """Return, by name, the addresses at which a test's HTTP-01 requests have reached the server."""
     return {

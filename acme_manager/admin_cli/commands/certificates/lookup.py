@@ -89,6 +89,8 @@ def complete_certificate_command(certificate_id: str, command: str) -> str:
     match command.split():
         case ["acme-manager", "certificate", verb, "CERTIFICATE", *options]:
             return format_certificate_command(verb, certificate_id, *options)
+        case ["acme-manager", "host", "add", "CERTIFICATE"]:
+            return format_command("host", "add", certificate_id)
         case _:
             return command
 

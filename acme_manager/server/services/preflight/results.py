@@ -20,6 +20,7 @@ from acme_manager.domain.renewal.renewal_tests import (
     RenewalTestRun,
     TakenName,
     evaluate_renewal_test,
+    has_passed_after_failure,
 )
 from acme_manager.domain.request_bodies import PreflightResult
 from acme_manager.domain.times import from_unix_milliseconds, parse_timestamp
@@ -97,12 +98,21 @@ class RenewalTestResults:
             self._results.put(certificate.key, result)
             if result.failures != (previous.failures if previous else ()):
                 self._results.request_early_flush()
+            if has_passed_after_failure(previous, run):
+                self._retry_failed_validation(certificate)
 
     async def remove_unused(self) -> None:
         """Remove the results of deleted certificates, or all results if the tests are off. Raises Unavailable."""
         async for key in CooperativeIterator(tuple(self.table.keys())):
             if not self.is_enabled or self._deps.state.certificates.get(key) is None:
                 self._results.remove(key)
+
+    def _retry_failed_validation(self, certificate: Certificate) -> None:
+        """Make the next attempt due now. The failures stay counted, so the backoff continues if that attempt fails."""
+        now = self._deps.clock.now()
+        renewal = self._deps.state.get_renewal_state(certificate)
+        if renewal.cause in _VALIDATION_CAUSES and renewal.retry_at is not None and renewal.retry_at > now:
+            self._deps.state.publish_renewal_state(certificate.key, replace(renewal, retry_at=now))
 
     def _has_ca_failed(self, certificate: Certificate) -> bool:
         """Return True if the last renewal has failed at domain validation. A failed edit may concern other names."""

@@ -285,6 +285,46 @@ async def test_alert_of_a_failed_renewal_names_the_host_and_its_fix(world, diagn
     assert alert["steps"][0]["command"] == SYNC_COMMAND
 
 
+@pytest.mark.parametrize("is_manual", [True, False])
+async def test_failed_renewal_is_retried_once_when_its_failed_test_passes(world, is_manual):
+    async def is_due_after_test():
+        if is_manual:
+            await world.host.run_cli(f"certificate renew {KEY} --dry-run")
+        else:
+            assert await world.wait(HOUR) == 1
+        return plan_renewal().due <= world.clock.now()
+
+    def plan_renewal():
+        return world.api.services.renewal.plans.plan_renewal(world.host.certificate, world.clock.now())
+
+    await world.wait(plan_renewal().due - world.clock.now())
+    world.host.report([SHOP])
+    world.answers[HOST] = NO_ROUTE
+    world.clock.at += HOUR
+    for _ in range(4):
+        world.record_failed_validation(world.host.certificate)
+    assert not await is_due_after_test()
+    world.answers[HOST] = TIMEOUT
+    assert not await is_due_after_test()
+    world.answers[HOST] = NO_ROUTE
+    assert not await is_due_after_test()
+    world.answers[HOST] = WORKS
+    assert await is_due_after_test()
+
+    world.clock.at += timedelta(minutes=1)
+    world.record_failed_validation(world.host.certificate)  # the CA meets a fault that the test can't see
+    assert not await is_due_after_test()
+    assert "failed 5 times" in plan_renewal().reason
+
+
+async def test_advice_of_a_failed_renewal_names_the_certificate_after_the_test_has_passed(world):
+    await world.wait(70 * DAY)
+    world.host.report([SHOP])
+    world.record_failed_validation(world.host.certificate, Http01Fault.HOST_LOST_ROUTE.value)
+    for command in ("status", f"certificate show {KEY}"):
+        assert f"acme-manager host add {KEY}" in await world.host.run_cli(command)
+
+
 async def test_failed_order_says_who_has_answered(world):
     world.dns.records_of[f"{WWW} A"] = [STRANGER]
     output = await world.fail_renewal()
