@@ -298,7 +298,8 @@ class PreflightResult(msgspec.Struct, frozen=True, kw_only=True):
     `names` are the names that the result is about, and `runbook_key` is the entry for the cause of an HTTP-01 failure.
     `reached_addresses` have passed an HTTP-01 request to this server, and `failed_address` has given a wrong answer.
     `hosts` are the enrolled hosts that have probably given that answer. With `is_own_host`, an enrolled host did.
-    `closed_addresses` are the probed addresses, if none of them has accepted a connection on port 80.
+    `closed_addresses` are the probed addresses, if none of them has accepted a connection on port 80. Beside
+    `reached_addresses`, they are the closed addresses from which a CA would not fall back to IPv4.
     `host` is an enrolled host, as `<owner>/<name>`, and `command` is the command from `remedy` to run on that host.
     """
 

@@ -21,6 +21,7 @@ TEST_INTERVAL = timedelta(days=1)
 RETEST_INTERVAL = timedelta(hours=1)  # while a failure alerts, or would alert if it repeated
 MIN_FAILURE_DURATION = timedelta(minutes=10)  # an earlier repeat may belong to the same restart or deployment
 HTTP01_CHECK = "http-01"
+_CHALLENGE_CHECK = "challenge"  # stands for the check of any challenge type if that check could not run
 _DNSSEC_CHECK = "dnssec"  # reports only failures
 # The checks of domain validation. What the other checks find, such as an unavailable CA, has its own alerts.
 _VALIDATION_CHECKS = frozenset({HTTP01_CHECK, "tls-alpn-01", "dns-01", "dns-persist-01", "caa", _DNSSEC_CHECK})
@@ -84,7 +85,8 @@ class RenewalTestResult(msgspec.Struct, frozen=True, kw_only=True, omit_defaults
     - `version`: the serial number that the certificate had during the test.
     - `other_failed_checks`: the failed checks that are not about domain validation.
     - `passed_names`: by check, the names for which the check has ever passed.
-    - `addresses`: by name, the addresses at which HTTP-01 challenges have last reached the server.
+    - `addresses`: by name, the addresses at which HTTP-01 challenges have last reached the server. An address stays
+      while its port 80 is closed.
     """
 
     certificate_uid: str = ""
@@ -122,6 +124,10 @@ class RenewalTestRun(msgspec.Struct, frozen=True, kw_only=True):
     has_ca_failed: bool = False
     validated_at: datetime | None = None
 
+    def has_validation_after(self, time: datetime) -> bool:
+        """Return True if the CA has validated the names after that time."""
+        return self.validated_at is not None and time < self.validated_at
+
 
 def evaluate_renewal_test(previous: RenewalTestResult | None, run: RenewalTestRun) -> RenewalTestResult:
     """Return the result to store after a test."""
@@ -142,7 +148,7 @@ def evaluate_renewal_test(previous: RenewalTestResult | None, run: RenewalTestRu
         check: tuple(sorted(run.names & {*passed_before.get(check, ()), *passed_now.get(check, ())}))
         for check in sorted({*passed_before, *passed_now})
     }
-    addresses = {**(previous.addresses if previous else {}), **collect_reached_addresses(run.findings)}
+    addresses = _update_addresses(previous.addresses if previous else {}, run.findings)
     return RenewalTestResult(
         certificate_uid=run.certificate_uid,
         version=run.version,
@@ -169,6 +175,18 @@ def collect_reached_addresses(findings: Iterable[PreflightResult]) -> dict[str, 
     return {
         name: finding.reached_addresses for finding in findings if finding.reached_addresses for name in finding.names
     }
+
+
+def _update_addresses(
+    earlier: Mapping[str, tuple[str, ...]], findings: Sequence[PreflightResult]
+) -> dict[str, tuple[str, ...]]:
+    """Return the addresses to store. A closed address fails the next test only if it is still among them."""
+    closed = {address for finding in findings for address in finding.closed_addresses}
+    addresses = dict(earlier)
+    for name, reached in collect_reached_addresses(findings).items():
+        lost = [address for address in earlier.get(name, ()) if address in closed and address not in reached]
+        addresses[name] = (*reached, *lost)
+    return addresses
 
 
 def _determine_outcome(findings: Sequence[PreflightResult]) -> RenewalTestOutcome:
@@ -199,8 +217,8 @@ def _build_failure(
     names = set(finding.names)
     earlier = [failure for failure in earlier_failures if failure.check == finding.check and names & set(failure.names)]
     since = min((failure.since for failure in earlier), default=run.at)
-    was_validated = run.validated_at is not None and since < run.validated_at
-    is_overruled = not run.has_ca_failed and (was_validated or any(failure.is_overruled for failure in earlier))
+    was_overruled = any(failure.is_overruled for failure in earlier)
+    is_overruled = not run.has_ca_failed and (run.has_validation_after(since) or was_overruled)
     has_passed = not names.isdisjoint(passed_before.get(finding.check, ()))
     return FailedCheck(
         check=finding.check,
@@ -223,14 +241,26 @@ def _iter_carried_failures(
     passed_now: Mapping[str, set[str]],
     run: RenewalTestRun,
 ) -> Iterator[FailedCheck]:
-    """Yield the failures that outlast one inconclusive test, so that a single timeout doesn't end an alert."""
-    if all(finding.ok is not None for finding in run.findings):
-        return
+    """Yield the earlier failures, each with the names for which this test was inconclusive.
+
+    A failure that alerts outlasts any number of inconclusive tests, unless the CA validates the names. Any other
+    failure outlasts one such test.
+    """
+    inconclusive_checks = {finding.check for finding in run.findings if finding.ok is None}
     for earlier in earlier_failures:
+        if inconclusive_checks.isdisjoint({earlier.check, _CHALLENGE_CHECK}):
+            continue
+        if earlier.is_carried_over and not earlier.is_alerting:
+            continue
         failing_names = {name for failure in failures if failure.check == earlier.check for name in failure.names}
-        decided_names = failing_names | passed_now.get(earlier.check, set())
-        if not earlier.is_carried_over and run.names - decided_names >= set(earlier.names):
-            yield replace(earlier, is_carried_over=True)
+        undecided_names = run.names - failing_names - passed_now.get(earlier.check, set())
+        names = tuple(name for name in earlier.names if name in undecided_names)
+        if not names:
+            continue
+        carried = replace(earlier, names=names, is_carried_over=True)
+        if run.has_validation_after(earlier.since):
+            carried = replace(carried, is_credible=False, is_overruled=True)
+        yield carried
 
 
 def compute_next_test_time(certificate_key: str, result: RenewalTestResult) -> datetime:

@@ -45,7 +45,7 @@ class ReachabilityResult:
     server_lacks_ipv6: bool = False  # so the address was not probed
     failed_address: str = ""  # has given a wrong answer
     reached_addresses: tuple[str, ...] = ()  # have passed the request to this server
-    closed_addresses: tuple[str, ...] = ()  # all probed addresses, if none has accepted a connection on port 80
+    closed_addresses: tuple[str, ...] = ()  # have accepted no connection on port 80; see PreflightResult
 
     @property
     def remedy(self) -> str:
@@ -98,6 +98,7 @@ async def check_http01_reachability(domain: str, addresses: Sequence[str]) -> Re
     """Request a challenge at the first addresses of a domain, as a CA does.
 
     The check fails if any address reaches another server. Otherwise it succeeds if any address reaches this server.
+    A success lists the closed addresses, because only earlier tests can tell whether this server should reach them.
     """
     probed = addresses[:_MAX_ADDRESSES]
     results = await map_concurrently(lambda address: _probe_http01_address(domain, address, _OWN_RESPONDER), probed)
@@ -111,12 +112,20 @@ async def check_http01_reachability(domain: str, addresses: Sequence[str]) -> Re
     address = next(
         address for verdict in (False, True, None) for address in probed if by_address[address].ok is verdict
     )
+    closed = [address for address in probed if by_address[address].closed_addresses]
     return attrs.evolve(
         by_address[address],
         failed_address=address if by_address[address].ok is False else "",
         reached_addresses=tuple(address for address in probed if by_address[address].ok),
-        closed_addresses=(),
+        closed_addresses=_select_blocking_addresses(closed, addresses) if by_address[address].ok else (),
     )
+
+
+def _select_blocking_addresses(closed: Sequence[str], addresses: Sequence[str]) -> tuple[str, ...]:
+    """Return the closed addresses that can fail a validation. A CA falls back from IPv6 to IPv4, but no further."""
+    has_ipv4 = any(ip_address(address).version == 4 for address in addresses)
+    without_fallback = [address for address in closed if ip_address(address).version == 4 or not has_ipv4]
+    return tuple(address for address in without_fallback if _find_route_error(address) is None)
 
 
 async def probe_name_challenge(domain: str, address: str, challenge: ChallengeWithValue) -> ReachabilityResult:
@@ -187,8 +196,7 @@ async def _probe_http01_address(domain: str, address: str, expectation: _Expecta
                 url = url.join(response.headers["location"])
                 # A CA would follow the redirect, but this probe does not.
                 if url.host != domain or url.port is not None:
-                    detail = f"{address} redirects the challenge request to {url.scheme}://{url.netloc.decode('ascii')}"
-                    return ReachabilityResult(None, detail, final_url=_format_url(url), has_external_redirect=True)
+                    return _evaluate_external_redirect(address, url, expectation.token)
                 is_redirected = True
         except (httpx.TransportError, httpx.InvalidURL) as error:
             result = describe_failure(None, _describe_request_error(address, error), Http01Fault.UNREACHABLE)
@@ -197,6 +205,15 @@ async def _probe_http01_address(domain: str, address: str, expectation: _Expecta
         detail = f"{address} redirects the challenge request too many times"
         return ReachabilityResult(False, detail, Http01Fault.REDIRECTED, _format_url(url))
     return describe_failure(None, f"{address} {_NO_ANSWER}", Http01Fault.UNREACHABLE)
+
+
+def _evaluate_external_redirect(address: str, target: httpx.URL, token: str) -> ReachabilityResult:
+    """Return the result for a redirect to another name or port. No target can answer a challenge without its token."""
+    detail = f"{address} redirects the challenge request to {target.scheme}://{target.netloc.decode('ascii')}"
+    if token in str(target):
+        return ReachabilityResult(None, detail, final_url=_format_url(target), has_external_redirect=True)
+    detail += " without the challenge token"
+    return ReachabilityResult(False, detail, Http01Fault.REDIRECTED, _format_url(target))
 
 
 def _describe_request_error(address: str, error: Exception) -> str:

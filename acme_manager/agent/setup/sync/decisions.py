@@ -7,11 +7,13 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 import attrs
 
 from acme_manager.agent.setup.sync.model import SyncNotice, SyncOptions, SyncTask
+from acme_manager.common.net.http01 import ACME_CHALLENGE_PATH
 from acme_manager.domain.hosts.sites import SYNC_COMMAND
 from acme_manager.domain.hosts.sync import ExaminedCertificate, ExaminedRemoval, NameResult, NameStatus
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 
 _NOT_CHECKED = NameResult(status=NameStatus.NOT_CHECKED)
+_PROXY_ADVICE = f"If a proxy or CDN is in front of this host, make it pass {ACME_CHALLENGE_PATH} on to the host."
 _PRUNE_ADVICE = f"run `{SYNC_COMMAND}` on a terminal, or add --prune"
 _ABSENT_ADVICE = (
     "Once the name points here, run this command again. If the CA can validate the name anyway, or for a private "
@@ -125,14 +127,16 @@ class TaskReview:
             holders = format_truncated_name_list(other_holders)
             self._report_departed(departed, f"The name stays on the certificate, which {holders} also uses.")
         elif departed == self.task.names:
-            self._report_departed(departed, "If the site has moved, remove the site, and run this command again.")
+            advice = f"{_PROXY_ADVICE} If the site has moved, remove the site. Then run this command again."
+            self._report_departed(departed, advice)
             self._postpone_order(departed[0])
         elif self._options.may_drop:
             notes = [f"{name} no longer points to this host: {checks.describe(name)}." for name in departed]
             dropped = [*self.task.dropped_names, *departed]
             self.task = attrs.evolve(self.task, dropped_names=dropped, notes=[*self.task.notes, *notes])
         else:
-            self._report_departed(departed, f"The next renewal may fail. To drop the name, {_PRUNE_ADVICE}.")
+            advice = f"The next renewal may fail. {_PROXY_ADVICE} To drop the name, {_PRUNE_ADVICE}."
+            self._report_departed(departed, advice)
             self._postpone_order(departed[0])
 
     def explain_unverified_names(self) -> str:

@@ -50,10 +50,15 @@ class ChallengeResponders:
             *(previous.addresses.values() if previous else ()),
         ]
         working_addresses = {address for addresses in address_lists for address in addresses}
-        reached_names = previous.addresses.keys() if previous else ()
+        earlier_addresses = previous.addresses if previous else {}
         explained = []
         for finding in findings:
-            if finding.closed_addresses and any(name in reached_names for name in finding.names):
+            reached_before = {address for name in finding.names for address in earlier_addresses.get(name, ())}
+            lost_addresses = tuple(address for address in finding.closed_addresses if address in reached_before)
+            if finding.ok and lost_addresses:
+                narrowed = _narrow_to_lost_addresses(finding, lost_addresses)
+                explained.append(await self._explain_closed_port(certificate, narrowed, working_addresses))
+            elif not finding.ok and finding.closed_addresses and reached_before:
                 explained.append(await self._explain_closed_port(certificate, finding, working_addresses))
             elif finding.ok is False:
                 explained.append(await self._explain_failure(certificate, finding, working_addresses))
@@ -160,6 +165,17 @@ class ChallengeResponders:
         if working_addresses:
             return replace(finding, runbook_key=Http01Fault.NAME_MOVED.value)
         return finding
+
+
+def _narrow_to_lost_addresses(finding: PreflightResult, lost_addresses: tuple[str, ...]) -> PreflightResult:
+    """Turn a success into a finding about the addresses that have closed port 80. The CA may choose any of them."""
+    return replace(
+        finding,
+        ok=None,
+        detail=f"{finding.detail}, but port 80 of {', '.join(lost_addresses)} no longer accepts connections",
+        runbook_key=Http01Fault.UNREACHABLE.value,
+        closed_addresses=lost_addresses,
+    )
 
 
 def describe_responder(finding: PreflightResult) -> str:

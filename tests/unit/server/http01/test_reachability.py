@@ -13,7 +13,7 @@ import pytest
 import trio
 
 from acme_manager.common.errors import ChallengeNotFound
-from acme_manager.common.net.http01 import RELAY_WITHOUT_SERVER
+from acme_manager.common.net.http01 import PROBE_TOKEN, RELAY_WITHOUT_SERVER
 from acme_manager.domain.hosts.sync import NameChallenge
 from acme_manager.domain.orders.validation_advice import Http01Fault
 from acme_manager.server.http01.reachability import check_http01_reachability, probe_name_challenge
@@ -66,10 +66,11 @@ needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="listens on port 80")
         (
             "301 Moved",
             "",
-            ("Location: https://www.elsewhere.test/a?b",),
+            (f"Location: https://www.elsewhere.test/a?token={PROBE_TOKEN}",),
             None,
             "redirects the challenge request to https://www.elsewhere.test",
         ),
+        ("301 Moved", "", ("Location: https://www.elsewhere.test/blog/",), False, "without the challenge token"),
         ("301 Moved", "", (f"Location: https://{NAME}/",), None, "Connection refused"),
         ("nonsense", "", (), None, "is not HTTP/1.1"),
     ],
@@ -104,7 +105,8 @@ async def test_link_local_address_is_not_probed(monkeypatch: pytest.MonkeyPatch)
         ("404 Not Found", "", Http01Fault.NO_ROUTE),
         ("502 Bad Gateway", "", Http01Fault.ROUTE_FAILS),
         ("301 Moved", f"https://{NAME}/login", Http01Fault.REDIRECTED),
-        ("301 Moved", "https://www.elsewhere.test/login", None),
+        ("301 Moved", "https://www.elsewhere.test/login", Http01Fault.REDIRECTED),
+        ("301 Moved", f"https://www.elsewhere.test/.well-known/acme-challenge/{PROBE_TOKEN}", None),
     ],
 )
 async def test_failure_has_the_final_url_and_one_fix(status, location, fault):

@@ -75,6 +75,7 @@ def test_certificate_whose_names_all_point_elsewhere_is_only_reported() -> None:
     result = review(build_task([APEX, WWW]), dict.fromkeys([APEX, WWW], NameStatus.ELSEWHERE))
 
     assert (result.task.action, list_subjects(result)) == (SyncAction.KEEP, [APEX, WWW])
+    assert "proxy or CDN" in result.notices[0].message
 
 
 def test_names_of_a_dns_01_certificate_may_point_anywhere() -> None:

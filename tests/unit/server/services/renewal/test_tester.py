@@ -37,6 +37,7 @@ pytestmark = pytest.mark.exhaustive
 WWW = f"www.{DOMAIN}"
 KEY = f"alice/test/{DOMAIN}"
 HOST = "192.0.2.1"
+SECOND_HOST = "192.0.2.2"
 STRANGER = "198.51.100.1"
 PRUNE_ON_HOST = f"from the web server of web1. Then run on that host {SYNC_COMMAND} --prune"
 HOUR = timedelta(hours=1)
@@ -356,7 +357,7 @@ async def test_name_that_only_public_dns_has_stays_quiet_beside_a_working_name(w
     assert await world.wait_for_alerts() == []
 
 
-async def test_unknown_result_raises_no_alert_and_ends_an_alert_only_if_it_repeats(world):
+async def test_unknown_result_raises_no_alert_and_ends_an_alert_only_in_a_manual_test(world):
     await world.wait(HOUR)
     world.answers[HOST] = TIMEOUT
     assert await world.wait_for_alerts() == []
@@ -364,10 +365,77 @@ async def test_unknown_result_raises_no_alert_and_ends_an_alert_only_if_it_repea
     world.answers[HOST] = NO_ROUTE
     assert await world.wait_for_alerts()
     world.answers[HOST] = TIMEOUT
+    for _ in range(3):
+        assert await world.wait(HOUR) == 1
+        assert await world.list_alerts()
+    await world.host.run_cli(f"certificate renew {KEY} --dry-run")
+    assert await world.list_alerts() == []
+
+
+@pytest.mark.parametrize("ending", ["test passes", "CA validates", "name leaves"])
+async def test_alert_outlasts_failing_lookups_until_there_is_evidence(world, ending):
     await world.wait(HOUR)
-    assert await world.list_alerts()
+    world.dns.records_of[f"{WWW} A"] = [STRANGER]
+    assert await world.wait_for_alerts()
+    world.dns.failing.update({DOMAIN, WWW})
+    for _ in range(3):
+        await world.wait(HOUR)
+        assert await world.list_alerts()
+    if ending == "test passes":
+        world.dns.failing.clear()
+        world.dns.records_of[f"{WWW} A"] = [HOST]
+    elif ending == "CA validates":
+        await world.api.harness.certificates.renew_for_administrator(world.host.certificate.id)
+    else:
+        await world.host.run_cli(f"certificate update {KEY} --remove-domain {WWW} --yes --skip-checks")
     await world.wait(HOUR)
     assert await world.list_alerts() == []
+
+
+async def test_alert_stays_for_the_name_whose_test_is_inconclusive(world):
+    await world.wait(HOUR)
+    world.answers[HOST] = NO_ROUTE
+    assert await world.wait_for_alerts()
+    world.answers[HOST] = WORKS
+    world.dns.failing.add(WWW)
+    await world.wait(HOUR)
+    assert [failure.names for failure in world.result.failures if failure.is_alerting] == [(WWW,)]
+
+
+async def test_closed_port_at_one_of_two_reached_addresses_alerts_until_the_address_leaves_dns(world):
+    world.dns.records_of[f"{WWW} A"] = [HOST, SECOND_HOST]
+    world.answers[SECOND_HOST] = WORKS
+    await world.host.download_from(SECOND_HOST)
+    await world.wait(HOUR)
+    world.answers[SECOND_HOST] = attrs.evolve(CLOSED, closed_addresses=(SECOND_HOST,))
+    for _ in range(2):
+        (alert,) = await world.wait_for_alerts()
+        assert f"{SECOND_HOST} no longer accepts" in alert.detail
+        assert alert.steps[0].text.startswith("Open port 80 on web1")
+    assert "is closed on the host web1" in await world.fail_renewal("connection")
+
+    world.dns.records_of[f"{WWW} A"] = [HOST]
+    await world.wait(HOUR)
+    assert await world.list_alerts() == []
+    assert world.result.addresses[WWW] == (HOST,)
+
+
+@pytest.mark.parametrize(("address", "first_answer"), [("2001:db8::1", WORKS), (SECOND_HOST, TIMEOUT)])
+async def test_closed_ipv6_or_never_reached_address_passes_beside_a_working_address(world, address, first_answer):
+    record = f"{WWW} AAAA" if ":" in address else f"{WWW} A"
+    world.dns.records_of[record] = [*world.dns.records_of.get(record, ()), address]
+    world.answers[address] = first_answer
+    await world.wait(HOUR)
+    world.answers[address] = attrs.evolve(CLOSED, closed_addresses=(address,))
+    assert await world.wait_for_alerts() == []
+    assert world.result.outcome == "passed"
+
+
+async def test_wrong_answer_at_a_formerly_working_address_names_a_proxy_as_a_cause(world):
+    await world.wait(HOUR)
+    world.answers[HOST] = NO_ROUTE
+    (alert,) = await world.wait_for_alerts()
+    assert "If a proxy or CDN is in front of web1" in alert.detail
 
 
 async def test_closed_port_alerts_with_the_host_and_a_manual_test_agrees(world):
