@@ -41,7 +41,7 @@ BROKEN_NAMES = (ROUTE_NAME, SHOP_NAME, CAA_NAME, IPV6_NAME, RELAY_NAME, CLOSED_N
 MAX_DELAY = timedelta(days=2)
 HOUR = timedelta(hours=1)
 STEPS_UNTIL_ALERT = (24 * HOUR, HOUR)  # the daily test, and its repetition
-TITLE_END = "would fail"
+TITLE_PART = "would fail"
 
 
 async def test_silently_broken_renewals_are_announced_with_advice_that_works(tmp_path: Path) -> None:
@@ -122,12 +122,12 @@ def read_outcomes(sites: PublicSites) -> dict[str, str]:
 
 
 def list_alerts(sites: PublicSites) -> list[Mapping[str, Any]]:
-    return [alert for alert in sites.server.get("/alerts") if alert["title"].endswith(TITLE_END)]
+    return [alert for alert in sites.server.get("/alerts") if TITLE_PART in alert["title"]]
 
 
 def find_unannounced_names(inbox: Inbox) -> Iterator[str]:
     for name in BROKEN_NAMES:
-        if not any(notification.mentions(f"{name} {TITLE_END}") for notification in inbox.notifications):
+        if not any(notification.mentions(f"{name} {TITLE_PART}") for notification in inbox.notifications):
             yield f"no notification says that the renewal of {name} would fail"
 
 
@@ -145,8 +145,9 @@ async def follow_advice(sites: PublicSites, alert: Mapping[str, Any]) -> None:
         await trio.to_thread.run_sync(host.run_on_terminal, command, "y" if is_removal else "")
         if is_removal:
             await remove_remaining_name(sites, other_steps[0])
-    elif fix["text"].startswith("Open port"):
-        port, host_name = search(r"Open port (\d+) on (\w+): make the web server listen on that port", fix["text"])
+    elif fix["text"].startswith("From outside your network, check whether port"):
+        pattern = r"If the port is closed, open port (\d+) on (\w+): make the web server listen on that port"
+        port, host_name = search(pattern, other_steps[0]["text"])
         await trio.to_thread.run_sync(sites.move_http_listeners, host_name, OTHER_HTTP_PORT, int(port))
     elif "AAAA record" in fix["text"]:
         name, address = search(r"result for (\S+): .*; (\S+) does not forward the request", alert["cause"])

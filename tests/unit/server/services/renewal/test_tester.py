@@ -411,7 +411,7 @@ async def test_closed_port_at_one_of_two_reached_addresses_alerts_until_the_addr
     for _ in range(2):
         (alert,) = await world.wait_for_alerts()
         assert f"{SECOND_HOST} no longer accepts" in alert.detail
-        assert alert.steps[0].text.startswith("Open port 80 on web1")
+        assert "open port 80 on web1" in alert.steps[1].text
     assert "is closed on the host web1" in await world.fail_renewal("connection")
 
     world.dns.records_of[f"{WWW} A"] = [HOST]
@@ -445,7 +445,9 @@ async def test_closed_port_alerts_with_the_host_and_a_manual_test_agrees(world):
     world.answers[HOST] = CLOSED
     (alert,) = await world.wait_for_alerts()
     assert get_runbook_entry("host port closed").title in alert.detail
-    assert alert.steps[0].text.startswith("Open port 80 on web1")
+    assert alert.steps[0].text.startswith("From outside your network, check whether port 80 on web1 is open.")
+    assert "allow this server to connect" in alert.steps[0].text
+    assert "open port 80 on web1" in alert.steps[1].text
     output = await world.host.run_cli(f"certificate renew {KEY} --dry-run")
     assert "A check failed" in output
     assert "port 80 on web1" in output
@@ -571,6 +573,11 @@ async def test_certificates_of_one_host_share_an_alert_and_the_answer_of_the_ca(
     await world.wait(HOUR)
     (alert,) = await world.list_alerts()
     assert f"{DOMAIN}, {WWW}" in alert.title
+    plans = world.api.services.renewal.plans
+    certificates = map(world.api.harness.state.certificates.get, (KEY, f"alice/test/{WWW}"))
+    first_due = min(plans.plan_renewal(certificate, world.clock.now()).due for certificate in certificates)
+    assert alert.reason.startswith(f"2 renewals would fail, the first on {first_due:%Y-%m-%d}.")
+    assert alert.reason.count(get_runbook_entry("host without route").title) == 1
 
     world.answers[HOST] = WORKS
     (retest,) = (step.command for step in alert.steps if step.command.endswith("--dry-run"))
@@ -628,6 +635,29 @@ async def test_caa_record_for_another_ca_alerts_with_the_record_to_add(world):
         world.dns.records_of["example.com CAA"].append(alert.steps[0].text.partition(" CAA ")[2].removesuffix("."))
         await world.wait(HOUR)
     assert await world.list_alerts() == []
+
+
+async def test_certificates_that_one_caa_record_forbids_share_an_alert(world):
+    await world.api.harness.certificates.request(ALICE, certificate_params(domain=WWW))
+    await world.wait(HOUR)
+    world.dns.records_of["example.com CAA"] = ['128 future "x"']
+    (alert,) = await world.wait_for_alerts()
+    assert f"{DOMAIN}, {WWW}" in alert.title
+    assert alert.detail.count("is marked critical") == 1
+
+    world.dns.records_of[f"{WWW} CAA"] = ['128 other "x"']  # needs another fix
+    world.dns.records_of[f"{DOMAIN} CAA"] = ['128 future "x"']
+    assert len(await world.wait_for_alerts()) == 2
+
+
+async def test_two_faults_of_a_certificate_have_titles_with_their_cause_and_host(world):
+    await world.wait(HOUR)
+    world.dns.records_of["example.com CAA"] = ['128 future "x"']
+    world.answers[HOST] = CLOSED
+    assert {alert.title for alert in await world.wait_for_alerts()} == {
+        f"The next renewal of {DOMAIN} would fail: {get_runbook_entry('caa').title}",
+        f"The next renewal of {DOMAIN} would fail: A host no longer accepts connections on port 80 (web1)",
+    }
 
 
 async def test_setting_turns_the_tests_off():

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from acme_manager.domain.alerts.active_alert import describe_from_runbook
 from acme_manager.domain.alerts.advice import Steps, build_text_steps, fill_argument
 from acme_manager.domain.alerts.facts import ProblemFacts
-from acme_manager.domain.alerts.problem import Fix, Problem
+from acme_manager.domain.alerts.problem import Fix, Problem, select_facts
 from acme_manager.domain.alerts.runbook import find_runbook_entry, get_runbook_entry
 from acme_manager.domain.alerts.text import AlertText
 from acme_manager.domain.alerts.visibility import Reader, Subject, Visibility
@@ -22,6 +22,7 @@ from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.titles import build_certificate_page_url, format_certificate_title
 from acme_manager.domain.health.health import HealthReason, rate_outage
 from acme_manager.domain.health.reasons import ReasonCode
+from acme_manager.domain.orders.causes import CAA
 from acme_manager.domain.orders.validation_advice import (
     CLOSED_PORT_FAULTS,
     LOST_NAME_FAULTS,
@@ -32,6 +33,7 @@ from acme_manager.domain.orders.validation_advice import (
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.domain.renewal.renewal_tests import FailedCheck
+from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.text.sentences import format_as_sentence
 from acme_manager.server.services.hosts.name_lookup import list_syncing_holders
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
@@ -44,14 +46,21 @@ _RUNBOOK_KEY = "renewal test"
 _MAX_RETESTED_CERTIFICATES = 50  # in one command, which must fit into a notification
 
 
-class CutOffRelay(msgspec.Struct, ProblemFacts, frozen=True):
+class PredictedFailure(msgspec.Struct, ProblemFacts, frozen=True):
+    """A failed check, and the time of the renewal that would fail. `due` is None if the renewal is due already."""
+
+    failure: FailedCheck
+    due: datetime | None
+
+
+class CutOffRelay(PredictedFailure, frozen=True):
     """A host whose relay can't reach the server. The host's agent takes the same path."""
 
     owner: str
     host: str
 
 
-class ClosedPort(msgspec.Struct, ProblemFacts, frozen=True):
+class ClosedPort(PredictedFailure, frozen=True):
     """Names of a certificate whose port 80 is closed, and the enrolled hosts to which the names point."""
 
     owner: str
@@ -122,38 +131,64 @@ def _build_problem(
     certificate: Certificate, failure: FailedCheck, holders: Sequence[str], due: datetime, now: datetime
 ) -> Problem:
     cause = failure.runbook_key or failure.check
-    entry = find_runbook_entry(failure.runbook_key)
     validity = get_validity_period(certificate)
     # If all names have left, the expiry probably affects nobody. Endpoint checks notice if it does.
     is_abandoned = failure.runbook_key in LOST_NAME_FAULTS and has_only_names(certificate, failure.names)
     outage_at = validity.end if validity and not is_abandoned else None
-    renewal = f"The renewal on {due:%Y-%m-%d}" if due > now else "The renewal"
-    summary = f"{renewal} would fail. {entry.title}." if entry else f"{renewal} would fail."
+    facts = _build_facts(certificate, failure, due if due > now else None)
     ref = Ref(kind=ObjectKind.CERTIFICATE, name=certificate.key, owner=certificate.owner)
-    # One repair on a host, or of DNS credentials, fixes all their certificates.
-    shared_cause = ",".join(failure.hosts) or failure.credentials
+    shared_cause = _identify_shared_cause(failure)
     return Problem(
         key=f"{_RUNBOOK_KEY} {cause} {certificate.key}",
         code=_RUNBOOK_KEY,
         subject=Subject(ref=ref, visibility=Visibility.PUBLIC, resource=certificate),
         severity=rate_outage(outage_at, now),
         outage_at=outage_at,
-        names=(format_certificate_title(certificate),),
-        reason=f"{summary} Test result for {failure.detail.removesuffix('.')}.",
+        names=(format_certificate_title(certificate), _format_cause_title(failure)),
+        reason=_format_reason([facts]),
         steps=_build_fix_steps(certificate, failure, holders) + _build_retest_steps([certificate.key]),
         describe=_describe,
         fix=_choose_fix(certificate, failure, holders),
-        facts=_build_facts(certificate, failure),
+        facts=facts,
         group=f"{_RUNBOOK_KEY} {cause} {certificate.owner} at {shared_cause}" if shared_cause else "",
     )
 
 
-def _build_facts(certificate: Certificate, failure: FailedCheck) -> ProblemFacts | None:
+def _identify_shared_cause(failure: FailedCheck) -> str:
+    """Return the hosts, DNS credentials or CAA records whose repair fixes all their certificates; otherwise ""."""
+    if failure.check == CAA:
+        return failure.remedy  # names the record to add or remove, and its domain
+    return ",".join(failure.hosts) or failure.credentials
+
+
+def _format_cause_title(failure: FailedCheck) -> str:
+    entry = find_runbook_entry(failure.runbook_key or failure.check)
+    title = entry.title if entry else f"The check '{failure.check}' fails"
+    return f"{title} ({format_truncated_name_list(failure.hosts)})" if failure.hosts else title
+
+
+def _format_reason(predictions: Sequence[PredictedFailure]) -> str:
+    """Return the date of the earliest renewal, the shared cause, and the test result of the first certificate."""
+    dates = [prediction.due for prediction in predictions if prediction.due]
+    date = f" on {min(dates):%Y-%m-%d}" if len(dates) == len(predictions) else ""
+    if len(predictions) == 1:
+        sentences = [f"The renewal{date} would fail."]
+    else:
+        sentences = [f"{len(predictions):,} renewals would fail, the first{date or ' now'}."]
+    failure = predictions[0].failure
+    entry = find_runbook_entry(failure.runbook_key)
+    if entry:
+        sentences.append(f"{entry.title}.")
+    sentences.append(f"Test result for {failure.detail.removesuffix('.')}.")
+    return " ".join(sentences)
+
+
+def _build_facts(certificate: Certificate, failure: FailedCheck, due: datetime | None) -> PredictedFailure:
     if failure.runbook_key in CLOSED_PORT_FAULTS:
-        return ClosedPort(certificate.owner, certificate.key, failure.names, failure.hosts)
+        return ClosedPort(failure, due, certificate.owner, certificate.key, failure.names, failure.hosts)
     if failure.runbook_key == Http01Fault.RELAY_CUT_OFF and len(failure.hosts) == 1:
-        return CutOffRelay(certificate.owner, failure.hosts[0])
-    return None
+        return CutOffRelay(failure, due, certificate.owner, failure.hosts[0])
+    return PredictedFailure(failure, due)
 
 
 def _build_fix_steps(certificate: Certificate, failure: FailedCheck, holders: Sequence[str]) -> Steps:
@@ -174,7 +209,8 @@ def _build_retest_steps(certificate_keys: Sequence[str]) -> Steps:
 
 def _describe(problems: Sequence[Problem], reader: Reader) -> AlertText:
     """Return the text of a group, whose advice retests all certificates, because the alert ends only then."""
-    first, *others = problems
+    reason = _format_reason(select_facts(problems, PredictedFailure))
+    first, *others = (replace(problem, reason=reason) for problem in problems)
     keys = [problem.subject.ref.name for problem in problems if problem.subject.ref]
     single_retest = _build_retest_steps(keys[:1])
     fix_steps = tuple(step for step in first.steps if step not in single_retest)
