@@ -153,6 +153,7 @@ class Trial:
             await remove_hosts(self._server)
         if exit_code == _KILLED:
             self._is_interrupted = True
+            closing_check.allow("deleted", about=_HOST_NAME, reason="a killed undo may not have sent its last report")
             await self._expect(find_new_faults)
         elif exit_code == _REFUSED:  # the command may first have continued or reverted a killed command
             await self._expect(find_new_faults if self._is_interrupted else find_changes)
