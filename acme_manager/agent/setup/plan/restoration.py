@@ -38,11 +38,8 @@ class Restoration:
 
     @property
     def names_without_https(self) -> Sequence[str]:
-        """The names that lose the TLS site which a command has added."""
-        outcomes = [outcome for change in self.changes.values() for outcome in change.outcomes]
-        lost = {(outcome.name, outcome.address[1]) for outcome in outcomes if _loses_https(outcome)}
-        remaining = {(outcome.name, outcome.address[1]) for outcome in outcomes if outcome.is_covered}
-        return sorted({name for name, _ in lost - remaining})
+        """The names that lose the TLS site or the only certificate which a command has added."""
+        return _list_names_without_https([outcome for change in self.changes.values() for outcome in change.outcomes])
 
 
 def plan_restoration(facts: HostFacts, desired: DesiredState, retired_files: Collection[Path]) -> Restoration:
@@ -53,9 +50,16 @@ def plan_restoration(facts: HostFacts, desired: DesiredState, retired_files: Col
         server = facts.web_servers.installed.get(name)
         if server:
             records = [record for record in desired.restored if record.metadata.web_server == name]
-            restoration = plan_site_restoration(*facts.web_servers.read_sites_to_restore(name, records, retired_files))
+            sites, originals = facts.web_servers.read_sites_to_restore(name, records, retired_files)
+            restoration = plan_site_restoration(sites, originals)
             refused_sites += restoration.refusals
-            changes[name] = facts.web_servers.predict_restoration(server, restoration.edits)
+            change = facts.web_servers.predict_restoration(server, restoration.edits)
+            # Only the prediction shows whether a site that keeps port 443 inherits a certificate.
+            https_outcomes = [outcome for outcome in change.outcomes if outcome.address[1] == HTTPS_PORT]
+            final = plan_site_restoration(sites, originals, _list_names_without_https(https_outcomes))
+            if final.edits != restoration.edits:
+                change = facts.web_servers.predict_restoration(server, final.edits)
+            changes[name] = change
     if not changes:
         return Restoration()
     outcomes = [outcome for change in changes.values() for outcome in change.outcomes]
@@ -110,6 +114,12 @@ def _list_rejections(facts: HostFacts, outcomes: Sequence[NameOutcome]) -> Itera
                 yield f"{site} would get {file.path}: {reason}"
 
 
+def _list_names_without_https(outcomes: Sequence[NameOutcome]) -> Sequence[str]:
+    lost = {(outcome.name, outcome.address[1]) for outcome in outcomes if _loses_https(outcome)}
+    remaining = {(outcome.name, outcome.address[1]) for outcome in outcomes if outcome.is_covered}
+    return sorted({name for name, _ in lost - remaining})
+
+
 def _loses_https(outcome: NameOutcome) -> bool:
-    """Return True if the restoration removes the TLS site that a command has added for a name."""
-    return outcome.was_covered and outcome.loses_site and not outcome.is_covered
+    """Return True if the restoration removes the TLS site or the only certificate that a name has got."""
+    return outcome.was_covered and (outcome.loses_site or outcome.loses_certificate) and not outcome.is_covered

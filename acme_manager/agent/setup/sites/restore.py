@@ -67,8 +67,13 @@ class _Match(enum.IntEnum):
     ALL_ADDRESSES_AND_NAMES = 4
 
 
-def plan_site_restoration(facts: SiteFacts, commands: Sequence[SiteOriginals]) -> SiteRestoration:
-    """Return what reverts these commands, most recent first. Sites that no command explains stay as they are."""
+def plan_site_restoration(
+    facts: SiteFacts, commands: Sequence[SiteOriginals], names_without_https: Collection[str] = ()
+) -> SiteRestoration:
+    """Return what reverts these commands, most recent first. Sites that no command explains stay as they are.
+
+    The `names_without_https` lose their redirects to HTTPS, as do the names that lose port 443.
+    """
     configuration = _Configuration(facts.web_server, facts.texts)
     endpoints_before = [endpoint for site in configuration.list_sites() for endpoint in site.endpoints]
     refusals: list[str] = []
@@ -78,7 +83,9 @@ def plan_site_restoration(facts: SiteFacts, commands: Sequence[SiteOriginals]) -
         refusals += reversal.refusals
     added = (endpoint for command in commands for change in command.changed for endpoint in change.new_endpoints)
     deleted = (endpoint for command in commands for site in command.deleted for endpoint in site.original.endpoints)
-    _remove_stranded_redirects(configuration, _select_https_names([*endpoints_before, *added, *deleted]))
+    former_https_names = _select_https_names([*endpoints_before, *added, *deleted])
+    lost_names = former_https_names - _select_https_names(_count_endpoints(configuration.list_sites()))
+    _remove_stranded_redirects(configuration, lost_names.union(names_without_https))
     edits = [
         ConfigFileEdit(path=path, before=facts.texts.get(path, ""), after=text)
         for path, text in configuration.texts.items()
@@ -87,12 +94,10 @@ def plan_site_restoration(facts: SiteFacts, commands: Sequence[SiteOriginals]) -
     return SiteRestoration(edits=edits, refusals=list(dict.fromkeys(refusals)))
 
 
-def _remove_stranded_redirects(configuration: _Configuration, former_https_names: set[str]) -> None:
+def _remove_stranded_redirects(configuration: _Configuration, lost_names: Collection[str]) -> None:
     """Delete the redirect to HTTPS from each site with a name that has lost HTTPS, even if the redirect was edited."""
-    sites = configuration.list_sites()
-    lost_names = former_https_names - _select_https_names(_count_endpoints(sites))
     replacements = defaultdict[Path, list[Replacement]](list)
-    for site in sites:
+    for site in configuration.list_sites():
         if any(name in lost_names for _, name in site.endpoints):
             replacements[site.block.path] += plan_redirect_removal(site.file_text, site.block)
     for path, deletions in replacements.items():

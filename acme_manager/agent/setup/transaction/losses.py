@@ -127,7 +127,8 @@ class VisitComparer:
             self._leaves_by_file[file.path].fingerprint for file in outcome.after if file.path in self._leaves_by_file
         }
         is_known = outcome.before == outcome.after or not outcome.after
-        if after.fingerprints - planned - (before.fingerprints if is_known else set()):
+        unplanned = after.fingerprints - planned - (before.fingerprints if is_known else set())
+        if unplanned and not outcome.loses_certificate:
             yield "the site serves another certificate than planned"
         if outcome.gains_site and after.location.startswith("http://"):
             yield f"the new HTTPS site redirects to {after.location}: change that redirect to https://"
@@ -173,9 +174,11 @@ def describe_unrestored_visit(before: Visit, restored: Visit) -> str:
 
 
 def _is_planned_fallthrough(outcome: NameOutcome) -> bool:
-    """Return True if the plan moves a name to another name's site, or closes the port."""
+    """Return True if the plan moves a name to another name's site or certificate, or closes the port."""
     if outcome.is_covered:
         return False
+    if outcome.loses_certificate:
+        return True
     stays_at_own_site = outcome.has_own_site and not outcome.gains_site
     return outcome.loses_site or (outcome.before != outcome.after and not stays_at_own_site)
 

@@ -92,7 +92,9 @@ def _index_sites(sites: Sequence[EditableSite]) -> SiteFinder:
 
 
 def _read_listeners(files: ConfigFiles, new: NewCertificate) -> Mapping[Address, Listener]:
-    return build_site_listeners(list(_read_sites(files)), new, _index_sites, first_is_default=False)
+    return build_site_listeners(
+        list(_read_sites(files)), new, _index_sites, first_is_default=False, has_automatic_https=True
+    )
 
 
 def _plan_edits(files: ConfigFiles, new: NewCertificate) -> WebServerConfigChange:

@@ -32,6 +32,7 @@ class Listener(msgspec.Struct, frozen=True):
     has_tls: bool = True
     proxy_protocol: bool = False
     strict_sni: bool = False  # a name without a certificate gets a refused handshake
+    has_automatic_https: bool = False  # the web server obtains a certificate for a site without a certificate file
     redirected_names: frozenset[str] = frozenset()  # that the agent's redirect sends to HTTPS
     site_files: Sequence[tuple[Sequence[str], Path]] = ()  # the names and the file of each site
 
@@ -55,6 +56,7 @@ class NameOutcome(msgspec.Struct, frozen=True, kw_only=True):
     is_new_address: bool = False
     gains_site: bool = False  # the name's site on port 80 gets this address
     loses_site: bool = False
+    loses_certificate: bool = False  # the name's site stays without a certificate, so the default site's is sent
     changes_redirect: bool = False  # the name gains or loses the agent's redirect to HTTPS
 
     @property
@@ -103,12 +105,15 @@ def compare_listeners(
         added_names = (listener.site_names - previous.site_names) & plain_names
         removed_names = previous.site_names - listener.site_names
         changed_redirects = previous.redirected_names ^ listener.redirected_names
+        falls_back_to_default = not (listener.strict_sni or listener.has_automatic_https)
         for name in sorted({*names, UNKNOWN_NAME}):
+            old_certificates = sort_by_client_preference(previous.select_certificates(name))
+            certificates = sort_by_client_preference(listener.select_certificates(name))
             outcome = NameOutcome(
                 name=name,
                 address=address,
-                before=sort_by_client_preference(previous.select_certificates(name)),
-                after=sort_by_client_preference(listener.select_certificates(name)),
+                before=old_certificates,
+                after=certificates,
                 has_tls=known.has_tls,
                 proxy_protocol=known.proxy_protocol,
                 strict_sni=listener.strict_sni,
@@ -118,6 +123,7 @@ def compare_listeners(
                 is_new_address=previous is _NO_LISTENER,
                 gains_site=name in added_names,
                 loses_site=listener is _NO_LISTENER or name in removed_names,
+                loses_certificate=falls_back_to_default and bool(old_certificates) and not certificates,
                 changes_redirect=is_name_covered(changed_redirects, name),
             )
             outcomes.append(_share_outcome(outcome))

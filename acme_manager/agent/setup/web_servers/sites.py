@@ -71,7 +71,12 @@ def find_default_site(sites: Sequence[EditableSite], address: Address) -> Editab
 
 
 def build_site_listeners(
-    sites: Sequence[EditableSite], new: NewCertificate, index_sites: SiteIndexer, *, first_is_default: bool = True
+    sites: Sequence[EditableSite],
+    new: NewCertificate,
+    index_sites: SiteIndexer,
+    *,
+    first_is_default: bool = True,
+    has_automatic_https: bool = False,
 ) -> Mapping[Address, Listener]:
     """Return the listener at each address of the sites.
 
@@ -99,6 +104,7 @@ def build_site_listeners(
             Listener,
             site_names=site_names,
             proxy_protocol=proxy_protocol,
+            has_automatic_https=has_automatic_https,
             site_files=[(site.names, site.block.path) for site in group],
         )
         if address in group[0].http_addresses:

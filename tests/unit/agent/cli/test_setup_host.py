@@ -771,3 +771,24 @@ def test_undo_does_not_list_a_name_that_keeps_https_at_another_address(
     write_certificate(offer(monkeypatch, tmp_path, "new", "ECDSA"), "ECDSA", ["a.test", "b.test"])
     assert setup("--yes")[0] == 0
     assert "HTTPS will no longer work for a.test.\n" in setup("--undo", "--dry-run")[1]
+
+
+def test_undo_announces_a_site_that_keeps_port_443_without_a_certificate_and_removes_its_redirect(
+    setup: Setup, nginx_site: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(WebServerDriver, "is_installed", True)
+    write_certificate(tmp_path / "b.pem", "ECDSA", ["b.test"])
+    nginx_site.write_text(
+        "server { listen 443 ssl; server_name b.test; ssl_certificate b.pem; }\n"
+        "server {\n"
+        "    # BEGIN acme-manager redirect to HTTPS\n"
+        "    if ($server_port = 80) { return 301 https://$host$request_uri; }\n"
+        "    # END acme-manager redirect to HTTPS\n"
+        "    listen 80;\n    listen 443 ssl;\n    server_name a.test;\n}\n"
+    )
+    offer(monkeypatch, tmp_path, "new", "ECDSA")
+    assert setup("--yes")[0] == 0
+    code, output = setup("--undo", "--yes")
+    assert code == 0, output
+    assert "HTTPS will no longer work for a.test.\n" in output
+    assert "return 301" not in nginx_site.read_text()

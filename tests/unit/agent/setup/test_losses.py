@@ -96,3 +96,14 @@ async def test_new_redirect_or_target_is_a_loss_unless_it_is_expected_or_varies(
     sites = comparison.SiteComparison(outcomes, (), Mock(), Mock(), new_files=new_files)
     await sites.record_baseline()
     assert bool((await sites.compare()).losses) == is_loss
+
+
+def test_default_certificate_is_no_surprise_for_a_site_that_is_planned_to_lose_its_certificate() -> None:
+    outcome = NameOutcome(
+        name="a.test", address=("*", 443), before=(), after=(), has_own_site=True, loses_certificate=True
+    )
+    before, after = (Visit(leaves={"ECDSA": Mock(fingerprint=name)}) for name in ("own", "default"))
+    judge = Mock(judge=lambda leaf, _name: Mock(is_rejected=leaf.fingerprint == "default"))
+    comparer = VisitComparer({outcome: before}, {outcome: after}, judge, {})
+    assert comparer.find_rejection(outcome) == ""
+    assert list(comparer.list_differences(outcome)) == []
