@@ -84,6 +84,12 @@ def _describe(
         files = sorted(file for sites in web_servers if sites.user == user for file in sites.loaded_files)
         text = reference.path.name
     places = [f"{file}:{number}" for file in files for number in _find_remaining_lines(file, text, planned_texts)]
+    restored_files = [file for file in files if text in planned_texts.get(os.path.realpath(file), "")]
+    if restored_files and not places:
+        yield from (
+            f"{file}: once this file is restored, {service} would read {reference.path}." for file in restored_files
+        )
+        return
     for place in places or [user.location]:
         yield f"{place}: {service} reads {reference.path}."
 

@@ -34,8 +34,13 @@ class Retirement:
         search = facts.find_readers(self.paths, edits)
         problems = [*self.problems, *search.problems]
         if search.readers:
-            reason = "these services read files that would no longer be renewed"
+            reason = "these services would read files that would no longer be renewed"
             advice = "Configure each service to use other files, and reload the service"
+            if any(reference.user.web_server for reference in search.references):
+                advice += (
+                    ". To go back to certbot, give each listed site its own certificate with `certbot --nginx` or "
+                    "`certbot --apache`"
+                )
         elif problems:
             reason = "it is unknown whether a service reads files that would no longer be renewed"
             advice = "Fix the cause"

@@ -24,6 +24,7 @@ from acme_manager.agent.server.client import HostEnrollment
 from acme_manager.agent.setup.enrollment.enroller import HostEnroller
 from acme_manager.agent.setup.installation import agent_service
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
+from acme_manager.agent.setup.inventory import sites, survey
 from acme_manager.agent.setup.journal.store import Journal
 from acme_manager.agent.setup.sites import reload_hooks, switching
 from acme_manager.agent.setup.transaction import addresses, apply
@@ -792,3 +793,33 @@ def test_undo_announces_a_site_that_keeps_port_443_without_a_certificate_and_rem
     assert code == 0, output
     assert "HTTPS will no longer work for a.test.\n" in output
     assert "return 301" not in nginx_site.read_text()
+
+
+def test_undo_refusal_says_that_a_copied_site_would_get_the_files_of_its_original_back(
+    setup: Setup, nginx_site: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(WebServerDriver, "is_installed", True)
+    monkeypatch.setattr(survey, "detect_web_servers", lambda: {"nginx": nginx.WEB_SERVER})
+    monkeypatch.setattr(sites, "list_running_config_files", lambda _: [])
+    write_certificate(tmp_path / "a.pem", "ECDSA", ["a.test"])
+    nginx_site.write_text("server { listen 443 ssl; server_name a.test; ssl_certificate a.pem; }\n")
+    first = offer(monkeypatch, tmp_path, "first", "ECDSA")
+    assert setup("--yes")[0] == 0
+    copy = nginx_site.with_name("copy")
+    copy.write_text(nginx_site.read_text().replace("a.test", "b.test"))
+    nginx_site.with_name("nginx.conf").write_text(f"http {{ include {nginx_site}; include {copy}; }}")
+    second = offer(monkeypatch, tmp_path, "second", "ECDSA", "b.test")
+    assert setup("--yes")[0] == 0
+
+    code, output = setup("--undo", "--all", "--yes")
+    assert code == 1
+    assert f"{copy}: once this file is restored, nginx would read {first}." in output
+    assert "`certbot --nginx`" in output
+
+    write_certificate(tmp_path / "b.pem", "ECDSA", ["b.test"])
+    copy.write_text(
+        copy.read_text().replace(str(second), "b.pem").replace(str(second.with_name("second.key")), "b.key")
+    )
+    code, output = setup("--undo", "--all", "--yes", "--force")  # the original certificate is self-signed
+    assert code == 0, output
+    assert "would read" not in output

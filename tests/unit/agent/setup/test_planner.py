@@ -14,8 +14,9 @@ from acme_manager.agent.setup.challenges.relay_service import RelaySocket
 from acme_manager.agent.setup.desired.model import Binding, CertificateOrder, DesiredState
 from acme_manager.agent.setup.enrollment.enrolled_entry import EnrolledEntry
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
-from acme_manager.agent.setup.inventory.model import Candidate, ClientCertificate
+from acme_manager.agent.setup.inventory.model import Candidate, ClientCertificate, FileUser
 from acme_manager.agent.setup.inventory.readers import FileReaders
+from acme_manager.agent.setup.inventory.references import PathReference
 from acme_manager.agent.setup.journal.changes import PUBLIC_RELAY, ChangeMetadata, ChangeRecord, RecordedBinding
 from acme_manager.agent.setup.old_clients import RenewalStop, StopPlan
 from acme_manager.agent.setup.plan.description import describe_plan
@@ -119,7 +120,8 @@ class Facts:
         paths = [files.file] if isinstance(files, ClientCertificate) else list(map(str, files))
         readers = [path for path in paths if path in self.read_files]
         timeouts = ["timeout"] if paths and not self.is_search_complete else []
-        return FileReaders(references=readers, readers=readers, timeouts=timeouts)
+        references = [PathReference(Path(path), FileUser(service="mail", location="mail.conf")) for path in readers]
+        return FileReaders(references=references, readers=readers, timeouts=timeouts)
 
     def choose_entry(self, enrollment):
         return EnrolledEntry(identity=enrollment.entry["name"], certificate_key="", certificate_keys_by_file={})
