@@ -32,7 +32,8 @@ from acme_manager.agent.setup.web_servers.change import (
 from acme_manager.agent.setup.web_servers.detection import WEB_SERVERS
 from acme_manager.agent.setup.web_servers.key_types import NewCertificate
 from acme_manager.agent.setup.web_servers.routing import NameOutcome
-from acme_manager.agent.web_config.model import WebConfigUnreadable
+from acme_manager.agent.web_config.model import WebConfigBroken, WebConfigUnreadable
+from acme_manager.common.errors import Conflict
 from acme_manager.common.tls_probe.leaf import LeafCertificate
 
 
@@ -94,8 +95,16 @@ class WebServerFacts:
 
     def predict_restoration(self, server: WebServerDriver, edits: Sequence[ConfigFileEdit]) -> WebServerConfigChange:
         """Return the change with these edits, in which the remaining sites keep their routes."""
-        edits = restore_routes(server, edits)
-        server.require_safe_to_run(edits)
+        try:
+            edits = restore_routes(server, edits)
+            server.require_safe_to_run(edits)
+        except WebConfigBroken as error:
+            raise Conflict(
+                f"nothing was changed, because {server.kind.name} could not load its restored configuration: {error}\n"
+                "Restore or repair that file. If the purge of certbot has deleted the file, restore /etc/letsencrypt "
+                "from a backup, or install certbot again, and give each site a certificate with `certbot --nginx` or "
+                "`certbot --apache`. Then run this command again"
+            ) from error
         no_certificate = NewCertificate(names=(), paths=[os.devnull])
         try:
             return WebServerConfigChange(edits=edits, outcomes=server.predict_outcomes(edits, no_certificate))

@@ -82,3 +82,13 @@ def test_sites_that_were_migrated_without_copies_are_switched_later_and_stay_und
     assert "letsencrypt" not in host.sites.read_text()
     assert host.setup("--undo", "--yes") == 0, host.output
     assert host.sites.read_text() == original
+
+
+def test_undo_after_the_purge_of_certbot_says_how_to_continue(host):
+    assert host.migrate() == 0, host.output
+    shutil.rmtree(host.root / "etc/letsencrypt")
+    files = host.read_files()
+    assert (host.setup("--undo", "--all", "--yes"), host.read_files()) == (1, files)
+    assert "nginx could not load its restored configuration" in host.output
+    assert "options-ssl-nginx.conf can't be read" in host.output
+    assert "install certbot again" in host.output
