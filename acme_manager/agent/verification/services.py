@@ -522,7 +522,23 @@ def _select_names_for_web_port(
         NO_NAME,
         *(name for name in configured if installed.find_responsible_certificates(name, listener.endpoint)),
         *(name for hostnames in installed.hostnames.values() for name in hostnames),
+        *list_hostnames_to_probe(_list_names_of_leftover_files(sites, installed)),
     ]
+
+
+def _list_names_of_leftover_files(sites: PortSites, installed: InstalledCertificateIndex) -> set[str]:
+    """Return the names in the sites' files in `certificate_dir` that the agent no longer renews.
+
+    The search in /etc skips that folder, because the backup of a removed site still names such a file. A probe for
+    these names discovers the certificate only while the certificate is served.
+    """
+    leaves_by_path = sites.config.leaves if sites.config else {}
+    return {
+        name
+        for path, leaf in leaves_by_path.items()
+        if not installed.is_installed(leaf) and leaf in sites.leaves and installed.folder in path.parents
+        for name in leaf.names
+    }
 
 
 def _select_names_for_other_port(

@@ -99,6 +99,28 @@ async def test_reports_follow_the_sites(web: WebHost) -> None:
     assert await web.report() == [site(BOTH, "removed", certificate="web"), site("new.test", "left_out")]
 
 
+async def test_leftover_file_is_discovered_while_a_site_serves_it(
+    web: WebHost, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    leftover = web.host.certificates / "hr.test.pem"
+    write_certificate(leftover, "ECDSA", ["hr.test"])
+
+    async def handshake(_target: object, name: str, *_: object) -> LeafCertificate:
+        if name == "hr.test" and name in web.file.read_text():
+            return LeafCertificate.from_pem_chain(leftover.read_text())
+        return await web.handshake()
+
+    monkeypatch.setattr(sampling, "fetch_served_certificate", handshake)
+    await web.report()
+    assert not web.host.server.reports[-1].get("foreign")
+
+    enabled_site = f"server {{ listen 127.0.0.1:443 ssl; server_name hr.test; ssl_certificate {leftover}; }}"
+    web.file.write_text(f"{web.file.read_text().removesuffix('}')} {enabled_site} }}")
+    assert await web.report() == [site("hr.test", "new"), site(BOTH, "current", certificate="web")]
+    assert [served["names"] for served in web.host.server.reports[-1].get("foreign", ())] == ["hr.test"]
+    assert len(web.runner.verifier.prober.discovered) == 1
+
+
 async def test_haproxy_reports_a_routed_name_without_a_certificate(web: WebHost) -> None:
     web.program = "haproxy"
     bind = f"bind 127.0.0.1:443 ssl crt {web.host.certificates}/web.crt"

@@ -16,12 +16,16 @@ from acme_manager.domain.certificates.titles import build_page_url
 from acme_manager.domain.discovery.discovered import ENDPOINT_REPORTER, DiscoveredCertificateStatus
 from acme_manager.domain.health.health import IMMINENT_OUTAGE_PERIOD, HealthProblem, SubjectKind, evaluate_health
 from acme_manager.domain.health.reasons import build_expiry_reason, compute_expiry_warning_time
+from acme_manager.domain.hosts.sites import SYNC_COMMAND
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.server.services.features.discovery.inventory import DiscoveryEntry, DiscoveryInventory
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 from acme_manager.server.services.runtime.transitions import StablePeriod, compute_coarse_version
 
-_UNMANAGED_ADVICE = "Replace the certificate with a managed certificate, or ignore it if no client depends on it."
+_UNMANAGED_ADVICE = (
+    "Replace the certificate with a managed certificate, or ignore it if no client depends on it. For a site on a host "
+    f"with an agent, run `{SYNC_COMMAND} NAME` on that host."
+)
 _OUTDATED_ADVICE = "Deploy the managed certificate for the same names, and reload the service."
 _WATCHED_VERDICTS = frozenset({DiscoveredCertificateStatus.UNMANAGED, DiscoveredCertificateStatus.OUTDATED})
 _MAX_CACHED_VIEWERS = 1000
