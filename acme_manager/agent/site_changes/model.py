@@ -111,6 +111,7 @@ class ComparedSite(msgspec.Struct, frozen=True, kw_only=True):
     foreign_files: Sequence[Path] = ()
     uncovered_names: Sequence[str] = ()  # that get a managed certificate which does not cover them
     names_without_tls: Sequence[str] = ()  # that redirect to HTTPS, but are missing from the TLS block in `file`
+    left_out_names: Sequence[str] = ()  # that a person has left out of the site's managed certificate
 
     @property
     def key(self) -> tuple[object, ...]:

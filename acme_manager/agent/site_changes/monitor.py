@@ -129,7 +129,10 @@ async def _omit_names_without_visitors(comparison: SiteComparison) -> SiteCompar
 
 
 def list_reported_sites(comparison: SiteComparison, entries: EntriesByIdentity) -> Iterator[ReportedSite]:
-    """Yield the sites in the form of a host's report, which refers to a certificate by its present ID."""
+    """Yield the sites in the form of a host's report, which refers to a certificate by its present ID.
+
+    The left-out names of a site with a managed certificate are reported as a separate, left-out site.
+    """
     changes_by_site = defaultdict(list)
     for change in comparison.changes:
         for site in change.sites:
@@ -138,12 +141,17 @@ def list_reported_sites(comparison: SiteComparison, entries: EntriesByIdentity) 
         changes = changes_by_site[site.key]
         entry = entries.get(site.identity)
         added_names = [name for change in changes for name in change.added_names]
+        names = [name for name in site.names if name not in site.left_out_names]
         yield ReportedSite(
             web_server=site.web_server,
-            names=tuple(site.names),
+            names=tuple(names or site.names),
             status=site.status.value,
             certificate=certificate_identity(entry) if entry else site.identity,
             added_names=tuple(name for name in added_names if name in site.names and site.status is not SiteStatus.NEW),
             dropped_names=tuple(name for change in changes for name in change.dropped_names),
             uncovered_names=tuple(site.uncovered_names),
         )
+        if site.left_out_names:
+            yield ReportedSite(
+                web_server=site.web_server, names=tuple(site.left_out_names), status=SiteStatus.LEFT_OUT.value
+            )

@@ -81,6 +81,8 @@ class SiteExaminer:
         if certificate is None:
             status = SiteStatus.LEFT_OUT if left_out else SiteStatus.NEW
             return SiteNeeds(replace(site, status=status), missing_names=() if left_out else wanted)
+        skipped = [name for name in names if name in left_out and not self._is_served(group, name, replaces_own=False)]
+        site = replace(site, left_out_names=skipped)
         unserved = [name for name in wanted if not self._is_served(group, name, replaces_own=is_named)]
         missing = [name for name in unserved if not is_name_covered(certificate.names, name)]
         unbound = [name for name in unserved if name not in missing]

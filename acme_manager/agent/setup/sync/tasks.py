@@ -61,6 +61,8 @@ def describe_unchanged_sites(comparison: SiteComparison, options: SyncOptions) -
     """Yield the sites that stay as they are until a person names or edits them, and what could not be read."""
     for status, message in _UNCHANGED_SITE_MESSAGES.items():
         names = [site.names[0] for site in comparison.sites if site.status is status and site.names]
+        if status is SiteStatus.LEFT_OUT:
+            names += [name for site in comparison.sites for name in site.left_out_names]
         if names and not options.site_names:
             yield SyncNotice(subjects=names, message=message)
     for site in comparison.sites:

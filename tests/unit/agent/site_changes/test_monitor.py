@@ -121,6 +121,12 @@ async def test_leftover_file_is_discovered_while_a_site_serves_it(
     assert len(web.runner.verifier.prober.discovered) == 1
 
 
+async def test_left_out_name_is_reported_as_a_left_out_site(web: WebHost) -> None:
+    web.write_sites(f"{BOTH} shop.test")
+    update_history(web.host.certificates, (), ["web"], left_out_names=["shop.test", "www.a.test"])
+    assert await web.report() == [site(BOTH, "current", certificate="web"), site("shop.test", "left_out")]
+
+
 async def test_haproxy_reports_a_routed_name_without_a_certificate(web: WebHost) -> None:
     web.program = "haproxy"
     bind = f"bind 127.0.0.1:443 ssl crt {web.host.certificates}/web.crt"

@@ -83,6 +83,14 @@ def test_skipped_sites_and_read_errors_are_reported() -> None:
     ]
 
 
+def test_left_out_name_is_listed_with_the_left_out_sites() -> None:
+    sites = [build_site(SHOP, status=SiteStatus.LEFT_OUT), replace(build_site(APEX, WWW), left_out_names=[WWW])]
+
+    (notice,) = describe_unchanged_sites(SiteComparison(sites=sites, changes=[]), SyncOptions())
+
+    assert (notice.subjects, notice.is_failure) == ([SHOP, WWW], False)
+
+
 def test_name_that_the_tls_block_lacks_is_reported_with_the_file() -> None:
     site = replace(build_site(APEX, WWW), names_without_tls=[WWW], file=Path("/etc/apache2/site-le-ssl.conf"))
     comparison = SiteComparison(sites=[site], changes=[])
