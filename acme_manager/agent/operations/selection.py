@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from pathlib import Path
@@ -44,13 +45,19 @@ class KnownCertificates:
         """Raise InputRejected if a command would change the certificate of an `install` entry on the server."""
         for identity in find_read_only_identities(self.config, self.on_server):
             if identity in identities:
-                removal = "remove its services with `acme-manager-client service remove SERVICE`"
-                if is_retired_by_sync(self.config.certificates_by_identity.get(identity)):
-                    removal = RETIRE_SITES_ADVICE
-                raise InputRejected(
-                    f"this host only installs {identity}: {command} the certificate on its page in the web UI. To take "
-                    f"it off this host, {removal}"
-                )
+                raise InputRejected(self._explain_refusal(command, identity))
+
+    def _explain_refusal(self, command: str, identity: str) -> str:
+        admin_command = shlex.join(["acme-manager", "certificate", command, self.on_server[identity].key])
+        message = (
+            f"this host only installs {identity}: run `{admin_command}`, or {command} the certificate in the web UI"
+        )
+        if command != "delete":
+            return message
+        removal = "remove its services with `acme-manager-client service remove SERVICE`"
+        if is_retired_by_sync(self.config.certificates_by_identity.get(identity)):
+            removal = RETIRE_SITES_ADVICE
+        return f"{message}. To take the certificate off this host, {removal}"
 
     async def list_other_hosts_with(self, certificate: Certificate) -> Sequence[str]:
         """Return the sorted names of the other hosts that would lose a certificate."""

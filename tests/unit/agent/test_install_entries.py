@@ -196,8 +196,12 @@ async def test_subcommands_leave_the_certificate_on_the_server(host: Host) -> No
     await run_actions(host)
     subcommands = AgentSubcommands(runner=host.runner(yes=True))
     for command in ("renew", "revoke"):
-        with pytest.raises(InputRejected, match="only installs shared"):
+        with pytest.raises(InputRejected, match="only installs shared") as refusal:
             await subcommands.run(command, ["shared"])
+        assert f"run `acme-manager certificate {command} {host.server.stored['shared'].certificate.key}`" in str(
+            refusal.value
+        )
+        assert "off this host" not in str(refusal.value)
     with pytest.raises(InputRejected, match="only installs shared"):
         await host.delete("shared")
     host.configure()
