@@ -126,6 +126,11 @@ def _require_known_names(comparison: SiteComparison, tasks: Sequence[SyncTask], 
     known = {name for task in tasks for name in _list_known_names(task)}
     known.update(name for site in comparison.sites for name in site.names)
     unknown = [name for name in names if name not in known]
+    if unknown and comparison.read_errors:
+        raise NotFound(
+            f"{', '.join(unknown)} was not found, because not all sites could be read: "
+            f"{'; '.join(comparison.read_errors)}"
+        )
     if unknown:
         raise NotFound(
             f"no site of nginx, Apache or HAProxy on this host has the name {', '.join(unknown)}: add the name to a "

@@ -63,6 +63,13 @@ def test_unknown_site_name_is_refused() -> None:
         summarize(compare(build_site(APEX)), site_names=["typo.example.com"])
 
 
+def test_site_name_that_may_be_in_an_unreadable_file_is_refused_with_the_read_error() -> None:
+    comparison = SiteComparison(sites=[], changes=[], read_errors=["options.conf can't be read"])
+
+    with pytest.raises(NotFound, match=r"shop\.example\.com was not found, .*options\.conf can't be read"):
+        summarize(comparison, site_names=[SHOP])
+
+
 def test_files_only_points_no_site_to_other_files() -> None:
     comparison = compare(build_site(APEX, status=SiteStatus.OTHER_FILES), unbound_names=[APEX])
 
