@@ -14,8 +14,10 @@ from acme_manager.agent.setup.plan.restoration import Restoration
 from acme_manager.agent.setup.plan.retirement import Retirement
 from acme_manager.agent.setup.plan.routes import RouteAddition, RoutesPlan
 from acme_manager.agent.setup.sites.name_results import list_name_results
+from acme_manager.agent.setup.sites.switching import SiteSwitch
 from acme_manager.agent.setup.web_servers.change import ConfigFileEdit, merge_edits
 from acme_manager.agent.setup.web_servers.detection import WEB_SERVERS
+from acme_manager.agent.setup.web_servers.routing import NO_OTHER_CHANGE_NOTE, format_outcome_notes
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 
 
@@ -59,13 +61,36 @@ def _describe_bindings(plan: BindingsPlan) -> Iterator[str]:
             names = format_truncated_name_list([switch.certificate.names[0] for switch in switches])
             yield f"\n{server.kind.name} needs these changes to serve {names}:"
             yield from describe_edits(merge_edits(edit for switch in switches for edit in switch.change.edits))
-    for note in dict.fromkeys(note for switch in plan.switches for note in switch.notes):
+    notes = [note for switch in plan.switches for note in switch.notes]
+    for note in dict.fromkeys([*_describe_other_names(plan.switches), *notes]):
         yield f"\n{note}"
     switches = [switch for item in plan.items if item.binding.order is None for switch in item.switches]
     results = [result for switch in switches for result in list_name_results(switch, confirmed={})]
     reasons = [f"{result.name}: {result.reason}" for result in results if result.reason]
     if reasons:
         yield "\n  - ".join(["\nFor these names, you get the files and the lines to add yourself:", *reasons])
+
+
+def _describe_other_names(switches: Sequence[SiteSwitch]) -> Sequence[str]:
+    """Return the notes on other names for switches that are applied together, without their intermediate states."""
+    notes_by_switch = []
+    for index, switch in enumerate(switches):
+        if not switch.change.edits:
+            continue
+        served_later = {
+            (outcome.name, outcome.address)
+            for later in switches[index + 1 :]
+            for outcome in later.change.outcomes
+            if outcome.is_covered and outcome.gets_file(later.certificate.file)
+        }
+        outcomes = [
+            outcome for outcome in switch.change.outcomes if (outcome.name, outcome.address) not in served_later
+        ]
+        new = switch.certificate
+        notes_by_switch.append(format_outcome_notes(outcomes, new.read_certificate(new.file)))
+    changes_other_names = any(NO_OTHER_CHANGE_NOTE not in notes for notes in notes_by_switch)
+    all_notes = [note for notes in notes_by_switch for note in notes]
+    return [note for note in all_notes if not (changes_other_names and note == NO_OTHER_CHANGE_NOTE)]
 
 
 def _describe_restoration(restoration: Restoration) -> Iterator[str]:

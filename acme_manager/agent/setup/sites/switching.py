@@ -31,7 +31,7 @@ from acme_manager.agent.setup.web_servers.key_types import (
 from acme_manager.agent.setup.web_servers.option_copies import add_option_copies
 from acme_manager.agent.setup.web_servers.processes import require_main_file_in_use
 from acme_manager.agent.setup.web_servers.redirects import describe_missing_redirect
-from acme_manager.agent.setup.web_servers.routing import REPLACE_ADVICE, format_outcome_notes
+from acme_manager.agent.setup.web_servers.routing import REPLACE_ADVICE
 from acme_manager.agent.verification.web_servers import WEB_SERVER_PROGRAMS
 from acme_manager.agent.web_config.model import WebConfigUnreadable
 from acme_manager.common.errors import AcmeManagerError, Conflict
@@ -139,7 +139,6 @@ def plan_site_switch(
         (certificate.path for certificate in change.previous if certificate.managed), change.served_files
     )
     notes = [
-        *(format_outcome_notes(change.outcomes, new.read_certificate(new.file)) if change.edits else ()),
         *change.warnings,
         *format_key_algorithm_notes(change.previous, new.algorithm, change.list_files_beside(new.file)),
     ]

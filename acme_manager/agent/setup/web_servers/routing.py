@@ -18,6 +18,7 @@ ANY_HOSTS = frozenset({ANY_ADDRESS, ANY_IPV4_ADDRESS, ANY_IPV6_ADDRESS})
 _MAX_SHARED_OUTCOMES = 8192
 _PREFIX_PATTERN = re.compile(r"[\w-]+\.\*")
 REPLACE_ADVICE = "To switch to the wildcard, get a new install command, and end it with `sudo sh -s -- --replace`"
+NO_OTHER_CHANGE_NOTE = "No other name changes its certificate."
 UNKNOWN_NAME = ""
 """Stands for all names that no site and no certificate has, and for clients without SNI."""
 
@@ -172,7 +173,7 @@ def format_outcome_notes(outcomes: Sequence[NameOutcome], new: SiteCertificate) 
         elif not (is_requested or is_first_default):
             change = f"{_format_files(outcome.before, new)} -> {_format_files(outcome.after, new)}"
             changed.append(f"{label}: {change}{_format_mismatch_warning(outcome)}")
-    notes = ["No other name changes its certificate."]
+    notes = [NO_OTHER_CHANGE_NOTE]
     if changed:
         notes = ["\n".join(["These other names will change their certificate:", *dict.fromkeys(changed)])]
     if kept:

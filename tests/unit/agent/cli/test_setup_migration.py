@@ -19,11 +19,16 @@ from acme_manager.agent.operations.access_release import HostAccess
 from acme_manager.agent.server.client import HostEnrollment
 from acme_manager.agent.server.errors import ServerUnavailable
 from acme_manager.agent.setup.challenges.model import strip_routes
+from acme_manager.agent.setup.desired.model import Binding, DesiredState
 from acme_manager.agent.setup.enrollment.enroller import HostEnroller
+from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.installation.config_editor import ConfigEditor
 from acme_manager.agent.setup.inventory import survey
 from acme_manager.agent.setup.journal.store import Journal
+from acme_manager.agent.setup.plan.description import describe_plan
+from acme_manager.agent.setup.plan.planner import plan_host
 from acme_manager.agent.setup.targets import local_questions
+from acme_manager.agent.setup.web_servers import nginx
 from acme_manager.agent.state.state_file import open_state_file
 from acme_manager.common.errors import Conflict
 from acme_manager.domain.certificates.certificate import Certificate
@@ -542,3 +547,20 @@ def test_last_lines_mention_the_heartbeat_while_the_server_has_none(empty_host, 
     empty_host.server.status = replace(empty_host.server.status, lacks_heartbeat=lacks_heartbeat)
     assert empty_host.migrate() == 0, empty_host.output
     assert ("init --heartbeat" in empty_host.output) == lacks_heartbeat
+
+
+def test_plan_does_not_warn_about_a_name_that_gets_its_own_certificate_from_the_same_command(empty_host):
+    empty_host.add_site("a.test", file=empty_host.add_lineage("a.test"))
+    empty_host.add_site("b.test")
+    bindings = [
+        Binding(
+            enrollment=HostEnrollment("alice", [name], {"issuer": "le", "domain": name}, ""),
+            web_servers=[nginx.WEB_SERVER],
+        )
+        for name in ("a.test", "b.test")
+    ]
+    plan = plan_host(HostFacts(empty_host.places), DesiredState(bindings=bindings))
+    description = "\n".join(describe_plan(plan))
+    assert "names without a site on port 443" in description
+    assert "clients will get TLS errors" not in description
+    assert "No other name changes its certificate" not in description
