@@ -7,7 +7,7 @@ from pathlib import Path
 
 from acme_manager.agent.site_changes.certificates import CertificateFileReader
 from acme_manager.agent.site_changes.model import CertificateFile, FileOrigin, SiteBlock, SiteSource
-from acme_manager.agent.web_config import apache, nginx
+from acme_manager.agent.web_config import apache, haproxy, nginx
 from acme_manager.agent.web_config.model import (
     ANY_PORT,
     HTTP_PORT,
@@ -91,7 +91,8 @@ def list_haproxy_blocks(
 ) -> Iterator[SiteBlock]:
     """Yield a block for each certificate of a `bind`, with the names that it serves, and one for each other name.
 
-    HAProxy serves a certificate for all its names, whatever the rules are. Other names get the first certificate.
+    HAProxy serves a certificate for all its names, whatever the rules are. Other names get the first certificate,
+    or none with `strict-sni`.
     A name of a managed certificate does not count for the other files of that `bind`, such as an old file in a folder,
     because the setup changes no `bind` that already has the agent's certificate.
     """
@@ -109,7 +110,7 @@ def list_haproxy_blocks(
                 source=source, file=bind.block.path, names=names, has_tls=True, certificates=[file], is_catch_all=True
             )
         # A name without a certificate is new, also if the first certificate is a purchased one.
-        default_files = [file for file in files[:1] if file.identity]
+        default_files = [file for file in files[:1] if file.identity and not haproxy.has_strict_sni(bind)]
         default_files += [file for file in files if file.origin is FileOrigin.UNKNOWN]
         for name in other_names:
             if not is_name_covered(exact_names, name):

@@ -123,6 +123,11 @@ def list_plain_only_names(files: ConfigFiles, path: Path) -> Iterator[str]:
             yield from (rule.name for rule in _list_host_rules(files, section.children, Path("/")))
 
 
+def has_strict_sni(bind: Site) -> bool:
+    """Return True if a `bind` refuses the handshake for a name that none of its certificates covers."""
+    return "strict-sni" in bind.block.words
+
+
 def list_http_binds(section: Directive) -> Sequence[Directive]:
     """Return the `bind` lines of a section that have an address on port 80."""
     binds = (line for line in section.children if line.name == "bind")

@@ -28,6 +28,7 @@ from acme_manager.agent.web_config.files import ConfigFiles
 from acme_manager.agent.web_config.haproxy import (
     CRT_LIST_OPTIONS,
     expand_crt_path,
+    has_strict_sni,
     list_enabled_sections,
     list_http_binds,
     list_plain_only_names,
@@ -89,7 +90,7 @@ class _Bind:
     def __init__(self, site: Site, entries: Sequence[_Entry]) -> None:
         self.site = site
         self.entries = entries
-        self.strict_sni = "strict-sni" in site.block.words
+        self.strict_sni = has_strict_sni(site)
         self._entries_by_name: dict[str, list[_Entry]] = {}
         for entry in entries:
             for name in entry.names:

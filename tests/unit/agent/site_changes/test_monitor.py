@@ -137,6 +137,16 @@ async def test_haproxy_reports_a_routed_name_without_a_certificate(web: WebHost)
     ]
 
 
+async def test_haproxy_with_strict_sni_has_no_hostname_mismatch(web: WebHost) -> None:
+    web.program = "haproxy"
+    bind = f"bind 127.0.0.1:443 ssl crt {web.host.certificates}/web.crt strict-sni"
+    web.file.write_text(f"frontend web\n  {bind}\n  use_backend x if {{ hdr(host) -i a.test new.test }}\n")
+    assert await web.report() == [
+        site("new.test", "new", "haproxy"),
+        site(BOTH, "current", "haproxy", certificate="web"),
+    ]
+
+
 async def test_haproxy_site_is_current_while_a_folder_still_has_its_old_file(
     web: WebHost, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
