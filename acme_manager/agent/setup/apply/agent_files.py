@@ -70,8 +70,7 @@ def write_agent_files(facts: HostFacts, plan: HostPlan) -> Sequence[str]:
     before = facts.config
     if before:
         forget_released_sites(before, plan.restoration.edits, desired.identity_without_sites)
-        for identity in plan.retirement.removed:
-            forget_removed_entry(before.common, identity)
+    _forget_removed_entries(before, plan)
     for path, text in desired.agent_files.items():
         places.write_own_file(path, text)
     after = HostFacts(places).config
@@ -82,7 +81,15 @@ def write_agent_files(facts: HostFacts, plan: HostPlan) -> Sequence[str]:
     _close_outdated_install_request(Journal(places), desired, before, after)
     if desired.undone:
         _restart_or_stop_agent(places, desired)
+        _forget_removed_entries(before, plan)  # a run that began with the old files may have stored them again
     return notices
+
+
+def _forget_removed_entries(before: AgentConfig | None, plan: HostPlan) -> None:
+    if before is None:
+        return
+    for identity in plan.retirement.removed:
+        forget_removed_entry(before.common, identity)
 
 
 def forget_removed_entry(common: CommonSection, identity: str) -> None:

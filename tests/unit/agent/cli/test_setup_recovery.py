@@ -10,7 +10,7 @@ import trio
 from acme_manager.agent.cli import setup_install
 from acme_manager.agent.cli.service_change import change_service
 from acme_manager.agent.cli.service_flags import ServiceChangeFlags
-from acme_manager.agent.setup.apply import runner
+from acme_manager.agent.setup.apply import agent_files, runner
 from acme_manager.agent.setup.desired.model import DesiredState
 from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.journal.store import Journal
@@ -76,6 +76,19 @@ def test_agent_forgets_the_certificate_of_an_undone_install_command(host):
     host.undo()
     assert not trio.run(open_state_file, common).entries
     assert "b.test.* remain, but are no longer renewed" in host.output
+
+
+def test_entry_that_a_running_agent_stores_during_an_undo_is_forgotten(host, monkeypatch):
+    assert host.install("b.test") == 0
+    common = host.places.load_config(pull_only=True).common
+
+    def finish_run_of_old_agent(*_arguments):
+        state_file = trio.run(open_state_file, common)
+        trio.run(state_file.mark_as_created_here, "b.test", Certificate(issuer="le", domain="b.test"))
+
+    monkeypatch.setattr(agent_files, "_restart_or_stop_agent", finish_run_of_old_agent)
+    host.undo()
+    assert not trio.run(open_state_file, common).entries
 
 
 def test_undo_keeps_an_edit_that_follows_a_kill(host):
