@@ -102,7 +102,7 @@ def _update_site_links(
     if not is_dry_run:
         write_site_links(changes)
     result.has_changed |= bool(changes)
-    result.linked_sites = list_linked_sites(facts.common, comparison, changes)
+    result.linked_sites = list_linked_sites(facts.common, comparison, facts.installed_names, changes)
 
 
 def _print_conclusion(result: SyncResult, *, has_work: bool, is_dry_run: bool) -> None:

@@ -272,3 +272,10 @@ async def use_templates(lab: Lab, machine: Machine) -> None:
     with expect_nothing_changed(lab, machine):
         assert not (await sync_as_script(machine, "--files-only"))["changed"]
         assert not (await sync_as_script(machine))["changed"]
+
+    disable_site(machine, TEMPLATED)  # for maintenance
+    assert (await sync_as_script(machine, "--files-only --prune"))["changed"]
+    machine.run(f"ln -s ../sites-available/{TEMPLATED} /etc/nginx/sites-enabled/; nginx -t; systemctl reload nginx")
+    result = await sync_as_script(machine, "--files-only")
+    assert {TEMPLATED: LINKS} in [linked_site["folders"] for linked_site in result["sites"]]
+    expect_current_certificates(lab, machine, TEMPLATED)

@@ -30,7 +30,11 @@ class LinkedSite:
 def plan_site_links(
     common: CommonSection, comparison: SiteComparison, names_by_identity: Mapping[str, Collection[str]]
 ) -> Mapping[Path, Path | None]:
-    """Return the target of each link that is missing or outdated. None removes the link of a removed certificate."""
+    """Return the target of each link that is missing or outdated. None removes a link whose file is gone.
+
+    The links of a removed certificate stay with its files, because a web server doesn't load if a site that is enabled
+    again names a missing file.
+    """
     if common.certificate_dir is None:
         return {}
     folder = common.certificate_dir / SITE_LINKS_FOLDER_NAME
@@ -41,23 +45,25 @@ def plan_site_links(
                 files = _list_linked_files(common, site.identity)
                 targets |= {folder / name / link_name: file for link_name, file in files.items()}
     present = {link: link.readlink() for link in folder.glob("*/*.pem") if link.is_symlink()}
-    renewed_files = {file for identity in names_by_identity for file in _list_linked_files(common, identity).values()}
-    changes: dict[Path, Path | None] = {link: None for link, file in present.items() if file not in renewed_files}
+    changes: dict[Path, Path | None] = {link: None for link in present if not link.exists()}
     changes |= {link: file for link, file in targets.items() if present.get(link) != file}
     return changes
 
 
 def list_linked_sites(
-    common: CommonSection, comparison: SiteComparison, changes: Mapping[Path, Path | None]
+    common: CommonSection, comparison: SiteComparison, identities: Collection[str], changes: Mapping[Path, Path | None]
 ) -> Sequence[LinkedSite]:
-    """Return the existing sites, with the links that they have once `changes` are written."""
+    """Return the existing sites, with their links to the installed certificates once `changes` are written."""
     if common.certificate_dir is None:
         return []
     folder = common.certificate_dir / SITE_LINKS_FOLDER_NAME
+    installed_keys = {get_certificate_paths(common, identity).key for identity in identities}
 
     def has_links(name: str) -> bool:
         link = folder / name / _KEY_LINK_NAME
-        return changes[link] is not None if link in changes else link.exists()
+        if link in changes:
+            return changes[link] is not None
+        return link.is_symlink() and link.readlink() in installed_keys
 
     return [
         LinkedSite(
