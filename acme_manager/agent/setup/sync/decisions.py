@@ -13,6 +13,9 @@ from acme_manager.domain.hosts.sync import ExaminedCertificate, ExaminedRemoval,
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 
 _NOT_CHECKED = NameResult(status=NameStatus.NOT_CHECKED)
+_MOVED_SITE_ADVICE = (
+    "If the site has moved, remove the site (in HAProxy, also its `crt` in `bind`). Then run this command again."
+)
 _PROXY_ADVICE = f"If a proxy or CDN is in front of this host, make it pass {ACME_CHALLENGE_PATH} on to the host."
 _PRUNE_ADVICE = f"run `{SYNC_COMMAND}` on a terminal, or add --prune"
 _ABSENT_ADVICE = (
@@ -127,8 +130,7 @@ class TaskReview:
             holders = format_truncated_name_list(other_holders)
             self._report_departed(departed, f"The name stays on the certificate, which {holders} also uses.")
         elif departed == self.task.names:
-            advice = f"{_PROXY_ADVICE} If the site has moved, remove the site. Then run this command again."
-            self._report_departed(departed, advice)
+            self._report_departed(departed, f"{_PROXY_ADVICE} {_MOVED_SITE_ADVICE}")
             self._postpone_order(departed[0])
         elif self._options.may_drop:
             notes = [f"{name} no longer points to this host: {checks.describe(name)}." for name in departed]
