@@ -116,7 +116,7 @@ def effective_limit_for_token(token: Token, default_limit: RequestLimit) -> Requ
 def counts_towards_weekly_limit(current: Certificate | None, requested: Certificate, at: datetime) -> bool:
     """Return True if an order counts towards its team's weekly order limit.
 
-    Renewals don't count, whoever orders them, since ACME clients order their own. An order that only drops names
+    Renewals by any caller don't count, because ACME clients order their own. An order that only drops names
     doesn't count either, because a dead name fails every renewal. That exception needs a version that is a week old, or
     has used a third of its lifetime. Otherwise a team could get an uncounted certificate for each name that it drops.
     """
