@@ -18,6 +18,10 @@ _MOVED_SITE_ADVICE = (
 )
 _PROXY_ADVICE = f"If a proxy or CDN is in front of this host, make it pass {ACME_CHALLENGE_PATH} on to the host."
 _PRUNE_ADVICE = f"run `{SYNC_COMMAND}` on a terminal, or add --prune"
+_DEPARTED_NAME_ADVICE = (
+    f"The next renewal may fail. {_PROXY_ADVICE} To drop the name, run `{SYNC_COMMAND}` on a terminal, or remove the "
+    "name from its site and add --prune."
+)
 _ABSENT_ADVICE = (
     "Once the name points here, run this command again. If the CA can validate the name anyway, or for a private "
     f"CA, run `{SYNC_COMMAND} --propose NAME`."
@@ -117,7 +121,10 @@ class TaskReview:
             self.task = attrs.evolve(task, notes=_describe_removal(examined), expects_deletion=not examined.keep_reason)
 
     def remove_absent_names(self, other_holders: Sequence[str] = ()) -> None:
-        """Keep the names that don't point to this host out of the order, because one such name fails the order."""
+        """Keep the names that don't point to this host out of the order, because one such name fails the order.
+
+        Only a person drops such a name from a certificate: the name may point to a maintenance page for an hour.
+        """
         checks = self._checks
         if not self._options.always_proposes:
             absent = checks.select(self.task.added_names, NameStatus.UNREACHABLE, NameStatus.NOT_ALLOWED)
@@ -132,13 +139,12 @@ class TaskReview:
         elif departed == self.task.names:
             self._report_departed(departed, f"{_PROXY_ADVICE} {_MOVED_SITE_ADVICE}")
             self._postpone_order(departed[0])
-        elif self._options.may_drop:
+        elif self._options.may_drop and self._options.is_attended:
             notes = [f"{name} no longer points to this host: {checks.describe(name)}." for name in departed]
             dropped = [*self.task.dropped_names, *departed]
             self.task = attrs.evolve(self.task, dropped_names=dropped, notes=[*self.task.notes, *notes])
         else:
-            advice = f"The next renewal may fail. {_PROXY_ADVICE} To drop the name, {_PRUNE_ADVICE}."
-            self._report_departed(departed, advice)
+            self._report_departed(departed, _DEPARTED_NAME_ADVICE)
             self._postpone_order(departed[0])
 
     def explain_unverified_names(self) -> str:

@@ -13,8 +13,9 @@ from acme_manager.domain.hosts.sync import ExaminedCertificate, ExaminedRemoval,
 
 APEX, WWW, SHOP = "example.com", "www.example.com", "shop.example.com"
 PERMITTED = ExaminedCertificate(needs_route=True)
-ON_TERMINAL = SyncOptions(may_drop=True)
+ON_TERMINAL = SyncOptions(may_drop=True, is_attended=True)
 WITH_YES = SyncOptions()
+WITH_YES_AND_PRUNE = SyncOptions(may_drop=True)
 
 
 def build_task(present=(), **fields) -> SyncTask:
@@ -63,8 +64,17 @@ def test_name_that_has_moved_away_is_dropped_after_a_confirmation() -> None:
     assert result.task.names == [WWW, SHOP]
 
 
-def test_yes_places_no_order_that_a_moved_name_would_fail() -> None:
-    result = review(build_task([APEX, WWW], added_names=[SHOP]), {APEX: NameStatus.ELSEWHERE}, options=WITH_YES)
+@pytest.mark.parametrize("status", [NameStatus.MISSING, NameStatus.ELSEWHERE])
+def test_prune_keeps_a_name_that_a_site_still_has(status) -> None:
+    result = review(build_task([APEX, WWW]), {APEX: status}, options=WITH_YES_AND_PRUNE)
+
+    assert (result.task.action, list_subjects(result)) == (SyncAction.KEEP, [APEX])
+    assert not result.notices[0].is_failure
+
+
+@pytest.mark.parametrize("options", [WITH_YES, WITH_YES_AND_PRUNE])
+def test_yes_places_no_order_that_a_moved_name_would_fail(options) -> None:
+    result = review(build_task([APEX, WWW], added_names=[SHOP]), {APEX: NameStatus.ELSEWHERE}, options=options)
 
     assert result.task.action is SyncAction.KEEP
     assert "--prune" in result.notices[0].message
@@ -137,7 +147,7 @@ def test_no_combination_drops_without_consent_or_orders_a_name_that_must_fail() 
         )
         statuses = {name: generator.choice([NameStatus.REACHES_HOST, *NameStatus]) for name in names}
         unrouted = generator.sample(names, generator.randint(0, 1))
-        options = SyncOptions(may_drop=generator.random() < 0.5)
+        options = generator.choice([ON_TERMINAL, WITH_YES, WITH_YES_AND_PRUNE])
         examined = ExaminedCertificate(needs_route=True, other_holders=generator.choice([(), (), ("the host web-2",)]))
 
         result = review(task, statuses, options=options, examined=examined, unrouted=unrouted)
@@ -146,6 +156,8 @@ def test_no_combination_drops_without_consent_or_orders_a_name_that_must_fail() 
         case = (task, statuses, unrouted, options, examined, decided)
         if not options.may_drop or examined.other_holders:
             assert not decided.dropped_names, case
+        if options is not ON_TERMINAL:
+            assert set(decided.dropped_names) <= set(task.dropped_names), case
         if present:
             assert decided.names, case
         if decided.needs_order and not decided.confirmation_reason:
