@@ -22,7 +22,8 @@ from acme_manager.agent.setup.enrollment.enroller import HostEnroller
 from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.installation.agent_service import require_root_agent
-from acme_manager.agent.setup.site_observation import compare_host_sites
+from acme_manager.agent.setup.left_out import list_left_out_names
+from acme_manager.agent.setup.site_observation import compare_host_sites, record_site_history
 from acme_manager.agent.setup.sync.links import list_linked_sites, plan_site_links, write_site_links
 from acme_manager.agent.setup.sync.model import SyncOptions, TaskResult, TaskState
 from acme_manager.agent.setup.sync.open_requests import close_interrupted_requests
@@ -102,6 +103,7 @@ def _update_site_links(
     print_lines(f"Link {link} to {target}" if target else f"Remove {link}" for link, target in changes.items())
     if not is_dry_run:
         write_site_links(changes)
+        record_site_history(facts, list_left_out_names(facts))
     result.has_changed |= bool(changes)
     result.linked_sites = list_linked_sites(facts.common, comparison, facts.installed_names, changes)
 

@@ -10,6 +10,7 @@ import structlog
 import trio
 from msgspec.structs import replace
 
+from acme_manager.agent.files.layout import SITE_CERTIFICATE_LINK_NAME, SITE_LINKS_FOLDER_NAME
 from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.sites.records import read_originals
 from acme_manager.agent.setup.web_servers.change import WebServerDriver
@@ -19,6 +20,7 @@ from acme_manager.agent.site_changes.certificates import CertificateFileReader, 
 from acme_manager.agent.site_changes.comparison import compare_sites
 from acme_manager.agent.site_changes.history import add_to_history, is_history_damaged, load_history, update_history
 from acme_manager.agent.site_changes.model import HostBlocks, ManagedCertificate, SiteBlock, SiteComparison, SiteSource
+from acme_manager.agent.site_changes.names import select_site_names
 from acme_manager.agent.state.state_file import open_state_file
 from acme_manager.agent.verification.evidence_store import EvidenceStore
 from acme_manager.agent.web_config.files import ConfigFiles
@@ -56,7 +58,11 @@ def record_site_history(facts: HostFacts, left_out_names: Collection[str]) -> No
         folder = facts.places.get_certificate_dir()
         if facts.places.config.exists() and folder.is_dir():
             host, certificates, reader = _read_host(facts)
-            blocks = [*_list_former_blocks(facts, host, certificates, reader), *host.blocks]
+            blocks = [
+                *_list_former_blocks(facts, host, certificates, reader),
+                *_list_linked_blocks(folder, host, reader),
+                *host.blocks,
+            ]
             update_history(folder, blocks, {certificate.identity for certificate in certificates}, left_out_names)
     except (AcmeManagerError, OSError) as error:
         _log.warning(
@@ -94,6 +100,20 @@ def _list_former_blocks(
             used = [file for file in files if str(file.path) in change.result.certificates]
             names = sorted(change.result.names)
             yield SiteBlock(source=source, file=change.result.block.path, names=names, has_tls=True, certificates=used)
+
+
+def _list_linked_blocks(folder: Path, host: HostBlocks, reader: CertificateFileReader) -> Iterator[SiteBlock]:
+    """Yield the sites that have links from `sync --files-only`, as if their templates already named these links."""
+    for block in host.blocks:
+        if block.identities:
+            continue
+        links = [
+            folder / SITE_LINKS_FOLDER_NAME / name / SITE_CERTIFICATE_LINK_NAME
+            for name in select_site_names(block.names)
+        ]
+        files = [reader.describe(link, Path(block.source.main_file)) for link in links if link.is_symlink()]
+        if files:
+            yield replace(block, certificates=files)
 
 
 def _read_web_servers(facts: HostFacts, reader: CertificateFileReader) -> HostBlocks:

@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from scripts.support.markdown_pages import blocks
-from tests.integration.machines import Machine
+from tests.integration.machines import SETTLE_TIMEOUT_SECONDS, Machine
 from tests.integration.migration.lab import ZONE, Lab, open_lab, run_on
 from tests.integration.migration.site_owner import (
     EXIT_INCOMPLETE,
@@ -33,6 +33,7 @@ from tests.integration.migration.site_owner import (
     set_up_certbot_site,
     sync_as_script,
 )
+from tests.integration.site import eventually
 from tests.support import closing_check
 from tests.support.manual import output_matches, steps
 from tests.support.namespace_hosts import why_no_hosts
@@ -275,3 +276,16 @@ async def use_templates(lab: Lab, machine: Machine) -> None:
     with expect_nothing_changed(lab, machine):
         assert not (await sync_as_script(machine, "--files-only"))["changed"]
         assert not (await sync_as_script(machine))["changed"]
+
+    disable_site(machine, TEMPLATED)  # for maintenance
+    assert (await sync_as_script(machine, "--files-only --prune"))["changed"]
+    machine.run(f"ln -s ../sites-available/{TEMPLATED} /etc/nginx/sites-enabled/; nginx -t; systemctl reload nginx")
+    result = await sync_as_script(machine, "--files-only")
+    assert {TEMPLATED: LINKS} in [linked_site["folders"] for linked_site in result["sites"]]
+    machine.run("systemctl reload nginx")
+    serial = int(find_certificate(lab, TEMPLATED)["serial"], 16)
+
+    async def is_served() -> bool:
+        return serial in observe(lab, machine, TEMPLATED).read_serials().values()
+
+    await eventually(is_served, SETTLE_TIMEOUT_SECONDS)

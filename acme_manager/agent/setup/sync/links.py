@@ -9,12 +9,11 @@ from pathlib import Path
 import attrs
 
 from acme_manager.agent.config.model import CertificateFileFormat, CommonSection
-from acme_manager.agent.files.layout import get_certificate_paths
+from acme_manager.agent.files.layout import SITE_CERTIFICATE_LINK_NAME, SITE_LINKS_FOLDER_NAME, get_certificate_paths
 from acme_manager.agent.site_changes.model import SiteComparison
 from acme_manager.domain.certificates.wildcards import is_name_covered
 from acme_manager.domain.hosts.sites import SiteStatus
 
-SITE_LINKS_FOLDER_NAME = "sites"
 _KEY_LINK_NAME = "privkey.pem"
 
 
@@ -96,7 +95,7 @@ def _list_linked_files(common: CommonSection, identity: str) -> Mapping[str, Pat
     paths = get_certificate_paths(common, identity)
     fullchain = paths.formats.get(CertificateFileFormat.FULLCHAIN)
     files = {
-        "fullchain.pem": fullchain if fullchain and fullchain.exists() else paths.certificate,
+        SITE_CERTIFICATE_LINK_NAME: fullchain if fullchain and fullchain.exists() else paths.certificate,
         _KEY_LINK_NAME: paths.key,
         "combined.pem": paths.formats.get(CertificateFileFormat.COMBINED),
     }

@@ -196,3 +196,12 @@ def test_journal_shows_a_site_that_was_removed_before_the_host_had_a_history(hos
     get_history_path(host.folder).unlink()
     record_site_history(facts, ())
     assert summarize_changes(host.compare()) == ["a unused"]
+
+
+def test_linked_site_counts_as_removed_although_it_has_never_named_its_links(host: Host) -> None:
+    host.configure("nginx", "server { listen 80; server_name a.test www.a.test; }")
+    (host.folder / "sites/a.test").mkdir(parents=True)
+    (host.folder / "sites/a.test/fullchain.pem").symlink_to("../../a.crt")
+    host.record()
+    host.configure("nginx", "")
+    assert summarize_changes(host.compare()) == ["a unused"]

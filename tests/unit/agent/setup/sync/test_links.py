@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from acme_manager.agent.config.model import CommonSection
-from acme_manager.agent.setup.sync.links import SITE_LINKS_FOLDER_NAME, plan_site_links
+from acme_manager.agent.files.layout import SITE_LINKS_FOLDER_NAME
+from acme_manager.agent.setup.sync.links import plan_site_links
 from acme_manager.agent.site_changes.model import SiteComparison
 
 
