@@ -83,6 +83,7 @@ async def test_certificates_follow_the_sites_with_one_command(tmp_path: Path) ->
                 await restore_old_site_file(lab, first)
             await try_to_get_name_of_other_host(lab, first, second)
             await move_site(lab, first, second)
+            await sync_while_nginx_is_stopped(lab, second)
             await rebuild_and_retire(lab, second)
             await use_templates(lab, first)
             await renew_and_wait(lab, first, [MAIN, TEMPLATED])
@@ -226,6 +227,16 @@ async def move_site(lab: Lab, old: Machine, new: Machine) -> None:
         assert find_certificate(lab, SHOP)["serial"] == serial
         await renew_and_wait(lab, new, [SHOP])
     await closing_check.run_now()
+
+
+async def sync_while_nginx_is_stopped(lab: Lab, machine: Machine) -> None:
+    machine.run("systemctl stop nginx")
+    with expect_nothing_changed(lab, machine):
+        for arguments in ("", "--files-only"):
+            result = await sync_as_script(machine, arguments, exit_code=EXIT_INCOMPLETE)
+            (notice,) = result["notices"]
+            assert notice["message"].startswith("nginx is not running")
+    machine.run("systemctl start nginx")  # fails if the relay has taken port 80
 
 
 async def rebuild_and_retire(lab: Lab, machine: Machine) -> None:

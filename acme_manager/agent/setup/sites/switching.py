@@ -126,7 +126,7 @@ def plan_site_switch(
         return plan
     if options.keeps_site_files:
         return replace(plan, hook=build_reload_hook(server))
-    if SYSTEMD_RUNTIME_DIR.is_dir() and not server.is_running:
+    if is_web_server_stopped(server):
         raise Conflict(f"{facts.name} is not running: start it, and run the install command again")
     try:
         change = _plan_web_server_change(server, new, earlier_on_server)
@@ -151,6 +151,11 @@ def plan_site_switch(
         plan = replace(plan, replaced_hook=enrolled.hook)
     check = "" if agent_verifies_sites else change.check
     return replace(plan, change=change, hook=hook, check=check, displaced_files=displaced, notes=notes)
+
+
+def is_web_server_stopped(server: WebServerDriver) -> bool:
+    """Return True if a web server is not running on a host with systemd, which then can't reload that web server."""
+    return SYSTEMD_RUNTIME_DIR.is_dir() and not server.is_running
 
 
 def render_agent_configs(places: AgentInstallation, plans: Sequence[SiteSwitch]) -> AgentConfigs:

@@ -15,6 +15,7 @@ from acme_manager.agent.setup.enrollment.enroller import HostEnroller
 from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.left_out import list_left_out_names
 from acme_manager.agent.setup.site_observation import compare_host_sites
+from acme_manager.agent.setup.sites.switching import is_web_server_stopped
 from acme_manager.agent.setup.sync.candidates import CandidateBuilder, build_sync_proposal
 from acme_manager.agent.setup.sync.decisions import NameChecks, TaskReview
 from acme_manager.agent.setup.sync.model import SyncAction, SyncNotice, SyncOptions, SyncPlan, SyncTask
@@ -60,10 +61,12 @@ def plan_sync(facts: HostFacts, host: HostEnroller, candidates: CandidateBuilder
     tasks = [review.task for review in reviews if review.task.action is not SyncAction.KEEP]
     if tasks:
         _require_certificate_files(comparison, options)
+    tasks, stopped_server_notices = _omit_tasks_of_stopped_web_servers(facts, tasks, options)
     return SyncPlan(
         tasks=tasks,
         notices=[
             *(notice for review in reviews for notice in review.notices),
+            *stopped_server_notices,
             *describe_unchanged_sites(comparison, options),
         ],
         owner=examination.owner,
@@ -95,6 +98,29 @@ def _require_certificate_files(comparison: SiteComparison, options: SyncOptions)
                 f"the web server can't load the site in {site.file}, because {missing[0]} does not exist. For a new "
                 f"site, {advice}. Then run this command again"
             )
+
+
+def _omit_tasks_of_stopped_web_servers(
+    facts: HostFacts, tasks: list[SyncTask], options: SyncOptions
+) -> tuple[list[SyncTask], Sequence[SyncNotice]]:
+    """Return the tasks that neither edit a stopped web server's sites nor need their routes, and notices for the rest.
+
+    The routes of a stopped web server look lost. The relay would take port 80, and keep the web server from starting.
+    """
+    notices = []
+    for name, server in facts.web_servers.installed.items():
+        affected = [
+            task
+            for task in tasks
+            if not task.is_unused
+            and (task.needs_route or not options.keeps_site_files)
+            and any(site.web_server == name for site in task.sites)
+        ]
+        if affected and is_web_server_stopped(server):
+            message = f"{server.kind.name} is not running. Start {server.kind.name}, and run this command again."
+            notices.append(SyncNotice(subjects=[task.title for task in affected], message=message, is_failure=True))
+            tasks = [task for task in tasks if task not in affected]
+    return tasks, notices
 
 
 def _check_names(facts: HostFacts, host: HostEnroller, names: Collection[str]) -> NameChecks:
