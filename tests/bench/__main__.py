@@ -55,7 +55,10 @@ _PUBLISHED = (
     "sites",
     "agent",
     "agents",
+    "sync",
     "connections",
+    "endpoints",
+    "renewal-tests",
 )
 _GROUPS = {"published": _PUBLISHED, "all": tuple(_BENCHES)}
 _GROUP_HELP = {"published": "the benchmarks of docs/internals/performance.md", "all": "every benchmark (default)"}
