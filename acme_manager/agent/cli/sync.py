@@ -42,7 +42,6 @@ def main(invocation: ParsedCommandLine) -> int:
     options = SyncOptions(
         site_names=[normalize_name(name) for name in names],
         may_drop=flags.prune or not flags.yes,
-        is_attended=not flags.yes,
         redirects_to_https=not flags.no_redirect,
         keeps_site_files=flags.files_only,
         always_proposes=flags.propose,

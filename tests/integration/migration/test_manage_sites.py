@@ -183,12 +183,13 @@ async def restore_old_site_file(lab: Lab, machine: Machine) -> None:
         assert find_certificate(lab, SHOP)["names"] == [SHOP]
         assert (await sync_as_script(machine))["changed"]
         await renew_and_wait(lab, machine, [SHOP, extra])
-    await point_name(lab, extra, None)  # the customer gives the name up, and nobody edits the site
+    await point_name(lab, extra, None)  # the customer gives the name up
     with expect_nothing_changed(lab, machine):
         result = await sync_as_script(machine, "--prune")
     assert [notice["subjects"] for notice in result["notices"]] == [[extra]], result
-    await trio.to_thread.run_sync(machine.run_on_terminal, SYNC, abandon_on_cancel=True)
-    assert find_certificate(lab, SHOP)["names"] == [SHOP]
+    set_site_names(machine, SHOP, SHOP)
+    result = await sync_as_script(machine, "--prune")
+    assert [item["dropped_names"] for item in result["certificates"]] == [[extra]], result
     assert "autorenew = False" in machine.file(f"/etc/letsencrypt/renewal/{SHOP}.conf").read_text()
 
 

@@ -17,7 +17,6 @@ class SyncOptions:
 
     site_names: Sequence[str] = ()
     may_drop: bool = False  # the names and certificates of removed sites
-    is_attended: bool = False  # a person on this host confirms the plan
     redirects_to_https: bool = True
     keeps_site_files: bool = False
     always_proposes: bool = False  # also if the host's permission would do, or if a name points elsewhere

@@ -3,24 +3,30 @@
 from __future__ import annotations
 
 import random
+from pathlib import Path
 
 import pytest
 
 from acme_manager.agent.server.client import HostEnrollment
 from acme_manager.agent.setup.sync.decisions import NameChecks, TaskReview
 from acme_manager.agent.setup.sync.model import SyncAction, SyncOptions, SyncTask
+from acme_manager.agent.site_changes.model import ComparedSite
+from acme_manager.domain.hosts.sites import SiteStatus
 from acme_manager.domain.hosts.sync import ExaminedCertificate, ExaminedRemoval, NameResult, NameStatus
 
 APEX, WWW, SHOP = "example.com", "www.example.com", "shop.example.com"
 PERMITTED = ExaminedCertificate(needs_route=True)
-ON_TERMINAL = SyncOptions(may_drop=True, is_attended=True)
+ON_TERMINAL = SyncOptions(may_drop=True)
 WITH_YES = SyncOptions()
-WITH_YES_AND_PRUNE = SyncOptions(may_drop=True)
 
 
 def build_task(present=(), **fields) -> SyncTask:
     installed = HostEnrollment(owner="web", names=present, entry={}, token="", uid="uid") if present else None
     return SyncTask(identity="public/example.com" if present else "", installed=installed, **fields)
+
+
+def build_site(*names: str) -> ComparedSite:
+    return ComparedSite(web_server="nginx", names=names, file=Path("site"), status=SiteStatus.CURRENT)
 
 
 def review(task, statuses=None, *, options=ON_TERMINAL, examined=PERMITTED, unrouted=()) -> TaskReview:
@@ -58,23 +64,29 @@ def test_lost_route_is_repaired_and_drops_no_name() -> None:
     assert (result.task.action, result.task.names) == (SyncAction.REPAIR, [APEX, WWW])
 
 
-def test_name_that_has_moved_away_is_dropped_after_a_confirmation() -> None:
-    result = review(build_task([APEX, WWW], added_names=[SHOP]), {APEX: NameStatus.ELSEWHERE})
+def test_name_that_has_moved_away_holds_back_no_added_name_after_a_confirmation() -> None:
+    task = build_task([APEX, WWW], added_names=[SHOP], sites=[build_site(APEX, WWW, SHOP)])
+    result = review(task, {APEX: NameStatus.ELSEWHERE})
 
     assert result.task.names == [WWW, SHOP]
 
 
 @pytest.mark.parametrize("status", [NameStatus.MISSING, NameStatus.ELSEWHERE])
-def test_prune_keeps_a_name_that_a_site_still_has(status) -> None:
-    result = review(build_task([APEX, WWW]), {APEX: status}, options=WITH_YES_AND_PRUNE)
+def test_name_that_a_site_still_has_is_not_dropped_only_because_of_dns(status) -> None:
+    result = review(build_task([APEX, WWW], sites=[build_site(APEX, WWW)]), {APEX: status})
 
     assert (result.task.action, list_subjects(result)) == (SyncAction.KEEP, [APEX])
     assert not result.notices[0].is_failure
 
 
-@pytest.mark.parametrize("options", [WITH_YES, WITH_YES_AND_PRUNE])
-def test_yes_places_no_order_that_a_moved_name_would_fail(options) -> None:
-    result = review(build_task([APEX, WWW], added_names=[SHOP]), {APEX: NameStatus.ELSEWHERE}, options=options)
+def test_moved_name_is_dropped_once_the_default_site_no_longer_lists_the_name() -> None:
+    result = review(build_task([APEX, WWW], sites=[build_site(WWW)]), {APEX: NameStatus.ELSEWHERE})
+
+    assert result.task.names == [WWW]
+
+
+def test_yes_places_no_order_that_a_moved_name_would_fail() -> None:
+    result = review(build_task([APEX, WWW], added_names=[SHOP]), {APEX: NameStatus.ELSEWHERE}, options=WITH_YES)
 
     assert result.task.action is SyncAction.KEEP
     assert "--prune" in result.notices[0].message
@@ -142,12 +154,13 @@ def test_no_combination_drops_without_consent_or_orders_a_name_that_must_fail() 
         absent = [name for name in names if name not in present]
         task = build_task(
             present,
+            sites=[build_site(*names)],
             added_names=generator.sample(absent, generator.randint(0 if present else 1, 2)),
             dropped_names=generator.sample(present, generator.randint(0, max(len(present) - 1, 0))),
         )
         statuses = {name: generator.choice([NameStatus.REACHES_HOST, *NameStatus]) for name in names}
         unrouted = generator.sample(names, generator.randint(0, 1))
-        options = generator.choice([ON_TERMINAL, WITH_YES, WITH_YES_AND_PRUNE])
+        options = generator.choice([ON_TERMINAL, WITH_YES])
         examined = ExaminedCertificate(needs_route=True, other_holders=generator.choice([(), (), ("the host web-2",)]))
 
         result = review(task, statuses, options=options, examined=examined, unrouted=unrouted)
@@ -156,8 +169,8 @@ def test_no_combination_drops_without_consent_or_orders_a_name_that_must_fail() 
         case = (task, statuses, unrouted, options, examined, decided)
         if not options.may_drop or examined.other_holders:
             assert not decided.dropped_names, case
-        if options is not ON_TERMINAL:
-            assert set(decided.dropped_names) <= set(task.dropped_names), case
+        if not (decided.added_names or task.dropped_names):
+            assert not decided.dropped_names, case
         if present:
             assert decided.names, case
         if decided.needs_order and not decided.confirmation_reason:
