@@ -32,6 +32,7 @@ from tests.support.program import find_program
 pytestmark = pytest.mark.starts_first
 
 NEW_APACHE_NAME = f"docs.{ZONE}"
+RENAMED_APACHE_NAME = f"handbook.{ZONE}"
 NEW_HAPROXY_NAME = f"status.{ZONE}"
 
 
@@ -50,7 +51,7 @@ async def test_certificates_follow_the_sites_of_apache_and_haproxy(tmp_path: Pat
 
 
 async def edit_apache_sites(lab: Lab, machine: Machine) -> None:
-    """Add a site, add and remove a name of certbot's former site, and remove the new site."""
+    """Add a site, add and remove a name of certbot's former site, remove the new site, and rename the default site."""
     alias = f"www.{APACHE_NAME}"
     await lab.publish(machine, APACHE_NAME, alias, NEW_APACHE_NAME)
     await run_on(machine, SET_UP_APACHE)
@@ -87,6 +88,13 @@ systemctl reload apache2
         assert frozenset([NEW_APACHE_NAME]) not in list_certificates(lab)
         expect_current_certificates(lab, machine, APACHE_NAME)
         assert not (await sync_as_script(machine, "--prune"))["changed"]
+
+    await lab.publish(machine, RENAMED_APACHE_NAME)
+    rename = f"s/ServerName {APACHE_NAME}/ServerName {RENAMED_APACHE_NAME}/"
+    await run_on(machine, f"sed -i '{rename}' /etc/apache2/sites-available/wiki*.conf; systemctl reload apache2")
+    await sync_as_script(machine, "--prune")
+    expect_current_certificates(lab, machine, RENAMED_APACHE_NAME)
+    assert frozenset([APACHE_NAME]) not in list_certificates(lab)
 
 
 async def edit_haproxy_sites(lab: Lab, machine: Machine) -> None:

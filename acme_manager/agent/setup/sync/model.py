@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import enum
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 import attrs
 
@@ -109,6 +109,7 @@ class SyncPlan:
     owner: str = ""
     issuer: str = ""
     requested_names: Sequence[str] = ()  # that are proposed because of --propose, in this command or an earlier one
+    retired_names: Collection[str] = ()  # of removed sites, for which a default site may still send the old certificate
     uses_port_80: bool = False  # the tasks need the relay there, because no web server listens on that port
 
     @property

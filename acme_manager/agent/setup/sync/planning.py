@@ -21,7 +21,7 @@ from acme_manager.agent.setup.sync.decisions import NameChecks, TaskReview
 from acme_manager.agent.setup.sync.model import SyncAction, SyncNotice, SyncOptions, SyncPlan, SyncTask
 from acme_manager.agent.setup.sync.name_verification import verify_names
 from acme_manager.agent.setup.sync.open_requests import list_requested_names
-from acme_manager.agent.setup.sync.tasks import describe_unchanged_sites, list_tasks
+from acme_manager.agent.setup.sync.tasks import describe_unchanged_sites, list_retired_names, list_tasks
 from acme_manager.agent.site_changes.blocks import HAPROXY
 from acme_manager.agent.site_changes.model import SiteComparison
 from acme_manager.agent.web_config.files import ConfigFiles
@@ -72,6 +72,7 @@ def plan_sync(facts: HostFacts, host: HostEnroller, candidates: CandidateBuilder
         owner=examination.owner,
         issuer=examination.issuer,
         requested_names=sorted(requested_names),
+        retired_names=list_retired_names(comparison),
         uses_port_80=any(task.needs_route for task in tasks) and facts.web_servers.on_port_80 is None,
     )
 

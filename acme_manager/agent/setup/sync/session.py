@@ -186,7 +186,7 @@ class SyncSession(ServerSession):
         order = CertificateOrder(
             selection=selection,
             candidate=candidate,
-            dropped_names={*task.dropped_names, *task.names}.difference(selection.names),
+            dropped_names={*task.dropped_names, *task.names, *self._plan.retired_names}.difference(selection.names),
             may_use_port_80=self._plan.uses_port_80,
             is_repeated=key in self.request.results,
         )

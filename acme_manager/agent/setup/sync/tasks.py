@@ -57,6 +57,18 @@ def list_tasks(
     return tasks
 
 
+def list_retired_names(comparison: SiteComparison) -> Collection[str]:
+    """Return the exact names of the certificates without sites, unless a site with another certificate has the name."""
+    site_names = {name for site in comparison.sites if site.status is not SiteStatus.REMOVED for name in site.names}
+    return {
+        name
+        for site in comparison.sites
+        if site.status is SiteStatus.REMOVED
+        for name in site.names
+        if "*" not in name and not is_name_covered(site_names, name)
+    }
+
+
 def describe_unchanged_sites(comparison: SiteComparison, options: SyncOptions) -> Iterator[SyncNotice]:
     """Yield the sites that stay as they are until a person names or edits them, and what could not be read."""
     for status, message in _UNCHANGED_SITE_MESSAGES.items():

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from acme_manager.agent.server.client import HostEnrollment
 from acme_manager.agent.setup.sync.model import SyncAction, SyncOptions
-from acme_manager.agent.setup.sync.tasks import describe_unchanged_sites, list_tasks
+from acme_manager.agent.setup.sync.tasks import describe_unchanged_sites, list_retired_names, list_tasks
 from acme_manager.agent.site_changes.model import CertificateChange, ComparedSite, ManagedCertificate, SiteComparison
 from acme_manager.common.errors import NotFound
 from acme_manager.domain.hosts.sites import SiteStatus
@@ -56,6 +56,12 @@ def test_site_names_limit_the_plan_also_within_one_certificate() -> None:
     assert summarize(comparison, site_names=[NEW]) == [(SyncAction.ORDER, [NEW])]
     assert summarize(comparison, site_names=[WWW]) == [(SyncAction.UPDATE, [APEX, SHOP, WWW])]
     assert summarize(comparison, site_names=[SHOP]) == [(SyncAction.UPDATE, [APEX])]
+
+
+def test_retired_names_are_those_that_no_site_has_now() -> None:
+    removed = build_site(APEX, SHOP, "*.example.com", status=SiteStatus.REMOVED)
+
+    assert list_retired_names(compare(removed, build_site(SHOP, identity="public/other"))) == {APEX}
 
 
 def test_unknown_site_name_is_refused() -> None:
