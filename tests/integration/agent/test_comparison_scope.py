@@ -69,7 +69,7 @@ class Host:
     def list_compared_names(self, *further_edits):
         plan = nginx.WEB_SERVER.plan_change(self.new)
         plan = replace(plan, edits=[*plan.edits, *further_edits])
-        return {outcome.name for outcome in select_outcomes_to_compare(nginx.WEB_SERVER, plan)}
+        return {outcome.name for outcome in select_outcomes_to_compare(nginx.WEB_SERVER, plan, [self.new.file])}
 
     def install(self, old_lines="", new_lines=""):
         """Install the certificate, with an editor that also replaces some lines."""
@@ -96,6 +96,11 @@ def host(tmp_path, monkeypatch):
 
 def test_edited_file_and_a_sample_of_the_other_sites_are_compared(host):
     assert host.list_compared_names() == {UNKNOWN_NAME, NAME, NEIGHBOR_NAME, *OTHER_NAMES[:SAMPLED_NAMES_PER_ADDRESS]}
+    assert [outcome.name for outcome in host.install().confirmed] == [NAME]
+
+
+def test_site_that_already_names_the_new_file_is_verified_outside_the_sample(host):
+    host.install()
     assert [outcome.name for outcome in host.install().confirmed] == [NAME]
 
 

@@ -62,8 +62,11 @@ class WebServerTransaction:
         """
         self.server.require_safe_to_run(self.change.edits)
         listening = list_listening_addresses(self.server.process_names)
+        outcomes = self.change.outcomes
+        if not self.compares_all_sites:
+            outcomes = select_outcomes_to_compare(self.server, self.change, frozenset(self.new_files))
         comparison = SiteComparison(
-            self.change.outcomes if self.compares_all_sites else select_outcomes_to_compare(self.server, self.change),
+            outcomes,
             listening,
             self.trust,
             self.interruption,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections import Counter, defaultdict
 from collections.abc import Collection, Sequence
+from pathlib import Path
 
 from acme_manager.agent.setup.web_servers import nginx
 from acme_manager.agent.setup.web_servers.change import ConfigFileEdit, WebServerConfigChange, WebServerDriver
@@ -15,9 +16,12 @@ from acme_manager.agent.web_config.model import ServerSites
 SAMPLED_NAMES_PER_ADDRESS = 8  # of the other sites; they show an effect on the whole address, as of a `listen` option
 
 
-def select_outcomes_to_compare(server: WebServerDriver, change: WebServerConfigChange) -> Sequence[NameOutcome]:
+def select_outcomes_to_compare(
+    server: WebServerDriver, change: WebServerConfigChange, new_files: Collection[Path]
+) -> Sequence[NameOutcome]:
     """Return the outcomes that a change inside some sites can affect, and a sample of the others; if in doubt, all.
 
+    A name that gets one of the `new_files` is affected also without an edit, because the file's content is new.
     Only in nginx does a site with the exact name always precede the patterns of an edited site.
     """
     changes_default = any(outcome.name == UNKNOWN_NAME and _is_changing(outcome) for outcome in change.outcomes)
@@ -30,7 +34,8 @@ def select_outcomes_to_compare(server: WebServerDriver, change: WebServerConfigC
     selected = []
     sample_sizes = Counter[Address]()
     for outcome in change.outcomes:
-        if outcome.name in edited_names or not outcome.has_own_site or _is_changing(outcome):
+        gets_new_file = any(certificate.path in new_files for certificate in outcome.after)
+        if gets_new_file or outcome.name in edited_names or not outcome.has_own_site or _is_changing(outcome):
             selected.append(outcome)
         elif sample_sizes[outcome.address] < SAMPLED_NAMES_PER_ADDRESS:
             selected.append(outcome)
