@@ -174,7 +174,8 @@ class NamePlanner:
         if uncovered and not overrides_wildcard:  # those names would keep a certificate that is being retired
             raise WebServerRefused(
                 f"one site serves {claimed[0]} together with {', '.join(uncovered)}, which this certificate lacks: add "
-                f"those names to the certificate, or move them to a separate site in {site.block.path}"
+                f"those names to the certificate, move them to a separate site in {site.block.path}, or remove them "
+                "from the site if they are retired"
             )
         kept = filter(new.match, unlisted)  # a wildcard in the copy would take these names
         return SiteEdit(site=site, site_names=[*remaining, *kept], copy_names=names, previous=previous)
