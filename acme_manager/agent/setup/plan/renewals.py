@@ -65,7 +65,10 @@ def plan_renewals(facts: HostFacts, desired: DesiredState, remaining: Sequence[C
 
 
 def _list_read_files(facts: HostFacts, desired: DesiredState, stopped_files: Collection[str]) -> Sequence[str]:
-    """Return the stopped renewals whose files a service reads, unless this command replaces their certificate."""
+    """Return the stopped renewals whose files a service reads, unless this command replaces their certificate.
+
+    An incomplete search, as after a typo in a site, resumes nothing, because no later command would stop the renewal.
+    """
     still_stopped = set(filter(facts.is_renewal_stopped, stopped_files))
     if not still_stopped or facts.config is None:
         return []
@@ -75,5 +78,5 @@ def _list_read_files(facts: HostFacts, desired: DesiredState, stopped_files: Col
         for certificate in facts.client_certificates
         if certificate.renewal_file in still_stopped
         and not any(is_name_covered(new_names, name) for name in certificate.names)
-        and facts.find_readers(certificate).may_be_in_use
+        and facts.find_readers(certificate).references
     ]

@@ -258,6 +258,12 @@ PORT_80 = (RelaySocket.PUBLIC,)
             id="read again",
         ),
         pytest.param(
+            Facts(changes=(STOP,), client_certificates=(STOPPED,), is_search_complete=False),
+            DesiredState(),
+            "",
+            id="incomplete search",
+        ),
+        pytest.param(
             Facts(changes=(INSTALL,), client_certificates=(STOPPED,), read_files=(OLD_FILE,)),
             DesiredState(),
             "",
