@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 
 import attrs
 
+from acme_manager.agent.files.layout import SITE_LINKS_FOLDER_NAME
 from acme_manager.agent.server.client import HostEnrollment
 from acme_manager.agent.setup.sync.model import SyncNotice, SyncOptions, SyncTask
 from acme_manager.agent.site_changes.model import CertificateChange, ComparedSite, ManagedCertificate, SiteComparison
@@ -85,6 +86,13 @@ def describe_unchanged_sites(comparison: SiteComparison, options: SyncOptions) -
                 f"the name. Add the name to the TLS block in {site.file}, and reload the web server."
             )
             yield SyncNotice(subjects=site.names_without_tls, message=message)
+        has_wrong_files = site.status is SiteStatus.OTHER_FILES and site.uncovered_names
+        if options.keeps_site_files and has_wrong_files and is_selected:
+            message = (
+                f"gets a certificate for other names, because {site.file} names that certificate's files. Make the "
+                f"template name the links in the folder {SITE_LINKS_FOLDER_NAME}/NAME, and reload the web server."
+            )
+            yield SyncNotice(subjects=site.uncovered_names, message=message)
     for error in comparison.read_errors:
         message = f"Not all sites could be read, so nothing is dropped: {error}"
         yield SyncNotice(subjects=(), message=message, is_failure=True)

@@ -114,3 +114,13 @@ def test_name_that_the_tls_block_lacks_is_reported_with_the_file() -> None:
     assert "Add the name to the TLS block in /etc/apache2/site-le-ssl.conf" in notice.message
     assert list(describe_unchanged_sites(comparison, SyncOptions(site_names=[APEX]))) == [notice]
     assert not list(describe_unchanged_sites(comparison, SyncOptions(site_names=[SHOP])))
+
+
+def test_files_only_reports_a_site_that_names_the_files_of_another_certificate() -> None:
+    site = replace(build_site(WWW, status=SiteStatus.OTHER_FILES), uncovered_names=[WWW])
+    comparison = SiteComparison(sites=[site], changes=[])
+
+    (notice,) = describe_unchanged_sites(comparison, SyncOptions(keeps_site_files=True))
+
+    assert (notice.subjects, notice.is_failure) == ([WWW], False)
+    assert not list(describe_unchanged_sites(comparison, SyncOptions()))
