@@ -9,7 +9,7 @@ import attrs
 from cryptography import x509
 
 from tests.integration.install.certificates import issue_old_certificate
-from tests.integration.install.host import Host
+from tests.integration.install.host import Host, build_stop_script
 from tests.integration.install.scenarios import OldCertificate
 
 HTTP_PORT = 80
@@ -157,7 +157,7 @@ class SiteFiles:
         """Start or restart the web server. Unlike a reload, a restart leaves no worker with the old configuration."""
         exit_code, output = await self._host.run(f"""
 if [ -e /run/web.pid ]; then
-    read pid </run/web.pid; kill $pid; while kill -0 $pid 2>/dev/null; do sleep 0.05; done; rm -f /run/web.pid
+    {build_stop_script("/run/web.pid")}
 fi
 {self._web_server.start_command}; until [ -s /run/web.pid ]; do sleep 0.05; done
 """)

@@ -74,6 +74,14 @@ SERVICES = {
 }
 
 
+def build_stop_script(pid_file: str) -> str:
+    """Return a script that stops a daemon, and waits for its exit.
+
+    The script repeats the signal, because nginx misses a signal that arrives just after nginx has written its PID file.
+    """
+    return f"pid=$(cat {pid_file}); while kill $pid 2>/dev/null; do sleep 0.05; done; rm -f {pid_file}"
+
+
 @attrs.frozen(kw_only=True)
 class Host:
     init_pid: int
@@ -126,7 +134,7 @@ class Host:
     async def stop(self, web_server: WebServer) -> None:
         """Stop the web server if it runs, and wait until its main process has exited."""
         pid_file = SERVICES[web_server.name].pid_file.format(folder=web_server.folder)
-        await self.run(f"read pid <{pid_file}; kill $pid; while kill -0 $pid; do sleep 0.05; done; rm -f {pid_file}")
+        await self.run(build_stop_script(pid_file))
 
 
 @asynccontextmanager

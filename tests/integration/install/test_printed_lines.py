@@ -12,7 +12,7 @@ from cryptography import x509
 from tests.integration.agent.web_host import TLS
 from tests.integration.health.server import Server, open_server, retry
 from tests.integration.install.certificates import create_install_command, issue_new_certificate, read_roots
-from tests.integration.install.host import ROOTS_FILE, Host, open_host
+from tests.integration.install.host import ROOTS_FILE, Host, build_stop_script, open_host
 from tests.integration.site import case
 from tests.support.mounts import MOUNTS
 from tests.support.namespace_hosts import why_no_hosts
@@ -86,7 +86,7 @@ async def follow_printed_steps(server: Server, host: Host, site: GeneratedSite) 
     file = Path(site.file)
     template = f"# Ansible managed\n{host.locate(file).read_text()}\n{site.template}"
     start = f"{site.start_command}; until [ -s {site.pid_file} ]; do sleep 0.05; done"
-    stop = f"pid=$(cat {site.pid_file}); kill $pid; while kill -0 $pid; do sleep 0.05; done; rm -f {site.pid_file}"
+    stop = build_stop_script(site.pid_file)
     host.write_file(file, template.replace("LINES", site.old_lines))
     await run(host, start)
 
