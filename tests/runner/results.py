@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import time
 from collections import Counter
+from itertools import dropwhile
 from typing import TYPE_CHECKING
 
 import attrs
@@ -17,7 +18,8 @@ if TYPE_CHECKING:
     from tests.runner.worker import Completion
 
 _SLOWEST_FILE_COUNT = 20
-_MAX_ERROR_CHARACTERS = 300
+_ERROR_START_CHARACTERS = 300
+_ERROR_END_CHARACTERS = 500  # a failed command prints its error last
 # The summary has a row for each subfolder of these folders. The first match counts.
 _SUBDIVIDED_FOLDERS = ("tests/unit/server/", "tests/unit/", "tests/integration/", "tests/", "")
 _RUNNER_ROW = "(collection and scheduling)"
@@ -100,10 +102,26 @@ class Results:
 
 
 def _summarize_error(traceback: str) -> str:
-    """Return the error lines of pytest's traceback as one line. For an exception group, return the last exception."""
-    error_lines = re.findall(r"(?m)^E +(.+)", traceback)
-    grouped_errors = re.findall(r"(?m)^ +\| ([\w.]+(?:: .*)?)$", traceback)
-    return " ".join(error_lines or grouped_errors[-1:])[:_MAX_ERROR_CHARACTERS]
+    """Return the error of pytest's traceback as one line, without the middle of a long error."""
+    error = " ".join(re.findall(r"(?m)^E +(.+)", traceback)) or _describe_last_grouped_error(traceback)
+    error = " ".join(error.split())
+    if len(error) <= _ERROR_START_CHARACTERS + _ERROR_END_CHARACTERS:
+        return error
+    return f"{error[:_ERROR_START_CHARACTERS]} ... {error[-_ERROR_END_CHARACTERS:]}"
+
+
+def _describe_last_grouped_error(traceback: str) -> str:
+    """Return the whole message of a group's last exception, after the lines of the test file that led to the exception.
+
+    Every test with a nursery fails with a group, and the lines tell the steps of a long scenario apart.
+    """
+    last_member = re.split(r"(?m)^ +[+-]+ \d+ -+$", traceback)[-1]
+    text = "\n".join(re.findall(r"(?m)^ +\| (.*)", last_member))
+    last_traceback = text.rpartition("Traceback (most recent call last):\n")[2]
+    message_lines = list(dropwhile(lambda line: line.startswith(" "), last_traceback.splitlines()))
+    line_numbers = re.findall(r'(?m)^  File ".*/test_\w+\.py", line (\d+)', last_traceback)
+    location = f"line {', '.join(line_numbers)}: " if line_numbers else ""
+    return location + "\n".join(message_lines)
 
 
 def _find_summary_folder(file: str) -> str:

@@ -121,6 +121,24 @@ def test_each_test_is_collected_once_runs_once_and_counts_once(tmp_path):
     assert (tmp_path / "timings").read_text().split()[2::3] == ["file", "tests/unit/test_a.py"]
 
 
+def test_summary_names_the_step_and_the_output_of_a_command_that_failed_in_a_nursery(tmp_path):
+    source = r"""
+        def run_command():
+            raise OSError("exit code 1: cd /srv\nsync --yes\n" + "progress\n" * 1000 + "Result:\n  shop: failed")
+
+        def test_scenario():
+            try:
+                run_command()
+            except OSError as error:
+                raise ExceptionGroup("nursery", [error]) from None
+    """
+    _, lines = run(tmp_path, {"unit/test_a.py": source}, "usual")
+    error = lines[-2].partition(" - ")[2]
+    assert error.startswith("line 9, 5: OSError: exit code 1: cd /srv sync --yes progress")
+    assert error.endswith("progress Result: shop: failed")
+    assert len(error) < 1000
+
+
 def test_summary_lists_cpu_time_of_folders_and_files_with_child_processes(tmp_path):
     waits = f"""{COMPUTING_CHILD}
     def test_child_has_exited():
