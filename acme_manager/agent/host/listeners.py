@@ -157,6 +157,13 @@ def find_main_process(listener: TcpListener) -> tuple[Path, int] | None:
     return None
 
 
+def list_worker_processes(listener: TcpListener) -> Collection[tuple[int, int]]:
+    """Return the PID and start time of each process of a listener, apart from its main process and systemd. Blocks."""
+    main_process = find_main_process(listener)
+    main_pid = int(main_process[0].name) if main_process else None
+    return [(pid, start_time) for pid, start_time in listener.processes if pid not in {main_pid, _SYSTEMD_PID}]
+
+
 def has_been_reloaded(listener: TcpListener) -> bool:
     """Return True if a listener's main process or oldest worker has exited. Other workers come and go. Blocks."""
     return any(_read_process_start_time(pid) != start_time for start_time, pid in _list_oldest_processes(listener))

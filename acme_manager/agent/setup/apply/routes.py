@@ -115,4 +115,5 @@ def _build_transaction(
         interruption=interruption,
         stays_stopped=not server.is_running,
         compares_all_sites=False,
+        loads_earlier_edits=True,
     )

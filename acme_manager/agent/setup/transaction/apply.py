@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+import time
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import attrs
 import trio
 
-from acme_manager.agent.setup.transaction.comparison import ComparisonResult, SiteComparison
+from acme_manager.agent.setup.transaction.comparison import RELOAD_TIMEOUT_SECONDS, ComparisonResult, SiteComparison
 from acme_manager.agent.setup.transaction.interruption import Interruption
 from acme_manager.agent.setup.transaction.scope import select_outcomes_to_compare
 from acme_manager.agent.setup.web_servers.apache_modules import (
@@ -24,11 +25,17 @@ from acme_manager.agent.setup.web_servers.change import (
     WebServerDriver,
     read_text_losslessly,
 )
-from acme_manager.agent.setup.web_servers.processes import list_listening_addresses
+from acme_manager.agent.setup.web_servers.processes import (
+    has_unloaded_edits,
+    list_accepting_workers,
+    list_listening_addresses,
+)
 from acme_manager.common.config.writing import write_config_file_atomically
 from acme_manager.common.errors import AcmeManagerError, Conflict
 from acme_manager.common.installation.host_commands import HostCommandFailed, run_host_command
 from acme_manager.domain.certificates.client_validation import TrustStore
+
+_WORKER_POLL_INTERVAL_SECONDS = 0.1
 
 
 class ChangeRolledBack(AcmeManagerError):
@@ -48,6 +55,7 @@ class WebServerTransaction:
     stays_stopped: bool = False  # the web server is not running, and reads its files when it starts
     unused_modules: Sequence[str] = ()  # of Apache, to disable unless a site uses TLS
     compares_all_sites: bool = True  # False for edits that stay inside the blocks of sites
+    loads_earlier_edits: bool = False  # before the baseline, so that the user's own edits are no losses of the change
 
     def run(self) -> ComparisonResult:
         """Make a change that needs no further step. Raises the errors of `begin`."""
@@ -62,6 +70,11 @@ class WebServerTransaction:
         """
         self.server.require_safe_to_run(self.change.edits)
         listening = list_listening_addresses(self.server.process_names)
+        was_listening = bool(listening)
+        if self.loads_earlier_edits and has_unloaded_edits(self.server, self._ports):
+            with suppress(HostCommandFailed):  # the change either repairs the files, or fails with the same error
+                self._load_files(RELOAD_IF_RUNNING)
+            listening = list_listening_addresses(self.server.process_names)
         outcomes = self.change.outcomes
         if not self.compares_all_sites:
             outcomes = select_outcomes_to_compare(self.server, self.change, frozenset(self.new_files))
@@ -81,11 +94,11 @@ class WebServerTransaction:
         try:
             self._apply()
             result = trio.run(comparison.compare)
-            self._require_success(result, was_listening=bool(listening))
+            self._require_success(result, was_listening=was_listening)
             yield result
         except BaseException as error:
             self.interruption.ignore()
-            report = self._roll_back(comparison, modules, was_listening=bool(listening))
+            report = self._roll_back(comparison, modules, was_listening=was_listening)
             if isinstance(error, AcmeManagerError | OSError):
                 raise ChangeRolledBack(f"{error}\n{report}") from None  # noqa: ASYNC104 not for a cancellation
             error.add_note(report)
@@ -95,6 +108,11 @@ class WebServerTransaction:
     def _ordered_edits(self) -> Sequence[ConfigFileEdit]:
         """The edits with the copies first, so that a killed command leaves no site that names a missing file."""
         return sorted(self.change.edits, key=lambda edit: edit.copied_from is None)
+
+    @property
+    def _ports(self) -> Collection[int]:
+        """The ports of the sites, which tell the web server from its other instances."""
+        return {outcome.address[1] for outcome in self.change.outcomes}
 
     def _apply(self) -> None:
         for edit in self._ordered_edits:
@@ -106,10 +124,17 @@ class WebServerTransaction:
         self._load_files(RELOAD_IF_RUNNING)
 
     def _load_files(self, systemctl_verb: str) -> None:
+        """Reload, and wait until the old workers accept no connections. A reload command only sends a signal."""
         if self.stays_stopped:
             self.server.test_configuration()
-        else:
-            self.server.test_and_reload(systemctl_verb)
+            return
+        old_workers = list_accepting_workers(self.server, self._ports)
+        self.server.test_and_reload(systemctl_verb)
+        deadline = time.monotonic() + RELOAD_TIMEOUT_SECONDS
+        while old_workers and time.monotonic() < deadline:
+            self.interruption.check()
+            time.sleep(_WORKER_POLL_INTERVAL_SECONDS)
+            old_workers &= list_accepting_workers(self.server, self._ports)
 
     def _require_success(self, result: ComparisonResult, *, was_listening: bool) -> None:
         self.interruption.check()

@@ -154,7 +154,7 @@ class SiteComparison:
         return _group_messages(pending.items())
 
     async def _wait_for_reload(self) -> None:
-        """Wait until some names with a new certificate get only that one. Old workers would hide a loss."""
+        """Wait until some names with a new certificate get only that one, also from a web server without workers."""
         changing = [outcome for outcome in self._before if self._expects_other_answer(outcome)][:_MAX_POLLED_NAMES]
         with trio.move_on_after(RELOAD_TIMEOUT_SECONDS):
             while changing:

@@ -6,7 +6,12 @@ import os
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 
-from acme_manager.agent.host.listeners import TcpListener, find_tcp_listeners, measure_seconds_since_reload
+from acme_manager.agent.host.listeners import (
+    TcpListener,
+    find_tcp_listeners,
+    list_worker_processes,
+    measure_seconds_since_reload,
+)
 from acme_manager.agent.setup.web_servers.change import WebServerDriver
 from acme_manager.agent.verification.web_servers import WebServerConfig, WebServerConfigCache
 from acme_manager.agent.web_config.model import ServerSites, WebConfigUnreadable
@@ -54,9 +59,29 @@ def find_loaded_sites(server: WebServerDriver) -> ServerSites | None:
     if len(set(configs.values())) != 1:
         return None
     (config,) = set(configs.values())
+    return None if _has_changed_since_reload(config, configs) else config.server_sites
+
+
+def has_unloaded_edits(server: WebServerDriver, ports: Collection[int]) -> bool:
+    """Return True if the files of the instance at these ports have changed since its workers have started."""
+    configs = _read_running_configs(server.process_names)
+    return any(
+        _has_changed_since_reload(config, [listener])
+        for listener, config in configs.items()
+        if listener.port in ports and config.files.accessed_paths
+    )
+
+
+def list_accepting_workers(server: WebServerDriver, ports: Collection[int]) -> set[tuple[int, int]]:
+    """Return the PID and start time of each worker that accepts connections at these ports."""
+    listeners = [listener for listener in _find_listeners(server.process_names) if listener.port in ports]
+    return {worker for listener in listeners for worker in list_worker_processes(listener)}
+
+
+def _has_changed_since_reload(config: WebServerConfig, listeners: Collection[TcpListener]) -> bool:
     change_time = max(map(_read_change_time, config.files.accessed_paths))
-    reload_time = SystemClock().now().timestamp() - max(map(measure_seconds_since_reload, configs))
-    return config.server_sites if change_time < reload_time else None
+    reload_time = SystemClock().now().timestamp() - max(map(measure_seconds_since_reload, listeners))
+    return change_time >= reload_time
 
 
 def _find_listeners(programs: Collection[str]) -> Sequence[TcpListener]:
