@@ -144,7 +144,11 @@ async def add_and_remove_site(lab: Lab, machine: Machine) -> None:
     await follow_page(machine, "Remove a site")
     assert frozenset([www]) not in list_certificates(lab)
     await run_on(machine, UNDO)
-    assert list_installed_uids(machine) == uids
+
+    async def is_installed_again() -> bool:  # by the agent's service, which the undo has restarted
+        return list_installed_uids(machine) == uids
+
+    await eventually(is_installed_again, SETTLE_TIMEOUT_SECONDS)
     assert find_certificate(lab, www)
     await rename_site(lab, machine)
     assert (await sync_as_script(machine, "--prune"))["changed"]
@@ -152,7 +156,10 @@ async def add_and_remove_site(lab: Lab, machine: Machine) -> None:
 
 
 async def rename_site(lab: Lab, machine: Machine) -> None:
-    """Enable the removed site under another name, first with paths that a search and replace has broken."""
+    """Enable the removed site under another name, first with paths that a search and replace has broken.
+
+    The owner forgets to reload nginx, so the default site answers for the name until `sync` reloads.
+    """
     name = f"vet.{ZONE}"
     await lab.publish(machine, name)
     site = get_site_file(machine, DENTIST)
