@@ -35,7 +35,8 @@ FORMAT_29_RELEASE = "e1720b18b32ff68d0c5b4d05a3c1b41af07c7e08"
 FORMAT_30_RELEASE = "233169b88fe253083c7ecf87151ba43ae0999bf3"
 FORMAT_31_RELEASE = "01d2a81a6cf14b1387244bd705c6eafe1f09bced"
 FORMAT_34_RELEASE = "25b50c68f8e0c32c895a2f35ddb1390527903fb0"
-PREVIOUS_RELEASE = "879bad2886429fb78bb7f0f133d389c105eb83b6"  # 0.5.0
+FORMAT_35_RELEASE = "879bad2886429fb78bb7f0f133d389c105eb83b6"
+PREVIOUS_RELEASE = "6b7982b1d5712618608fb78863962a6702d1100b"  # 0.6.0
 CERTIFICATE = "/api/v1/certificate"
 
 
@@ -52,6 +53,7 @@ CERTIFICATE = "/api/v1/certificate"
         pytest.param(FORMAT_30_RELEASE, id="format-30", marks=pytest.mark.long),
         pytest.param(FORMAT_31_RELEASE, id="format-31", marks=pytest.mark.long),
         pytest.param(FORMAT_34_RELEASE, id="format-34", marks=pytest.mark.long),
+        pytest.param(FORMAT_35_RELEASE, id="format-35", marks=pytest.mark.long),
     ]
 )
 def earlier_release(request, tmp_path):
