@@ -137,6 +137,7 @@ written; `Cluster.get_data_format` returns it. Older versions stay readable fore
 | 37 | host reports can have `sites`; older leaders would drop the sites, and end the alerts about their names |
 | 37 | host tokens and install commands can have a `sync_permission`; older leaders would drop the field |
 | 37 | the ports of automatic endpoints can have a `host`; older leaders would not keep the field current |
+| 38 | all fields and records that are new since release 0.6.0, as `docs/internals/storage.md` lists them |
 """
 
 from __future__ import annotations
@@ -242,7 +243,8 @@ SITE_SYNC = 37
 REPORTED_SITES = 37
 SITE_HOSTS = 37
 RENEWAL_TESTS = 37
-NEWEST = 37
+RELEASE_0_7 = 38
+NEWEST = 38
 
 RECORD_OWNER = ".acme-manager"
 """The `owner` of records other than certificates.
