@@ -1,4 +1,4 @@
-"""Hosts that 0.4.0 and 0.5.0 have set up can be changed, retried and undone. tests/data/README.md lists the hosts."""
+"""Hosts that earlier releases have set up can be changed, retried and undone. tests/data/README.md lists the hosts."""
 
 from __future__ import annotations
 
@@ -19,9 +19,13 @@ RETRY = "setup --retry --yes"
 STOP_OLD_CLIENT = "setup --stop-old-client --yes"
 CERTBOT_SITES = {"shop.test", "blog.test"}
 ALL_SITES = {*CERTBOT_SITES, "new.test"}
-INSTALLED = ("0.4.0/nginx", "0.4.0/apache", "0.5.0/nginx", "0.5.0/apache")
+INSTALLED = ("0.4.0/nginx", "0.4.0/apache", "0.5.0/nginx", "0.5.0/apache", "0.6.0/nginx", "0.6.0/apache")
 MIGRATED = ("0.5.0/migrated-nginx", "0.5.0/migrated-apache")
-KILLED = tuple(f"0.5.0/killed-at-{step}" for step in ("routes", "orders", "download", "switch", "results"))
+KILLED = tuple(
+    f"{release}/killed-at-{step}"
+    for release in ("0.5.0", "0.6.0")
+    for step in ("routes", "orders", "download", "switch", "results")
+)
 
 
 def on_hosts(*recording_names: str) -> pytest.MarkDecorator:
@@ -65,7 +69,7 @@ def expect_routes(host: ReleasedHost, names: set[str]) -> None:
     assert (RELAY_UNIT in host.list_enabled_units()) == bool(names)
 
 
-@on_hosts("0.4.0/nginx", "0.5.0/migrated-apache")
+@on_hosts("0.4.0/nginx", "0.5.0/migrated-apache", "0.6.0/migrated-nginx")
 def test_agent_installs_a_renewal_and_edits_no_site(host):
     names = host.list_entries()
     files = host.read_foreign_files()
@@ -147,7 +151,7 @@ def test_old_client_is_stopped_and_resumed(host):
     expect_sites_with_agent(host, {"shop.test", "new.test"})
 
 
-@on_hosts("0.4.0/unfinished-nginx", "0.5.0/unfinished-nginx")
+@on_hosts("0.4.0/unfinished-nginx", "0.5.0/unfinished-nginx", "0.6.0/unfinished-nginx")
 def test_unfinished_site_is_retried(host):
     host.run(RETRY)
     expect_sites_with_agent(host, {"shop.test"})
@@ -155,7 +159,7 @@ def test_unfinished_site_is_retried(host):
     undo_everything(host)
 
 
-@on_hosts("0.4.0/unfinished-files", "0.5.0/unfinished-files")
+@on_hosts("0.4.0/unfinished-files", "0.5.0/unfinished-files", "0.6.0/unfinished-files")
 def test_unfinished_service_is_retried(host):
     host.run(RETRY)
     assert "reload-app app" in host.take_calls()
@@ -172,7 +176,7 @@ def test_unfinished_setup_is_undone(host):
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="0.4.0 has written `owner: root`, and only root can give files away")
-@on_hosts("0.4.0/files", "0.5.0/files")
+@on_hosts("0.4.0/files", "0.5.0/files", "0.6.0/files")
 def test_services_are_changed_and_removed(host):
     assert host.list_reload_commands() == {"app": "reload-app app", "db": "reload-app db"}
     host.run("service change app --reload-command='reload-app changed' --yes")
@@ -187,7 +191,7 @@ def test_services_are_changed_and_removed(host):
     undo_everything(host)
 
 
-@on_hosts("0.5.0/changed-service")
+@on_hosts("0.5.0/changed-service", "0.6.0/changed-service")
 def test_changed_service_is_changed_again(host):
     host.run("service change app --reload-command='reload-app again' --yes")
     assert host.list_reload_commands() == {"app": "reload-app again", "db": "reload-app db"}
@@ -196,7 +200,7 @@ def test_changed_service_is_changed_again(host):
     undo_everything(host)
 
 
-@on_hosts("0.5.0/removed-service")
+@on_hosts("0.5.0/removed-service", "0.6.0/removed-service")
 def test_service_commands_are_undone_one_at_a_time(host):
     for reload_commands in (
         {"app": "reload-app changed", "db": "reload-app db"},
@@ -220,6 +224,15 @@ def test_finished_migration_is_undone(host):
     host.run(UNDO)
     host.expect_original_state()
     assert host.server.state["results"] == dict.fromkeys(ALL_SITES, "undone")
+
+
+@on_hosts("0.6.0/migrated-nginx", "0.6.0/migrated-apache")
+def test_migration_that_left_certbot_running_is_undone(host):
+    expect_sites_with_agent(host, ALL_SITES)
+    expect_routes(host, ALL_SITES)
+    host.run(STOP_OLD_CLIENT)
+    assert host.list_stopped_renewals() == CERTBOT_SITES
+    undo_everything(host)
 
 
 @on_hosts(*MIGRATED)
@@ -288,7 +301,7 @@ def test_migration_is_retried_after_its_manual_step(host):
     assert host.server.state["results"] == {"mail.test": "migrated"}
 
 
-@on_hosts("0.5.0/migrated-mail")
+@on_hosts("0.5.0/migrated-mail", "0.6.0/migrated-mail")
 def test_undo_gives_port_80_back_once_postfix_has_left_the_agent(host):
     host.run(UNDO, exit_code=1)
     assert host.list_enabled_units() == {AGENT_UNIT, PUBLIC_RELAY_UNIT}
