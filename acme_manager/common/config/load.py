@@ -50,7 +50,7 @@ from acme_manager.common.config.model import (
 from acme_manager.common.config.readers import describe_value_type, read_ca_file_path
 from acme_manager.common.config.schema import SettingError, format_unknown_key_error, parse_section
 from acme_manager.common.config.secret_references import resolve_secret_references
-from acme_manager.common.config.server_warnings import find_config_warnings, list_optional_ca_files
+from acme_manager.common.config.server_checks import find_misleading_values, find_unusable_files, list_optional_ca_files
 from acme_manager.common.config.warnings import (
     SERVICE_GROUP,
     find_world_readable_secret_files,
@@ -100,8 +100,7 @@ def load_config(
     issuers = _read_named_sections(
         context, "issuer", raw_issuers, IssuerConfig, lambda name, raw: _check_issuer(name, raw, issuers_by_name)
     )
-    warnings: list[ValidationError] = []
-    vault, embedded = _read_storage_section(context, sections.get("storage"), environ, warnings)
+    vault, embedded = _read_storage_section(context, sections.get("storage"), environ)
     credentials = _read_named_sections(
         context, "dns_credentials", sections.get("dns_credentials"), DnsCredentials, _check_dns_credentials
     )
@@ -116,11 +115,9 @@ def load_config(
     tls = context.read_section(("tls",), sections.get("tls"), TlsConfig, lambda raw: _check_tls(raw, issuers_by_name))
     backup = context.read_section(("backup",), sections.get("backup"), BackupConfig, lambda _raw: ())
     if vault and not embedded and backup and backup != BackupConfig():
-        warnings.append(
-            context.document.make_validation_error(("backup",), f"is ignored: the section {NEEDS_EMBEDDED_STORAGE}")
-        )
-        backup = BackupConfig()
+        context.add_error(("backup",), f"must be removed: the section {NEEDS_EMBEDDED_STORAGE}")
     dns = read_dns_config(environ, context.errors)
+    warnings: list[ValidationError] = []
     (context.errors if strict else warnings).extend(validate_lego_ca_certificates(environ))
     for key_path, file in list_optional_ca_files(issuers, ui) if strict else ():
         try:
@@ -149,17 +146,19 @@ def load_config(
             referenced_values=referenced_secrets.values(),
         ),
     )
-    value_warnings = (
-        context.document.make_validation_error(*problem) for problem in find_config_warnings(context.document, config)
-    )
+    for key_path, message in find_misleading_values(context.document, config):
+        context.add_error(key_path, message)
+    if context.errors:
+        raise ConfigInvalid(str(config_path), context.errors)
+    file_warnings = (context.document.make_validation_error(*problem) for problem in find_unusable_files(config))
     exposed_files = find_world_readable_secret_files(
         [Path(config_path)] if has_secrets(context.document.content) else [], SERVICE_GROUP
     )
-    return attrs.evolve(config, warnings=(*value_warnings, *warnings), exposed_files=tuple(exposed_files))
+    return attrs.evolve(config, warnings=(*file_warnings, *warnings), exposed_files=tuple(exposed_files))
 
 
 def _read_storage_section(
-    context: _ServerParseContext, raw: Any, environ: Mapping[str, str], warnings: list[ValidationError]
+    context: _ServerParseContext, raw: Any, environ: Mapping[str, str]
 ) -> tuple[VaultConfig | None, EmbeddedConfig | None]:
     """Read `storage`. Embedded storage also gets a VaultConfig, because it is accessed like an external Vault."""
     storage = context.expect_keys(("storage",), raw, ("vault", "embedded"))
@@ -169,7 +168,7 @@ def _read_storage_section(
             ("storage", "vault"), raw_vault, VaultConfig, partial(_check_retry_wait_range, section=VaultConfig)
         )
         if vault is not None:
-            vault = with_vault_variables(vault, environ, context.errors, warnings)
+            vault = with_vault_variables(vault, environ, context.errors, warnings=context.errors)
         return vault, None
     if storage.get("vault") is not None:
         context.add_error(
@@ -271,7 +270,7 @@ class ConfigSources:
         config = load_config(self.config_path, variables, allow_unverified_plugins=allow, strict=strict)
         return attrs.evolve(
             self.add_file_names(config),
-            warnings=(*config.warnings, *self._find_env_file_warnings(file_variables)),
+            warnings=(*config.warnings, *self._find_missing_env_file(file_variables)),
             exposed_files=(
                 *config.exposed_files,
                 *find_world_readable_secret_files(self._list_secret_files(config, file_variables), SERVICE_GROUP),
@@ -305,33 +304,37 @@ class ConfigSources:
         if self.env_path is None:
             return None
         try:
-            return dotenv.read_dotenv(self.env_path)
+            return read_env_file(self.env_path)
         except FileNotFoundError:
             return None
         except OSError as error:
-            reason = describe_read_error(error)
-        except dotenv.DotenvInvalid as error:
-            reason = str(error)
-        raise ConfigInvalid(str(self.env_path), [ValidationError(str(self.env_path), reason)])
+            raise ConfigInvalid(str(self.env_path), [ValidationError("", describe_read_error(error))]) from None
 
-    def _find_env_file_warnings(self, file_variables: dotenv.DotenvVariables | None) -> Iterator[ValidationError]:
-        """Yield the mistakes in the `.env` file that `--config-check` rejects, although a server starts with them."""
-        if file_variables is None:
-            # The default file beside the configuration may be missing: `init` writes it only if there is a variable.
-            default_path = self.config_path.with_name(Flags().env_config_path)
-            if self.env_path not in {None, Path(default_path.name), default_path}:
-                yield ValidationError(
-                    str(self.env_path), "does not exist: create the file, or correct --env-config-path"
-                )
-            return
-        for name, undefined in file_variables.undefined_references:
-            problem = f"refers to ${undefined}, which is not defined earlier in the file and expands to nothing"
-            yield ValidationError(name, f"{problem}. If the $ is part of the value, write it as \\$")
-        for name, value in file_variables.items():
-            if is_in_typographic_quotes(value):
-                yield ValidationError(
-                    name, "is in typographic quotes, which become part of the value: replace them with straight quotes"
-                )
+    def _find_missing_env_file(self, file_variables: dotenv.DotenvVariables | None) -> Iterator[ValidationError]:
+        """Yield a warning if `--env-config-path` names a file that does not exist."""
+        # The default file beside the configuration may be missing: `init` writes it only if there is a variable.
+        default_path = self.config_path.with_name(Flags().env_config_path)
+        if file_variables is None and self.env_path not in {None, Path(default_path.name), default_path}:
+            yield ValidationError(str(self.env_path), "does not exist: create the file, or correct --env-config-path")
+
+
+def read_env_file(path: Path) -> dotenv.DotenvVariables:
+    """Read the server's `.env` file. Raises OSError, and ConfigInvalid for a malformed line or a misread value."""
+    try:
+        variables = dotenv.read_dotenv(path)
+    except dotenv.DotenvInvalid as error:
+        raise ConfigInvalid(str(path), [ValidationError("", str(error))]) from None
+    errors = []
+    for name, undefined in variables.undefined_references:
+        problem = f"refers to ${undefined}, which is not defined earlier in the file and expands to nothing"
+        errors.append(ValidationError(name, f"{problem}. If the $ is part of the value, write it as \\$"))
+    for name, value in variables.items():
+        if is_in_typographic_quotes(value):
+            problem = "is in typographic quotes, which become part of the value"
+            errors.append(ValidationError(name, f"{problem}: replace them with straight quotes"))
+    if errors:
+        raise ConfigInvalid(str(path), errors)
+    return variables
 
 
 # Rules that involve several values. They check the contents of the file, not the parsed result, so that one wrong value

@@ -504,7 +504,7 @@ class Config:
     config_file: str = attrs.field(default="config.yml", eq=False)  # as advice names the file
     env_file: str = attrs.field(default="the server's environment", eq=False)  # the path, if `.env` exists
     digest: str = attrs.field(default="", eq=False)  # SHA-256 of the file in hex, without the secret ID and API keys
-    warnings: tuple[ValidationError, ...] = attrs.field(default=(), eq=False)  # config/warnings.py
+    warnings: tuple[ValidationError, ...] = attrs.field(default=(), eq=False)  # missing or damaged files
     exposed_files: tuple[ValidationError, ...] = attrs.field(default=(), eq=False)  # config/warnings.py
 
     @property

@@ -1,7 +1,6 @@
-"""Configuration warnings: values that `--config-check` rejects, but with which a server starts, for compatibility.
+"""Finds values that don't do what they seem to do, in the files of the server and of the agent.
 
-Each is a value that does not do what it seems to do. Other mistakes are errors: see schema.py and load.py. The agent's
-file has further warnings in agent/config_file/warnings.py, and the server's file in server_warnings.py.
+The server refuses such a value: see server_checks.py. The agent's further checks are in agent/config_file.
 
 Files with secrets that every user of the host can read are reported, but never rejected.
 """

@@ -32,7 +32,7 @@ from acme_manager.common.cli.output_file import parse_output_path
 from acme_manager.common.cli.server_user import switch_to_server_user
 from acme_manager.common.config import dotenv
 from acme_manager.common.config.document import read_yaml_document
-from acme_manager.common.config.load import ConfigSources, load_config
+from acme_manager.common.config.load import ConfigSources, load_config, read_env_file
 from acme_manager.common.config.model import Flags
 from acme_manager.common.errors import ConfigInvalid, EmbeddedStorageUnusable, ValidationError
 from acme_manager.common.observability import logs
@@ -220,19 +220,21 @@ def _prints_result_to_stdout(flags: Flags) -> bool:
 
 
 def _load_environment(flags: Flags, process_environ: Mapping[str, str]) -> dict[str, str]:
-    """Return the variables of `.env`, overridden by the process environment. An unreadable file is ignored."""
+    """Return the variables of `.env`, overridden by the process environment. Raises ConfigInvalid.
+
+    A file that this user can't read is only logged, because systemd may pass its variables with `EnvironmentFile=`.
+    """
     log = structlog.get_logger(__name__)
     path = flags.env_config_path
     try:
-        return dotenv.merge_environment(process_environ, dotenv.read_dotenv(Path(path)))
+        return dotenv.merge_environment(process_environ, read_env_file(Path(path)))
     except FileNotFoundError:
         log.debug("environment file not found", path=path)
-    except (OSError, dotenv.DotenvInvalid) as error:
-        reason = describe_read_error(error) if isinstance(error, OSError) else str(error)
+    except OSError as error:
         log.error(
             "environment file ignored, none of its variables are set; fix the file and restart the server",
             path=path,
-            err=reason,
+            err=describe_read_error(error),
         )
     return dotenv.merge_environment(process_environ, None)
 

@@ -85,8 +85,8 @@ class ConfigWatcher:
         )
         self._warnings_gauge = create_gauge(
             "objections",
-            "Number of invalid values in config.yml and .env that don't stop the server from running. If above 0, "
-            "run acme-manager-server --config-check, and correct the values that it lists",
+            "Number of missing or damaged files that the configuration names, such as CA files. If above 0, "
+            "run acme-manager-server --config-check, and restore the files that it lists",
         )
         self._exposed_files_gauge = create_gauge(
             "exposed", "Number of this node's files that contain secrets and are world-readable"
@@ -187,7 +187,7 @@ class ConfigWatcher:
         already_logged = self._logged_warnings
         self._logged_warnings = {*config.warnings, *config.exposed_files, *locked_out}
         for event, warnings, runbook_key in (
-            ("configuration is in use, but has a value that --config-check rejects", config.warnings, ""),
+            ("configuration names a file that is missing or damaged", config.warnings, ""),
             ("nobody can log in as an administrator", locked_out, "locked out"),
             ("a file with secrets is world-readable", config.exposed_files, ""),
         ):

@@ -100,7 +100,7 @@ configCheck:
   # Before an upgrade changes anything, Jobs compare the new values with the installed release, and check that the
   # server can start with the values. Disable the check if a Job can't mount what the nodes mount.
   enabled: true
-  # Also stop the upgrade for configuration warnings, such as an unknown DNS provider.
+  # Also stop the upgrade for problems with which the server would still start, such as an unknown DNS provider.
   strict: false
   # If the pod template changes, first start one additional pod with temporary storage. Disable the trial pod if an init
   # container or a sidecar, such as a tunnel, must only run on the nodes.

@@ -251,12 +251,6 @@ async def test_logged_warnings_appear_in_every_interface_until_resolved(tmp_path
             operator.reload()
             await eventually(partial(holds, read_only_alert, ""))
 
-        with case("a value that the server takes, and that does not do what it says"):
-            operator.edit(lambda config: config["issuer"]["web"].update(description="\u201cfor tests\u201d"))
-            message = "configuration is in use, but has a value that --config-check rejects"
-            async with operator.expect_alert("log", "node", message):
-                operator.edit(lambda config: config["issuer"]["web"].pop("description"))
-
         with case("a setting of an agent without effect"):
             entry = {"issuer": "pebble", "domain": "host.example.test"}
             agent.configure(entry, post_cmd_run="true")

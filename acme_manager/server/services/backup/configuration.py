@@ -13,7 +13,7 @@ import msgspec
 from acme_manager.common.config import dotenv
 from acme_manager.common.config.document import read_yaml_document
 from acme_manager.common.config.model import Config, Flags
-from acme_manager.common.config.server_warnings import list_optional_ca_files
+from acme_manager.common.config.server_checks import list_optional_ca_files
 from acme_manager.common.errors import ConfigInvalid
 from acme_manager.common.installation.files import FLAGS_VARIABLE, ServerInstallationPaths, select_cluster_wide_flags
 from acme_manager.common.installation.referenced_files import list_referenced_files

@@ -15,7 +15,7 @@ from cryptography.x509.oid import NameOID
 from prometheus_client import CollectorRegistry, Gauge
 
 from acme_manager.common.config.model import Config, Flags
-from acme_manager.common.config.server_warnings import list_optional_ca_files
+from acme_manager.common.config.server_checks import list_optional_ca_files
 from acme_manager.common.ports.clock import Clock
 from acme_manager.common.util.files import get_file_fingerprints
 from acme_manager.common.util.pki_files import PkiFile, sort_chain_leaf_first

@@ -222,13 +222,28 @@ def test_config_check_refuses_flags_with_which_a_server_does_not_start(
     assert "\ncommon.ring_members: " in capsys.readouterr().out
 
 
-def test_a_vault_without_tls_is_refused_by_config_check_but_a_server_starts_with_it(
-    config: Path, served: Served, capsys: pytest.CaptureFixture[str]
+@pytest.mark.parametrize(
+    ("old", "new", "variables", "message"),
+    [
+        ("https://vault", "http://vault.example:8200", "", "must be an https URL"),
+        ('dir"', 'dir", description: "${TEAM}"', "", "is a placeholder"),
+        ("storage:", "dns_credentials: {lab: {provider: exec, env: {A: b}, owners: []}}\nstorage:", "", "is empty"),
+        ("", "", "TOKEN=hidden$VALUE\n", "expands to nothing"),
+        ("", "", "FIRST=1\nhidden value\n", "line 2: expected KEY=VALUE"),
+        ("", "", "BAO_NAMESPACE=t\u00e9am\n", "printable ASCII"),
+    ],
+)
+def test_server_refuses_at_startup_what_the_check_rejects(
+    config: Path, served: Served, capsys: pytest.CaptureFixture[str], old: str, new: str, variables: str, message: str
 ) -> None:
-    config.write_text(CONFIG.replace("https://vault", "http://vault.example:8200"))
-    assert server.main(["--config-check"]) == 1
-    assert capsys.readouterr().out.startswith("storage.vault.url: must be an https URL: ")
-    assert server.main([]) == 0
+    config.write_text(CONFIG.replace(old, new))
+    (config.parent / ".env").write_text(variables)
+    for arguments in ([], ["--config-check"], ["--config-check", "--config-check.lenient"]):
+        assert server.main(arguments) == 1
+        output = capsys.readouterr().out
+        assert message in output
+        assert "hidden" not in output
+    assert served.config is None
 
 
 def test_config_check_warns_where_no_administrator_can_log_in(config: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -252,9 +267,8 @@ def test_config_check_loads_tls_files_and_reports_missing_tls(config: Path, caps
 
 
 def test_reload_fails_only_for_errors_that_the_server_rejects(config: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    config.write_text(CONFIG.replace("https://vault", "http://vault.example:8200"))
-    assert server.main(["--config-check", "--config-check.lenient"]) == 0
-    assert "warning: storage.vault.url: must be an https URL: " in capsys.readouterr().err
+    assert server.main(["--config-check", "--config-check.lenient", "--env-config-path=/nowhere/variables"]) == 0
+    assert "warning: /nowhere/variables: does not exist" in capsys.readouterr().err
     config.write_text(CONFIG.replace('dir"', 'dir", ca_bundle: /nowhere/ca.pem'))
     assert server.main(["--config-check", "--config-check.lenient"]) == 1
     assert "issuer.le.ca_bundle" in capsys.readouterr().out
@@ -296,16 +310,14 @@ def test_start_with_an_invalid_config_logs_every_error_and_exits_with_1(
     assert served.config is None
 
 
-def test_a_wrong_env_file_is_an_error_that_names_the_line_and_nothing_of_it_is_set(
+def test_unreadable_env_file_is_logged_at_startup(
     config: Path, served: Served, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    (config.parent / ".env").write_text("FIRST=1\nhidden value\n")
+    (config.parent / ".env").mkdir()
     assert server.main(["--log.format=json"]) == 0
     (line,) = lines(capsys)
     assert (line["level"], line["path"]) == ("error", ".env")
-    assert line["err"].startswith("line 2: expected KEY=VALUE")
     assert served.config is not None
-    assert "FIRST" not in served.config.environ
 
 
 def test_missing_env_file_is_ignored(config: Path, served: Served, capsys: pytest.CaptureFixture[str]) -> None:

@@ -1,4 +1,4 @@
-"""Commonly mistyped values either work, or fail `--config-check` with the cause while a running server continues."""
+"""Commonly mistyped values either work, or are refused with the cause."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 from acme_manager.common.config.flags import Flags
 from acme_manager.common.config.load import ConfigSources
 from acme_manager.common.config.model import CommonConfig, Config
-from acme_manager.common.errors import ConfigInvalid
+from acme_manager.common.errors import ConfigInvalid, ValidationError
 from tests.support.tls import self_signed
 from tests.unit.common.config.samples import CLEAN
 
@@ -22,6 +22,12 @@ def read(folder: Path, old: str = "", new: str = "", env: str | None = "") -> Co
         (folder / ".env").write_bytes(env.encode())
     flags = Flags(config_path=str(folder / "config.yml"), env_config_path=str(folder / ".env"))
     return ConfigSources.from_flags(flags, {}).load_config()
+
+
+def list_errors(folder: Path, old: str = "", new: str = "", env: str = "") -> tuple[ValidationError, ...]:
+    with pytest.raises(ConfigInvalid) as caught:
+        read(folder, old, new, env)
+    return caught.value.validation_errors
 
 
 def test_clean_config_has_no_warnings(tmp_path: Path) -> None:
@@ -70,34 +76,33 @@ def test_plain_http_is_accepted_on_this_host_and_elsewhere_if_configured(tmp_pat
             "mailtos://",
         ),
         ("  server", "  rootpath_account: $HOME/x\n  server", "common.rootpath_account", "variables are not expanded"),
+        ("storage:", "backup: {folders: [/mnt/nas]}\nstorage:", "backup", "needs embedded storage"),
     ],
 )
-def test_misleading_settings_cause_warnings(
-    tmp_path: Path, old: str, new: str, where: str, expected_message: str
-) -> None:
-    [warning] = read(tmp_path, old, new).warnings
-    assert warning.where == where
-    assert expected_message in warning.message
-    assert "secret" not in warning.message
+def test_misleading_settings_are_refused(tmp_path: Path, old: str, new: str, where: str, expected_message: str) -> None:
+    [error] = list_errors(tmp_path, old, new)
+    assert error.where == where
+    assert expected_message in error.message
+    assert "secret" not in error.message
 
 
-def test_group_that_acts_as_the_server_causes_a_warning(tmp_path: Path) -> None:
+def test_group_that_acts_as_the_server_is_refused(tmp_path: Path) -> None:
     group = "{group: a, owner: acme-server, scope: [read]}"
     oidc = f"{{issuer_url: https://login.example.com, client_id: a, owners: [{group}]}}"
     ui = f"ui:\n  external_url: https://acme.example.com\n  oidc: {oidc}\nstorage:"
-    assert [warning.where for warning in read(tmp_path, "storage:", ui).warnings] == ["ui.oidc.owners[0].owner"]
+    assert [error.where for error in list_errors(tmp_path, "storage:", ui)] == ["ui.oidc.owners[0].owner"]
 
 
-def test_limit_left_empty_by_a_template_causes_a_warning(tmp_path: Path) -> None:
+def test_limit_left_empty_by_a_template_is_refused(tmp_path: Path) -> None:
     for empty in ("", '""'):
         group = f"{{group: a, owner: a, scope: [read], names: {empty}}}"
         oidc = f"{{issuer_url: https://login.example.com, client_id: a, owners: [{group}]}}"
         ui = f"ui:\n  external_url: https://acme.example.com\n  oidc: {oidc}\n"
         dns = f"dns_credentials:\n  main: {{provider: exec, env: {{A: b}}, owners: {empty or '[]'}}}\n"
         notifications = f"  notifications: [{{name: a, to: 'mailtos://a@b.example', owners: {empty}}}]\n"
-        warnings = read(tmp_path, CLEAN[8:], f"{notifications}{CLEAN[8:]}{dns}{ui}").warnings
+        errors = list_errors(tmp_path, CLEAN[8:], f"{notifications}{CLEAN[8:]}{dns}{ui}")
         limits = ["ui.oidc.owners[0].names", "common.notifications[0].owners", "dns_credentials.main.owners"]
-        assert [warning.where for warning in warnings] == limits
+        assert [error.where for error in errors] == limits
 
 
 OIDC = """\
@@ -111,7 +116,6 @@ storage:"""
     ("old", "new", "where"),
     [
         ("    contact", "    ca_bundle: {}\n    contact", "issuer.letsencrypt.ca_bundle"),
-        ("    role_id", "    ca_file: {}\n    role_id", "storage.vault.ca_file"),
         ("storage:", OIDC, "ui.oidc.ca_file"),
     ],
 )
@@ -124,6 +128,13 @@ def test_damaged_ca_file_gets_a_warning(tmp_path: Path, old: str, new: str, wher
         assert [warning.where for warning in warnings] == ([] if readable else [where])
 
 
+def test_damaged_ca_file_of_vault_is_refused(tmp_path: Path) -> None:
+    file, _ = self_signed(tmp_path)
+    file.write_text(file.read_text()[:300])
+    [error] = list_errors(tmp_path, "    role_id", f"    ca_file: {file}\n    role_id")
+    assert error.where == "storage.vault.ca_file"
+
+
 def test_a_tilde_is_the_home_folder_unless_there_is_a_folder_of_that_name(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -133,9 +144,7 @@ def test_a_tilde_is_the_home_folder_unless_there_is_a_folder_of_that_name(
     config = read(tmp_path, *replacement)
     assert (config.common.rootpath_certificate, config.warnings) == (Path("/home/alice/certs"), ())
     Path("~/certs").mkdir(parents=True)
-    config = read(tmp_path, *replacement)
-    assert config.common.rootpath_certificate == Path("~/certs")
-    assert "write the absolute path" in config.warnings[0].message
+    assert "write the absolute path" in list_errors(tmp_path, *replacement)[0].message
 
 
 @pytest.mark.parametrize(
@@ -193,12 +202,11 @@ def test_a_no_break_space_before_a_value_is_named_with_its_line(tmp_path: Path) 
 
 
 def test_variables_that_lose_a_part_are_named_without_their_value(tmp_path: Path) -> None:
-    config = read(tmp_path, env="KEY=abc$DEF123xyz==\nQUOTED=“value”\nFINE='a$B'\n")
-    assert [(warning.where, warning.message.split(",")[0]) for warning in config.warnings] == [
+    errors = list_errors(tmp_path, env="KEY=abc$DEF123xyz==\nQUOTED=“value”\nFINE='a$B'\n")
+    assert [(error.where, error.message.split(",")[0]) for error in errors] == [
         ("KEY", "refers to $DEF123"),
         ("QUOTED", "is in typographic quotes"),
     ]
-    assert config.environ["KEY"] == "abcxyz=="  # as the Go program reads it
 
 
 def test_env_file_with_carriage_returns_is_read(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""The configuration warnings that only the server's file can have."""
+"""Checks a parsed server configuration for values that don't work as written, and for files that it can't use."""
 
 from __future__ import annotations
 
@@ -38,8 +38,8 @@ from acme_manager.domain.orders.http_challenge import to_display_challenge_name
 _UNENCRYPTED_MAIL_URL = re.compile(r"mailto://[^:/?]*:[^/?]*@([^@:/?]+)(?!.*[?&]mode=)")
 
 
-def find_config_warnings(document: YamlDocument, config: Config) -> Iterator[SettingError]:
-    """Yield all warnings about a server's configuration."""
+def find_misleading_values(document: YamlDocument, config: Config) -> Iterator[SettingError]:
+    """Yield an error for each well-formed value that would not do what it says, or would expose a secret."""
     yield from find_syntax_warnings(document)
     for name, issuer in config.issuers.items():
         if not issuer.has_valid_contacts:
@@ -62,11 +62,22 @@ def find_config_warnings(document: YamlDocument, config: Config) -> Iterator[Set
     restriction_paths += [("dns_credentials", name, "owners") for name in config.dns_credentials]
     for *key_path, key in restriction_paths:
         if not reduce(getitem, key_path, document.content).get(key, True):
-            yield (*key_path, key), "is empty, which means no restriction: add at least one entry, or remove this line"
-    yield from find_ca_file_warnings(list_optional_ca_files(config.issuers, config.ui))
-    yield from _find_folder_and_plugin_warnings(document, config.common)
-    yield from _find_receiver_warnings(config.common.notifications)
+            yield (
+                (*key_path, key),
+                "is empty, which would restrict nothing: add at least one entry, or remove this line",
+            )
+    yield from _check_folders_and_plugins(document, config.common)
+    yield from _check_receivers(config.common.notifications)
     yield from find_vault_warnings(config.vault)
+
+
+def find_unusable_files(config: Config) -> Iterator[SettingError]:
+    """Yield a warning for each file that is missing or damaged on this host.
+
+    These are no errors, because a damaged CA file must not keep the other issuers from renewing after a restart, and
+    because systemd may show the storage secret only to the service.
+    """
+    yield from find_ca_file_warnings(list_optional_ca_files(config.issuers, config.ui))
     if config.embedded and config.embedded.secret is None:
         yield ("storage", "embedded", "secret_file"), MISSING_SECRET_MESSAGE
     if config.embedded and config.embedded.previous_secret_file and not config.embedded.previous_secret:
@@ -77,20 +88,20 @@ def find_config_warnings(document: YamlDocument, config: Config) -> Iterator[Set
         yield ("storage", "embedded", "previous_secret_file"), message
 
 
-def _find_folder_and_plugin_warnings(document: YamlDocument, common: CommonConfig) -> Iterator[SettingError]:
-    """Yield warnings about folders and plugins, including a checksum of zero, which like any zero means the default."""
+def _check_folders_and_plugins(document: YamlDocument, common: CommonConfig) -> Iterator[SettingError]:
+    """Reject unexpanded paths, and a plugin's checksum of zero, which like any zero would mean the default."""
     for key in ("rootpath_account", "rootpath_certificate"):
         folder: Path | None = getattr(common, key)
-        if folder is not None and (path_warning := describe_unexpanded_path(folder)):
-            yield ("common", key), path_warning
+        if folder is not None and (problem := describe_unexpanded_path(folder)):
+            yield ("common", key), problem
     for number, plugin in enumerate(common.plugins):
         if not plugin.checksum and document.content["common"]["plugins"][number].get("checksum") == 0:
             message = "is 0, so the plugin's file is not verified: set the file's SHA-256 here (sha256sum FILE)"
             yield ("common", "plugins", number, "checksum"), message
 
 
-def _find_receiver_warnings(receivers: Iterable[NotificationReceiver]) -> Iterator[SettingError]:
-    """Yield warnings about missing placeholders, invalid recipients, and mail passwords that are sent without TLS."""
+def _check_receivers(receivers: Iterable[NotificationReceiver]) -> Iterator[SettingError]:
+    """Reject missing placeholders, invalid recipients, and mail passwords that are sent without TLS."""
     for number, receiver in enumerate(receivers):
         if (
             receiver.teams
