@@ -5,16 +5,19 @@ from __future__ import annotations
 import os
 import re
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
 from scripts.packages.builder import AGENT, PROGRAMS, SERVER, Program, render_template_folder, replace_placeholders
+from tests.unit.common.config.samples import CLEAN
 
 PACKAGES = Path(__file__).parents[3] / "config/packages"
 HOME = "files/program/usr/lib/@PACKAGE@"
 SELINUX_SCRIPT = PACKAGES / "rpm/program/usr/lib/@PACKAGE@/set-up-selinux"
-STUBS = ("systemctl", "systemd-sysusers", "chown", "semodule", "restorecon")
+STUBS = ("systemctl", "systemd-sysusers", "chown", "semodule", "restorecon", "deb-systemd-helper", "deb-systemd-invoke")
+STUB_ANSWERS = 'case "$*" in is-active*) echo "${STATE-active}" ;; *InvocationID*) echo 1234 ;; esac\n'
 
 
 def run(script: str, program: Program, root: Path, *arguments: str, failing: str = "", status: int = 0) -> list[str]:
@@ -26,15 +29,21 @@ def run(script: str, program: Program, root: Path, *arguments: str, failing: str
     stubs.mkdir(exist_ok=True)
     failure = f'case "$*" in {failing}) exit 1; esac\n' if failing else ""
     for name in STUBS:
-        (stubs / name).write_text(f'#!/bin/sh\necho {name} "$@" >>{log}\n{failure}')
+        (stubs / name).write_text(f'#!/bin/sh\necho {name} "$@" >>{log}\n{failure}{STUB_ANSWERS}')
         (stubs / name).chmod(0o755)
     log.write_text("")
-    text = replace_placeholders(script, program.words)
-    for folder in ("/etc/", "/usr/lib/", "/usr/bin/", "/usr/share/", "/var/lib/", "/run/"):
-        text = text.replace(folder, f"{root}{folder}")
+    text = relocate_script(script, program, root)
     environ = {"PATH": f"{stubs}:{os.environ['PATH']}"}
     assert subprocess.run(["sh", "-c", text, "script", *arguments], env=environ, check=False).returncode == status
     return log.read_text().replace(str(root), "").splitlines()
+
+
+def relocate_script(script: str, program: Program, root: Path) -> str:
+    """Return a program's script for a host whose files are in `root`."""
+    text = replace_placeholders(script, program.words)
+    for folder in ("/etc/", "/usr/lib/", "/usr/bin/", "/usr/share/", "/var/lib/", "/run/"):
+        text = text.replace(folder, f"{root}{folder}")
+    return text
 
 
 def of_rpm(section: str, program: Program = AGENT) -> str:
@@ -100,7 +109,7 @@ def test_an_upgrade_with_rpm_neither_stops_nor_disables_nor_enables_a_service(tm
     (tmp_path / "run/systemd/system").mkdir(parents=True)
     home = tmp_path / "usr/lib" / program.package
     home.mkdir(parents=True)
-    for name in ("set-up", "set-up-selinux", "compile"):
+    for name in ("set-up", "set-up-selinux", "compile", "may-restart"):
         (home / name).write_text("#!/bin/sh\n")
         (home / name).chmod(0o755)
     trigger = "transfiletriggerin -- /usr/lib/@PACKAGE@/lib/python3/site-packages"
@@ -117,6 +126,66 @@ def test_an_upgrade_with_rpm_neither_stops_nor_disables_nor_enables_a_service(tm
     for suffix in (".service", "-relay.socket", "-relay-public.socket"):
         assert f"systemctl disable --now acme-manager-client{suffix}" in removal
     assert "systemctl stop acme-manager-client-relay.service" in removal
+
+
+def install_with_config(root: Path, program: Program, config: str) -> None:
+    """Install a program's restart check with the real server, and stubs of the package's other scripts."""
+    home = root / "usr/lib" / program.package
+    for folder in (home / "bin", root / "run/systemd/system", root / "etc/acme-manager"):
+        folder.mkdir(parents=True, exist_ok=True)
+    (root / "etc/acme-manager/config.yml").write_text(config)
+    scripts = {
+        "set-up": "#!/bin/sh\n",
+        "compile": "#!/bin/sh\n",
+        "may-restart": relocate_script((PACKAGES / HOME / "may-restart").read_text(), program, root),
+        f"bin/{program.package}": f'#!/bin/sh\nexec {Path(sys.prefix, "bin", SERVER.package)} "$@"\n',
+    }
+    for name, text in scripts.items():
+        (home / name).write_text(text)
+        (home / name).chmod(0o755)
+
+
+def list_restarts(root: Path, program: Program, script: str, *arguments: str) -> list[str]:
+    calls = run(script, program, root, *arguments)
+    return [call for call in calls if call.endswith(f"restart {program.unit}.service")]
+
+
+POSTINST = (PACKAGES / "debian/program/DEBIAN/postinst").read_text()
+RESTARTING_SCRIPTS = {
+    "deb upgrade": (POSTINST, "configure", "0.6.0"),
+    "deb library": (POSTINST, "triggered"),
+    "deb Python": (
+        (PACKAGES / "debian/program/usr/share/python3/runtime.d/@PACKAGE@.rtupdate").read_text(),
+        "post-rtupdate",
+    ),
+    "rpm upgrade": (of_rpm("transfiletriggerin -- /usr/lib/@PACKAGE@/lib/python3/site-packages", SERVER),),
+    "rpm Python": (of_rpm("transfiletriggerpostun -- /usr/bin/python3.", SERVER),),
+}
+MISREAD_CONFIG = CLEAN.replace("secret_id: secret", "secret_id: ${SECRET_ID}")
+
+
+@pytest.mark.parametrize("script", RESTARTING_SCRIPTS.values(), ids=RESTARTING_SCRIPTS)
+def test_upgrade_keeps_a_server_running_whose_configuration_is_refused(
+    script: tuple[str, ...], tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
+    install_with_config(tmp_path, SERVER, MISREAD_CONFIG)
+    assert list_restarts(tmp_path, SERVER, *script) == []
+    message = capfd.readouterr().err
+    assert "was NOT restarted" in message
+    assert "storage.vault.secret_id: is a placeholder" in message
+    assert (tmp_path / "run/acme-manager.restart-pending").read_text() == "1234\n"
+    install_with_config(tmp_path, AGENT, MISREAD_CONFIG)
+    assert len(list_restarts(tmp_path, AGENT, *script)) == 1, "the server's file is not the agent's"
+
+
+def test_upgrade_restarts_a_server_that_is_valid_or_has_failed(
+    tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
+    install_with_config(tmp_path, SERVER, CLEAN)
+    assert len(list_restarts(tmp_path, SERVER, *RESTARTING_SCRIPTS["deb upgrade"])) == 1
+    install_with_config(tmp_path, SERVER, MISREAD_CONFIG)
+    assert len(list_restarts(tmp_path, SERVER, f"export STATE=failed\n{POSTINST}", "configure", "0.6.0")) == 1
+    assert capfd.readouterr().err == ""
 
 
 @pytest.fixture

@@ -36,6 +36,7 @@ _SERVER_CONFIG = _CONFIG_DIR / "config.yml"
 _SERVER_VARIABLES = _CONFIG_DIR / ".env"
 _AGENT_CONFIG = _CONFIG_DIR / "client-config.yml"
 _DEFAULTS_DIR = Path("/etc/default")
+_RUNTIME_DIR = Path("/run")
 _EXIT_USAGE = 2
 _MISSPELLED_HOOK = re.compile(r"unknown key; did you mean '(?:pre|post)_cmd_run'")
 
@@ -116,6 +117,13 @@ def runs_with_other_flags(module: AnsibleModule) -> bool:
     return f"FLAGS={shlex.join(module.params['flags'])}".encode() not in variables
 
 
+def awaits_restart_after_upgrade(module: AnsibleModule) -> bool:
+    """Return True if the package has left the previous release running, because it rejected the configuration."""
+    service = module.params["service"]
+    marker = _RUNTIME_DIR / f"{service}.restart-pending"
+    return marker.exists() and marker.read_text().strip() == read_unit_property(module, service, "InvocationID")
+
+
 def stop_agent(module: AnsibleModule) -> None:
     """Stop the agent, which would otherwise apply the new configuration with its old flags."""
     exit_code, _output, error = run_command(module, ["systemctl", "stop", _AGENT])
@@ -139,7 +147,8 @@ def main() -> None:
     files = render_files(module)
     changed_paths = [path for path, text in files.items() if not path.exists() or path.read_bytes() != text.encode()]
     restart_required = _DEFAULTS_DIR / module.params["service"] in changed_paths or runs_with_other_flags(module)
-    if changed_paths and (module.params["validate"] or not module.check_mode):
+    upgrade_pending = awaits_restart_after_upgrade(module)
+    if (changed_paths or upgrade_pending) and (module.params["validate"] or not module.check_mode):
         staged = {path: stage_file(module, path, text) for path, text in files.items()}
         if module.params["validate"]:
             validate_files(module, staged)
@@ -154,7 +163,8 @@ def main() -> None:
                 staged[path].replace(path)
     module.exit_json(
         changed=bool(changed_paths),
-        restart_required=restart_required,
+        restart_required=restart_required or upgrade_pending,
+        upgrade_pending=upgrade_pending,
         diff={"prepared": "".join(f"changed: {path}\n" for path in changed_paths)},
     )
 

@@ -29,12 +29,12 @@ done
 
 # Once after all packages, as another one may bring a library.
 %transfiletriggerin -- /usr/lib/@PACKAGE@/lib/python3/site-packages
-[ ! -d /run/systemd/system ] || systemctl try-restart @UNIT@.service || :
+[ -d /run/systemd/system ] && /usr/lib/@PACKAGE@/may-restart && systemctl try-restart @UNIT@.service || :
 
 %transfiletriggerpostun -- /usr/bin/python3.
 if [ ! -e /usr/lib/@PACKAGE@/bin/python3 ]; then # the one that was chosen has gone
     /usr/lib/@PACKAGE@/compile
-    [ ! -d /run/systemd/system ] || systemctl try-restart @UNIT@.service || :
+    [ -d /run/systemd/system ] && /usr/lib/@PACKAGE@/may-restart && systemctl try-restart @UNIT@.service || :
 fi
 
 %preun

@@ -6,6 +6,7 @@
     state: reloaded
   register: _server_reload
   failed_when: false # the reload also fails for settings that need a restart
+  when: not _server_written_config.upgrade_pending # the previous release may reject the new settings
 
 - name: Read the result of the reload
   acme_manager.deploy.node_info:
@@ -15,6 +16,7 @@
 - name: Report a rejected configuration
   when:
     - not ansible_check_mode
+    - not _server_written_config.upgrade_pending
     - _server_reloaded_state.config_rejected or (_server_reload.msg is defined and not _server_needs_restart)
   block:
     - name: Read the server's reason

@@ -11,7 +11,7 @@
     - name: Wait for the other nodes before the upgrade
       ansible.builtin.import_tasks: wait_for_cluster.yml
 
-    - name: Install the packages, which restart the server
+    - name: Install the packages, which restart the server unless they reject its configuration
       ansible.builtin.include_role:
         name: acme_manager.deploy.packages
       vars:
