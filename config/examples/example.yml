@@ -219,7 +219,7 @@ issuer:
   #   engine: pki
   #   default_days: 30  # lifetime if a request sets none. Default: max_days, or else the CA's default
   #   max_days: 90  # longer requests are shortened. Default: only the CA's own limit
-  #   restricted: true  # only for tokens and teams that name this issuer. Default: false
+  #   restricted: true  # only for tokens and teams that name this issuer. Default: true for vault-pki
 
 # Named credentials for DNS providers. A request or an issuer selects credentials by name in dns_challenge. If
 # dns_challenge is a provider or auto, the credentials with the most specific matching zone are used. Default: none.

@@ -43,8 +43,8 @@ from tests.support.tls import server_files
 CLIENT_ISSUER = "private-client"
 SERVER_ISSUER = "private-server"
 ISSUERS = {
-    CLIENT_ISSUER: {"type": "vault-pki", "role": "clients"},
-    SERVER_ISSUER: {"type": "vault-pki", "role": "servers"},
+    CLIENT_ISSUER: {"type": "vault-pki", "role": "clients", "restricted": False},
+    SERVER_ISSUER: {"type": "vault-pki", "role": "servers", "restricted": False},
 }
 _PKI_POLICY = """
 path "pki/sign/*" { capabilities = ["update"] }

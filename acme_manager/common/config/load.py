@@ -128,7 +128,7 @@ def load_config(
         raise ConfigInvalid(str(config_path), context.errors)
     config = Config(
         common=common,
-        issuers=issuers,
+        issuers={name: issuer.with_usable_fallbacks(issuers) for name, issuer in issuers.items()},
         vault=vault,
         embedded=embedded,
         dns=attrs.evolve(dns, zones={normalize_zone_name(name): zone for name, zone in zones.items()}),
@@ -463,7 +463,8 @@ def _check_fallback(name: str, raw: dict[Any, Any], all_issuers: dict[Any, Any])
                     other, [issuer_name for issuer_name in all_issuers if issuer_name != name]
                 ),
             )
-        elif isinstance(other, str) and _is_restricted(all_issuers[other]) and not _is_restricted(raw):
+        elif isinstance(other, str) and _is_explicitly_restricted(all_issuers[other]) and not _is_restricted(raw):
+            # A fallback that is restricted by default is only blocked: a default must not keep a server from starting.
             problem = (
                 f"'{other}' is restricted, but as a fallback it would issue certificates to everyone who may use "
                 f"'{name}'"
@@ -471,8 +472,14 @@ def _check_fallback(name: str, raw: dict[Any, Any], all_issuers: dict[Any, Any])
             yield ("fallback", index), f"{problem}: remove this fallback, or set 'restricted: true' for '{name}' too"
 
 
-def _is_restricted(raw_issuer: object) -> bool:
+def _is_explicitly_restricted(raw_issuer: object) -> bool:
     return isinstance(raw_issuer, dict) and readers.is_true(raw_issuer.get("restricted"))
+
+
+def _is_restricted(raw_issuer: dict[Any, Any]) -> bool:
+    if raw_issuer.get("restricted") in (None, ""):
+        return raw_issuer.get("type") == VAULT_PKI
+    return _is_explicitly_restricted(raw_issuer)
 
 
 def _check_dns_credentials(name: str, raw: dict[Any, Any]) -> Iterator[SettingError]:

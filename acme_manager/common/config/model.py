@@ -245,7 +245,8 @@ class IssuerConfig:
         default=attrs.Factory(lambda self: f"vault:{self.engine}/{self.role}", takes_self=True)
     )
     description: str = ""  # shown where users choose an issuer
-    restricted: bool = False  # only for administrators, and for tokens and teams that name it in their `issuers`
+    # Only for administrators, and for tokens and teams that name the issuer in their `issuers`.
+    restricted: bool = attrs.field(default=attrs.Factory(lambda self: self.type == VAULT_PKI, takes_self=True))
     contact: str = ""  # an e-mail address, or several separated by commas
     eab: bool = False
     kid: StrippedString = ""
@@ -273,6 +274,14 @@ class IssuerConfig:
     )
     is_stored: bool = False  # from storage (config/stored_entries.py), not from the file
     ca_bundle_pem: str = attrs.field(default="", repr=False)  # of a stored issuer, in place of `ca_bundle`
+    blocked_fallbacks: tuple[str, ...] = ()  # omitted from `fallback`, because they are restricted and this one is not
+
+    def with_usable_fallbacks(self, all_issuers: Mapping[str, IssuerConfig]) -> IssuerConfig:
+        """Return the issuer without the fallbacks that don't exist, or that would bypass a restriction."""
+        existing = [name for name in self.fallback if name in all_issuers]
+        blocked = tuple(name for name in existing if all_issuers[name].restricted and not self.restricted)
+        usable = tuple(name for name in existing if name not in blocked)
+        return attrs.evolve(self, fallback=usable, blocked_fallbacks=blocked)
 
     def choose_profile(self, requested_profile: str) -> str:
         """Return the profile to order for a certificate with this `profile`. Empty leaves the choice to the CA."""
@@ -559,7 +568,7 @@ register_section(NotificationReceiver, hidden_fields={"contact"})
 register_section(
     IssuerConfig,
     readers={"http_challenge_config": read_http_store_config},
-    hidden_fields={"name", "is_stored", "ca_bundle_pem"},
+    hidden_fields={"name", "is_stored", "ca_bundle_pem", "blocked_fallbacks"},
     wrapper=_read_issuer_section,
 )
 register_section(

@@ -38,12 +38,5 @@ def with_stored_entries(config: Config, stored: StoredEntries) -> Config:
     all_issuers = {**stored.issuers, **config.issuers}
     issuers = dict(config.issuers)
     for name, issuer in stored.issuers.items():
-        issuers.setdefault(name, _drop_unusable_fallbacks(issuer, all_issuers))
+        issuers.setdefault(name, issuer.with_usable_fallbacks(all_issuers))
     return attrs.evolve(config, issuers=issuers, dns_credentials={**stored.dns_credentials, **config.dns_credentials})
-
-
-def _drop_unusable_fallbacks(issuer: IssuerConfig, all_issuers: Mapping[str, IssuerConfig]) -> IssuerConfig:
-    """Remove the fallbacks that an edit of `config.yml` has removed or restricted since the issuer was saved."""
-    existing = (all_issuers[name] for name in issuer.fallback if name in all_issuers)
-    usable = tuple(fallback.name for fallback in existing if issuer.restricted or not fallback.restricted)
-    return attrs.evolve(issuer, fallback=usable)

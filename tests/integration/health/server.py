@@ -70,7 +70,7 @@ async def open_server(folder: Path, **node_options: Any) -> AsyncIterator[Server
             folder,
             bao=bao,
             vault={"role_id": role.role_id, "secret_id": role.secret_id},
-            issuers={ISSUER: {"type": "vault-pki", "role": "open", "restricted": True}},
+            issuers={ISSUER: {"type": "vault-pki", "role": "open"}},
             common={"notifications": [webhook]},
             flags=("--check-issuer-interval=10s",),
             **node_options,

@@ -78,7 +78,7 @@ class PkiSite:
 
     def configure(self, name, **settings):
         """Add or replace an issuer. By default it uses the role `open` of the engine `pki`."""
-        config = IssuerConfig(name=name, type=VAULT_PKI, **{"role": "open", **settings})
+        config = IssuerConfig(name=name, type=VAULT_PKI, **{"role": "open", "restricted": False, **settings})
         services = self.api.services
         configs = {**services.settings.issuers, name: config}
         services.settings.apply_config(attrs.evolve(services.settings.config, issuers=configs))

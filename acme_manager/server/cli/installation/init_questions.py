@@ -200,7 +200,7 @@ class InitFlags(NewKeyFlags):
         """The settings of the private CA's issuers, by name."""
         names = _LEGACY_PRIVATE_ISSUERS if self.house_ca else _PRIVATE_ISSUERS
         return {
-            name: {"type": VAULT_PKI, "role": role, "description": f"Private CA for {role}", "restricted": True}
+            name: {"type": VAULT_PKI, "role": role, "description": f"Private CA for {role}"}
             for role, name in names.items()
         }
 

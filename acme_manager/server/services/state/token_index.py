@@ -10,7 +10,7 @@ from datetime import datetime
 import msgspec
 
 from acme_manager.common.util.sorted_groups import SortedGroups
-from acme_manager.domain.access.token import NEVER_EXPIRES, Scope, Token, count_quota_patterns, parse_token_expiry
+from acme_manager.domain.access.token import NEVER_EXPIRES, Token, count_quota_patterns, parse_token_expiry
 from acme_manager.server.services.state.tables import ObservableTable
 
 
@@ -35,17 +35,12 @@ class TokenIndex:
         self._secret_hashes = Counter[str]()
         self._pattern_counts = Counter[str]()  # by owner
         self._lasting_token_ids = set[str]()
-        self._requesting_token_ids = set[str]()
         tokens.add_listener(self._on_token_changed)
 
     @property
     def lasting_token_ids(self) -> AbstractSet[str]:
         """The IDs of the tokens that agents keep renewing, and of all tokens that never expire."""
         return self._lasting_token_ids
-
-    def list_requesting_tokens(self) -> Sequence[Token]:
-        """Return the tokens whose scopes allow requesting certificates, in no particular order."""
-        return [self._indexed[token_id].token for token_id in self._requesting_token_ids]
 
     def list_owners(self, excluded_token_id: str = "") -> Sequence[str]:
         """Return the owners of all tokens other than the excluded token."""
@@ -88,7 +83,6 @@ class TokenIndex:
     def _on_token_changed(self, token_id: str) -> None:
         old = self._indexed.pop(token_id, None)
         self._lasting_token_ids.discard(token_id)
-        self._requesting_token_ids.discard(token_id)
         token = self._tokens.get(token_id)
         new = None
         if token is not None:
@@ -96,9 +90,6 @@ class TokenIndex:
             self._indexed[token_id] = new
             if token.rules.is_agent or token.expires == NEVER_EXPIRES:
                 self._lasting_token_ids.add(token_id)
-            has_scope = Scope.CREATE.is_granted_by(token.scope) or Scope.UPDATE.is_granted_by(token.scope)
-            if has_scope and not token.only_installs:
-                self._requesting_token_ids.add(token_id)
             self._update_counts(token, 1)
         if old is not None:
             self._update_counts(old.token, -1)

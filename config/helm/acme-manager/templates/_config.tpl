@@ -68,6 +68,7 @@ ui:
 {{- end }}
 {{- end }}
 
+{{/* During a rolling upgrade, older pods reload this file. Without `restricted`, they would open the CA to all tokens. */}}
 {{- define "acme-manager.privateIssuers" -}}
 private-server: {type: vault-pki, role: servers, description: Private CA for servers, restricted: true}
 private-client: {type: vault-pki, role: clients, description: Private CA for clients, restricted: true}

@@ -531,6 +531,23 @@ def test_restricted_issuer_is_a_fallback_only_for_restricted_issuers(file):
     assert file.load().issuers["le"].fallback == ("private",)
 
 
+@pytest.mark.parametrize(("setting", "is_restricted"), [({}, True), ({"restricted": False}, False)])
+def test_private_issuer_is_restricted_by_default_and_then_no_fallback_of_an_open_issuer(file, setting, is_restricted):
+    file.content["issuer"]["private"] = {"type": "vault-pki", "role": "servers", **setting}
+    file.content["issuer"]["le"]["fallback"] = ["private"]
+    issuers = file.load().issuers
+    assert issuers["private"].restricted is is_restricted
+    assert not issuers["le"].restricted
+    assert issuers["le"].fallback == (() if is_restricted else ("private",))
+    assert issuers["le"].blocked_fallbacks == (("private",) if is_restricted else ())
+
+
+def test_private_issuer_keeps_a_private_fallback(file):
+    file.content["issuer"]["second"] = {"type": "vault-pki", "role": "servers", "restricted": True}
+    file.content["issuer"]["first"] = {"type": "vault-pki", "role": "servers", "fallback": ["second"]}
+    assert file.load().issuers["first"].fallback == ("second",)
+
+
 def test_invalid_issuer_still_counts_as_defined(file: File) -> None:
     file.content["issuer"]["other"] = {}
     file.content["tls"] = {"issuer": "other"}

@@ -13,7 +13,7 @@ from acme_manager.common.config.stored_issuer import IssuerParams
 from acme_manager.server import issuance
 from acme_manager.server.issuance.issuer import collect_issuer_settings
 
-DERIVED_FIELDS = {"name", "eab", "is_stored", "ca_bundle_pem"}
+DERIVED_FIELDS = {"name", "eab", "is_stored", "ca_bundle_pem", "blocked_fallbacks"}
 FILE_ONLY_KEYS = {
     "certificate_timeout",
     "engine",

@@ -440,9 +440,6 @@ def test_a_private_ca_takes_one_answer_or_one_command_later(run: Run) -> None:
     prompted_config, text = content(), Path("config.yml").read_text()
     assert prompted_config["issuer"].keys() == {"letsencrypt", "private-server", "private-client"}
     Path("config.yml").write_text(text[: text.index("  private-server:")] + text[text.index("\nstorage:") :])
-    assert [name for name, issuer in prompted_config["issuer"].items() if not issuer.get("restricted")] == [
-        "letsencrypt"
-    ]
     code, output = run("--private-ca")
     assert code == 0
     assert "The private CA is restricted: add private-server or private-client" in output

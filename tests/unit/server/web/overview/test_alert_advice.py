@@ -5,7 +5,6 @@ Alerts that need real servers are in tests/integration/alerts/test_runbook_advic
 
 from __future__ import annotations
 
-import re
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from datetime import timedelta
@@ -17,9 +16,9 @@ import httpx
 import pytest
 
 from acme_manager.common import errors
+from acme_manager.common.config.stored_entries import with_stored_entries
 from acme_manager.common.errors import AcmeProblemDocument
 from acme_manager.domain.access.team import Team
-from acme_manager.domain.access.token import Scope, format_token_expiry
 from acme_manager.domain.alerts.runbook import DefiningFiles, build_runbook_link, get_runbook_entry
 from acme_manager.domain.certificates.disclosure import KeyDisclosure, derive_key_identifier
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
@@ -33,11 +32,11 @@ from tests.fakes.single_node import SingleNode
 from tests.integration.site import case
 from tests.unit.server.api.cluster.forecasts import issued
 from tests.unit.server.api.harness import ADMIN, Api, open_api
+from tests.unit.server.api.issuers.issuer_settings import CA, send
 from tests.unit.server.services.harness import ALICE, NOW, MovableClock, certificate_params
 from tests.unit.server.services.limits.nodes import pause_new_orders
-from tests.unit.server.services.monitoring.alerts.receivers import compute_notified_alerts
 from tests.unit.server.services.monitoring.alerts.viewers import compute_viewed_alerts
-from tests.unit.server.web.browser import Browser, administrator, owner
+from tests.unit.server.web.browser import Browser, administrator
 
 ACME = "urn:ietf:params:acme:error:"
 FILES = DefiningFiles(issuer="config.yml")  # where the issuers of the harness are defined
@@ -392,41 +391,21 @@ async def test_every_node_alert_shows_remedy_until_fixed() -> None:
                 services.activity.plain_http.set_serves_plain_with_tls(False)
 
 
-@pytest.mark.exhaustive
-async def test_unrestricted_private_ca_is_reported_with_its_tokens_until_the_advice_is_followed():
-    def configure(name, **changes):
-        issuers = {**settings.issuers, name: attrs.evolve(settings.issuers[name], **changes)}
-        settings.apply_config(attrs.evolve(settings.config, issuers=issuers))
-
-    async def reported_owners():
-        alerts = api.services.monitoring.alerts.collector
-        alert = (await compute_notified_alerts(alerts, None)).get("unrestricted CA bare")
-        home_page = (await admin.get()).text
-        assert (get_runbook_entry("unrestricted CA").format_title("bare") in home_page) is (alert is not None)
-        return re.findall(r"t-\S+ \((\w+)\)", alert.detail) if alert else []
-
+@pytest.mark.parametrize("fix", [{"restricted": True, "fallback": ["bare"]}, {"fallback": []}])
+async def test_stored_issuer_whose_fallback_became_restricted_is_reported_until_it_is_changed(fix):
     async with open_api() as api:
-        admin, settings = await administrator(api), api.services.settings
-        api.token(username="plain")
-        api.token(Scope.UPDATE, username="star", domains=("*",), issuers=("*",))
-        api.token(username="public", issuers=("test",))
-        api.token(username="limited", domains=("*.shop.example",))
-        api.token(username="expired", expires=format_token_expiry(NOW))
-        api.token(Scope.READ, Scope.DELETE, username="reader")
-        api.token(username="shop")
-        await api.services.access.teams.save_team("shop", Team(names=("*.shop.example",)))
-        assert await reported_owners() == []
-
-        configure("bare", type="vault-pki")
-        assert await reported_owners() == ["plain", "star"]
-        assert "any identity" not in (await (await owner(api, Scope.READ)).get()).text
-        configure("test", fallback=("bare",))
-        assert await reported_owners() == ["plain", "public", "star"]
-        configure("test", fallback=())
-        api.token(username="plain", domains=("plain.example",))
-        assert await reported_owners() == ["star"]
-        configure("bare", restricted=True)
-        assert await reported_owners() == []
+        admin = await administrator(api)
+        settings = api.services.settings
+        await send(api, "PUT /issuers/first", 201, CA | {"fallback": ["bare"]})
+        issuers = {**settings.issuers, "bare": attrs.evolve(settings.issuers["bare"], restricted=True)}
+        edited = attrs.evolve(settings.config, issuers=issuers)
+        settings.apply_config(with_stored_entries(edited, settings.stored_entries))
+        assert settings.issuers["first"].fallback == ()
+        title = get_runbook_entry("blocked fallback").format_title("first")
+        assert title in (await admin.get()).text
+        await send(api, "PUT /issuers/first", 200, CA | fix)
+        assert list(settings.issuers["first"].fallback) == fix["fallback"]
+        assert title not in (await admin.get()).text
 
 
 async def test_damaged_team_is_reported_until_it_is_created_again():

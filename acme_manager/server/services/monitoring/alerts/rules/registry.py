@@ -18,6 +18,7 @@ from acme_manager.server.services.monitoring.alerts.rules.approval_alerts import
     find_pending_acme_clients,
 )
 from acme_manager.server.services.monitoring.alerts.rules.backups import find_backup_problems
+from acme_manager.server.services.monitoring.alerts.rules.blocked_fallbacks import find_blocked_fallbacks
 from acme_manager.server.services.monitoring.alerts.rules.certificate_alerts import find_certificate_problems
 from acme_manager.server.services.monitoring.alerts.rules.delivery_alerts import find_failed_deliveries
 from acme_manager.server.services.monitoring.alerts.rules.discovery_alerts import find_discovered_certificates
@@ -40,7 +41,6 @@ from acme_manager.server.services.monitoring.alerts.rules.renewal_test_alerts im
 )
 from acme_manager.server.services.monitoring.alerts.rules.reserved_tokens import find_reserved_owner_tokens
 from acme_manager.server.services.monitoring.alerts.rules.token_expiry import find_expiring_tokens
-from acme_manager.server.services.monitoring.alerts.rules.unrestricted_cas import find_unrestricted_cas
 
 
 def _from_context(find: Callable[[system.SystemAlertContext], Iterable[Problem]]) -> Finder:
@@ -98,7 +98,7 @@ RULES: Sequence[Rule] = (
     Rule("names at other hosts", find_taken_names, is_large=True),
     Rule("discovered certificates", find_discovered_certificates, Effect.UNMANAGED_HEALTH, is_large=True),
     Rule("approval requests", find_approval_requests, is_large=True),
-    Rule("unrestricted CAs", _skip_if_unseen(find_unrestricted_cas)),
+    Rule("blocked fallbacks", _skip_if_unseen(find_blocked_fallbacks)),
     Rule("lost names", find_lost_names),
     Rule("lost credentials", find_lost_credentials),
     Rule("ACME clients", _skip_if_unseen(find_pending_acme_clients)),

@@ -82,7 +82,7 @@ RELEASED_KEYS = {
     "storage of …",
     "token …",
     "unknown {} for your domains since yesterday …",
-    "unrestricted CA …",
+    "blocked fallback …",
     "voters",
     "windows of …",
     "worker …",
