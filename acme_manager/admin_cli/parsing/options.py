@@ -20,6 +20,23 @@ _DAYS_AGO_BY_WORD = {"today": 0, "yesterday": 1}
 _KEY_TYPE_BY_ALGORITHM = {"ec": "ec256", "ecdsa": "ec256", "rsa": "rsa2048"}
 
 
+class Limit(click.ParamType[int]):
+    """A positive number. The API takes 0 for "no limit", so the error for 0 names the `--clear` setting instead."""
+
+    name = "integer"
+
+    def __init__(self, clear_setting: str) -> None:
+        self._clear_setting = clear_setting
+
+    def convert(self, value: str | int, param: click.Parameter | None, ctx: click.Context | None) -> int:
+        """Return the number. Raises BadParameter."""
+        number = click.INT.convert(value, param, ctx)
+        if number < 1:
+            advice = f"To remove an existing limit, use --clear {self._clear_setting}"
+            self.fail(f"a limit must be at least 1. {advice}", param, ctx)
+        return number
+
+
 def combine_options(*decorators: Callable[[Any], Any]) -> Callable[[Function], Function]:
     """Return one decorator for several options, which the help lists in this order."""
 

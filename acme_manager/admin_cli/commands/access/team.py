@@ -14,7 +14,7 @@ from acme_manager.admin_cli.messages.errors import CliError, InvalidInput
 from acme_manager.admin_cli.messages.text import format_command, format_count
 from acme_manager.admin_cli.parsing.command import Group
 from acme_manager.admin_cli.parsing.durations import DAYS
-from acme_manager.admin_cli.parsing.options import combine_options, limit_option, list_option, omit_unset
+from acme_manager.admin_cli.parsing.options import Limit, combine_options, limit_option, list_option, omit_unset
 from acme_manager.admin_cli.prompts.confirmation import (
     confirm_action,
     confirm_update,
@@ -43,7 +43,6 @@ _COLUMNS: Columns = {
     "Certificates": lambda team: _format_usage(team["certificates"], team["max_certificates"]),
     "Protected names": "protected_names",
 }
-_LIMIT = click.IntRange(min=1)
 
 group = Group(
     "team",
@@ -70,8 +69,10 @@ _setting_options = combine_options(
     list_option("--issuer", "issuers", metavar="ISSUER", help="The team may use only these issuers."),
     list_option("--protect-name", "protected_names", metavar="PATTERN", help="Others need approval for these names."),
     list_option("--approved-name", "approved_names", metavar="NAME", help="The team needs no approval for this name."),
-    click.option("--max-certificates", type=_LIMIT, metavar="N", help="The certificate quota."),
-    click.option("--max-orders-per-week", type=_LIMIT, metavar="N", help="The weekly order limit."),
+    click.option("--max-certificates", type=Limit("max-certificates"), metavar="N", help="The certificate quota."),
+    click.option(
+        "--max-orders-per-week", type=Limit("max-orders-per-week"), metavar="N", help="The weekly order limit."
+    ),
     click.option("--max-token-days", type=DAYS, help="The maximum lifetime of new tokens."),
     click.option(
         "--allow-lasting-tokens",

@@ -22,6 +22,7 @@ from acme_manager.admin_cli.messages.text import format_relative_time, format_ti
 from acme_manager.admin_cli.parsing.command import Group
 from acme_manager.admin_cli.parsing.object_names import format_owner, format_with_owner, split_owner
 from acme_manager.admin_cli.parsing.options import (
+    Limit,
     combine_options,
     limit_option,
     list_option,
@@ -38,6 +39,7 @@ from acme_manager.admin_cli.prompts.confirmation import (
 )
 from acme_manager.admin_cli.prompts.sync_permission import describe_token_permission
 from acme_manager.admin_cli.resources.agent_tokens import is_agent_with_implied_names, is_agent_without_certificates
+from acme_manager.common.portable.limits import is_zero_or_negative_duration
 from acme_manager.common.portable.token_scopes import SCOPE_DESCRIPTIONS, list_default_agent_scopes
 
 _NEVER = "never"
@@ -84,6 +86,16 @@ _secret_output_option = click.option(
     metavar="FILE",
     help="Write the secret to this file, which only you can read, instead of standard output.",
 )
+
+
+def _reject_empty_window(_context: click.Context, _parameter: click.Parameter, window: str | None) -> str | None:
+    if window and is_zero_or_negative_duration(window):
+        raise click.BadParameter(
+            "the window must be longer than 0. To return to the server's limit, use --clear rate-limit"
+        )
+    return window
+
+
 _setting_options = combine_options(
     click.option("--name", "token_name", metavar="NAME", help="A name that you can use instead of the ID."),
     list_option("--domain", "domains", metavar="PATTERN", help="Allow only these names, such as '*.example.com'."),
@@ -96,8 +108,13 @@ _setting_options = combine_options(
         "--agent", "machine", flag_value="agent", default=None, help="For one host's agent, which rotates the secret."
     ),
     click.option("--renewable-for", metavar="DURATION", help="Let the token renew itself for this long, such as 1y."),
-    click.option("--rate-limit-window", metavar="DURATION", help="Override the window of the order rate limit."),
-    click.option("--rate-limit-max-requests", type=click.IntRange(min=1), metavar="N", help="Orders per window."),
+    click.option(
+        "--rate-limit-window",
+        metavar="DURATION",
+        callback=_reject_empty_window,
+        help="Override the window of the order rate limit.",
+    ),
+    click.option("--rate-limit-max-requests", type=Limit("rate-limit"), metavar="N", help="Orders per window."),
 )
 
 

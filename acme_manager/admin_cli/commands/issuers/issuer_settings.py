@@ -23,7 +23,7 @@ from acme_manager.admin_cli.local_io.output import read_secret
 from acme_manager.admin_cli.messages.errors import InvalidInput
 from acme_manager.admin_cli.messages.text import format_count
 from acme_manager.admin_cli.parsing.command import command
-from acme_manager.admin_cli.parsing.options import combine_options, list_option, omit_unset
+from acme_manager.admin_cli.parsing.options import Limit, combine_options, list_option, omit_unset
 from acme_manager.admin_cli.prompts.confirmation import (
     confirm_action,
     confirm_update,
@@ -41,10 +41,10 @@ _CLEARED_SETTINGS: dict[str, JsonObject] = {
     "default-profile": {"default_profile": ""},
     "eab": {"kid": ""},
     "fallback": {"fallback": []},
+    "max-days": {"max_days": 0},
 }
 _RENEWAL_FIELDS = ("ca_dir_url", "dns_challenge", "http_challenge", "default_profile", "default_days", "max_days")
 _FILE = click.Path(readable=False)
-_DAYS = click.IntRange(min=0)
 _issuer_argument = click.argument("name", metavar="ISSUER")
 _setting_options = combine_options(
     click.option("--ca", metavar="CA", help="A known CA, such as letsencrypt, or the URL of an ACME directory."),
@@ -64,11 +64,11 @@ _setting_options = combine_options(
     ),
     click.option(
         "--default-days",
-        type=_DAYS,
+        type=click.IntRange(min=0),
         metavar="N",
         help="The default lifetime. 0: the maximum if set, or else the CA decides.",
     ),
-    click.option("--max-days", type=_DAYS, metavar="N", help="The maximum lifetime. 0: no limit."),
+    click.option("--max-days", type=Limit("max-days"), metavar="N", help="The maximum lifetime."),
     list_option("--fallback", metavar="ISSUER", help="Use these issuers while this CA fails."),
     no_test_option,
 )

@@ -9,6 +9,7 @@ import attrs
 from quart import Response
 
 from acme_manager.common.errors import InvalidRequest
+from acme_manager.common.portable.limits import is_zero_or_negative_duration
 from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.access.patterns import validate_pattern_complexity
 from acme_manager.domain.access.token import (
@@ -75,6 +76,17 @@ def parse_token_form(viewer: Viewer, form: Form) -> TokenParams:
         installs=tuple(split_comma_list(form["installs"])),
         keep_secret=viewer.admin and form.is_checked("keep_secret"),  # a team's secrets must expire
     )
+
+
+def parse_submitted_token_form(viewer: Viewer, form: Form) -> TokenParams:
+    """Return the fields of a token form that is saved. Raises InvalidRequest for a rate limit or window of 0."""
+    form.require_positive_limits("rate_limit_max_requests", if_empty="for the server's limit")
+    if is_zero_or_negative_duration(form["rate_limit_window"]):
+        raise InvalidRequest(
+            "enter a duration above 0, such as 1h, or leave the field empty for the server's window",
+            "rate_limit_window",
+        )
+    return parse_token_form(viewer, form)
 
 
 def _parse_issuers(form: Form) -> tuple[str, ...]:

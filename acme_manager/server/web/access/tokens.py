@@ -54,6 +54,7 @@ from acme_manager.server.web.access.token_forms import (
     enforce_team_token_rules,
     find_form_certificate,
     get_token_form_choices,
+    parse_submitted_token_form,
     parse_token_form,
     preview_coverage,
     render_new_secret_page,
@@ -99,7 +100,7 @@ async def show_create_token_form(viewer: Viewer, form: Form, error: BaseExceptio
 async def submit_create_token(viewer: Viewer, form: Form) -> Response:
     """Create a token, and show its secret this once."""
     viewer.require_token_manager(viewer.owner)
-    params = enforce_team_token_rules(viewer, parse_token_form(viewer, form))
+    params = enforce_team_token_rules(viewer, parse_submitted_token_form(viewer, form))
     params, certificate_refs = restrict_to_chosen_certificates(params, _parse_chosen_certificates(form))
     token, bearer = await current_services().access.tokens.create_token(params, certificate_refs, origin=viewer.origin)
     audit_token_change(token)
@@ -163,7 +164,7 @@ async def submit_replace_token(viewer: Viewer, form: Form) -> Response:
     submitted_fields = {*form.fields, "scope"} & _EDITABLE_FIELDS
     if not viewer.admin:
         submitted_fields = (submitted_fields | {"purpose"}) - _ADMIN_ONLY_FIELDS
-    params = enforce_team_token_rules(viewer, parse_token_form(viewer, form))
+    params = enforce_team_token_rules(viewer, parse_submitted_token_form(viewer, form))
     if old_token.rules.is_lasting and not params.duration:  # the end date stays
         submitted_fields -= {"duration"}
     if params.installs == old_token.installs:

@@ -31,6 +31,10 @@ async def test_issuer_from_creation_to_deletion(tmp_path):
         before = settings.issuers["lab"]
         assert (await cli.json("issuer update lab --max-days 90 --clear fallback"))["test"]["ok"]
         assert settings.issuers["lab"] == attrs.evolve(before, max_days=90, fallback=())
+        assert "--clear max-days" in await cli.text("issuer update lab --max-days 0", expect=2)
+        assert settings.issuers["lab"].max_days == 90
+        await cli.run("issuer update lab --clear max-days")
+        assert settings.issuers["lab"].max_days == 0
         with mock.patch.object(cli.scene.services.issuers, "has_registered_account", return_value=True):
             output = await cli.text("issuer update lab --eab-hmac-file -", stdin=SECRET.swapcase())
         assert "only partly tested" in output
@@ -157,5 +161,5 @@ async def test_existing_root_only_prints_the_steps():
         create = "issuer create staff --existing-root"
         assert "sign-req ca" in await cli.text(f"{create} --private-ca clients")
         assert "staff" not in cli.scene.services.settings.issuers
-        for options in ("", "--private-ca clients --max-days 0", "--private-ca clients --no-restricted"):
+        for options in ("", "--private-ca clients --default-days 0", "--private-ca clients --no-restricted"):
             assert "saves no other settings" in await cli.text(f"{create} {options}", expect=2)
