@@ -50,8 +50,8 @@ common:
   # If true, API updates and deletions that omit `revoke` revoke the old certificate (docs/operations/api.md).
   # revoke_by_default: false
 
-  # By default, the audit log records the first download of each private key by each credential. true also counts
-  # repeated downloads, and false records no downloads from the API.
+  # By default, the audit log records the first download of each private key by each credential from each address.
+  # true also counts repeated downloads, and false records no downloads from the API.
   # audit_key_reads: true
 
   # If true, neither use nor accept issuers and DNS credentials in storage (docs/certificates/certificate-authorities.md).

@@ -13,6 +13,7 @@ import attrs
 import msgspec
 
 from acme_manager.common.errors import OUTCOME_UNKNOWN_ADVICE
+from acme_manager.domain.access.throttle import normalize_client_address
 from acme_manager.domain.audit.actions import (
     DELETE_ACTION,
     DENIED_READ_ACTION,
@@ -185,15 +186,25 @@ def derive_entry_id(*parts: str) -> str:
     return hashlib.blake2b("\n".join(parts).encode(), digest_size=12).hexdigest()
 
 
-def derive_key_read_id(certificate_key: str, serial: str, actor: str) -> str:
-    """Return the ID of a credential's first download of a certificate version's private key."""
-    return derive_entry_id(KEY_READ_ACTION, sanitize_audit_text(certificate_key), serial, actor)
+def identify_sender_address(sender: AuditRecord | AuditOrigin) -> str:
+    """Return what tells a sender's address from others: its source, and the address that a proxy has appended.
+
+    A client can forge the appended address if there is no proxy, but can't hide its source in that way.
+    """
+    forwarded = normalize_client_address(sender.forwarded_for.rpartition(",")[2].strip())
+    return f"{normalize_client_address(sender.source)} {forwarded}"
+
+
+def derive_key_read_id(certificate_key: str, serial: str, sender: AuditRecord | AuditOrigin) -> str:
+    """Return the ID of a credential's first download of a certificate version's private key from an address."""
+    address = identify_sender_address(sender)
+    return derive_entry_id(KEY_READ_ACTION, sanitize_audit_text(certificate_key), serial, sender.actor, address)
 
 
 def collect_key_read_ids(entries: Iterable[AuditRecord]) -> set[str]:
     """Return the IDs of the first downloads that these entries record, also as part of a request."""
     return {
-        derive_key_read_id(entry.object, entry.serial, entry.actor)
+        derive_key_read_id(entry.object, entry.serial, entry)
         for entry in entries
         if entry.serial and entry.has_action(KEY_READ_ACTION)
     }
@@ -228,7 +239,7 @@ def find_missing_entries(entries: Iterable[AuditRecord], known: Sequence[AuditRe
     for entry in entries:
         if entry.id in ids_without_key and entry.has_returned_key:
             detail = f"serial: {entry.serial}"
-            entry_id = derive_key_read_id(entry.object, entry.serial, entry.actor)
+            entry_id = derive_key_read_id(entry.object, entry.serial, entry)
             candidates.append(
                 attrs.evolve(entry, id=entry_id, action=KEY_READ_ACTION, detail=detail, returned_key_serial="")
             )

@@ -14,7 +14,9 @@ from acme_manager.domain.audit.actions import (
 )
 from acme_manager.domain.audit.entries import (
     TYPED_FIELDS,
+    AuditOrigin,
     AuditRecord,
+    identify_sender_address,
 )
 
 _MINUTE_MS = 60_000
@@ -25,6 +27,8 @@ _MAX_REFUSAL_GROUPS = 500
 _MAX_INVALID_TOKEN_GROUPS = 200
 _MAX_REFUSED_TARGET_GROUPS = 100
 _MAX_KEY_READ_GROUPS = 20_000
+_MAX_DAILY_ADDRESSES_PER_CREDENTIAL = 1000
+MANY_SOURCES = "many others"  # the source of an entry that stands for requests from too many addresses
 
 
 class _RepeatedEntryGroup(msgspec.Struct):
@@ -67,11 +71,30 @@ class _RepeatedEntryCounter:
         return summaries
 
 
+class KeyReadAddressLimit:
+    """Limits the addresses that one credential can add to the log in a day, because a client can invent addresses."""
+
+    def __init__(self) -> None:
+        self._day = 0
+        self._addresses_by_actor: dict[str, set[str]] = {}
+
+    def admit(self, sender: AuditOrigin, now: int) -> bool:
+        """Return True if a download may be recorded with its address. `now` is in Unix milliseconds."""
+        if now // _DAY_MS != self._day:
+            self._day = now // _DAY_MS
+            self._addresses_by_actor.clear()
+        addresses = self._addresses_by_actor.setdefault(sender.actor, set())
+        address = identify_sender_address(sender)
+        if len(addresses) < _MAX_DAILY_ADDRESSES_PER_CREDENTIAL:
+            addresses.add(address)
+        return address in addresses
+
+
 class AuditRepeatThrottle:
     """Combines similar refusals within a minute, and reads of a private key within a day, into one audit entry.
 
     Refusals are grouped by source, actor, action and status; those of unknown callers only by source. Actions that need
-    no authentication are grouped by source and action, and key reads by source, actor and certificate. All other
+    no authentication are grouped by source and action, and key reads by address, actor and certificate. All other
     entries pass.
 
     A forgotten client sends its invalid token forever, so such refusals are combined for an hour. Anyone can invent
@@ -92,12 +115,9 @@ class AuditRepeatThrottle:
 
     def admit_or_count(self, entry: AuditRecord, *, is_public_action: bool = False) -> bool:
         """Return True if the entry should be logged now. Otherwise it is counted for a later summary."""
-        key: Hashable = entry.source, entry.actor, entry.object, entry.serial
         if not (entry.refused or is_public_action):
-            if entry.action != KEY_READ_ACTION or not self._reads.can_track_group(key, _MAX_KEY_READ_GROUPS):
-                return True
-            return self._reads.admit_or_count(key, entry)
-        key = (entry.source, entry.actor, entry.action, entry.status) if entry.actor else entry.source
+            return entry.action != KEY_READ_ACTION or self._admit_or_count_key_read(entry)
+        key: Hashable = (entry.source, entry.actor, entry.action, entry.status) if entry.actor else entry.source
         target_key = key, entry.object, entry.names, entry.detail
         if entry.has_invalid_token:
             if entry.owner and self._invalid_token_targets.can_track_group(target_key, _MAX_REFUSED_TARGET_GROUPS):
@@ -114,8 +134,12 @@ class AuditRepeatThrottle:
                 return counter.admit_or_count(target_key, entry)
         if not self._refusals.can_track_group(key, _MAX_REFUSAL_GROUPS):
             key = None
-            entry = attrs.evolve(entry, source="many others", forwarded_for="")
+            entry = attrs.evolve(entry, source=MANY_SOURCES, forwarded_for="")
         return self._refusals.admit_or_count(key, entry)
+
+    def _admit_or_count_key_read(self, entry: AuditRecord) -> bool:
+        key = identify_sender_address(entry), entry.actor, entry.object, entry.serial
+        return not self._reads.can_track_group(key, _MAX_KEY_READ_GROUPS) or self._reads.admit_or_count(key, entry)
 
     def pop_due_summaries(self, now: int) -> list[AuditRecord]:
         """Return a summary entry, with the number of suppressed entries, for each group whose period has ended."""

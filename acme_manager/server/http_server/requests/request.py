@@ -269,6 +269,8 @@ def _iter_url_and_name_values(request: ApiRequest) -> Iterator[str]:
 def build_audit_sender_fields(request: ApiRequest, cluster: Cluster) -> dict[str, Any]:
     """Return the fields of an audit entry that identify a request's sender."""
     source, forwarded_for = get_source_addresses(request, cluster)
+    if sanitize_audit_text(forwarded_for) != forwarded_for:  # a client's text must not cut off its proxy's addition
+        forwarded_for = forwarded_for.rpartition(",")[2].strip()
     return {
         "actor": request.actor,
         "purpose": request.purpose,

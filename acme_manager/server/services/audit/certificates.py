@@ -32,6 +32,7 @@ from acme_manager.domain.audit.entries import (
     derive_entry_id,
     derive_key_read_id,
 )
+from acme_manager.domain.audit.throttle import MANY_SOURCES, KeyReadAddressLimit
 from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
 from acme_manager.domain.certificates.keys import parse_leaf_certificate
 from acme_manager.domain.request_bodies import RevocationReason
@@ -53,6 +54,7 @@ class CertificateAudit:
         self._deps = deps
         self.log = log
         self._key_reads = ExpiringCache[bool](math.inf, _MAX_REMEMBERED_KEY_READS)  # by entry ID
+        self._key_read_addresses = KeyReadAddressLimit()
 
     def find_order_origin(self, requested: Certificate) -> AuditOrigin:
         """Return on whose behalf the current task orders a certificate."""
@@ -158,11 +160,14 @@ class CertificateAudit:
         setting = self._deps.settings.common.audit_key_reads
         if setting is False:
             return
-        count_every_read = setting is True  # by default, only each credential's first read is recorded
+        count_every_read = setting is True  # by default, only a credential's first read from each address is recorded
         certificate = stored.certificate
-        entry_id = derive_key_read_id(certificate.key, certificate.serial, origin.actor)
+        entry_id = derive_key_read_id(certificate.key, certificate.serial, origin)
         if not count_every_read and self._key_reads.get(entry_id):
             return
+        if not self._key_read_addresses.admit(origin, to_unix_milliseconds(self._deps.clock.now())):
+            origin = replace(origin, source=MANY_SOURCES, forwarded_for="")
+            count_every_read = True  # the address is not remembered, so its download on another day is recorded
         entry = self._build_entry(KEY_READ_ACTION, certificate, origin, **build_key_download_fields(stored))
         if count_every_read:
             self.log.record_entry(attrs.evolve(entry, id=generate_entry_id(), status=HTTPStatus.OK.value))

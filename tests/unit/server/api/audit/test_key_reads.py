@@ -65,6 +65,69 @@ async def test_key_read_is_audited_once_per_credential_and_version() -> None:
         assert [(entry["actor"], entry["serial"]) for entry in reversed(await entries(api, "?action=key"))] == expected
 
 
+async def download(api: Api, headers: dict[str, str], source: str, forwarded_for: str = "") -> None:
+    if forwarded_for:
+        headers = headers | {"X-Forwarded-For": forwarded_for}
+    response = await api.client.get(PATH, headers=headers, scope_base={"client": (source, 4711)})
+    assert "PRIVATE KEY" in await response.get_data(as_text=True)
+
+
+async def list_download_addresses(api: Api) -> list[tuple[str, str]]:
+    found = await entries(api, "?action=key")
+    reads = [entry for entry in reversed(found) if entry["actor"] == "token t-alice-read"]
+    return [(entry["source"], entry.get("forwarded_for", "")) for entry in reads]
+
+
+@pytest.mark.parametrize("counts_every_read", [False, True])
+async def test_first_key_read_from_each_address_is_audited(counts_every_read: bool) -> None:
+    async with open_api() as api, audited(api):
+        await api.client.post("/api/v1/certificate", json=BODY, headers=api.token())
+        if counts_every_read:
+            set_key_read_auditing(api, on=True)
+        reader = api.token(Scope.READ)
+        new_addresses = [("10.0.0.1", ""), ("10.0.0.2", ""), ("10.0.0.9", "192.0.2.1"), ("10.0.0.9", "192.0.2.2")]
+        new_addresses.append(("10.0.0.3", "192.0.2.1"))  # claims a known address
+        for source, forwarded_for in new_addresses * 2:
+            await download(api, reader, source, forwarded_for)
+        await download(api, reader, "10.0.0.9", "198.51.100.7, 192.0.2.1:50123")  # known
+        await download(api, reader, "10.0.0.9", "198.51.100.7, " * 30 + "192.0.2.3")
+        assert await list_download_addresses(api) == [*new_addresses, ("10.0.0.9", "192.0.2.3")]
+
+
+async def test_addresses_beyond_the_daily_limit_share_an_entry(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("acme_manager.domain.audit.throttle._MAX_DAILY_ADDRESSES_PER_CREDENTIAL", 2)
+    clock = MovableClock()
+    async with open_api(clock=clock) as api, audited(api):
+        await api.client.post("/api/v1/certificate", json=BODY, headers=api.token())
+        reader = api.token(Scope.READ)
+        for number in range(20):
+            await download(api, reader, "10.0.0.1", f"192.0.2.{number}")
+        expected = [("10.0.0.1", "192.0.2.0"), ("10.0.0.1", "192.0.2.1"), ("many others", "")]
+        assert await list_download_addresses(api) == expected
+        clock.at += timedelta(days=1)
+        await download(api, reader, "10.0.0.1", "192.0.2.19")
+        assert ("10.0.0.1", "192.0.2.19") in await list_download_addresses(api)
+
+
+@pytest.mark.parametrize("leads", [True, False])
+async def test_next_leader_knows_the_recorded_addresses(leads: bool, autojump_clock: MockClock) -> None:
+    async with open_api() as api, audited(api):
+        await api.client.post("/api/v1/certificate", json=BODY, headers=api.token())
+        await download(api, api.token(Scope.READ), "10.0.0.9", "192.0.2.1")
+    async with (
+        open_api(storage=api.harness.storage) as restarted,
+        audited(restarted),
+        run_in_background(restarted.harness.audit.run_outbox_and_throttle),
+    ):
+        reader = restarted.token(Scope.READ)
+        restarted.harness.cluster.leading = leads
+        for address in ("192.0.2.1", "192.0.2.2"):
+            await download(restarted, reader, "10.0.0.9", address)
+        restarted.harness.cluster.leading = True
+        await trio.sleep(60)
+        assert await list_download_addresses(restarted) == [("10.0.0.9", "192.0.2.1"), ("10.0.0.9", "192.0.2.2")]
+
+
 async def test_host_generated_key_has_no_read_entry() -> None:
     async with open_api() as api, audited(api):
         set_key_read_auditing(api, on=True)
