@@ -20,7 +20,7 @@ import yaml
 from scripts.packages.system import DebianContainer
 from tests.integration.agent.booted_machine import UNIT, booted_machine_with_preloaded_agent, wait_for_shell_condition
 from tests.integration.agent.machine_server import INSTALLED_FILE, MachineServer, open_machine_server
-from tests.integration.agent.printed_lines import read_printed_lines
+from tests.integration.agent.printed_lines import build_dovecot_edit, read_printed_lines
 from tests.integration.agent.trimmed_etc import TRIM_ETC_SCRIPT
 from tests.integration.site import eventually
 from tests.support import closing_check
@@ -128,8 +128,7 @@ def configure_java(host: Host, output: str) -> None:
 
 def configure_mail(host: Host, output: str) -> None:
     host.machine.run(read_printed_lines(output, "For Postfix"))
-    version = host.machine.run("dovecot --version")[:3]
-    host.append("/etc/dovecot/local.conf", read_printed_lines(output, f"Dovecot {version}"))
+    host.machine.run(build_dovecot_edit(output))
     host.machine.run("systemctl start postfix dovecot")
 
 
@@ -202,7 +201,7 @@ def test_each_local_target_serves_its_renewed_certificate(tmp_path: Path, alone_
         hooks = {Path(export["folder"]).name: export.get("post_cmd_run") for export in entry["exports"]}
         restart_hooks = [hooks["app"], hooks["shop"]]
         refusal = machine.run("set +e; acme-manager-client setup --undo --all --yes 2>&1; [ $? = 1 ]")
-        for file in ("postfix/main.cf", "dovecot/local.conf", "system/plain.service", "system/container-app.service"):
+        for file in ("postfix/main.cf", "10-ssl.conf", "system/plain.service", "system/container-app.service"):
             assert re.search(rf"{file}:\d+: ", refusal), refusal
         machine.run(f"acme-manager-client setup --undo --all --yes --force; [ ! -e {DROP_INS}/exports.conf ]")
 

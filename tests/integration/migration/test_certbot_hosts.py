@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from tests.integration.agent.printed_lines import read_printed_lines
+from tests.integration.agent.printed_lines import build_dovecot_edit, read_printed_lines
 from tests.integration.machines import SETTLE_TIMEOUT_SECONDS, Machine
 from tests.integration.migration.certbot_hosts import (
     APACHE_NAME,
@@ -56,8 +56,11 @@ NAME_SETS = [
 STOP_COMMAND = "acme-manager-client setup --stop-old-client --yes"
 RESTORED_SITE = f"/etc/nginx/sites-available/{REDIRECTING_NAME}"
 MIGRATED_NAMES = set().union(*NAME_SETS)
-REMOVE_MAIL_LINES = "postconf -X smtpd_tls_chain_files; rm /etc/dovecot/local.conf; postfix reload; doveadm reload"
-CONFIGURATION_TESTS = {"nginx": "nginx -t", "apache": "apachectl -t"}
+DOVECOT_FILE = "/etc/dovecot/conf.d/10-ssl.conf"
+RESTORE_MAIL_LINES = (
+    f"postconf -X smtpd_tls_chain_files; cp /root/dovecot-ssl.conf {DOVECOT_FILE}; postfix reload; doveadm reload"
+)
+CONFIGURATION_TESTS = {"nginx": "nginx -t", "apache": "apachectl -t", "mail": "doveconf -x >/dev/null"}
 HASH_CONFIGURATION = "find /etc/nginx /etc/apache2 -type f ! -path '*/acme-manager/*' | sort | xargs sha256sum"
 
 
@@ -105,7 +108,7 @@ async def test_old_clients_keep_renewing_after_a_migration_until_they_are_stoppe
             await restore_site_and_stop_certbot(lab, observer, nginx, old_site)
             await follow_warning_about_tls_options(lab, apache)
             await closing_check.run_now()
-            for machine in (nginx, apache):
+            for machine in (nginx, apache, mail):
                 await purge_certbot_temporarily(machine)
             async with trio.open_nursery() as nursery:
                 for machine in (nginx, apache, mail):
@@ -158,8 +161,7 @@ async def migrate_mail(lab: Lab, machine: Machine) -> None:
     output, _ = await migrate(lab, machine, exit_code=EXIT_MANUAL_STEP)
     assert list_certbot_renewals(machine) == {MAIL_NAME}, "Postfix and Dovecot still read certbot's files"
     machine.run(read_printed_lines(output, "For Postfix"))
-    version = machine.run("dovecot --version")[:3]
-    machine.file("/etc/dovecot/local.conf").write_text(read_printed_lines(output, f"Dovecot {version}"))
+    machine.run(f"cp {DOVECOT_FILE} /root/dovecot-ssl.conf; {build_dovecot_edit(output)}")
     await run_on(machine, re.findall(r"`sudo (acme-manager-client setup --retry)`", output)[0])
 
 
@@ -225,7 +227,7 @@ systemctl kill --kill-who=main --signal=USR1 acme-manager-client
 
 
 async def purge_certbot_temporarily(machine: Machine) -> None:
-    """Check that the web server loads after the purge script of Debian's package, and put certbot's folder back.
+    """Check that the service's configuration loads after the purge script of Debian's package, and put certbot's folder back.
 
     A restart would fail the observer's handshakes.
     """
@@ -243,8 +245,8 @@ async def undo(machine: Machine) -> None:
     command = "acme-manager-client setup --undo --yes"
     if machine.name == "mail":
         refusal = await run_on(machine, f"{command} 2>&1", exit_code=1)
-        assert "/etc/dovecot/local.conf" in refusal
-        await run_on(machine, REMOVE_MAIL_LINES)
+        assert DOVECOT_FILE in refusal
+        await run_on(machine, RESTORE_MAIL_LINES)
     if machine.name == "nginx":
         await run_on(machine, command)
         assert list_certbot_renewals(machine) == {REDIRECTING_NAME}, "the undo covers the most recent stop"

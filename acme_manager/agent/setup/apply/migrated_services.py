@@ -48,12 +48,17 @@ def set_up_services(
         with recorder.recording_files(plan.own_files):
             result = apply_target_plan(plan, host.places, interruption)
         lines += [f"{name}:", *result.lines]
-        if name == MAIL_TARGET_ID and result.is_complete:
-            continue
         remaining = take_inventory(host.places).candidates
         shared_programs = _list_shared_mail_programs(candidate, remaining, plan)
-        manual_users = [user for user in users if name != MAIL_TARGET_ID or user.service in shared_programs]
-        steps = list(_list_manual_steps(candidate, remaining, manual_users, plan))
+        if name == MAIL_TARGET_ID:
+            # Dovecot can serve the new certificate, and still need the old files to start.
+            manual_programs = {"dovecot"} if result.is_complete else {"dovecot", *shared_programs}
+            manual_users = [user for user in users if user.service in manual_programs]
+        else:
+            manual_users = list(users)
+        steps = list(_list_point_steps(candidate, remaining, manual_users, plan))
+        if not (name == MAIL_TARGET_ID and result.is_complete):
+            steps += _list_hook_steps(plan)
         if steps or not result.is_complete:
             notes += plan.describe_service_settings(skipped_programs=shared_programs)
             lines += steps
@@ -108,10 +113,10 @@ def _list_shared_mail_programs(
     return {*plan.competitors, *(user.service for user in users if user.target == MAIL_TARGET_ID)}
 
 
-def _list_manual_steps(
+def _list_point_steps(
     candidate: Candidate, remaining: Sequence[Candidate], users: Sequence[FileUser], plan: LocalTargetPlan
 ) -> Iterator[str]:
-    """Yield the remaining steps for the users of a certificate that get no lines from the catalogue."""
+    """Yield a step for each of these users that still reads the old certificate's files."""
     unswitched = [other for other in remaining if set(other.names) & set(candidate.names)]
     unswitched_users = [user for user in users if any(user in other.users for other in unswitched)]
     units = set(map(_get_unit_name, unswitched_users))
@@ -121,6 +126,10 @@ def _list_manual_steps(
             yield f"{step} Then run `systemctl daemon-reload`, and restart the service."
         elif user.location.startswith("/") or user.service not in units:  # else the unit file sets the arguments
             yield step
+
+
+def _list_hook_steps(plan: LocalTargetPlan) -> Iterator[str]:
+    """Yield the steps that give a service a hook, if it has none."""
     if not plan.settings.post_cmd_run:
         yield "Set the command that reloads the service after a renewal, and the user who reads the files:"
         yield f"    {SERVICE_COMMAND} update {plan.key} --reload-command='COMMAND' --owner=USER"

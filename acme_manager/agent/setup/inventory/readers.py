@@ -18,7 +18,7 @@ _REVERT_INSTRUCTIONS = {  # for the lines that the target `mail` prints
         "If smtpd_tls_cert_file still names the old certificate, run `postconf -X smtpd_tls_chain_files`. Otherwise "
         "restore the previous paths. Then run `postfix reload`."
     ),
-    "dovecot": "Remove the lines that you added there, or restore their previous paths. Then run `doveadm reload`.",
+    "dovecot": "Restore the previous path in that line. Then run `doveadm reload`.",
 }
 
 

@@ -13,8 +13,8 @@ import attrs
 from acme_manager.agent.host.listeners import TcpListener, find_tcp_listeners, read_process_file
 from acme_manager.agent.host.service_config import is_ignored_config_name
 from acme_manager.agent.setup.inventory.jobs import list_job_scripts
-from acme_manager.agent.setup.inventory.mail_settings import read_effective_mail_settings
 from acme_manager.agent.setup.inventory.model import FileUser
+from acme_manager.agent.setup.inventory.postfix import POSTFIX_MAIN_FILE, read_effective_postfix_values
 from acme_manager.agent.setup.web_servers.host_files import read_settings_text
 
 SEARCH_TIMEOUT_SECONDS = 60.0
@@ -102,7 +102,7 @@ def get_service_name(listener: TcpListener) -> str:
 
 
 def _search_files(root: Path) -> Iterator[ServiceSettings]:
-    mail_settings = read_effective_mail_settings(root)
+    postfix_main_file = root / POSTFIX_MAIN_FILE
     unread_scripts = set(list_job_scripts(root))
     for name in (*_CONFIG_FOLDERS, *_APPLICATION_FOLDERS):
         for file in _list_files(root / name, is_application_folder=name in _APPLICATION_FOLDERS):
@@ -111,8 +111,10 @@ def _search_files(root: Path) -> Iterator[ServiceSettings]:
             service = file.name if folder_name.startswith(("systemd", "default", "sysconfig", "cron")) else folder_name
             is_script = name in _SCRIPT_FOLDERS or folder_name.startswith(("cron.", "crontab"))
             user = FileUser(service=service, location=str(file)) if is_script else _build_user(service, str(file))
-            if not file.name.endswith(_CERTIFICATE_SUFFIXES):
-                yield parse_settings(user, mail_settings.get(file, read_settings_text(file)))
+            if file == postfix_main_file:
+                yield parse_settings(user, read_effective_postfix_values(file))
+            elif not file.name.endswith(_CERTIFICATE_SUFFIXES):
+                yield parse_settings(user, read_settings_text(file))
             elif service not in _FOLDERS_WITHOUT_IMPLICIT_USE and os.path.islink(file):  # noqa: PTH114 never raises
                 # The service may read the link by default, or by a relative path.
                 yield ServiceSettings(user, [PathReference(file, user)])

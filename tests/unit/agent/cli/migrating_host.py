@@ -190,8 +190,8 @@ class MigratingHost:
         return AgentRunResult()
 
     def _verify_service(self, _host, folder, settings, *_, **_options) -> TargetResult:
-        main_cf = self.root / "etc/postfix/main.cf"
-        is_served = not settings.check or (main_cf.exists() and f"{folder}/" in main_cf.read_text())
+        mail_files = [*self.root.glob("etc/postfix/main.cf"), *self.root.glob("etc/dovecot/*.conf")]
+        is_served = not settings.check or any(f"{folder}/" in file.read_text() for file in mail_files)
         return TargetResult(lines=[], is_complete=is_served)
 
     def _replace_programs(self, monkeypatch: pytest.MonkeyPatch) -> None:

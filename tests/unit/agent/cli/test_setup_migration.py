@@ -230,6 +230,20 @@ def test_certbot_renews_until_postfix_has_left_a_certificate_that_nginx_shares(h
     assert export.post_cmd_run == "postfix reload"
 
 
+def test_migration_of_dovecot_is_complete_only_without_the_old_lines(empty_host):
+    host = empty_host
+    old_line = f"ssl_cert = <{host.add_lineage('imap.test')}\n"
+    new_line = f"ssl_cert = <{host.root}/etc/ssl/acme-manager/mail/fullchain.pem\n"
+    write(host.root, {"etc/dovecot/dovecot.conf": "!include ssl.conf\n", "etc/dovecot/ssl.conf": old_line})
+    assert host.migrate() == 3
+    assert re.search(r"Point dovecot .*/etc/dovecot/ssl.conf", host.output)
+    write(host.root, {"etc/dovecot/dovecot.conf": f"!include ssl.conf\n{new_line}"})
+    assert host.setup("--retry") == 3
+    assert re.search(r"Point dovecot .*/etc/dovecot/ssl.conf", host.output)
+    write(host.root, {"etc/dovecot/ssl.conf": new_line})
+    assert host.setup("--retry") == 0, host.output
+
+
 @pytest.mark.exhaustive
 def test_postfix_and_dovecot_get_only_the_lines_for_their_own_certificates(empty_host):
     host = empty_host

@@ -397,43 +397,40 @@ def test_link_in_the_folder_of_a_service_is_a_use(host: Host) -> None:
     assert "a.cert: cockpit reads" in host.stop()
 
 
-def test_overridden_mail_settings_are_no_use(host: Host) -> None:
+@pytest.mark.parametrize(
+    ("main_cf", "master_cf", "is_read"),
+    [
+        ("", "", True),
+        ("smtpd_tls_chain_files = /new.pem", "", False),
+        ("smtpd_tls_chain_files = /new.pem\nsmtp_tls_cert_file = $smtpd_tls_cert_file", "", True),
+        ("smtpd_tls_chain_files = /new.pem", "  -o smtp_tls_cert_file=${smtpd_tls_cert_file}", True),
+        ("smtpd_tls_chain_files = /new.pem", "  -o smtpd_tls_chain_files=", True),
+        ("smtpd_tls_chain_files = /new.pem", "  -o smtpd_tls_chain_files=/other.pem", False),
+    ],
+)
+def test_postfix_reads_only_the_files_that_it_opens(host: Host, main_cf: str, master_cf: str, is_read: bool) -> None:
     file = host.add_lineage("a.test", settings="authenticator = standalone\n")
     host.write(
         {
-            "etc/postfix/main.cf": f"smtpd_tls_cert_file =\n  {file}\n",
-            "etc/dovecot/dovecot.conf": "!include conf.d/*.conf\n!include_try local.conf\n",
-            "etc/dovecot/conf.d/10-ssl.conf": f"ssl_cert = <{file}\n",
-            "etc/dovecot/conf.d/20-sni.conf": f"local_name a.test {{\n ssl_cert = <{file}\n}}\n",
+            "etc/postfix/main.cf": f"smtpd_tls_cert_file =\n  {file}\n{main_cf}\n",
+            "etc/postfix/master.cf": f"submission inet n - y - - smtpd\n{master_cf}\n",
         }
     )
-    assert len(host.list_candidates()[0].users) == 3
-    host.write(
-        {
-            "etc/postfix/main.cf": f"smtpd_tls_cert_file = {file}\nsmtpd_tls_chain_files = /new.pem\n",
-            "etc/dovecot/local.conf": "ssl_cert = </new.pem\n",
-        }
-    )
-    assert re.findall(r"(\S+): \w+ reads", host.stop()) == ["/etc/dovecot/conf.d/20-sni.conf:2"]
-    assert host.needs_port_80()
-    host.write({"etc/dovecot/conf.d/20-sni.conf": ""})
-    host.stop()
-    assert not host.needs_port_80()
+    assert ("postfix reads" in host.stop(), host.needs_port_80()) == (is_read, is_read)
 
 
 @pytest.mark.parametrize(
-    ("old_form", "is_overridden"),
+    ("file", "text"),
     [
-        ("ssl_server {{\n  cert_file = {}\n}}", True),
-        ("ssl_server {{\n  ssl_server_cert_file = {}\n}}", True),
-        ("local_name a.test {{\n  ssl_server {{\n    cert_file = {}\n  }}\n}}", False),
+        ("etc/dovecot/dovecot.conf", "ssl_cert = <OLD\nssl_cert = </new.pem\n"),
+        ("etc/dovecot/dovecot.conf", "ssl_server {\n  cert_file = OLD\n}\nssl_server_cert_file = /new.pem\n"),
+        ("etc/nginx/sites", "ssl_certificate OLD;\nserver { listen 443 ssl; ssl_certificate /new.pem; }\n"),
     ],
 )
-def test_line_for_dovecot_2_4_overrides_the_section_form(host: Host, old_form: str, is_overridden: bool) -> None:
-    old_lines = old_form.format(host.add_lineage("a.test"))
-    host.write({"etc/dovecot/dovecot.conf": f"{old_lines}\nssl_server_cert_file = /new.pem\n"})
-    host.stop()
-    assert host.is_stopped() == is_overridden
+def test_file_in_an_overridden_setting_is_read(host: Host, file: str, text: str) -> None:
+    host.write({file: text.replace("OLD", host.add_lineage("a.test"))})
+    assert re.findall(r"(\S+):\d+: \w+ reads", host.stop()) == [f"/{file}"]
+    assert not host.is_stopped()
 
 
 def test_unfinished_search_stops_nothing(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
