@@ -48,10 +48,13 @@ class EnrollmentParams(RenewParams):
 
     - `target`: what will use the certificate, as an `id` from GET `/api/v1/targets`. The default is `web-server`.
     - `allow_sync`: let the host get certificates for the names that it answers for, from this certificate's issuer.
+    - `other_issuers`: for a target of the group `trust`, all other issuers of client certificates that share a root
+      with `issuer`. The service admits their clients too.
     """
 
     target: str = ""
     allow_sync: bool = False
+    other_issuers: tuple[str, ...] = ()
 
 
 @attrs.frozen(kw_only=True)

@@ -238,7 +238,14 @@ def show_host(session: Session, name: str, owner: str | None) -> None:
 )
 @click.argument("certificate", required=False)
 @click.option("--owner", metavar="OWNER", help="The owner of the certificates, if there are several owners.")
-@click.option("--issuer", metavar="ISSUER", help="The issuer of the certificates, if there are several issuers.")
+@click.option(
+    "--issuer",
+    "issuers",
+    metavar="ISSUER",
+    multiple=True,
+    help="The issuer of the certificates, if there are several issuers. Repeat for a service that admits the clients "
+    "of several issuers.",
+)
 @click.option(
     "--domain",
     "names",
@@ -270,11 +277,18 @@ def add_host(
     A host that already has an agent keeps its other certificates. For a target without an install command, such as a
     laptop or an ACME client, the steps are printed instead.
 
-    A service that checks client certificates, such as OpenVPN, needs --target and --issuer, and no CERTIFICATE.
+    A service that checks client certificates, such as OpenVPN, needs --target and --issuer, and no CERTIFICATE. The
+    service can't tell issuers with the same root apart, so name each such issuer of client certificates.
     """
     names = migration.read_given_names(selection.pop("names"), selection.pop("names_file"))
     wait = selection.pop("wait")
     allow_sync = selection.pop("allow_sync")
+    issuers = selection.pop("issuers")
+    if len(issuers) > 1 and (selection["certificate"] is not None or target is None):
+        raise InvalidInput(
+            "only a service that checks client certificates can have several issuers", "Give one --issuer."
+        )
+    selection["issuer"] = issuers[0] if issuers else None
     if selection["certificate"] is None:
         if target is not None:
             if names or wait is not None or confirmed_addresses or allow_sync:
@@ -283,7 +297,7 @@ def add_host(
                     "without a certificate",
                     "Omit these options, or --target.",
                 )
-            _add_trust_target(session, target, selection["owner"], selection["issuer"], unattended=unattended)
+            _add_trust_target(session, target, selection["owner"], issuers, unattended=unattended)
             return
         if confirmed_addresses:
             raise InvalidInput(
@@ -303,19 +317,21 @@ def add_host(
 
 
 def _add_trust_target(
-    session: Session, target_id: str, owner: str | None, issuer: str | None, *, unattended: bool
+    session: Session, target_id: str, owner: str | None, issuers: tuple[str, ...], *, unattended: bool
 ) -> None:
     client = session.admin_client
     targets = {target["id"]: target for target in client.get("/targets") if target["group"] == "trust"}
     if target_id not in targets:
         exceptions = f" These targets need no certificate: {', '.join(targets)}." if targets else ""
         raise InvalidInput("--target needs a certificate", f"Add CERTIFICATE, or omit --target.{exceptions}")
-    if not issuer:
+    if not issuers:
         raise InvalidInput(
             f"the target '{target_id}' needs the issuer of the client certificates",
             "Add --issuer with a private CA from 'acme-manager issuer list'.",
         )
-    body = {"issuer": issuer, "target": target_id}
+    body: dict[str, Any] = {"issuer": issuers[0], "target": target_id}
+    if len(issuers) > 1:  # older servers refuse the field
+        body["other_issuers"] = issuers[1:]
     enrollment = client.request("POST", "/enrollments", query={"owner": owner}, body=body).json()
     print_target_notes(targets[target_id])
     if not owner:

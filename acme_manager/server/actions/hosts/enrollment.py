@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from datetime import datetime
 from ipaddress import ip_address
@@ -49,6 +49,7 @@ from acme_manager.server.services.access.invitations import LEAKED_INSTALL_COMMA
 from acme_manager.server.services.access.tokens.versions import get_token_audit_fields
 from acme_manager.server.services.hosts.access.enrollment import EnrollingHost
 from acme_manager.server.services.hosts.reports.record import UNVERIFIED_AFTER, HostReport
+from acme_manager.server.services.issuers.shared_roots import list_other_admitted_issuers
 
 _MAX_SETUP_STATUSES = 10
 _DELEGATION_LOOKUP_TIMEOUT_SECONDS = 5.0
@@ -106,8 +107,12 @@ async def create_enrollment(
     return Enrollment(certificate=certificate, code=code, command=build_install_command(code, flags), expires=expires)
 
 
-async def create_trust_enrollment(viewer: Viewer, owner: str, issuer: str, target: Target) -> Enrollment:
+async def create_trust_enrollment(
+    viewer: Viewer, owner: str, issuer: str, target: Target, other_issuers: Collection[str]
+) -> Enrollment:
     """Create an enrollment token for a service that checks client certificates.
+
+    `other_issuers` must be exactly the further issuers whose clients the service will admit.
 
     Roots and CRLs are public, so the issuer needs no grant. Raises AccessDenied, InvalidRequest, Conflict, RateLimited.
     """
@@ -123,10 +128,33 @@ async def create_trust_enrollment(viewer: Viewer, owner: str, issuer: str, targe
     if issuer not in issuers:
         advice = f"choose one of {', '.join(issuers)}" if issuers else "create such an issuer first"
         raise InvalidRequest(f"the target '{target.id}' needs the issuer of a private CA: {advice}", "issuer")
-    request.audit_detail = f"roots and CRLs of {issuer}"
+    named_issuers = sorted(set(other_issuers) - {issuer})
+    await _require_all_admitted_issuers(issuer, named_issuers)
+    request.audit_detail = f"roots and CRLs of {', '.join([issuer, *named_issuers])}"
     code, expires = await current_services().hosts.enrollment.create_trust_code(owner, issuer, describe_creator(viewer))
     command = build_install_command(code, [f"--{TARGET_FLAG}={target.id}"])
     return Enrollment(certificate=None, code=code, command=command, expires=expires)
+
+
+async def _require_all_admitted_issuers(issuer: str, named_issuers: Collection[str]) -> None:
+    """Raise InvalidRequest unless a service with an issuer's roots admits exactly the clients that were asked for."""
+    admitted = await list_other_admitted_issuers(current_services().issuers, issuer)
+    unrelated = [name for name in named_issuers if name not in admitted]
+    if unrelated:
+        raise InvalidRequest(
+            f"the service would not admit clients of {', '.join(unrelated)}: name only issuers of client certificates "
+            f"that share a root with '{issuer}'",
+            "other_issuers",
+        )
+    unnamed = [name for name in admitted if name not in named_issuers]
+    if unnamed:
+        options = " ".join(f"--issuer {name}" for name in (issuer, *admitted))
+        raise InvalidRequest(
+            f"the service would also admit the clients of {', '.join(unnamed)}, because it trusts the root of "
+            f"'{issuer}', and can't tell that root's issuers apart. To admit these clients too, name all issuers "
+            f"(with `acme-manager host add`: {options}). Otherwise, use a CA with its own root",
+            "other_issuers",
+        )
 
 
 def list_private_issuers() -> list[str]:

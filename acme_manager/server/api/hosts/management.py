@@ -429,12 +429,15 @@ async def create_enrollment_token() -> Response:
     The command installs the agent and the certificate on the host that runs it. The server must have the certificate's
     private key, which the host receives. The command contains the address at which you have reached this server.
 
-    For a target of the group `trust`, send only `issuer`. The host gets that issuer's roots and CRLs, and no key.
+    For a target of the group `trust`, send `issuer`, and any `other_issuers`. The host gets the roots and CRLs, and no
+    key.
     """
     viewer = Viewer.from_api_key(require_api_key())
     params = await read_json_body(EnrollmentParams, strict=True)
     target = require_target(params.target)
     if target.group is not TargetGroup.TRUST:
+        if params.other_issuers:
+            raise InvalidRequest(f"the target '{target.id}' checks no clients: remove 'other_issuers'", "other_issuers")
         certificate_id = params.to_certificate_id(parse_owner(viewer))
         enrollment = await create_enrollment(viewer, certificate_id, target, allow_sync=params.allow_sync)
     elif params.allow_sync:
@@ -442,7 +445,9 @@ async def create_enrollment_token() -> Response:
     elif params.name or params.domain:
         raise InvalidRequest(f"the target '{target.id}' gets no certificate: remove 'name' and 'domain'", "target")
     else:
-        enrollment = await create_trust_enrollment(viewer, parse_owner(viewer), params.issuer, target)
+        enrollment = await create_trust_enrollment(
+            viewer, parse_owner(viewer), params.issuer, target, params.other_issuers
+        )
     body = EnrollmentResponse(
         id=enrollment.code.host_id,
         certificate=build_certificate_reference(enrollment.certificate) if enrollment.certificate else None,

@@ -75,6 +75,7 @@ from acme_manager.server.http_server.responses.json import stream_json_list
 from acme_manager.server.services.access.tokens.versions import compute_secret_version
 from acme_manager.server.services.hosts.status.evaluator import HostState
 from acme_manager.server.services.hosts.status.queries import HostQuery
+from acme_manager.server.services.issuers.shared_roots import list_other_admitted_issuers
 from acme_manager.server.web.access.viewer import get_current_viewer, reauthenticate_viewer
 from acme_manager.server.web.hosts.migrations import build_whole_host_form
 from acme_manager.server.web.hosts.rows import build_host_row, can_submit_host_forms
@@ -310,8 +311,7 @@ async def submit_generate_install_command() -> Response:
     target = require_target(form["target"])
     if target.group is TargetGroup.TRUST:
         owner = form["owner"] or (require_default_owner() if viewer.admin else viewer.owner)
-        enrollment = await create_trust_enrollment(viewer, owner, form["issuer"], target)
-        return await _render_trust_target_page(viewer, target, form["issuer"], enrollment)
+        return await _submit_trust_target(viewer, owner, target, form)
     certificate_key = form.sent.get("certificate", "")
     if not certificate_key:
         error = InvalidRequest("choose the certificate to install", "certificate")
@@ -361,18 +361,44 @@ def _find_visible_certificate(viewer: Viewer, key: str) -> Certificate:
     return current_services().certificates.actions.get_metadata(CertificateId.from_key(key), viewer.read_access)
 
 
+async def _submit_trust_target(viewer: Viewer, owner: str, target: Target, form: Form) -> Response:
+    """Show the install command, or the form again with the other issuers whose clients the service would admit."""
+    issuer = form["issuer"]
+    other_issuers = form.get_values("other_issuers")
+    try:
+        enrollment = await create_trust_enrollment(viewer, owner, issuer, target, other_issuers)
+    except InvalidRequest as error:
+        current_request().set_failure(error, str(error))
+        failure = error
+    else:
+        return await _render_trust_target_page(viewer, target, issuer, other_issuers, enrollment=enrollment)
+    return await _render_trust_target_page(viewer, target, issuer, other_issuers, owner=owner, failure=failure)
+
+
 async def _render_trust_target_page(
-    viewer: Viewer, target: Target, issuer: str, enrollment: Enrollment | None = None
+    viewer: Viewer,
+    target: Target,
+    issuer: str,
+    other_issuers: Sequence[str] = (),
+    *,
+    owner: str = "",
+    enrollment: Enrollment | None = None,
+    failure: InvalidRequest | None = None,
 ) -> Response:
+    admitted = await list_other_admitted_issuers(current_services().issuers, issuer) if failure else []
     owners = current_services().access.owners.list_owners() if viewer.admin else ()
     return await render_page(
         "hosts/trust_target.html",
         viewer,
         target=target,
         target_options=[(choice.id, choice.name) for choice in list_offered_targets(TargetGroup.TRUST)],
+        failure=failure,
+        owner=owner,
         issuer=issuer,
+        other_issuers=other_issuers,
+        other_issuer_options=[(name, name) for name in admitted],
         issuer_options=[(name, name) for name in list_private_issuers()],
-        owner_options=[(owner, owner) for owner in sorted(owners) if owner != SERVER_OWNER],
+        owner_options=[(name, name) for name in sorted(owners) if name != SERVER_OWNER],
         enrollment=enrollment,
         unattended_command=make_command_unattended(enrollment.command) if enrollment else "",
         install_warnings=list_install_command_warnings(),
