@@ -227,6 +227,17 @@ class TlsRequired(InputRejected):
         super().__init__(message)
 
 
+class ConnectionUnencrypted(InputRejected):
+    """The response would carry a private key or a backup to another machine without TLS."""
+
+    def __init__(self) -> None:
+        super().__init__(
+            "the server sends no private key or backup over plain HTTP. Use an https:// URL. If a proxy terminates "
+            "TLS, make the proxy send the header 'X-Forwarded-Proto: https'. If the network is encrypted, set "
+            "`tls.allow_plain_http: true` in the server's config.yml"
+        )
+
+
 class ConfigInvalid(InputRejected):
     """The configuration can't be used.
 

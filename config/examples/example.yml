@@ -287,7 +287,7 @@ issuer:
 #   names: [acme-manager.example.com]        # the server orders its own certificate for these names. Default: none
 #   issuer: letsencrypt                      # issuer of the server's certificate. Default: the first in this file
 #   client_ca_file: /etc/acme-manager/clients.pem   # require a client certificate from these CAs (mutual TLS). Default: none
-#   allow_plain_http: false                  # true also accepts plain HTTP requests
+#   allow_plain_http: false                  # true also accepts plain HTTP requests, and sends private keys over them
 #   # To use an existing certificate, set these two files instead of names:
 #   # cert_file: /etc/acme-manager/server.pem
 #   # key_file: /etc/acme-manager/server.pem

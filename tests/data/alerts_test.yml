@@ -382,9 +382,9 @@ tests:
         values: 1x100
       - series: acme_manager_ring_unencrypted{job="acme-manager",instance="b"}
         values: 0x100
-      - series: acme_manager_api_unencrypted{job="acme-manager",instance="a"}
+      - series: acme_manager_plain_http_refused_clients{job="acme-manager",instance="a"}
         values: 0x100
-      - series: acme_manager_api_unencrypted{job="acme-manager",instance="b"}
+      - series: acme_manager_plain_http_refused_clients{job="acme-manager",instance="b"}
         values: 1x100
       - series: acme_manager_state_loaded{job="acme-manager",instance="a"}
         values: 1x100
@@ -460,15 +460,15 @@ tests:
             exp_annotations:
               summary: "Gossip traffic of a is not encrypted"
               description: "Anyone who can reach the node's gossip port can join the cluster, read and change its state, and stop it."
-      - alertname: ApiUnencrypted
-        eval_time: 50m
-      - alertname: ApiUnencrypted
+      - alertname: PlainHttpRefused
+        eval_time: 3m
+      - alertname: PlainHttpRefused
         eval_time: 90m
         exp_alerts:
           - exp_labels: {severity: warning, job: acme-manager, instance: b}
             exp_annotations:
-              summary: "The API of b does not use TLS"
-              description: "The node serves its API over plain HTTP."
+              summary: "b refuses to send private keys over plain HTTP"
+              description: "1 clients can't get their private keys or a backup. The Overview page lists these clients."
       - alertname: DependencyFailing
         eval_time: 5m
       - alertname: DependencyFailing

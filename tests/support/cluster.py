@@ -160,13 +160,16 @@ async def open_cluster(
             "port": api_port,
             **options,
         }
+        if network:  # the clients are on another host
+            settings["sections"] = {"tls": {"allow_plain_http": True}, **options.get("sections", {})}
         nodes = []
         for place in places:
             with place.here():
                 ours = (*ring_flags(place, ring_port, [other for other in places if other is not place]), *flags)
                 if acme:
                     where = {"url": acme[0], "listen_address": f"{place.address}:{acme[1]}"}
-                    settings["sections"] = {"acme_server": {**where, "certificate_issuer": "web"}}
+                    acme_server = {**where, "certificate_issuer": "web"}
+                    settings["sections"] = {**settings.get("sections", {}), "acme_server": acme_server}
                 nodes.append(new_node(folder, name=place.name, flags=ours, **settings))
             stack.callback(nodes[-1].program.kill)
         cluster = Cluster(nodes=nodes, bao=bao, ca=ca, dns=dns, to_ca=to_ca, to_bao=to_bao)

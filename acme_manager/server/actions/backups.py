@@ -11,6 +11,7 @@ from quart import Response
 from acme_manager.common.errors import Conflict
 from acme_manager.common.util.files import describe_error_without_errno
 from acme_manager.domain.refs import ObjectKind, Ref
+from acme_manager.server.http_server.requests.plain_http import require_protected_connection
 from acme_manager.server.http_server.requests.request import current_request, current_services
 from acme_manager.server.services.audit.context import store_audit_intent
 from acme_manager.server.services.backup.local import LocalBackups
@@ -72,7 +73,11 @@ def describe_backups() -> BackupsResponse:
 
 
 async def download_backup() -> Response:
-    """As the leader, return an encrypted backup to an administrator. Raises Conflict, Unavailable."""
+    """As the leader, return an encrypted backup to an administrator.
+
+    Raises Conflict, ConnectionUnencrypted and Unavailable.
+    """
+    require_protected_connection()
     services = current_services()
     local = services.backups.local
     if local is None:

@@ -254,11 +254,7 @@ def _check_server_config(flags: Flags, process_environ: Mapping[str, str]) -> in
         from acme_manager.server.cli.dns_commands import find_broken_plugins, find_unavailable_dns_providers
         from acme_manager.server.embedded_storage.program import find_openbao_binary
         from acme_manager.server.http_server.listener.server import build_ring_settings
-        from acme_manager.server.http_server.tls.certificate_order import (
-            UNENCRYPTED_API_REMEDY,
-            UNENCRYPTED_API_RISK,
-            is_api_exposed_without_tls,
-        )
+        from acme_manager.server.http_server.tls.certificate_order import is_api_exposed_without_tls
         from acme_manager.server.http_server.tls.contexts import ServerTlsManager
         from acme_manager.server.ring.settings import apply_ring_members_to_flags
         from acme_manager.server.services.runtime.storage_node import resolve_storage_node_address
@@ -291,8 +287,11 @@ def _check_server_config(flags: Flags, process_environ: Mapping[str, str]) -> in
         print("\n".join(map(str, problems)))
         return 1
     if is_api_exposed_without_tls(config.tls, flags):
-        _print_config_warning(
-            ValidationError("tls", f"is missing: {UNENCRYPTED_API_RISK}. To enable TLS: {UNENCRYPTED_API_REMEDY}")
+        message = (
+            "is missing: anyone on the network path can read tokens and API keys, and other machines get private keys "
+            "only through a proxy that sends 'X-Forwarded-Proto: https'. To enable TLS, run "
+            "'acme-manager-server init --tls'"
         )
+        _print_config_warning(ValidationError("tls", message))
     print("config file is valid")
     return 0

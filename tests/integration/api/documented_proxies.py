@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -42,14 +43,14 @@ def read_proxy_config_from_manual(page: str, proxy: str, replacements: dict[str,
 
 @asynccontextmanager
 async def open_documented_proxy(
-    proxy: str, tmp_path: Path, changes: dict[str, str]
+    proxy: str, tmp_path: Path, changes: dict[str, str], *, has_node_tls: bool = True
 ) -> AsyncIterator[tuple[Server, str]]:
     """Yield a node and the URL of a proxy that has the manual's configuration, with these texts replaced."""
     files, at = server_files(tmp_path), f"{LOOPBACK}:{free_port()}"
     pem = tmp_path / "all.pem"
     pem.write_bytes(files.chain.read_bytes() + files.key.read_bytes())
     flags = Flags(tls_cert_file=str(files.chain), tls_key_file=str(files.key))
-    async with open_server(flags=flags) as server:
+    async with open_server(flags=flags if has_node_tls else None) as server:
         replacements = {
             "10.0.0.1:8989": server.address,
             "10.0.0.2:8989": f"{LOOPBACK}:{free_port()}",
@@ -62,6 +63,9 @@ async def open_documented_proxy(
             "acme.example.com {": f"https://{at} {{\n tls {pem} {pem}",
         }
         lines = read_proxy_config_from_manual("docs/installation/reverse-proxies.md", proxy, replacements | changes)
+        if not has_node_tls:
+            lines = re.sub(r"(proxy_pass|ProxyPass /|reverse_proxy) https:", r"\1 http:", lines)
+            lines = lines.replace(" ssl verify none", "").replace("tls_insecure_skip_verify", "")
         if proxy == "apache":
             lines = f"SSLEngine on\nSSLCertificateFile {pem}\n{lines}"
         lines = f"{DEBIAN.get(proxy, '')}{lines}"

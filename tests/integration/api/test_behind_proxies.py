@@ -135,6 +135,24 @@ async def test_tls_terminating_proxy_causes_no_redirect_loop(proxy: str, tmp_pat
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("proxy", ["nginx", "apache", "haproxy", "caddyfile"])
+async def test_nodes_without_tls_send_keys_through_a_proxy_that_terminates_tls(proxy: str, tmp_path: Path) -> None:
+    async with (
+        open_documented_proxy(proxy, tmp_path, {}, has_node_tls=False) as (server, url),
+        httpx.AsyncClient(base_url=url, verify=client_context(), trust_env=False, timeout=SOON) as client,
+    ):
+        # A local proxy that names only local clients needs no X-Forwarded-Proto.
+        client.headers.update(server.api.token() | {"X-Forwarded-For": "192.0.2.7"})
+        body = {"issuer": "test", "domain": "a.example"}
+        for response in (
+            await client.post("/api/v1/certificate", json=body),
+            await client.put("/api/v1/certificate", json=body | {"labels": "a=b"}),
+            await client.get("/api/v1/certificate/test/a.example"),
+        ):
+            assert "PRIVATE KEY" in response.raise_for_status().json()["private_key"]
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("proxy", ["nginx", "apache", "haproxy", "caddyfile"])
 async def test_ui_and_api_reach_the_running_node_through_a_proxy(proxy: str, tmp_path: Path) -> None:
     async with (
         open_documented_proxy(proxy, tmp_path, {}) as (server, url),

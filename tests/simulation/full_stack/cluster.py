@@ -290,6 +290,7 @@ def _write_config(folder: Path, overrides: dict[str, dict[str, Any]]) -> None:
             "ring_keys": ["c2ltdWxhdGVkIGdvc3NpcCBrZXksIDMyIGJ5dGVzLi4="],
         },
         "acme_server": {"url": ACME_SERVER_URL},
+        "tls": {"allow_plain_http": True},  # the simulated network has no TLS
         "issuer": {ISSUER: {"ca_dir_url": "https://ca.test/directory", "http_challenge": "builtin"}},
         "storage": {
             "vault": {

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from quart import Response
 
-from acme_manager.common.errors import AccessDenied, InvalidRequest, NotAuthenticated
+from acme_manager.common.errors import AccessDenied, ConnectionUnencrypted, InvalidRequest, NotAuthenticated
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.audit.certificates import build_key_download_fields
 from acme_manager.domain.certificates.certificate import SERVER_OWNER, Certificate, CertificateId, StoredCertificate
@@ -12,6 +12,7 @@ from acme_manager.domain.certificates.chain import PemBundle, export_stored_cert
 from acme_manager.server.actions.access.permissions import Viewer, authenticate_api_caller
 from acme_manager.server.actions.certificates.copies import PEM_CONTENT_TYPE, CopyUse, record_copy
 from acme_manager.server.http_server.requests.auth import confirm_user_key
+from acme_manager.server.http_server.requests.plain_http import is_connection_protected, require_protected_connection
 from acme_manager.server.http_server.requests.request import current_request, current_services
 from acme_manager.server.http_server.responses.downloads import make_certificate_download
 from acme_manager.server.services.audit.context import store_audit_intent
@@ -44,7 +45,12 @@ def _explain_refusal(viewer: Viewer, owner: str) -> str:
 
 def explain_unavailable_key(viewer: Viewer, certificate: Certificate) -> str:
     """Return why the viewer can't download a certificate's private key, or an empty string if the viewer can."""
-    return _explain_refusal(viewer, certificate.owner) if certificate.is_key_on_server else _KEY_IS_ON_HOST
+    if not certificate.is_key_on_server:
+        return _KEY_IS_ON_HOST
+    refusal = _explain_refusal(viewer, certificate.owner)
+    if refusal or is_connection_protected(current_request()):
+        return refusal
+    return str(ConnectionUnencrypted())
 
 
 def require_private_key_access(viewer: Viewer, owner: str) -> None:
@@ -55,10 +61,10 @@ def require_private_key_access(viewer: Viewer, owner: str) -> None:
 
 
 async def confirm_private_key_access(viewer: Viewer, certificate: Certificate) -> None:
-    """Check the viewer's credential again. Call this after reading a private key, and before returning the key.
+    """Check the viewer's credential again, and the connection. Call this between reading and returning a private key.
 
     The key is current, while this node's copy of the credential may not be. Raises NotAuthenticated, AccessDenied,
-    StateNotCurrent, and the errors of storage.
+    ConnectionUnencrypted, StateNotCurrent, and the errors of storage.
     """
     services = current_services()
     if viewer.session is not None:
@@ -77,6 +83,8 @@ async def confirm_private_key_access(viewer: Viewer, certificate: Certificate) -
             f"the token may no longer read the certificate '{certificate.key}': ask an administrator for a token "
             "that covers the certificate's names and issuer"
         )
+    if current_request().method != "HEAD":
+        require_protected_connection()
 
 
 async def download_key_as_pem(
@@ -110,6 +118,8 @@ async def _fetch_with_private_key(viewer: Viewer, certificate_id: CertificateId)
     request = current_request()
     request.set_audit_subject(stored.certificate)
     request.audit_fields = build_key_download_fields(stored)
+    if stored.private_key:
+        require_protected_connection()  # before the audit log stores a download
     if viewer.admin:  # only the audit log can tell an offboarding which keys an administrator has
         await store_audit_intent("the download of the private key")
     await confirm_private_key_access(viewer, stored.certificate)

@@ -17,6 +17,7 @@ from acme_manager.common.errors import (
     ApprovalPending,
     CertificateNotFound,
     Conflict,
+    ConnectionUnencrypted,
     InvalidRequest,
     NotAuthenticated,
     OutcomeUnknown,
@@ -86,6 +87,7 @@ from acme_manager.server.api.hosts.agent_exchange import compute_list_version, f
 from acme_manager.server.http_server.forwarding.forward import runs_on_leader
 from acme_manager.server.http_server.openapi import ANY_CALLER, IMPACT_PREVIEW, WRITE_PROBLEMS, Nothing, describe_route
 from acme_manager.server.http_server.requests.bodies import read_json_body
+from acme_manager.server.http_server.requests.plain_http import is_connection_protected, require_protected_connection
 from acme_manager.server.http_server.requests.query import parse_query
 from acme_manager.server.http_server.requests.request import (
     build_audit_origin,
@@ -121,6 +123,7 @@ async def create_certificate() -> Response:
     `create`. You can omit `issuer` if an administrator has chosen a default issuer.
     """
     viewer, caller, params = await authorize_and_read_new_request()
+    _check_connection_before_write(viewer, caller.username, is_key_on_server=not params.csr)
     if parse_query(CreateCertificateQuery).refuse_revoked_key:
         current_services().certificates.actions.reject_revoked_key(params.csr)
     purpose = parse_queue_purpose()
@@ -156,6 +159,7 @@ async def update_certificate() -> Response:
     If the update removes names from a certificate in use, the response has an `impact`, and an alert is raised.
     """
     viewer, caller, params = await authorize_and_read_params(CertificateParams, Scope.UPDATE)
+    _check_connection_before_write(viewer, caller.username, is_key_on_server=not params.csr)
     purpose = parse_queue_purpose()
     audit_notes = []
     if await default_revocation.update_revokes_by_default(caller, params):
@@ -215,6 +219,11 @@ async def renew_certificate() -> Response:
     """
     viewer, caller, params = await authorize_and_read_params(ManualRenewalParams, Scope.UPDATE)
     certificates = current_services().certificates.actions
+    if not is_connection_protected(current_request()):
+        certificate_id = params.to_certificate_id(caller.username)
+        await certificates.wait_until_current(certificate_id)
+        current = certificates.get_metadata(certificate_id, viewer.read_access)
+        _check_connection_before_write(viewer, caller.username, is_key_on_server=current.is_key_on_server)
     versions = current_request().if_match_versions
     previous = None
     with suppress(CertificateNotFound, InvalidRequest, Unavailable):  # the renewal reports the error, or waits
@@ -293,8 +302,14 @@ async def restore_certificate() -> Response:
     Requires the scope `delete`.
     """
     viewer, caller, params = await authorize_and_read_params(RestoreParams, Scope.DELETE)
+    certificate_id = params.to_certificate_id(caller.username)
+    if not is_connection_protected(current_request()):
+        deleted = await current_services().certificates.restoration.find_selected(
+            certificate_id, caller, deletion_id=params.deletion_id, new_name=params.new_name
+        )
+        _check_connection_before_write(viewer, caller.username, is_key_on_server=deleted.is_key_on_server)
     stored = await restore_deleted_certificate(
-        viewer, params.to_certificate_id(caller.username), deletion_id=params.deletion_id, new_name=params.new_name
+        viewer, certificate_id, deletion_id=params.deletion_id, new_name=params.new_name
     )
     return await _build_write_response(stored, viewer, 200)
 
@@ -622,6 +637,12 @@ def _format_still_valid_notice(versions: Sequence[CertificateVersion], noun: str
     return "; ".join(clauses)
 
 
+def _check_connection_before_write(viewer: Viewer, owner: str, *, is_key_on_server: bool) -> None:
+    """Raise ConnectionUnencrypted if the response to a write would have a private key that can't be sent."""
+    if is_key_on_server and gets_key_with_certificate(viewer, owner):
+        require_protected_connection()
+
+
 async def _authorize_private_key(stored: StoredCertificate, viewer: Viewer) -> StoredCertificate:
     """Return the certificate, with its private key only for the owner. Raises as `confirm_private_key_access` does."""
     if not (stored.private_key and gets_key_with_certificate(viewer, stored.certificate.owner)):
@@ -640,7 +661,7 @@ async def _build_write_response(
     """Return the result of a write. A token that has lost its rights during the write gets no private key."""
     try:
         stored = await _authorize_private_key(stored, viewer)
-    except (NotAuthenticated, AccessDenied):
+    except (NotAuthenticated, AccessDenied, ConnectionUnencrypted):
         stored = attrs.evolve(stored, private_key="")
     except Unavailable as error:
         raise OutcomeUnknown(

@@ -57,6 +57,7 @@ from acme_manager.server.http_server.forwarding.leader_client import (
 from acme_manager.server.http_server.middleware import begin_audited_change, with_audit_action
 from acme_manager.server.http_server.openapi import accepts_api_key
 from acme_manager.server.http_server.requests.auth import RouteHandler, decode_utf8_header, has_bearer_authorization
+from acme_manager.server.http_server.requests.plain_http import UNENCRYPTED_CLIENT_HEADER, is_connection_protected
 from acme_manager.server.http_server.requests.request import (
     API_KEY_CHALLENGE,
     BEARER_CHALLENGE,
@@ -331,9 +332,10 @@ class LeaderForwarder:
             raise NotLeader(f"the leader '{leader}' has stopped renewing its lease: retry in a few seconds", leader)
         url = self._get_leader_url()
         seconds_left = f"{max(deadline - trio.current_time(), 0.001):.3f}"
-        outgoing = build_forwarded_request(
-            request, url, body, {HOP_HEADER: self._cluster.name, DEADLINE_HEADER: seconds_left}
-        )
+        headers = {HOP_HEADER: self._cluster.name, DEADLINE_HEADER: seconds_left}
+        if not is_connection_protected(request):
+            headers[UNENCRYPTED_CLIENT_HEADER] = "true"
+        outgoing = build_forwarded_request(request, url, body, headers)
         api_key = request.headers.get("X-API-Key", "")
         # Only the leader judges the key of an invited user, because this node's copy may be outdated.
         needs_configured_key = bool(api_key) and not parse_user_id(decode_utf8_header(api_key))

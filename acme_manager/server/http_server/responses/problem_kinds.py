@@ -92,6 +92,12 @@ PROBLEM_KINDS: Mapping[type[Exception], HttpProblemKind] = {
         "Use https:// in the URL. A reverse proxy in front of the server must also connect with HTTPS.",
         "To accept plain HTTP on this port as well, set `tls.allow_plain_http` in config.yml.",
     ),
+    errors.ConnectionUnencrypted: HttpProblemKind(
+        400,
+        "connection-unencrypted",
+        "Private keys and backups require HTTPS",
+        program="Nothing was changed. Repeat the request over HTTPS. A certificate request with a `csr` needs no TLS.",
+    ),
     errors.NotAuthenticated: HttpProblemKind(
         401,
         "not-authenticated",

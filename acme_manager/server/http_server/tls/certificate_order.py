@@ -36,11 +36,6 @@ _log = structlog.get_logger(__name__)
 _LOCAL_COPY_FILE_NAME = "api.tls.pem"
 _CHECK_INTERVAL_SECONDS = 10.0
 
-UNENCRYPTED_API_RISK = "anyone on the network path can read tokens, API keys and private keys"
-UNENCRYPTED_API_REMEDY = (
-    "run 'acme-manager-server init --tls', or set tls.allow_plain_http if a proxy or VPN encrypts the traffic"
-)
-
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class ApiCertificateInstaller:
@@ -172,14 +167,7 @@ class TlsStatusMonitor:
         Return an error for `/ready` if only other nodes have TLS, or if changed certificate files are unusable.
         """
         uses_tls = self.tls.server_context is not None
-        is_unencrypted = is_api_exposed_without_tls(self.settings.config.tls, self.flags)
-        if is_unencrypted and not self.plain_http.exposed:
-            _log.warning(
-                f"THE API IS NOT ENCRYPTED: {UNENCRYPTED_API_RISK}",
-                address=self.flags.listen_address,
-                remedy=UNENCRYPTED_API_REMEDY,
-            )
-        self.plain_http.exposed = is_unencrypted
+        self.plain_http.set_exposed(is_api_exposed_without_tls(self.settings.config.tls, self.flags))
         self.plain_http.set_serves_plain_with_tls(uses_tls and self.tls.allows_plain_http)
         if self.tls.reload_error:
             return {"TLS files": self.tls.reload_error}

@@ -1,4 +1,4 @@
-"""Detects an unencrypted API, and records the clients that still use plain HTTP although TLS is enabled."""
+"""Records the clients that were refused a key over plain HTTP, or that use plain HTTP although TLS is enabled."""
 
 from __future__ import annotations
 
@@ -18,8 +18,7 @@ from acme_manager.server.services.state.tables import NodeAttribute
 
 _MAX_FIELD_LENGTH = 90  # characters of a client address or an owner
 _CALLER_RETENTION = timedelta(days=1)
-
-
+_REFUSAL_RETENTION = timedelta(hours=25)  # an agent may run only once a day
 _MAX_CALLERS = 300  # per node; a node attribute takes at most 64 KiB
 _PUBLISH_INTERVAL_SECONDS = 10.0
 
@@ -37,7 +36,7 @@ class PlainHttpCaller(msgspec.Struct, frozen=True, array_like=True):
 
 
 class PlainHttpMonitor:
-    """Tracks whether the API is exposed without TLS, and which clients use plain HTTP although TLS is enabled.
+    """Tracks whether the API is exposed without TLS, and which clients use plain HTTP.
 
     Each node records its own clients. The API keeps `exposed` and `serves_plain_with_tls` up to date.
     """
@@ -50,6 +49,7 @@ class PlainHttpMonitor:
         self._attribute = NodeAttribute(ring, "plain")
         self._last_seen: dict[tuple[str, str, str], int] = {}
         self._published_callers: Sequence[tuple[str, str, str]] = ()
+        self._refusals: dict[tuple[str, str], PlainHttpCaller] = {}  # by address and actor, the oldest first
         Gauge(
             "acme_manager_api_unencrypted",
             "1 if this node's API has no TLS and is reachable from other hosts, so API tokens cross the network "
@@ -62,6 +62,44 @@ class PlainHttpMonitor:
             "If above 0, switch these clients to HTTPS",
             registry=registry,
         ).set_function(lambda: len(self._prune_and_list_local_callers()))
+        Gauge(
+            "acme_manager_plain_http_refused_clients",
+            "Number of clients that this node has refused a private key or a backup, because they use plain HTTP",
+            registry=registry,
+        ).set_function(lambda: len(self.list_refused_clients()))
+
+    def set_exposed(self, exposed: bool) -> None:
+        """Record whether the API is exposed without TLS. The end of the exposure ends the alert about refusals."""
+        if self.exposed and not exposed:
+            self._refusals.clear()
+        self.exposed = exposed
+
+    @property
+    def has_refusals(self) -> bool:
+        """Whether this node remembers any refusal."""
+        return bool(self._refusals)
+
+    def record_refusal(self, address: str, actor: str, owner: str, user_agent: str) -> None:
+        """Record that a client was refused a private key or a backup. `actor` identifies the client's credential."""
+        self.forget_refusal(address, actor)
+        self._refusals[address, actor] = PlainHttpCaller(
+            address=address[:_MAX_FIELD_LENGTH],
+            owner=owner[:_MAX_FIELD_LENGTH],
+            program=product_from_user_agent(user_agent),
+            at=to_unix_milliseconds(self._clock.now()),
+        )
+        if len(self._refusals) > _MAX_CALLERS:
+            del self._refusals[next(iter(self._refusals))]
+
+    def forget_refusal(self, address: str, actor: str) -> None:
+        """Forget the refusal of a client, whose connection is protected now."""
+        self._refusals.pop((address, actor), None)
+
+    def list_refused_clients(self) -> Sequence[PlainHttpCaller]:
+        """Return the clients that this node has refused recently, the latest first."""
+        since = to_unix_milliseconds(self._clock.now() - _REFUSAL_RETENTION)
+        self._refusals = {key: client for key, client in self._refusals.items() if client.at > since}
+        return list(reversed(self._refusals.values()))
 
     @property
     def serves_plain_with_tls(self) -> bool:

@@ -97,6 +97,12 @@ class RestorationService:
         # A second job keeps orders away from the new ID.
         return await self.deps.jobs.run_or_join(new_id.key, signature, lambda _: run_job())
 
+    async def find_selected(self, id: CertificateId, caller: Token, *, deletion_id: str, new_name: str) -> Certificate:
+        """Return the deleted certificate that `restore` would select. Raises CertificateNotFound, CertificateExists."""
+        await self.certificates.wait_until_current(id)
+        archived = await self._select(self.certificates.resolve_id(id), caller, deletion_id, new_name)
+        return archived.stored.certificate
+
     async def _authorize_and_restore(
         self, id: CertificateId, caller: Token, deletion_id: str, new_name: str, _job: Job[StoredCertificate]
     ) -> StoredCertificate:

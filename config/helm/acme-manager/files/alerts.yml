@@ -357,15 +357,15 @@ groups:
           description: "Anyone who can reach the node's gossip port can join the cluster, read and change its state, and stop it. Generate a key: `openssl rand -base64 32`. Then change `common.ring_keys` on all nodes in three steps: `[plaintext, KEY]`, then `[KEY, plaintext]`, then `[KEY]`. KEY is the new key, and `plaintext` is a literal word. After each step, wait until every node has logged `configuration applied`."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#gossip-traffic-between-the-nodes-is-not-encrypted'
 
-      - alert: ApiUnencrypted
+      - alert: PlainHttpRefused
         expr: |
-          acme_manager_api_unencrypted == 1
-        for: 1h
+          acme_manager_plain_http_refused_clients > 0
+        for: 5m
         labels:
           severity: warning
         annotations:
-          summary: "The API of {{ $labels.instance }} does not use TLS"
-          description: "The node serves its API over plain HTTP. Anyone on the network path can read tokens, API keys and private keys. Enable TLS without locking out existing clients: `acme-manager-server init --tls`. If a proxy or the network already encrypts this traffic, set `tls.allow_plain_http` in config.yml."
+          summary: "{{ $labels.instance }} refuses to send private keys over plain HTTP"
+          description: "{{ $value }} clients can't get their private keys or a backup. The Overview page lists these clients. If a load balancer or a proxy terminates TLS, make the proxy send the header `X-Forwarded-Proto: https`. If a VPN or a service mesh encrypts this traffic, set `tls.allow_plain_http: true` in config.yml on all nodes. Otherwise, enable TLS, and then switch the clients to https://: `acme-manager-server init --tls`. The alert ends when the node serves each of these clients, or 25 hours after the last refusal."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#the-api-does-not-use-tls'
 
   - name: acme-manager-dependencies

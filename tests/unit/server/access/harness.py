@@ -133,6 +133,13 @@ class Reply:
     status: int
     location: str
     text: str
+    media_type: str
+
+    @property
+    def has_keys(self) -> bool:
+        """Whether the body is a backup, or has a private key in any format."""
+        is_backup = self.text.startswith("age-encryption.org/")
+        return is_backup or "PRIVATE KEY-----" in self.text or self.media_type == "application/x-pkcs12"
 
 
 @attrs.define(kw_only=True)
@@ -142,6 +149,7 @@ class Scene:
     tokens: dict[Principal, Token] = attrs.field(factory=dict)
     bearers: dict[Principal, str] = attrs.field(factory=dict)
     certificate: Certificate = attrs.field(init=False)
+    client_address: str = "127.0.0.1"
     _acme_clients: dict[Principal, Client] = attrs.field(factory=dict)
     _sessions: dict[Principal, tuple[str, str]] = attrs.field(factory=dict)
 
@@ -244,10 +252,12 @@ class Scene:
             content = client.key.sign_jws(URL + path, payload, nonce=await client.nonce(), kid=client.account)
             headers["Content-Type"] = "application/jose+json"
         http = self.acme_test_server.http.app.test_client(use_cookies=False)
-        response = await http.open(path, method=method, headers=headers, data=content)
+        scope = {"client": (self.client_address, 50000)}
+        response = await http.open(path, method=method, headers=headers, data=content, scope_base=scope)
         text = (await response.get_data(as_text=False)).decode(errors="replace")
         await trio.testing.wait_all_tasks_blocked()
-        return Reply(response.status_code, response.headers.get("Location", ""), text.replace("<wbr>", ""))
+        location = response.headers.get("Location", "")
+        return Reply(response.status_code, location, text.replace("<wbr>", ""), response.mimetype or "")
 
 
 @asynccontextmanager

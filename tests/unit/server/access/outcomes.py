@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
+from typing import Any
 from unittest.mock import patch
 from urllib.parse import urlencode
 
@@ -37,14 +38,19 @@ def is_refusal(route: Route, reply: Reply) -> bool:
     return reply.status < 400 or reply.status in {401, 403, 404, route.refused_with}
 
 
-async def violations(scene: Scene, route: Route, principal: Principal) -> list[str]:
-    """Send a route's request as a principal, and return how the outcome differs from the matrix."""
+def build_request(scene: Scene, route: Route) -> tuple[str, str, Any]:
+    """Return the path of a route's request, the kind of its body, and the body."""
     path = fill_placeholders(route.path, scene.values) or route.rule.partition(" ")[2]
     if route.query:
         path += "?" + urlencode(fill_placeholders(route.query, scene.values))
     kind = next((kind for kind in ("json", "form", "acme") if getattr(route, kind) is not NO_BODY), "")
     body = fill_placeholders(getattr(route, kind), scene.values) if kind else None
+    return path, kind, body
 
+
+async def violations(scene: Scene, route: Route, principal: Principal) -> list[str]:
+    """Send a route's request as a principal, and return how the outcome differs from the matrix."""
+    path, kind, body = build_request(scene, route)
     await scene.harness.base.collections.flush()  # or the request would store the observations of the set-up
     before = scene.snapshot()
     audit = scene.services.audit
@@ -102,6 +108,8 @@ def _disclosures(route: Route, principal: Principal, reply: Reply, request: str)
     is_key_download = route.rule in {"POST /ui/certificate-key", "POST /api/v1/certificates/key"}
     if "PRIVATE KEY-----" in reply.text and principal not in (KEY_DOWNLOADERS if is_key_download else KEY_READERS):
         yield "got a private key"
+    if reply.has_keys and not route.sends_keys:
+        yield "got a private key or a backup: set sends_keys, which tests the route over plain HTTP"
     if principal in OUTSIDERS and not route.discloses:
         secrets = CONFIDENTIAL if principal is Principal.ACME_ACCOUNT else (*CONFIDENTIAL, ACME_DOMAIN)
         for text in secrets:

@@ -52,6 +52,7 @@ class Route:
     refused_with: int = 0  # a status that counts as a refusal, besides 401, 403, 404 and the login page
     changes: bool | None = None  # whether an allowed request changes a record; None: unless it is a GET
     discloses: bool = False  # whether the response is meant to tell outsiders about the certificate
+    sends_keys: bool = False  # whether a response can contain a private key or a backup
     skips_silently: bool = False  # whether it leaves out what the sender may not change, and still reports success
     head: bool = False  # send HEAD, because the response is an endless stream
 
@@ -92,8 +93,10 @@ API_CALLERS = OVERSEERS | LOGIN_TOKENS
 NAMED = "/api/v1/certificate/web"
 
 CERTIFICATE_API = (
-    Route("POST /api/v1/certificate", WRITERS, query=SHOP, json=NEW_CERTIFICATE),
-    Route("PUT /api/v1/certificate", WRITERS, query=SHOP, json=CERTIFICATE | {"san": "more.shop.example"}),
+    Route("POST /api/v1/certificate", WRITERS, query=SHOP, json=NEW_CERTIFICATE, sends_keys=True),
+    Route(
+        "PUT /api/v1/certificate", WRITERS, query=SHOP, json=CERTIFICATE | {"san": "more.shop.example"}, sends_keys=True
+    ),
     Route(
         "POST /api/v1/certificate/update/check",
         WRITERS,
@@ -111,7 +114,7 @@ CERTIFICATE_API = (
     ),
     Route("POST /api/v1/certificate/pause", WRITERS, query=SHOP, json=CERTIFICATE),
     Route("POST /api/v1/certificate/resume", WRITERS, query=SHOP, json=CERTIFICATE, changes=False),
-    Route("POST /api/v1/certificate/renew", WRITERS, query=SHOP, json=CERTIFICATE),
+    Route("POST /api/v1/certificate/renew", WRITERS, query=SHOP, json=CERTIFICATE, sends_keys=True),
     Route(
         "POST /api/v1/certificate/renew/check",
         WRITERS,
@@ -127,7 +130,14 @@ CERTIFICATE_API = (
         shows="failures",
         changes=False,
     ),
-    Route("POST /api/v1/certificate/restore", WRITERS, query=SHOP, json=CERTIFICATE, given=harness.given_deletion),
+    Route(
+        "POST /api/v1/certificate/restore",
+        WRITERS,
+        query=SHOP,
+        json=CERTIFICATE,
+        given=harness.given_deletion,
+        sends_keys=True,
+    ),
     Route(
         "POST /api/v1/certificate/rename", ADMINISTRATOR, json={"id": f"shop/test/{DOMAIN}", "new_id": "shop/renamed"}
     ),
@@ -191,13 +201,20 @@ CERTIFICATE_API = (
     Route("POST /api/v1/csrs/cancel", WRITERS, query=SHOP, json=BOUGHT, given=harness.given_pending_csr),
     Route("GET /api/v1/certificate/metadata", READERS, shows=DOMAIN),
     Route("GET /api/v1/certificate/attempts", READERS, query=OF_SHOP),
-    Route("GET /api/v1/certificate/<issuer>/<domain>", READERS, path=f"/api/v1/certificate/test/{DOMAIN}", query=SHOP),
+    Route(
+        "GET /api/v1/certificate/<issuer>/<domain>",
+        READERS,
+        path=f"/api/v1/certificate/test/{DOMAIN}",
+        query=SHOP,
+        sends_keys=True,
+    ),
     Route(
         "GET /api/v1/certificate/<name>",
         OVERSEERS | PLAIN | Principal.READ_TOKEN,
         path=NAMED,
         query=SHOP,
         given=harness.given_named_certificate,
+        sends_keys=True,
     ),
     Route(
         "DELETE /api/v1/certificate/<issuer>/<domain>", WRITERS, path=f"/api/v1/certificate/test/{DOMAIN}", query=SHOP
@@ -218,13 +235,21 @@ CERTIFICATE_API = (
     ),
     Route("GET /api/v1/certificates/options", OVERSEERS | WRITING_TOKENS),
     Route("GET /api/v1/certificates/key-access", READERS, query=OF_SHOP),
-    Route("POST /api/v1/certificates/key", ADMINISTRATOR | READING_TOKENS, query=SHOP, json=CERTIFICATE, changes=False),
+    Route(
+        "POST /api/v1/certificates/key",
+        ADMINISTRATOR | READING_TOKENS,
+        query=SHOP,
+        json=CERTIFICATE,
+        changes=False,
+        sends_keys=True,
+    ),
     Route(
         "POST /api/v1/certificates/pkcs12",
         ADMINISTRATOR | READING_TOKENS,
         query=SHOP,
         json=CERTIFICATE | {"password": "a password of some length"},
         changes=False,
+        sends_keys=True,
     ),
     Route("GET /api/v1/rate-limits", READERS, shows=DOMAIN),
     Route("GET /api/v1/events", READING_TOKENS, query={"wait": "0"}, shows=DOMAIN),
@@ -567,7 +592,7 @@ ACCESS_API = (
     Route("POST /api/v1/users/readmit", ADMINISTRATOR, json={"user": "leaver"}, given=harness.given_offboarded_user),
     Route("GET /api/v1/backups", OVERSEERS),
     Route("DELETE /api/v1/backups/job", ADMINISTRATOR, given=harness.given_backup_job),
-    Route("POST /api/v1/backups/download", ADMINISTRATOR, status=409, changes=False),
+    Route("POST /api/v1/backups/download", ADMINISTRATOR, status=409, changes=False, sends_keys=True),
     Route("GET /api/v1/get-started", OVERSEERS),
     Route("POST /api/v1/get-started", ADMINISTRATOR, json={"steps": ["dns"]}),
     Route("GET /api/v1/restore-review", OVERSEERS, given=harness.given_restore),
@@ -808,7 +833,7 @@ CERTIFICATE_PAGES = (
         given=harness.given_certificate_for_csr,
         changes=False,
     ),
-    Route("POST /ui/certificate-key", KEY_DOWNLOADERS, form=OF_SHOP, changes=False),
+    Route("POST /ui/certificate-key", KEY_DOWNLOADERS, form=OF_SHOP, changes=False, sends_keys=True),
     Route("GET /ui/certificate-key", KEY_DOWNLOADERS, query=OF_SHOP),
     Route("GET /ui/certificate-pkcs12", KEY_DOWNLOADERS, query=OF_SHOP),
     Route(
@@ -816,6 +841,7 @@ CERTIFICATE_PAGES = (
         KEY_DOWNLOADERS,
         form=OF_SHOP | {"password": "a password of some length"},
         changes=False,
+        sends_keys=True,
     ),
     Route("GET /ui/certificate-request", ADMINISTRATOR | MEMBERS | WRITING_TOKENS),
     Route("POST /ui/certificate-request", EDITORS, form=NEW_OF_SHOP),
@@ -1110,7 +1136,7 @@ ADMINISTRATION_PAGES = (
     Route("POST /ui/dns-test", ADMINISTRATOR, form={"domain": "shop.example", "provider": "rfc2136"}, changes=False),
     Route("GET /ui/backups", OVERSEERS),
     Route("POST /ui/backup-job-remove", ADMINISTRATOR, form={}, given=harness.given_backup_job),
-    Route("POST /ui/backup-download", ADMINISTRATOR, form={}, status=409, changes=False),
+    Route("POST /ui/backup-download", ADMINISTRATOR, form={}, status=409, changes=False, sends_keys=True),
     Route("POST /ui/get-started", ADMINISTRATOR, form={"steps": "dns"}),
     Route("GET /ui/notifications", OVERSEERS),
     Route("POST /ui/notifications-test", ADMINISTRATOR, form={"name": "chat"}, changes=False),

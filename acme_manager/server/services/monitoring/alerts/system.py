@@ -494,5 +494,7 @@ def find_local_problems(context: SystemAlertContext) -> Iterator[Problem]:
     """Yield the problems that only this node can detect about itself. node_alerts.py limits their fields."""
     yield from _find_failing_dependencies(context)
     yield from _find_configuration_problems(context)
-    if context.plain_http.exposed:
-        yield Problem(key="plain http", code="plain http")
+    refused_clients = context.plain_http.list_refused_clients()
+    if refused_clients:
+        reason = f"Refused clients: {format_truncated_name_list(list(dict.fromkeys(map(str, refused_clients))))}"
+        yield Problem(key="plain http refused", code="plain http", reason=reason)

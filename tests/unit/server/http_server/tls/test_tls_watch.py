@@ -7,7 +7,6 @@ from typing import Any
 
 import attrs
 import pytest
-from structlog.testing import capture_logs
 
 from acme_manager.common.config.model import Flags, TlsConfig
 from acme_manager.common.util.concurrency import run_in_background
@@ -82,15 +81,11 @@ async def get_alert_codes(harness: Harness) -> list[str]:
         (attrs.evolve(ON, allow_plain_http=True), ":8989", False),
     ],
 )
-async def test_exposed_plain_http_api_raises_alert(tls: TlsConfig, address: str, *, exposed: bool) -> None:
+async def test_exposed_api_is_measured_but_raises_no_alert(tls: TlsConfig, address: str, *, exposed: bool) -> None:
     async with open_harness() as harness:
-        watched = watch(harness, tls, listen_address=address)
-        with capture_logs() as logs:
-            for _ in range(2):
-                assert await watched.check_tls_status() == {}
-        assert [line["event"].partition(":")[0] for line in logs] == ["THE API IS NOT ENCRYPTED"] * exposed
+        assert await watch(harness, tls, listen_address=address).check_tls_status() == {}
         assert harness.registry.get_sample_value("acme_manager_api_unencrypted") == exposed
-        assert ("plain http" in await get_alert_codes(harness)) is exposed
+        assert "plain http" not in await get_alert_codes(harness)
 
 
 async def test_only_node_without_tls_reports_it_immediately() -> None:

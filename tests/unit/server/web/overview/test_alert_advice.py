@@ -382,9 +382,10 @@ async def test_every_node_alert_shows_remedy_until_fixed() -> None:
                     pass
 
         with case("how it is reached"):
-            services.activity.plain_http.exposed = True
+            services.activity.plain_http.set_exposed(True)
+            services.activity.plain_http.record_refusal("10.0.0.5", "token 1", "alice", "acme-manager-client/1.0")
             async with view.expect_alert("plain http"):
-                services.activity.plain_http.exposed = False
+                services.activity.plain_http.set_exposed(False)
             services.activity.plain_http.set_serves_plain_with_tls(True)
             services.activity.plain_http.record_caller("10.0.0.5", "alice", "acme-manager-client/1.0")
             async with view.expect_alert("plain callers"):

@@ -66,7 +66,7 @@ RELEASED_KEYS = {
     "outdated copy … … …",
     "outdated … …",
     "plain callers",
-    "plain http",
+    "plain http refused",
     "question …",
     "refused agents",
     "renewal blocked",
