@@ -68,7 +68,7 @@ from acme_manager.server.ring.settings import build_gossip_keyring, list_local_a
 from acme_manager.server.ring.transport import UdpTcpTransport
 from acme_manager.server.services.access.teams.owners import OwnerDirectory
 from acme_manager.server.services.audit.log import AuditLog
-from acme_manager.server.services.backup.status import has_daily_backups
+from acme_manager.server.services.backup.status import can_make_backups
 from acme_manager.server.services.collections.registry import CollectionRegistry
 from acme_manager.server.services.features.private_ca.engine_ca import EnginePrivateCa
 from acme_manager.server.services.features.private_ca.records import PrivateCaRecords
@@ -105,7 +105,7 @@ async def open_cluster_membership(
     markers = (embedded.markers if embedded else None) or StorageMarkers.from_config(config, context.flags)
 
     def awaits_upgrade_backup() -> bool:
-        return has_daily_backups(context.settings.config) and not context.upgrade_backup_made.is_set()
+        return can_make_backups(context.settings.config) and not context.upgrade_backup_made.is_set()
 
     settings = attrs.evolve(build_ring_settings(config, context.flags), is_format_switch_delayed=awaits_upgrade_backup)
     if embedded and embedded.address:

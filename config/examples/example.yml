@@ -340,7 +340,7 @@ storage:
 
 # The server's own backups, only with embedded storage: docs/operations/backup.md
 # backup:
-#   daily: true                                 # Default: false; init writes true
+#   daily: true                                 # A backup before a new storage format is made in any case
 #   folders: [/mnt/nas/acme-manager-backups]    # add with: acme-manager-server backup-schedule --folder=/mnt/nas
 #   recipients: []                              # age or SSH public keys. Default: the storage secret decrypts
 #   admin_downloads: true                       # Default: false; init writes true

@@ -22,7 +22,7 @@ _PUBLIC_KEY = re.compile(r"age1[02-9ac-hj-np-z]{58}|ssh-(ed25519|rsa) .+")
 class BackupConfig:
     """`backup`. No route changes these settings, because they decide who gets all private keys."""
 
-    daily: bool = False  # `init` writes true
+    daily: bool = True  # has no effect with Vault
     folders: Annotated[tuple[Path, ...], _read_folders] = ()  # on other file systems; each gets a copy
     recipients: Annotated[tuple[str, ...], _read_recipients] = ()  # empty: the storage secret decrypts the backups
     admin_downloads: bool = False  # `init` writes true

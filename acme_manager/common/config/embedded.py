@@ -115,11 +115,6 @@ class EmbeddedConfig:
         """The path of the Unix socket on which this node's OpenBao listens."""
         return self.path / SOCKET_NAME
 
-    @property
-    def backup_folder(self) -> Path:
-        """The folder of the server's own backups. The folder is beside storage, so a reset of storage keeps them."""
-        return self.path.parent / "backups"
-
 
 def _parse_absolute_folder(value: Any) -> Path:
     return Path(readers.read_folder_path(value)).absolute()

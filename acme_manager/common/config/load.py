@@ -114,7 +114,7 @@ def load_config(
     )
     tls = context.read_section(("tls",), sections.get("tls"), TlsConfig, lambda raw: _check_tls(raw, issuers_by_name))
     backup = context.read_section(("backup",), sections.get("backup"), BackupConfig, lambda _raw: ())
-    if vault and not embedded and backup and backup != BackupConfig():
+    if vault and not embedded and backup and _asks_for_backups(backup, sections.get("backup") or {}):
         context.add_error(("backup",), f"must be removed: the section {NEEDS_EMBEDDED_STORAGE}")
     dns = read_dns_config(environ, context.errors)
     warnings: list[ValidationError] = []
@@ -155,6 +155,11 @@ def load_config(
         [Path(config_path)] if has_secrets(context.document.content) else [], SERVICE_GROUP
     )
     return attrs.evolve(config, warnings=(*file_warnings, *warnings), exposed_files=tuple(exposed_files))
+
+
+def _asks_for_backups(backup: BackupConfig, raw: Mapping[str, Any]) -> bool:
+    """Return True if the section `backup` turns anything on. `daily` counts only if it is written in the file."""
+    return readers.is_true(raw.get("daily")) or backup != BackupConfig(daily=backup.daily)
 
 
 def _read_storage_section(

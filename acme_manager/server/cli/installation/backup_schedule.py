@@ -21,6 +21,7 @@ from acme_manager.common.util.files import read_text_file
 from acme_manager.server.cli.dry_run import DRY_RUN_SUMMARY, describe_file_write, print_config_changes
 from acme_manager.server.ring.settings import list_remote_member_hosts
 from acme_manager.server.services.backup.encryption import describe_recipients, parse_recipient_key
+from acme_manager.server.services.backup.folders import choose_local_folder
 from acme_manager.server.setup import backup_folders
 from acme_manager.server.setup.installed_config import load_installed_config
 
@@ -82,7 +83,7 @@ def _change_schedule(flags: BackupScheduleFlags) -> int:
         _install_drop_in(drop_in)
     if has_service:
         run_host_command(["systemctl", "try-restart" if needs_restart else "try-reload-or-restart", "acme-manager"])
-    _print_schedule(config.backup, settings, embedded.backup_folder)
+    _print_schedule(config.backup, settings, choose_local_folder(embedded.path))
     other_nodes = list_remote_member_hosts(config.common.ring_members)
     if other_nodes:
         print(f"Run the same command on the other nodes, one at a time: {', '.join(other_nodes)}.")

@@ -187,7 +187,7 @@ class ServerConfigWriter:
             {"common": common},
             *([{"issuer": issuers}] if issuers else []),
             {"storage": storage},
-            *([{"backup": {"daily": True, "admin_downloads": True}}] if EMBEDDED in storage else []),
+            *([{"backup": {"admin_downloads": True}}] if EMBEDDED in storage else []),
             {"tls": {"secret": _generate_base64_secret(), **({"names": list(names)} if names else {})}},
         )
         self._append_env_variables(challenge.variables)

@@ -8,6 +8,7 @@ import tempfile
 from datetime import datetime
 from pathlib import Path
 
+from acme_manager.common.util.service_manager import is_in_container
 from acme_manager.common.util.files import fsync_folder
 from acme_manager.server.services.backup.directory import (
     UNKNOWN_CLUSTER,
@@ -20,7 +21,23 @@ from acme_manager.server.services.backup.directory import (
 )
 
 KEPT_DAYS = 7
+_LOCAL_FOLDER_NAME = "backups"
 _MIN_FREE_BYTES = 200 << 20  # embedded storage shares the disk, and needs 144 MB to keep its reserve
+
+
+def choose_local_folder(storage_path: Path) -> Path:
+    """Return the folder of a node's own backups, which is beside the folder of storage if possible.
+
+    The folder is inside that of storage if the parent is read-only, or would be lost with a container.
+    """
+    beside = storage_path.parent / _LOCAL_FOLDER_NAME
+    inside = storage_path / _LOCAL_FOLDER_NAME
+    for existing_folder in (inside, beside):
+        if os.access(existing_folder, os.W_OK):
+            return existing_folder
+    is_parent_read_only = os.access(storage_path.parent, os.F_OK) and not os.access(storage_path.parent, os.W_OK)
+    is_container_volume = is_in_container() and os.path.ismount(storage_path)
+    return inside if is_parent_read_only or is_container_volume else beside
 
 
 def find_newest_backup(folder: Path, cluster: str, now: datetime) -> BackupFile | None:

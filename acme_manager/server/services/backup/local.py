@@ -35,7 +35,7 @@ class LocalBackups:
     """The backups beside embedded storage. Methods raise OSError, BackupInvalid, InvalidRequest and storage errors."""
 
     def __init__(self, deps: NodeDeps, embedded: EmbeddedConfig, audit: AuditLog) -> None:
-        self.folder = embedded.backup_folder
+        self.folder = folders.choose_local_folder(embedded.path)
         self.upgrade_folder = self.folder / "before-upgrade"
         self._deps = deps
         self._audit = audit

@@ -43,10 +43,10 @@ class BackupScheduler:
         """Make the backups and copies that are due. Raises Unavailable, which the worker retries after a failover."""
         config = self._deps.settings.config
         local = self._local
-        used_folders = []
+        used_folders = [local.upgrade_folder]
+        await self._update_folder("before_upgrade", local.upgrade_folder, self._back_up_before_upgrade_if_due)
         if has_daily_backups(config):
-            used_folders = [local.upgrade_folder, local.folder, *config.backup.folders]
-            await self._update_folder("before_upgrade", local.upgrade_folder, self._back_up_before_upgrade_if_due)
+            used_folders += [local.folder, *config.backup.folders]
             backup = await self._update_folder("local", local.folder, local.back_up_if_due)
             if backup is not None:
                 for folder in config.backup.folders:

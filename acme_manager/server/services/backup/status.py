@@ -33,9 +33,14 @@ class BackupLocation(msgspec.Struct, frozen=True, kw_only=True):
     error: str = ""
 
 
+def can_make_backups(config: Config) -> bool:
+    """Return True if the server backs up its storage itself. A test copy has production's settings, but does not."""
+    return config.embedded is not None and not config.common.test_copy
+
+
 def has_daily_backups(config: Config) -> bool:
-    """Return True if the server makes backups itself. A test copy has production's settings, but makes none."""
-    return config.backup.daily and not config.common.test_copy
+    """Return True if the server makes a backup every day, and not only before a new storage format."""
+    return can_make_backups(config) and config.backup.daily
 
 
 class BackupStatus:

@@ -9,7 +9,7 @@ from acme_manager.server.services.audit.log import AuditLog
 from acme_manager.server.services.backup.backup import LastBackupMonitor
 from acme_manager.server.services.backup.local import LocalBackups
 from acme_manager.server.services.backup.scheduler import BackupScheduler
-from acme_manager.server.services.backup.status import BackupStatus
+from acme_manager.server.services.backup.status import BackupStatus, can_make_backups
 from acme_manager.server.services.get_started import DismissedChecklistSteps
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
@@ -30,7 +30,7 @@ def build_backup_services(
     """Create the backup services."""
     status = BackupStatus(deps, monitor, dismissed_steps)
     embedded = deps.settings.config.embedded
-    if embedded is None or deps.is_test_copy:
+    if embedded is None or not can_make_backups(deps.settings.config):
         return BackupServices(status=status, local=None)
     local = LocalBackups(deps, embedded, audit)
     scheduler = BackupScheduler(deps, local, status)

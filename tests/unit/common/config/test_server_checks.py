@@ -77,6 +77,7 @@ def test_plain_http_is_accepted_on_this_host_and_elsewhere_if_configured(tmp_pat
         ),
         ("  server", "  rootpath_account: $HOME/x\n  server", "common.rootpath_account", "variables are not expanded"),
         ("storage:", "backup: {folders: [/mnt/nas]}\nstorage:", "backup", "needs embedded storage"),
+        ("storage:", "backup: {daily: true}\nstorage:", "backup", "needs embedded storage"),
     ],
 )
 def test_misleading_settings_are_refused(tmp_path: Path, old: str, new: str, where: str, expected_message: str) -> None:
@@ -84,6 +85,10 @@ def test_misleading_settings_are_refused(tmp_path: Path, old: str, new: str, whe
     assert error.where == where
     assert expected_message in error.message
     assert "secret" not in error.message
+
+
+def test_daily_backups_may_be_turned_off_with_vault(tmp_path: Path) -> None:
+    assert not read(tmp_path, "storage:", "backup: {daily: false}\nstorage:").backup.daily
 
 
 def test_group_that_acts_as_the_server_is_refused(tmp_path: Path) -> None:

@@ -4,7 +4,7 @@
     path: "{{ _server_backup_file }}"
   register: _server_backup_settings
 
-- name: End the daily backups
+- name: End the backup job
   when: _server_backup_settings.stat.exists
   block:
     - name: Stop the backup timer

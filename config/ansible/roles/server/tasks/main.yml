@@ -31,5 +31,5 @@
 - name: Stop if the last node has failed
   ansible.builtin.import_tasks: require_no_failure.yml
 
-- name: Configure daily backups
+- name: Configure the backup job
   ansible.builtin.include_tasks: "{{ 'enable_backups.yml' if server_backup_recipient else 'disable_backups.yml' }}"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import threading
 from contextlib import asynccontextmanager
@@ -223,6 +224,37 @@ async def test_hanging_mount_takes_one_thread_and_blocks_nothing(open_node, tmp_
             assert (working / backups[-1].path.name).read_bytes() == backups[-1].path.read_bytes()
         finally:
             released.set()
+
+
+async def test_format_switch_waits_for_a_backup_without_daily_backups(open_node, monkeypatch):
+    async with open_node(daily=False) as node:
+        monkeypatch.setattr(formats, "NEWEST", formats.NEWEST + 1)
+        monkeypatch.setattr(type(node.deps.ring), "get_data_format", lambda _ring: formats.NEWEST - 1)
+        with monkeypatch.context() as patch:
+            fill_disk(patch)
+            await node.run_after()
+            assert not node.deps.context.upgrade_backup_made.is_set()
+            assert node.alerts == ["backup failed"]
+        assert await node.run_after() == []
+        assert node.deps.context.upgrade_backup_made.is_set()
+        assert len(list_backups(node.local.upgrade_folder)) == 1
+        assert node.alerts == []
+
+
+@pytest.mark.parametrize("layout", ["usual", "read-only parent", "volume of a container", "disk of a host"])
+def test_backups_are_in_a_folder_that_is_writable_and_lasts(tmp_path, monkeypatch, layout):
+    storage = tmp_path / "storage"
+    storage.mkdir()
+    monkeypatch.setattr(folders, "is_in_container", lambda: layout != "disk of a host")
+    with monkeypatch.context() as patch:
+        if layout == "read-only parent":
+            patch.setattr(os, "access", lambda path, mode: path.exists() and (path != tmp_path or mode != os.W_OK))
+        elif layout != "usual":
+            patch.setattr(os.path, "ismount", lambda path: path == storage)
+        folder = folders.choose_local_folder(storage)
+    assert folder.parent == (tmp_path if layout in {"usual", "disk of a host"} else storage)
+    folders.prepare_local_folder(folder)
+    assert folders.choose_local_folder(storage) == folder, "another user or sandbox finds the same backups"
 
 
 @pytest.mark.exhaustive
