@@ -70,8 +70,8 @@ common:
   # make the server connect to any port in these networks. Default: none.
   # endpoint_networks: [10.0.4.0/24]
 
-  # If true, the server monitors each name that an agent has verified, as a visitor reaches it. `init` sets true.
-  # automatic_endpoints: false
+  # If true, the server monitors each name that an agent has verified, as a visitor reaches it.
+  # automatic_endpoints: true
 
   # If true, administrators can monitor a device in any private network, after confirming its addresses. `init` sets true.
   # admin_lan_endpoints: false

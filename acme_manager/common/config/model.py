@@ -213,7 +213,7 @@ class CommonConfig:
     renewal_tests: bool = True  # test the renewal of each certificate once a day
     tlsa_check: bool = True  # compare TLSA records in DNS with certificates
     endpoint_networks: readers.EndpointNetworks = ()  # internal networks in which the server may check endpoints
-    automatic_endpoints: bool = False  # true: monitor the names that agents have verified; `init` writes true
+    automatic_endpoints: bool = True  # monitor the names that agents have verified
     admin_lan_endpoints: bool = False  # true: administrators can confirm LAN addresses; `init` writes true
     endpoint_allow_public: bool = True  # false: only `endpoint_networks`
     endpoint_ca_bundle: CertificateFile = None  # PEM; trusted at endpoints beside the system's roots and private CAs

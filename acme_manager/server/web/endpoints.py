@@ -69,7 +69,6 @@ async def show_endpoints_page() -> Response:
         query=query,
         counts=Counter([status.health.level for status in matches]),
         levels=list(HealthLevel),
-        has_automatic_endpoints=current_services().settings.common.automatic_endpoints,
         owner_options=[(owner, owner) for owner in owners],
     )
 

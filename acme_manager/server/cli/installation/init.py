@@ -178,7 +178,6 @@ class ServerConfigWriter:
             "api_keys": [{"hash": key_hash, "purpose": contact or "administrator"}],
             "admin_key_downloads": True,
             "admin_lan_endpoints": True,
-            "automatic_endpoints": True,
             "ring_keys": [_generate_base64_secret()],
             "rootpath_certificate": str(places.state_dir / "certificates"),
             **questions.ask_heartbeat_settings(),

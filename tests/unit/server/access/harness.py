@@ -575,7 +575,7 @@ async def given_due_endpoint(scene: Scene) -> None:
 
 async def given_name_on_lan(scene: Scene) -> None:
     """Let every name resolve to a LAN address. Without a verified port, no request makes the server connect."""
-    configure_common(scene.services, automatic_endpoints=True, admin_lan_endpoints=True)
+    configure_common(scene.services, admin_lan_endpoints=True)
     scene.services.features.endpoints.checker._prober.resolve = mock.AsyncMock(return_value={ip_address(LAN_ADDRESS)})
 
 

@@ -91,7 +91,7 @@ async def test_script_confirms_a_selection_and_gets_the_results():
 @pytest.mark.exhaustive
 async def test_page_and_terminal_offer_the_checks_on_the_lan():
     async with add_host() as (site, host):
-        configure_common(site.api.services, automatic_endpoints=True, admin_lan_endpoints=True)
+        configure_common(site.api.services, admin_lan_endpoints=True)
         endpoints = site.api.services.features.endpoints
         endpoints.checker._prober.resolve = mock.AsyncMock(return_value={ip_address("192.168.1.20")})
         await site.run(f"host confirm {host.id} --select {BLOG} --skip {UNFORWARDED} --drop-missing --yes --no-wait")

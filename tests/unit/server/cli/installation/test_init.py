@@ -77,7 +77,6 @@ def test_the_flags_and_the_environment_can_answer_everything(run: Run, monkeypat
     written = content()
     assert written["common"]["admin_key_downloads"] is True
     assert written["common"]["admin_lan_endpoints"] is True
-    assert written["common"]["automatic_endpoints"] is True
     assert written["issuer"]["zerossl"] == {
         "ca_dir_url": "https://acme.zerossl.com/v2/DV90",
         "eab": True,

@@ -17,7 +17,7 @@ from tests.unit.server.services.features.endpoints.monitoring import (
     open_monitor,
 )
 
-COMMON = attrs.evolve(LOOPBACK_CONFIG, automatic_endpoints=True, admin_lan_endpoints=True)
+COMMON = attrs.evolve(LOOPBACK_CONFIG, admin_lan_endpoints=True)
 REQUEST = {"name": "shop", "issuer": "test", "domain": SHOP, "san": f"*.{SHOP}", "dns_challenge": "x"}
 HTTPS = f"{SHOP}:443"
 LAN_ADDRESS = "192.168.1.20"
