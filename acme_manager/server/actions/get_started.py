@@ -74,7 +74,7 @@ async def build_setup_checklist() -> SetupChecklistResponse:
         ChecklistStep.HOST: await _has_verified_host(),
         ChecklistStep.NOTIFICATIONS: services.monitoring.notifier.has_receiver_for_all_alerts,
         ChecklistStep.HEARTBEAT: bool(services.settings.config.common.heartbeat_url),
-        ChecklistStep.BACKUP: services.backups.status.is_set_up,
+        ChecklistStep.BACKUP: services.backups.status.has_copies_elsewhere,
     }
     # After the setup, a failure is an incident, which must not bring the checklist back.
     is_set_up = is_done[ChecklistStep.CERTIFICATE] and all(

@@ -26,7 +26,7 @@ async def show_backups_page() -> Response:
         "backups.html",
         viewer,
         backups=describe_backups(),
-        makes_copies=services.backups.status.makes_copies,
+        has_copies_elsewhere=services.backups.status.has_copies_elsewhere,
         is_dismissed=ChecklistStep.BACKUP in services.dismissed_checklist_steps,
         is_in_pod=is_in_container() and is_in_pod(),
         command_prefix="docker exec CONTAINER" if is_in_container() else "sudo",

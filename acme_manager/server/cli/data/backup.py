@@ -49,6 +49,7 @@ from acme_manager.server.services.backup.encryption import (
     encrypt_and_verify,
     parse_recipient_key,
 )
+from acme_manager.server.services.backup.folders import is_on_own_disk
 from acme_manager.server.services.backup.server_backup import write_server_backup
 from acme_manager.server.services.runtime.storage import open_storage
 
@@ -73,7 +74,13 @@ async def write_backup(config: Config, flags: DryRunFlags, target: Path) -> None
         return
     async with (
         open_storage(config, flags, CollectorRegistry(), connections=_STORAGE_CONNECTIONS) as storage,
-        track_backup_outcome(storage, config.vault.certificate_prefix, started_at, flags.backup_interval),
+        track_backup_outcome(
+            storage,
+            config.vault.certificate_prefix,
+            started_at,
+            flags.backup_interval,
+            is_on_own_disk=_writes_to_own_disk(config, flags, target),
+        ),
     ):
         recipients = _parse_backup_recipients(config, flags)
         creator = BackupCreator(storage=storage, prefixes=prefixes)
@@ -104,6 +111,17 @@ async def write_backup(config: Config, flags: DryRunFlags, target: Path) -> None
     if policy is not None:
         _delete_files(_list_files_to_delete(backup, policy, is_written=True))
         _print_kept_backups(backup, policy)
+
+
+def _writes_to_own_disk(config: Config, flags: Flags, target: Path) -> bool:
+    """Return True if a scheduled backup would be lost with the disk of this node's embedded storage."""
+    if config.embedded is None or flags.backup_from or not flags.backup_interval:
+        return False
+    try:
+        with use_invoker_privileges():
+            return is_on_own_disk(target, config.embedded.path)
+    except OSError:  # writing the backup fails too, which the job must record
+        return False
 
 
 async def _choose_backup_file(creator: BackupCreator, target: Path, started_at: datetime) -> BackupFile:

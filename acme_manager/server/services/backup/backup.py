@@ -515,26 +515,28 @@ _NEVER = datetime.fromtimestamp(0, UTC)
 
 @asynccontextmanager
 async def track_backup_outcome(
-    storage: Storage, prefix: str, backup_time: datetime, interval_seconds: float
+    storage: Storage, prefix: str, backup_time: datetime, interval_seconds: float, *, is_on_own_disk: bool = False
 ) -> AsyncIterator[None]:
     """Record in storage that the block has made a backup. An interval of 0 means unscheduled: nothing is recorded.
 
     A failure before the first successful backup is recorded too, so that it raises an alert.
     """
+    record = LastBackupRecord(backup_time.replace(microsecond=0), interval_seconds, is_on_own_disk)
     try:
         yield
     except Exception:
-        await _record_last_backup(storage, prefix, _NEVER, interval_seconds)  # noqa: ASYNC120 it raises nothing
+        await _record_last_backup(storage, prefix, replace(record, at=_NEVER))  # noqa: ASYNC120 it raises nothing
         raise
-    await _record_last_backup(storage, prefix, backup_time, interval_seconds)
+    await _record_last_backup(storage, prefix, record)
 
 
-async def _record_last_backup(storage: Storage, prefix: str, backup_time: datetime, interval_seconds: float) -> None:
-    if not interval_seconds:
+async def _record_last_backup(storage: Storage, prefix: str, record: LastBackupRecord) -> None:
+    if not record.interval:
         return
     stored = OfflineCollection(LAST_BACKUP, storage, prefix)
-    record = LastBackupRecord(backup_time.replace(microsecond=0), interval_seconds)
     try:
+        if record.is_on_own_disk and await _read_data_format(storage, prefix) < formats.RELEASE_0_7:
+            record = replace(record, is_on_own_disk=False)
         await stored.edit("", lambda previous: previous if previous and record.last is None else record)
     except (Conflict, Unavailable) as error:
         _log.warning(
@@ -544,11 +546,17 @@ async def _record_last_backup(storage: Storage, prefix: str, backup_time: dateti
         )
 
 
-class LastBackupRecord(msgspec.Struct, frozen=True):
+async def _read_data_format(storage: Storage, prefix: str) -> int:
+    identity = (await storage.get(keys.IDENTITY.build_path(prefix))).value
+    return formats.FIRST if identity is None else identity_from_json(identity).format
+
+
+class LastBackupRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     """The time of the last scheduled backup, and the seconds between backups (0 if they are not scheduled)."""
 
     at: datetime
     interval: float = 0.0
+    is_on_own_disk: bool = False  # the job writes to the disk of a node with embedded storage
 
     @property
     def last(self) -> datetime | None:

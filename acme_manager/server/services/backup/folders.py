@@ -8,8 +8,8 @@ import tempfile
 from datetime import datetime
 from pathlib import Path
 
-from acme_manager.common.util.service_manager import is_in_container
 from acme_manager.common.util.files import fsync_folder
+from acme_manager.common.util.service_manager import is_in_container
 from acme_manager.server.services.backup.directory import (
     UNKNOWN_CLUSTER,
     BackupFile,
@@ -74,12 +74,18 @@ def require_space_for_storage(folder: Path, planned_bytes: int = 0) -> None:
         raise OSError(f"the disk is almost full: a backup would leave less than {_MIN_FREE_BYTES >> 20} MB for storage")
 
 
+def is_on_own_disk(path: Path, state_folder: Path) -> bool:
+    """Return True if a file or folder, which need not exist yet, is on the file system of `/` or the server's data."""
+    own_devices = {folder.stat().st_dev for folder in (Path("/"), state_folder) if folder.exists()}
+    nearest_path = next(candidate for candidate in (path, *path.absolute().parents) if candidate.exists())
+    return nearest_path.stat().st_dev in own_devices
+
+
 def require_mounted(folder: Path, state_folder: Path) -> None:
     """Raise OSError unless a folder exists on another file system than `/` and the server's data."""
     if not folder.is_dir():
         raise OSError("the folder does not exist, or its file system is not mounted")
-    own_devices = {path.stat().st_dev for path in (Path("/"), state_folder) if path.exists()}
-    if folder.stat().st_dev in own_devices:
+    if is_on_own_disk(folder, state_folder):
         raise OSError("the folder is on the server's own disk: no other file system is mounted there")
 
 

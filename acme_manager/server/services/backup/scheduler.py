@@ -7,6 +7,7 @@ skips nor repeats a backup.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
@@ -17,7 +18,7 @@ from acme_manager.common.errors import AcmeManagerError, Unavailable
 from acme_manager.common.util.files import describe_error_without_errno
 from acme_manager.domain.cluster import formats
 from acme_manager.server.services.backup.directory import BackupFile
-from acme_manager.server.services.backup.folders import copy_to_mounted_folder
+from acme_manager.server.services.backup.folders import copy_to_mounted_folder, is_on_own_disk
 from acme_manager.server.services.backup.local import LocalBackups
 from acme_manager.server.services.backup.mounts import MountAccess
 from acme_manager.server.services.backup.status import BackupLocation, BackupStatus, LocationKind, has_daily_backups
@@ -26,6 +27,7 @@ from acme_manager.server.services.runtime.dependencies import NodeDeps
 _log = structlog.get_logger(__name__)
 
 _COPY_TIMEOUT_SECONDS = 240.0  # a slower copy continues in its thread, and a later run finds the file
+_STAT_TIMEOUT_SECONDS = 10.0
 _MAX_ERROR_CHARS = 300
 
 
@@ -53,6 +55,14 @@ class BackupScheduler:
                     await self._update_folder("mounted", folder, partial(self._copy, backup, folder))
         self._locations = {folder: self._locations[folder] for folder in used_folders if folder in self._locations}
         self._publish_locations()
+        if config.embedded is not None and config.embedded.snapshot_path is not None:
+            await self._locate_snapshots(config.embedded.snapshot_path)
+
+    async def _locate_snapshots(self, folder: Path) -> None:
+        """Find out whether snapshots leave this node's disk."""
+        check = partial(is_on_own_disk, folder, self._local.folder.parent)
+        with suppress(OSError):  # the snapshots then fail too, and report that themselves
+            self._status.are_snapshots_on_own_disk = await self._mounts.run(folder, check, _STAT_TIMEOUT_SECONDS)
 
     async def _back_up_before_upgrade_if_due(self) -> BackupFile | None:
         """Make one backup in the earlier storage format, and then allow this node to switch the format."""

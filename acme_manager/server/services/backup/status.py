@@ -9,8 +9,9 @@ from typing import Literal
 
 import msgspec
 
-from acme_manager.common.config.model import Config
+from acme_manager.common.config.model import VAULT_PKI, Config
 from acme_manager.common.errors import NotFound
+from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.cluster import formats
 from acme_manager.server.services.backup.backup import LAST_BACKUP, LastBackupMonitor, LastBackupRecord
 from acme_manager.server.services.get_started import ChecklistStep, DismissedChecklistSteps
@@ -48,6 +49,7 @@ class BackupStatus:
 
     def __init__(self, deps: NodeDeps, monitor: LastBackupMonitor, dismissed_steps: DismissedChecklistSteps) -> None:
         self.monitor = monitor
+        self.are_snapshots_on_own_disk = False
         self._own_locations: Sequence[BackupLocation] = ()
         self._deps = deps
         self._dismissed_steps = dismissed_steps
@@ -68,21 +70,34 @@ class BackupStatus:
         return "off"
 
     @property
-    def is_set_up(self) -> bool:
-        """Whether an administrator has chosen a place for backups, by a mounted folder, a timer or snapshots."""
-        embedded = self._deps.settings.config.embedded
-        return self.makes_copies or self.monitor.timer_record is not None or bool(embedded and embedded.snapshot_path)
-
-    @property
-    def makes_copies(self) -> bool:
-        """Whether the server copies its daily backups to mounted folders."""
+    def has_copies_elsewhere(self) -> bool:
+        """Whether a mounted folder, a backup job or snapshots take the data off the server's disk."""
         config = self._deps.settings.config
-        return has_daily_backups(config) and bool(config.backup.folders)
+        job = self.monitor.timer_record
+        has_snapshots = config.embedded is not None and config.embedded.snapshot_path is not None
+        return (
+            (has_daily_backups(config) and bool(config.backup.folders))
+            or (job is not None and not job.is_on_own_disk)
+            or (has_snapshots and not self.are_snapshots_on_own_disk)
+        )
 
     @property
     def is_data_unprotected(self) -> bool:
         """Whether there are certificates, and nothing is known to back them up."""
         return self.monitor.is_loaded and self.schedule == "off" and len(self._deps.state.certificates) > 0
+
+    def describe_data_on_one_disk(self) -> str:
+        """Return what no CA could issue again if the server's disk were lost with its backups, or an empty string."""
+        certificates = self._deps.state.certificates
+        if not (self.monitor.is_loaded and can_make_backups(self._deps.settings.config) and len(certificates) > 0):
+            return ""
+        if self.has_copies_elsewhere or ChecklistStep.BACKUP in self._dismissed_steps:
+            return ""
+        if any(issuer.type == VAULT_PKI for issuer in self._deps.settings.issuers.values()):
+            return "the private CA's keys"
+        if any(record.renewer is Renewer.PERSON and record.is_key_on_server for record in certificates.records()):
+            return "the keys of imported certificates"
+        return ""
 
     async def remove_job(self) -> None:
         """As the leader, stop expecting backups from a timer or job. Raises NotFound and the errors of storage."""

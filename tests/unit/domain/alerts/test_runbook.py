@@ -62,7 +62,7 @@ TESTED_ELSEWHERE = {
     "unit/server/acme_server/test_revocation.py": ["disclosed client key", "revoked host key"],
     "unit/server/api/test_forecast.py": ["insufficient limits", "download token"],
     "unit/server/http_server/tls": ["TLS files"],
-    "unit/server/services/backup/test_scheduler.py": ["backups off", "backup failed"],
+    "unit/server/services/backup/test_scheduler.py": ["backups off", "backups on same disk", "backup failed"],
     "unit/server/services/deployments": [
         "outdated download",
         "outdated script",

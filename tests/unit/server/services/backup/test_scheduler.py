@@ -15,8 +15,9 @@ import pytest
 
 from acme_manager.common.config.backup import BackupConfig
 from acme_manager.common.config.embedded import EmbeddedConfig, StorageSecret
-from acme_manager.common.config.model import ApiKey, Flags
+from acme_manager.common.config.model import VAULT_PKI, ApiKey, Flags, IssuerConfig
 from acme_manager.common.errors import StorageUnavailable
+from acme_manager.common.storage import keys
 from acme_manager.domain.access.token import hash_secret
 from acme_manager.domain.cluster import formats
 from acme_manager.server.services.backup import folders, scheduler
@@ -26,9 +27,11 @@ from acme_manager.server.services.backup.encryption import parse_private_keys
 from acme_manager.server.services.backup.secret_keys import derive_key_file
 from acme_manager.server.services.monitoring.alerts.rules.backups import find_backup_problems
 from acme_manager.server.services.settings import Settings
+from tests.fakes.offline_ca import CA_BUNDLE, sign_csr
 from tests.unit.server.api.audit.helpers import ADMIN, audited, entries
 from tests.unit.server.api.harness import open_api
 from tests.unit.server.services import harness
+from tests.unit.server.services.features.imports.buyer import OWN_CSR, OWN_KEY, Buyer
 from tests.unit.server.web.access.helpers import configure_common
 from tests.unit.server.web.browser import Form, administrator
 
@@ -329,6 +332,66 @@ async def test_only_the_explicit_choice_ends_the_alert_about_missing_backups(ope
         assert node.alerts == ["backups off"]
         await admin.submit((await admin.get("backups")).form("get-started"))
         assert node.alerts == []
+
+
+def add_private_issuer(node, **storage_settings):
+    config = node.deps.settings.config
+    issuers = {**config.issuers, "private": IssuerConfig(name="private", type=VAULT_PKI, role="servers")}
+    embedded = attrs.evolve(config.embedded, **storage_settings)
+    node.deps.settings.apply_config(attrs.evolve(config, issuers=issuers, embedded=embedded))
+
+
+async def record_backup_job(node, *, is_on_own_disk, data_format=formats.NEWEST):
+    interval = DAY.total_seconds()
+    storage = node.deps.storage
+    path = keys.IDENTITY.build_path("certificates")
+    await storage.put(path, {"id": "cluster", "format": data_format}, expected=(await storage.get(path)).version)
+    async with track_backup_outcome(storage, "certificates", node.clock.now(), interval, is_on_own_disk=is_on_own_disk):
+        pass
+    await node.api.services.health.backup.refresh_from_storage()
+
+
+@pytest.mark.parametrize("remedy", ["folder", "job", "snapshots", "confirmation"])
+async def test_private_ca_has_an_alert_until_backups_leave_the_disk(open_node, tmp_path, monkeypatch, remedy):
+    async with open_node() as node:
+        await node.issue()
+        assert await node.run_after()
+        assert node.alerts == [], "a public CA can issue its certificates again"
+        add_private_issuer(node)
+        assert node.alerts == ["backups on same disk"]
+        add_private_issuer(node, snapshot_path=tmp_path / "snapshots")
+        await record_backup_job(node, is_on_own_disk=True)
+        await node.run_after()
+        assert node.alerts == ["backups on same disk"]
+
+        if remedy == "folder":
+            monkeypatch.setattr(folders, "is_on_own_disk", lambda _path, _state_folder: False)
+            (tmp_path / "nas").mkdir()
+            node.configure(folders=(tmp_path / "nas",))
+        elif remedy == "job":
+            await record_backup_job(node, is_on_own_disk=False)
+        elif remedy == "snapshots":
+            monkeypatch.setattr(scheduler, "is_on_own_disk", lambda _path, _state_folder: False)
+        else:
+            admin = await administrator(node.api)
+            await admin.submit((await admin.get("backups")).form("get-started"))
+        await node.run_after()
+        assert node.alerts == []
+
+
+async def test_disk_of_a_job_is_not_stored_in_an_earlier_format(open_node):
+    async with open_node() as node:
+        await record_backup_job(node, is_on_own_disk=True, data_format=formats.RELEASE_0_7 - 1)
+        record = await node.deps.storage.get(keys.LAST_BACKUP.build_path("certificates"))
+        assert record.value.keys() == {"owner", "at", "interval"}
+
+
+async def test_imported_key_has_an_alert_while_backups_stay_on_the_disk(open_node):
+    async with open_node() as node:
+        buyer = Buyer(node.api, node.api.token(username="alice"))
+        await buyer.upload(sign_csr(OWN_CSR), CA_BUNDLE, OWN_KEY, name="shop", accept_warnings=True)
+        assert await node.run_after()
+        assert node.alerts == ["backups on same disk"]
 
 
 @pytest.mark.parametrize("kind", ["vault", "dev", "test copy"])

@@ -10,7 +10,7 @@ from acme_manager.server.services.monitoring.alerts.system import SystemAlertCon
 
 
 def find_backup_problems(context: SystemAlertContext) -> Iterator[Problem]:
-    """Yield a problem for each folder whose backup has failed, and for overdue or missing backups."""
+    """Yield a problem for each folder whose backup has failed, and for overdue, missing or only local backups."""
     failed_locations = [location for location in context.backups.list_locations() if location.error]
     for location in failed_locations:
         reason = f"No backup was written to {location.folder}: {location.error}"
@@ -33,5 +33,12 @@ def find_backup_problems(context: SystemAlertContext) -> Iterator[Problem]:
             key="backups off",
             code="backups off",
             reason="If the server's storage is lost, all certificates, tokens and the private CA's keys are lost too",
+            fix=Fix("backups", "Set up backups"),
+        )
+    elif irreplaceable_data := context.backups.describe_data_on_one_disk():
+        yield Problem(
+            key="backups on same disk",
+            code="backups on same disk",
+            reason=f"If the server's storage is lost, its backups and {irreplaceable_data} are lost too",
             fix=Fix("backups", "Set up backups"),
         )

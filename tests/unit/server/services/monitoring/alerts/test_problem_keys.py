@@ -33,6 +33,7 @@ RELEASED_KEYS = {
     "backup",
     "backup failed … …",
     "backups off",
+    "backups on same disk",
     "certificates\0…",
     "…\0… at …",
     "config.yml",
