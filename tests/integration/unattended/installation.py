@@ -70,6 +70,7 @@ class Installation:
         self.server.wait_for(f"curl -fsSk {_URL}/api/v1/issuers/{_ISSUER}/root.crt")
         login = _read_command(_TUTORIAL, "acme-manager login")
         self.server.run(f"URL={_URL} API_KEY={self._api_key} PIN={self._pin}\n{login}")
+        self.server.run("acme-manager get-started --dismiss backup")  # the machine has no second disk
 
     def _set_up_install_command(self) -> None:
         host = self.hosts["www"]
