@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import hashlib
 import subprocess
+from base64 import b64encode
 from functools import cache
 from pathlib import Path
 
 import yaml
 
+from acme_manager.common.config.load import load_config
 from scripts.packages import containers
 
 CHART = Path(__file__).parents[3] / containers.CHART
@@ -27,3 +30,22 @@ def render(values, *options):
     result = run_helm("template", values, "--name-template=pki", *options)
     assert result.returncode == 0, result.stderr
     return parse_objects(result.stdout)
+
+
+def get_pod(objects, kind="StatefulSet", suffix=""):
+    spec = objects[kind, f"pki-acme-manager{suffix}"]["spec"]
+    return spec.get("jobTemplate", {"spec": spec})["spec"]["template"]["spec"]
+
+
+def load_mounted_config(objects, folder):
+    """Write the files that the pod mounts into a folder, and load them as strictly as --config-check does."""
+    (folder / "secrets").mkdir()
+    for source in get_pod(objects)["volumes"][0]["projected"]["sources"]:
+        for item in source.get("secret", {}).get("items", []):
+            digest = hashlib.sha256(item["key"].encode())
+            value = digest.hexdigest() if item["key"] == "api-key-hash" else b64encode(digest.digest()).decode()
+            (folder / item["path"]).write_text(value)
+    for name, text in objects["ConfigMap", "pki-acme-manager-config"]["data"].items():
+        (folder / name).write_text(text.replace("/etc/acme-manager", str(folder)))
+        (folder / name).chmod(get_pod(objects)["volumes"][0]["projected"]["defaultMode"])
+    return load_config(folder / "config.yml", {}, strict=True)

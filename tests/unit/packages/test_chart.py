@@ -7,7 +7,6 @@ import json
 import re
 import shutil
 import tarfile
-from base64 import b64encode
 from pathlib import Path
 
 import kubernetes_validate
@@ -17,7 +16,6 @@ import yaml
 from acme_manager import __version__
 from acme_manager.common.cli.goflags import parse_flags_or_exit, split_arguments_and_flags
 from acme_manager.common.config.flags import Flags
-from acme_manager.common.config.load import load_config
 from acme_manager.common.storage.markers import START_EMPTY_KEY
 from acme_manager.server.embedded_storage import supervisor
 from acme_manager.server.workers.process import SHUTDOWN_TIMEOUT_SECONDS
@@ -25,7 +23,7 @@ from scripts.generators import kubernetes_manifest
 from scripts.packages import containers
 from scripts.support.markdown_pages import blocks
 from tests.support.program import find_program
-from tests.unit.packages.chart import CHART, parse_objects, render, run_helm
+from tests.unit.packages.chart import CHART, get_pod, load_mounted_config, parse_objects, render, run_helm
 
 ROOT = Path(__file__).parents[3]
 OLDEST_KUBERNETES = "1.27"
@@ -108,28 +106,9 @@ def require_helm():
     find_program("helm")
 
 
-def get_pod(objects, kind="StatefulSet", suffix=""):
-    spec = objects[kind, f"pki-acme-manager{suffix}"]["spec"]
-    return spec.get("jobTemplate", {"spec": spec})["spec"]["template"]["spec"]
-
-
 def parse_server_flags(pod):
     _, words = split_arguments_and_flags(Flags, pod["containers"][0]["args"])
     return parse_flags_or_exit(Flags, "acme-manager-server", words)
-
-
-def load_mounted_config(objects, folder):
-    """Write the files that the pod mounts into a folder, and load them as strictly as --config-check does."""
-    (folder / "secrets").mkdir()
-    for source in get_pod(objects)["volumes"][0]["projected"]["sources"]:
-        for item in source.get("secret", {}).get("items", []):
-            digest = hashlib.sha256(item["key"].encode())
-            value = digest.hexdigest() if item["key"] == "api-key-hash" else b64encode(digest.digest()).decode()
-            (folder / item["path"]).write_text(value)
-    for name, text in objects["ConfigMap", "pki-acme-manager-config"]["data"].items():
-        (folder / name).write_text(text.replace("/etc/acme-manager", str(folder)))
-        (folder / name).chmod(get_pod(objects)["volumes"][0]["projected"]["defaultMode"])
-    return load_config(folder / "config.yml", {}, strict=True)
 
 
 @pytest.mark.exhaustive

@@ -23,13 +23,13 @@ from scripts.generators.ansible_tables import read_role_options
 from scripts.packages import collection
 from scripts.support.markdown_pages import ROOT, blocks
 from tests.support.preloaded_script import preloaded_admin_cli
-from tests.support.program import find_program
 from tests.unit.admin_cli.cli import open_cli
+from tests.unit.common.config.samples import CLEAN
+from tests.unit.packages.ansible import install_collection, run_ansible, run_playbook
 
 pytestmark = pytest.mark.exhaustive
 
 SOURCE = ROOT / collection.SOURCE
-TIMEOUT_SECONDS = 300
 CERTIFICATES = [
     {"domain": "Bücher.Example.com", "issuer": "public", "san": "a.example.com; b.example.com"},
     {"name": "wildcard", "domain": "*.example.com", "issuer": "dns"},
@@ -41,23 +41,11 @@ def read_yaml(path: str) -> Any:
     return yaml.safe_load((SOURCE / path).read_text())
 
 
-def run_ansible(home: Path, program: str, *arguments: str | Path) -> str:
-    environ = {"HOME": str(home), "PATH": f"{home}/bin:{os.environ['PATH']}:{sys.prefix}/bin", "LC_ALL": "C.UTF-8"}
-    environ["ANSIBLE_REMOTE_TMP"] = str(home / "remote")
-    command = [Path(find_program("ansible-playbook")).with_name(program), *arguments]
-    process = subprocess.run(
-        command, env=environ, cwd=home, input="", capture_output=True, text=True, timeout=TIMEOUT_SECONDS, check=False
-    )
-    assert process.returncode == 0, process.stdout + process.stderr
-    return process.stdout
-
-
 @pytest.fixture(scope="module")
 def home(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     """A home directory in which the collection's archive and `acme-manager` are installed."""
     folder = tmp_path_factory.mktemp("ansible")
-    archive = collection.write_collection(ROOT, "1.2.0+3.gabcdef12", 0, folder)
-    run_ansible(folder, "ansible-galaxy", "collection", "install", "--offline", archive)
+    install_collection(folder)
     with preloaded_admin_cli(folder) as admin_cli:
         (folder / "bin").symlink_to(admin_cli.parent)
         yield folder
@@ -83,10 +71,38 @@ def test_snapshot_restores_the_exact_content_and_keeps_the_mode(home: Path, tmp_
         {"raw": f"echo broken >{path}"},
         {"acme_manager.deploy.file_snapshot": {"restore": "{{ saved.contents }}"}},
     ]
-    (home / "snapshot.yml").write_text(json.dumps([{"hosts": "localhost", "gather_facts": False, "tasks": tasks}]))
-    run_ansible(home, "ansible-playbook", "snapshot.yml")
+    run_playbook(home, tasks)
     assert path.read_bytes() == content
     assert path.stat().st_mode & 0o777 == 0o640
+
+
+def test_restart_that_the_package_has_skipped_fails_the_play_until_it_can_be_made(home: Path, tmp_path: Path) -> None:
+    module = (SOURCE / "plugins/modules/service_config.py").read_text()
+    for folder in ("/etc/acme-manager", "/etc/default", "/run"):
+        module = module.replace(f'Path("{folder}")', f'Path("{tmp_path}")')
+    (home / "library").mkdir()
+    (home / "library/local_config.py").write_text(module.replace('group="acme-manager"', "group=os.getgid()"))
+    (tmp_path / "systemctl").write_text("#!/bin/sh\necho running-instance\n")
+    (tmp_path / "systemctl").chmod(0o755)
+    misread_config = CLEAN.replace("secret_id: secret", "secret_id: ${SECRET_ID}")
+    files = {"config.yml": misread_config, ".env": "", "acme-manager": 'FLAGS=""\n'}
+    for name, text in {**files, "acme-manager.restart-pending": "running-instance\n"}.items():
+        (tmp_path / name).write_text(text)
+
+    def configure(config: str, result: str) -> dict[str, Any]:
+        arguments = {"service": "acme-manager", "config": config, "variables": "", "flags": []}
+        environment = {"PATH": f"{tmp_path}:{sys.prefix}/bin:{os.environ['PATH']}"}
+        return {"local_config": arguments, "environment": environment, "register": result, "ignore_errors": True}
+
+    conditions = ["'is a placeholder' in unchanged.msg", "corrected.restart_required", "not restarted.restart_required"]
+    tasks = [
+        configure(misread_config, "unchanged"),
+        configure(CLEAN, "corrected"),
+        {"raw": f"echo earlier-instance >{tmp_path}/acme-manager.restart-pending"},
+        configure(CLEAN, "restarted"),
+        {"assert": {"that": conditions}},
+    ]
+    run_playbook(home, tasks)
 
 
 async def test_token_module_enrolls_once_and_does_not_undo_a_revocation(
