@@ -41,7 +41,7 @@ common:
 
   # What the agent does when a certificate is reissued, or removed from this file.
   # revoke_on_update: false            # true: revoke the old certificate after it was reissued
-  # revoke_on_delete: false            # true: revoke a certificate when it is deleted
+  # revoke_on_delete: true             # revoke every certificate that the agent deletes; false: none, not even client certificates
   # delay_before_delete: 7d            # how long to keep a certificate that was removed from this file
 
   # Names of private CA issuers whose root certificates and CRLs the agent installs, so that services on this host can

@@ -22,6 +22,7 @@ from acme_manager.admin_cli.messages.text import format_count
 from acme_manager.admin_cli.prompts.address_confirmation import (
     omit_empty_confirmation,
 )
+from acme_manager.admin_cli.resources.impact import get_previewed_revocation
 from acme_manager.common.portable.object_ids import strip_default_owner
 
 Status = Literal["applied", "failed", "pending", "skipped"]
@@ -208,7 +209,8 @@ def _undo_deletion(client: ApiClient, deletion: Change) -> Outcome:
             "yellow",
         )
         return Outcome(deletion, "applied")
-    return Outcome(deletion, "skipped", "it was restored, because its replacement was not applied")
+    restored = "restored with a new version" if get_previewed_revocation(deletion.impact) else "restored"
+    return Outcome(deletion, "skipped", f"it was {restored}, because its replacement was not applied")
 
 
 def _describe_failure(change: Change, error: CliError) -> str:
@@ -292,8 +294,11 @@ def _change_certificate(client: ApiClient, change: Change, version_after_rename:
     headers = _build_version_header(change.existing, version_after_rename)
     if change.action == "delete":
         segments = [body["name"]] if body["name"] else [body["issuer"], body["domain"]]
-        query["revoke"] = "false"
-        client.request("DELETE", build_path("certificate", *segments), query=query, headers=headers)
+        revoke = get_previewed_revocation(change.impact)
+        if revoke is not None:
+            query["revoke"] = str(revoke).lower()
+        path = build_path("certificate", *segments)
+        client.request("DELETE", path, query=query, headers=headers, timeout_seconds=ORDER_TIMEOUT_SECONDS)
         return
     body["revoke"] = False
     client.request(

@@ -12,7 +12,12 @@ from acme_manager.admin_cli.declarative.model import CERTIFICATE, DNS_CREDENTIAL
 from acme_manager.admin_cli.local_io.output import print_note
 from acme_manager.admin_cli.messages.errors import ApiError, CliError
 from acme_manager.admin_cli.messages.text import format_count
-from acme_manager.admin_cli.resources.impact import DEFAULT_KEY_TYPE, fetch_impacts, fetch_impacts_after_deletions
+from acme_manager.admin_cli.resources.impact import (
+    DEFAULT_KEY_TYPE,
+    fetch_impacts,
+    fetch_impacts_after_deletions,
+    get_previewed_revocation,
+)
 from acme_manager.common.portable.object_ids import strip_default_owner
 
 _STATUSES_OF_OLDER_SERVERS = {HTTPStatus.NOT_FOUND, HTTPStatus.METHOD_NOT_ALLOWED}
@@ -53,9 +58,16 @@ def add_impacts(client: ApiClient, changes: Sequence[Change]) -> list[Change]:
             raise
         print_note("Warning: the server can't tell which resources are in use. Upgrade the server.", "yellow")
     return [
-        change._replace(impact=impacts.get((_get_analyzed_action(change), change.kind.noun, _get_object_id(change))))
+        _add_impact(change, impacts.get((_get_analyzed_action(change), change.kind.noun, _get_object_id(change))))
         for change in changes
     ]
+
+
+def _add_impact(change: Change, impact: JsonObject | None) -> Change:
+    if change.kind is CERTIFICATE and change.action == "delete":
+        note = "is revoked, as a client certificate" if get_previewed_revocation(impact) else "is not revoked"
+        return change._replace(impact=impact, note=note)
+    return change._replace(impact=impact)
 
 
 def list_disruptive_changes(changes: Sequence[Change]) -> list[Change]:
@@ -92,12 +104,12 @@ def reject_disruptive_changes(changes: Sequence[Change]) -> None:
 def _get_analyzed_action(change: Change) -> str:
     """Return the action of the impact analysis, or an empty string for a change that takes nothing away.
 
-    For a certificate's previous owner, a transfer is a deletion. A renamed token keeps its secret.
+    A renamed token keeps its secret.
     """
     if change.kind is ENDPOINT:
         return ""
     if change.action == "rename" and change.kind is CERTIFICATE:
-        return "rename" if _get_object_id(change).partition("/")[0] == change.settings["owner"] else "delete"
+        return "rename" if _get_object_id(change).partition("/")[0] == change.settings["owner"] else "transfer"
     if change.action == "delete":
         return "delete"
     if change.action == "replace" and change.kind is TOKEN:

@@ -8,7 +8,7 @@ from contextlib import suppress
 
 from acme_manager.admin_cli.declarative.changes import Change
 from acme_manager.admin_cli.declarative.mistakes import InvalidFile
-from acme_manager.admin_cli.declarative.model import CERTIFICATE, TEAM, TOKEN, Kind
+from acme_manager.admin_cli.declarative.model import TEAM, TOKEN, Kind
 from acme_manager.admin_cli.declarative.parser import Declaration
 from acme_manager.admin_cli.declarative.server_state import ExistingResource, ExistingResources
 
@@ -56,8 +56,6 @@ def _reject_tokens_of_deleted_teams(declarations: Sequence[Declaration], teams: 
 
 
 def _describe(kind: Kind, resource: ExistingResource) -> str:
-    if kind is CERTIFICATE:
-        return "is not revoked"
     if kind is TEAM and resource.settings["protected_names"]:
         return "its protected names lose their protection"
     return ""

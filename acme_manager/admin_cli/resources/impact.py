@@ -58,6 +58,14 @@ def fetch_impacts_after_deletions(
     return [impact for impact in client.post("/impact", body)["impacts"] if impact["kind"] != "certificate"]
 
 
+def get_previewed_revocation(impact: JsonObject | None) -> bool | None:
+    """Return the server's decision whether a deletion revokes a certificate; None if there is no preview.
+
+    A deletion sends this value, so that exactly what the user has confirmed happens.
+    """
+    return bool(impact.get("revokes")) if impact and impact["exists"] else None
+
+
 def is_noteworthy(impact: JsonObject) -> bool:
     """Return True if an impact has dependents or warnings."""
     return bool(impact["in_use"] or impact.get("warnings"))

@@ -153,8 +153,8 @@ AGENT = CliCommand(
             "delete",
             "NAME…",
             "Delete certificates on the server, and their files on this host.",
-            f"{_NAME_ARGUMENT_HELP} The command asks for confirmation. It also revokes them if "
-            "common.revoke_on_delete is set.",
+            f"{_NAME_ARGUMENT_HELP} The command asks for confirmation. It also revokes a private CA's client "
+            "certificates. With common.revoke_on_delete, it revokes all certificates (true) or none (false).",
             flags=("json", "yes", "dry-run", "remove-entry"),
             examples=("www.example.com", "www.example.com --remove-entry"),
         ),

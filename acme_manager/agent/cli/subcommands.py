@@ -275,7 +275,8 @@ class AgentSubcommands(msgspec.Struct, frozen=True, kw_only=True):
             await _print_other_hosts_using(known, deletion.server_certificate)
         if deletion.removes_entry:
             await deletion.remove_entry(dry_run=True)  # fail before anything is deleted
-        outcome = "revoked and deleted" if deletion.revokes else "deleted"
+        revoke = await deletion.decide_revocation()
+        outcome = "revoked and deleted" if revoke else "deleted"
         if self._flags.dry_run:
             if deletion.removes_entry:
                 print(f"The entry of {identity} would be removed from {Path(self._flags.config_path)}")
@@ -283,8 +284,8 @@ class AgentSubcommands(msgspec.Struct, frozen=True, kw_only=True):
             for path in await deletion.list_files_to_remove():
                 print(f"  {path}")
             return ""
-        self._require_confirmation("revoke and delete" if deletion.revokes else "delete", identity)
-        problem = await deletion.delete()
+        self._require_confirmation("revoke and delete" if revoke else "delete", identity)
+        problem = await deletion.delete(revoke=revoke)
         if problem:
             return problem
         print_result(identity, outcome, {})

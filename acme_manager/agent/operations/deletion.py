@@ -92,10 +92,13 @@ class CertificateDeletion:
         self._paths = get_certificate_paths(common, identity) if common.certificate_dir else None
         self._access: HostAccess | None = None
 
-    @property
-    def revokes(self) -> bool:
-        """Whether the deletion also revokes the certificate."""
-        return self._context.common.revoke_on_delete and self.server_certificate is not None
+    async def decide_revocation(self) -> bool:
+        """Return True if the deletion also revokes the certificate. Without `revoke_on_delete`, the server decides."""
+        if self.server_certificate is None:
+            return False
+        if self._context.common.revoke_on_delete is not None:
+            return self._context.common.revoke_on_delete
+        return await self._context.server_client.deletion_revokes_by_default(self.server_certificate)
 
     @property
     def removes_entry(self) -> bool:
@@ -132,7 +135,7 @@ class CertificateDeletion:
         """Return the paths that the deletion removes from this host."""
         return await trio.to_thread.run_sync(list_files_to_remove, self._paths) if self._paths else ()
 
-    async def delete(self) -> str:
+    async def delete(self, *, revoke: bool) -> str:
         """Delete the certificate and its files, and return the error; empty on success."""
         self._access = await HostAccess.load(self._runner, self._context.common)
         step = PlannedStep(
@@ -140,6 +143,7 @@ class CertificateDeletion:
             identity=self.identity,
             reason="requested with the delete command",
             server_certificate=self.server_certificate,
+            revoke=revoke,
         )
         return (await self._executor.apply_step(step)).problem
 

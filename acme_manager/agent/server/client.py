@@ -334,6 +334,19 @@ class ServerClient(FailoverClient):
             await self._send_write_request("POST", "/certificate/renew", _build_certificate_id_params(certificate)),
         )
 
+    async def deletion_revokes_by_default(self, certificate: Certificate) -> bool:
+        """Return True if the server revokes a certificate when a person deletes it, as a client certificate."""
+        body = {"action": "delete", "certificates": [certificate.key]}
+        try:
+            document = await self._send_write_request(
+                "POST", "/impact", body, timeout=READ_TIMEOUT_SECONDS, is_idempotent=True
+            )
+        except ServerRejectedRequest as error:
+            if error.status in {httpx.codes.NOT_FOUND, httpx.codes.METHOD_NOT_ALLOWED}:  # the Go program has no preview
+                return False
+            raise
+        return self._parse_response_document(lambda result: bool(result["impacts"][0].get("revokes")), document)
+
     async def delete_certificate(self, certificate: Certificate, *, revoke: bool) -> None:
         """Delete a certificate; with `revoke`, only after it is revoked. A missing certificate is not an error."""
         try:

@@ -22,6 +22,7 @@ _ACTIONS_BY_COMMAND = {
     "approval.cancel": ("certificate.dismiss",),
     "backup.download": ("storage.download",),
     "certificate.download": ("certificate.download", "key.download", "key.read"),
+    "certificate.revoke_deleted_clients": ("certificate.revoke",),
     "cluster.accept_storage": ("storage.accept",),
     "cluster.remove_node": ("ring.forget",),
     "cluster.review_restore": ("storage.review",),

@@ -19,6 +19,8 @@ def choose_uid(new_version: Certificate, current: Certificate | None, data_forma
         return ""
     if new_version.imported:  # the same file can be imported many times
         return generate_uid()
+    if new_version.uid:  # a revoked certificate is being restored
+        return new_version.uid
     # A leader that resumes the order must choose the UID that the audit log already has.
     return derive_uid(f"{new_version.key}/{new_version.leaf_sha256}")
 

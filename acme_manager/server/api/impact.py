@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
 import attrs
@@ -12,8 +12,9 @@ from quart import Blueprint, Response
 from acme_manager.common.config.stored_dns_credentials import DnsCredentialsUpdateParams
 from acme_manager.common.config.stored_issuer import IssuerUpdateParams
 from acme_manager.common.errors import CertificateNotFound, InvalidRequest
+from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.access.filter import OwnerData
-from acme_manager.domain.certificates.certificate import CertificateId, CertificateParams
+from acme_manager.domain.certificates.certificate import Certificate, CertificateId, CertificateParams
 from acme_manager.domain.certificates.keys import parse_key_type
 from acme_manager.domain.limits.sizes import MAX_CSR_BYTES, limited_text_field, validate_field_sizes
 from acme_manager.domain.request_bodies import parse_revocation_reason
@@ -36,7 +37,7 @@ routes = Blueprint("impact", __name__, url_prefix="/api/v1")
 
 _MAX_OBJECTS_PER_REQUEST = 1000
 _FIELDS_BY_ACTION = {
-    ImpactAction.DELETE: ("certificates", "tokens", "teams", "issuers", "dns_credentials"),
+    ImpactAction.DELETE: ("certificates", "no_revoke", "tokens", "teams", "issuers", "dns_credentials"),
     ImpactAction.REVOKE: ("certificates", "tokens", "teams", "serials"),
     ImpactAction.REVOKE_EARLIER: ("certificates",),
     ImpactAction.REPLACE: ("certificates", "tokens", "end_tokens"),
@@ -75,6 +76,7 @@ class ImpactParams:
     - `action`: `delete`, `revoke`, `revoke_earlier`, `replace`, `retire`, `rename`, `transfer` or `update`.
     - `certificates`: certificate IDs, `OWNER/NAME` or `OWNER/ISSUER/DOMAIN`. `replace` replaces the key, and revokes
       the old certificate.
+    - `no_revoke`: for `delete`, assume that the deletions of certificates set `revoke` to false.
     - `tokens`: token IDs. `replace` gives the token a new secret.
     - `end_tokens`: for `replace`, the IDs of tokens that are revoked before the keys are replaced.
     - `teams`: the owners of teams that are deleted together with their tokens.
@@ -89,6 +91,7 @@ class ImpactParams:
 
     action: str = ""
     certificates: tuple[str, ...] = ()
+    no_revoke: bool = False
     tokens: tuple[str, ...] = ()
     end_tokens: tuple[str, ...] = ()
     teams: tuple[str, ...] = ()
@@ -132,7 +135,7 @@ async def analyze_impact() -> Response:
     if any((*tokens, params.teams, params.issuer_updates, *server_settings)):
         viewer.require_admin_or_auditor()
     private_cas = current_services().features.private_cas
-    impacts = await _analyze_certificates(viewer, params.certificates, action, params.end_tokens)
+    impacts = await _analyze_certificates(viewer, params, action)
     impacts += await _analyze_tokens(params.end_tokens, ImpactAction.REVOKE, impacts)
     impacts += [await _analyze_certificate_update(viewer, update) for update in params.certificate_updates]
     impacts += [await analyze_token_update(update) for update in params.token_updates]
@@ -180,10 +183,9 @@ def _validate_params(params: ImpactParams) -> ImpactAction:
     return action
 
 
-async def _analyze_certificates(
-    viewer: Viewer, keys: Sequence[str], action: ImpactAction, end_tokens: Sequence[str]
-) -> list[Impact]:
+async def _analyze_certificates(viewer: Viewer, params: ImpactParams, action: ImpactAction) -> list[Impact]:
     services = current_services()
+    keys = params.certificates
     certificates = {}
     for key in keys:
         with suppress(CertificateNotFound):
@@ -191,12 +193,32 @@ async def _analyze_certificates(
                 CertificateId.from_key(key), viewer.read_access
             )
     impacts = await services.impact.analyze_certificates(
-        list(certificates.values()), action, viewer.read_access, frozenset(end_tokens)
+        list(certificates.values()), action, viewer.read_access, frozenset(params.end_tokens)
     )
-    if action is ImpactAction.DELETE:
-        impacts = list(map(warn_about_default_revocation, impacts, certificates.values()))
     impact_by_key = dict(zip(certificates, impacts, strict=True))
+    if action is ImpactAction.DELETE and not params.no_revoke:
+        impact_by_key = await _apply_default_revocations(viewer, certificates, impact_by_key)
     return [impact_by_key.get(key) or await _analyze_missing_certificate(viewer, key, action) for key in keys]
+
+
+async def _apply_default_revocations(
+    viewer: Viewer, certificates: Mapping[str, Certificate], deletion_impacts: Mapping[str, Impact]
+) -> dict[str, Impact]:
+    """Return the impacts of deletions that omit `revoke`, given the impacts of deletions that revoke nothing."""
+    services = current_services()
+    impacts = {}
+    revoked = {}
+    async for key, certificate in CooperativeIterator(certificates.items()):
+        if await services.certificates.deletion.revokes_by_default(certificate):
+            revoked[key] = certificate
+        else:
+            impacts[key] = warn_about_default_revocation(deletion_impacts[key], certificate)
+    revocations = await services.impact.analyze_certificates(
+        list(revoked.values()), ImpactAction.REVOKE, viewer.read_access
+    )
+    for key, impact in zip(revoked, revocations, strict=True):
+        impacts[key] = msgspec.structs.replace(impact, revokes=True)
+    return impacts
 
 
 async def _analyze_missing_certificate(viewer: Viewer, key: str, action: ImpactAction) -> Impact:

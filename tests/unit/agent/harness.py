@@ -72,6 +72,7 @@ class Server:
     released: set[str] = attrs.field(factory=set)  # UIDs of the certificates that the host can no longer read
     release_error: Exception | None = None
     reports_versions: bool = True  # the Go program does not
+    issues_client_certificates: bool = False  # as a private CA
     away: bool = False
     failing: bool = False  # to issue
     slow: bool = False  # to issue
@@ -142,6 +143,9 @@ class Server:
             facts = {name: params.get(name, "") for name in ("labels", "renewal_days")}
             return self._answered(attrs.evolve(old, certificate=replace(old.certificate, **facts)))
         return self._answered(self._issue(params))
+
+    async def deletion_revokes_by_default(self, certificate: Certificate) -> bool:
+        return self.issues_client_certificates
 
     async def delete_certificate(self, certificate: Certificate, *, revoke: bool) -> None:
         self.calls.append("revoke" if revoke else "delete")

@@ -370,6 +370,7 @@ for _command in (
     certificate_revocation.revoke_certificate,
     certificate_revocation.delete_certificate,
     certificate_deleted.list_deleted_certificates,
+    certificate_deleted.revoke_deleted_clients,
     certificate_revocation.restore_certificate,
 ):
     group.add_command(_command)

@@ -32,6 +32,7 @@ from acme_manager.admin_cli.prompts.confirmation import (
     require_existing,
 )
 from acme_manager.admin_cli.resources.deleted_certificates import find_deleted_certificates
+from acme_manager.admin_cli.resources.impact import get_previewed_revocation
 
 _REVOCATION_GRACE_SECONDS = 120
 _DEPLOYMENT_TIMEOUT_SECONDS = 30.0  # a connected agent needs a few seconds
@@ -270,23 +271,41 @@ def revoke_certificate(
 
 @command("delete", examples="acme-manager certificate delete old.example.com")
 @certificate_argument
+@click.option("--no-revoke", is_flag=True, help="Leave a client certificate valid until it expires.")
 @confirmation_options
 @click.pass_obj
-def delete_certificate(session: Session, /, yes: bool, **selection: Any) -> None:
-    """Delete a certificate, so that it is no longer renewed. The certificate is not revoked.
+def delete_certificate(session: Session, /, no_revoke: bool, yes: bool, **selection: Any) -> None:
+    """Delete a certificate, so that it is no longer renewed.
+
+    A client-only certificate of a private CA is also revoked, so that its access ends. Other certificates stay valid.
 
     A deleted certificate can't be downloaded. 'acme-manager certificate list-deleted' shows how long it can be
     restored. To stop only the renewals, run 'acme-manager certificate pause' instead.
     """
-    reference = find_certificate(session.client, **selection)
-    impacts = request_impacts(session, session.client, "delete", certificates=[reference.id])
+    client = session.client
+    reference = find_certificate(client, **selection)
+    preview_options = {"no_revoke": True} if no_revoke else {}
+    impacts = request_impacts(session, client, "delete", certificates=[reference.id], **preview_options)
     require_existing(session, impacts)
-    confirm_action(session, f"Delete {reference.label}, and stop renewing it", yes=yes, impacts=impacts)
-    response = session.client.request("DELETE", reference.path, query={**reference.query, "revoke": "false"})
-    session.print_result(
-        {"id": reference.id, "still_valid": response.headers.get("still-valid", "")},
-        f"Deleted {reference.label}. To undo this, run: {format_certificate_command('restore', reference.id)}",
-    )
+    revoke = False if no_revoke else get_previewed_revocation(next(iter(impacts), None))
+    action = f"Delete {reference.label}, and stop renewing it"
+    warning = ""
+    if revoke:
+        action = f"Revoke and delete the client certificate {reference.label}"
+        warning = "Its access ends, and a restore has to issue a new version."
+    elif revoke is None:
+        warning = "A client certificate of a private CA is also revoked."
+    confirm_action(session, action, yes=yes, warning=warning, impacts=impacts)
+    query = reference.query if revoke is None else {**reference.query, "revoke": str(revoke).lower()}
+    response = client.request("DELETE", reference.path, query=query, timeout_seconds=ORDER_TIMEOUT_SECONDS)
+    still_valid = response.headers.get("still-valid", "")
+    restore_command = format_certificate_command("restore", reference.id)
+    message = f"Deleted {reference.label}. To undo this, run: {restore_command}"
+    if revoke:
+        message = f"Revoked and deleted {reference.label}. To issue a new version, run: {restore_command}"
+    session.print_result({"id": reference.id, "still_valid": still_valid}, message)
+    if revoke and still_valid:
+        print_note(f"Warning: {still_valid}.", "yellow")
 
 
 @command(
@@ -307,14 +326,20 @@ def delete_certificate(session: Session, /, yes: bool, **selection: Any) -> None
 def restore_certificate(session: Session, /, deletion_id: str | None, new_name: str | None, **selection: Any) -> None:
     """Restore a deleted certificate, and its private key if the server generated the key.
 
-    A revoked certificate can't be restored.
+    A revoked client certificate of a private CA gets a new version, which the client has to install. That needs the
+    scope create too. Other revoked certificates can't be restored.
     """
     reference = find_deleted_certificate(session.client, **selection)
     options = {"deletion_id": deletion_id, "new_name": new_name}
     body = {**reference.body, **{field: value for field, value in options.items() if value}}
+    is_revoked = not session.json and _find_deletion(session, reference, deletion_id).get("revoked")
     try:
         record = session.client.request(
-            "POST", "/certificate/restore", query={"owner": reference.owner}, body=body
+            "POST",
+            "/certificate/restore",
+            query={"owner": reference.owner},
+            body=body,
+            timeout_seconds=ORDER_TIMEOUT_SECONDS,
         ).json()
     except ApiError as error:
         if error.status not in {HTTPStatus.NOT_FOUND, HTTPStatus.CONFLICT}:
@@ -333,19 +358,26 @@ def restore_certificate(session: Session, /, deletion_id: str | None, new_name: 
             f"Several deleted certificates had this ID. The last one was restored, for {record['domain']}. To see the "
             f"others, run: {format_command('certificate', 'list-deleted', reference.label)}"
         )
-    if record.get("csr") and not session.json:
+    if is_revoked:
+        print_note("The certificate was revoked, so a new version was issued. Install that version on the client.")
+    elif record.get("csr") and not session.json:
         print_note(
             "The private key was not restored, because the server never had it (CSR). If an agent requested the "
             "certificate, put the entry back into its configuration: the agent installs the key that it has retained."
         )
 
 
+def _find_deletion(session: Session, reference: CertificateRef, deletion_id: str | None) -> JsonObject:
+    """Return the entry of the deleted certificate that a restore selects; empty if there is none."""
+    entries = find_deleted_certificates(session.client, reference.id)
+    return next((entry for entry in entries if not deletion_id or entry.get("deletion_id") == deletion_id), {})
+
+
 def _explain_failed_restore(
     session: Session, reference: CertificateRef, deletion_id: str | None, error: ApiError
 ) -> CliError:
     """Return the server's error, with the reason or the remedy that the list of deleted certificates has."""
-    entries = find_deleted_certificates(session.client, reference.id)
-    selected = next((entry for entry in entries if not deletion_id or entry.get("deletion_id") == deletion_id), {})
+    selected = _find_deletion(session, reference, deletion_id)
     if error.status == HTTPStatus.CONFLICT:
         if not selected.get("id_taken"):
             return error

@@ -200,11 +200,10 @@ class PlanExecutor:
 
     async def _delete_on_server_and_host(self, step: PlannedStep) -> None:
         assert step.server_certificate is not None
-        await self.context.server_client.delete_certificate(
-            step.server_certificate, revoke=self.context.common.revoke_on_delete
-        )
+        revoke = step.revoke or bool(self.context.common.revoke_on_delete)
+        await self.context.server_client.delete_certificate(step.server_certificate, revoke=revoke)
         self.context.metrics.count_certificate_operation(step.server_certificate.issuer, "deleted")
-        await self._installer.remove_local_files(step, revoked=self.context.common.revoke_on_delete)
+        await self._installer.remove_local_files(step, revoked=revoke)
 
     @cached_property
     def _installer(self) -> CertificateInstaller:

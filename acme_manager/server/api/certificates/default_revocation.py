@@ -1,7 +1,8 @@
 """Decides whether an update or a deletion revokes the old certificate if the API request omits `revoke`.
 
-With `common.revoke_by_default`, such a request is treated as if it had set `revoke`. The web UI, bulk operations and
-renewals call the services directly, so the setting does not apply to them.
+Deleting a private CA's client certificate always does. With `common.revoke_by_default`, other such requests are treated
+as if they had set `revoke` too. The web UI, bulk operations and renewals call the services directly, so the setting
+does not apply to them.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from acme_manager.server.services.impact.model import Impact
 from acme_manager.server.services.orders import changes
 
 AUDIT_NOTE = "revocation requested by common.revoke_by_default"
+_CLIENT_CERTIFICATE_AUDIT_NOTE = "revoked by default as a client certificate"
 
 # Earlier releases of the CLI and the agent omit `revoke` while they tell their users that nothing is revoked.
 _EXEMPT_USER_AGENTS = ("acme-manager", "acme-manager-client")
@@ -52,16 +54,20 @@ async def update_revokes_by_default(caller: Token, params: CertificateParams) ->
     return True
 
 
-async def deletion_revokes_by_default(caller: Token, certificate_id: CertificateId) -> bool:
-    """Return True if the setting applies to a deletion that omits `revoke`. Raises NameNotAllowed."""
-    if not _applies_to_caller():
-        return False
-    certificates = current_services().certificates.actions
-    await certificates.wait_until_current(certificate_id)
+async def explain_revocation_on_deletion(caller: Token, certificate_id: CertificateId) -> str:
+    """Return why a deletion that omits `revoke` revokes, for the audit log; empty if it doesn't revoke.
+
+    Raises NameNotAllowed, StorageUnavailable, StorageDenied.
+    """
+    certificates = current_services().certificates
+    await certificates.actions.wait_until_current(certificate_id)
     try:
-        return _applies_to_certificate(certificates.get_for_change(certificate_id, caller))
+        certificate = certificates.actions.get_for_change(certificate_id, caller)
     except CertificateNotFound:
-        return False  # a certificate that was deleted earlier stays restorable
+        return ""  # a certificate that was deleted earlier stays as it is
+    if await certificates.deletion.revokes_by_default(certificate):
+        return _CLIENT_CERTIFICATE_AUDIT_NOTE
+    return AUDIT_NOTE if _applies_to_caller() and _applies_to_certificate(certificate) else ""
 
 
 def warn_about_default_revocation(impact: Impact, certificate: Certificate) -> Impact:

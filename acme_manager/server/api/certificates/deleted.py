@@ -43,10 +43,12 @@ class DeletedCertificateResponse(msgspec.Struct, frozen=True, kw_only=True):
     - `names`: all names. If these are no longer known, only the domain that is part of the ID.
     - `valid_until`: the expiry of a certificate that is still valid.
     - `revoked`: null if the storage cleanup may have destroyed the certificate without a revocation.
+    - `grants_access`: whether a version is a private CA's client certificate, and is still valid.
+    - `restorable`: whether a restore is possible. For a revoked certificate, a restore issues a new version.
     - `restorable_until`: the storage cleanup keeps the certificate at least until then. Empty if cleanup is off.
     - `not_restorable_reason`: why `restorable` is false.
-    - `key_holder`: `server` if a restore includes the private key. `requester` if the certificate was requested with
-      a CSR, so that the server never had the key. Empty if the certificate can't be restored.
+    - `key_holder`: `server` if a restore includes the private key, or generates a new key. `requester` if the
+      certificate was requested with a CSR, so that the server never had the key. Empty if it can't be restored.
     """
 
     certificate: CertificateReference
@@ -57,6 +59,7 @@ class DeletedCertificateResponse(msgspec.Struct, frozen=True, kw_only=True):
     deleted_at: str
     deleted_by: str
     revoked: bool | None
+    grants_access: bool
     restorable: bool
     restorable_until: str
     not_restorable_reason: str
@@ -96,6 +99,7 @@ def _convert_entry(entry: DeletedCertificate) -> DeletedCertificateResponse:
         deleted_at=format_unix_milliseconds(deletion.at) if deletion else "",
         deleted_by=format_actor_name(deletion.actor, deletion.purpose) if deletion else "",
         revoked=entry.revoked,
+        grants_access=bool(entry.client_versions),
         restorable=not entry.obstacle,
         restorable_until=format_optional_time(entry.restorable_until) or "",
         not_restorable_reason=entry.obstacle,

@@ -297,9 +297,11 @@ async def restore_certificate() -> Response:
     """Restore a deleted certificate.
 
     Restores the private key too, if the server generated the key. The server never had the key of a certificate that
-    was requested with a CSR. A deleted certificate can be restored until the storage cleanup permanently removes it. A
-    revoked certificate can't be restored. Returns 409 if another certificate has taken the ID: send `new_name`.
-    Requires the scope `delete`.
+    was requested with a CSR. A deleted certificate can be restored until the storage cleanup permanently removes it.
+    Returns 409 if another certificate has taken the ID: send `new_name`. Requires the scope `delete`.
+
+    A revoked client certificate of a private CA gets a new version, which also requires the scope `create`. Other
+    revoked certificates can't be restored.
     """
     viewer, caller, params = await authorize_and_read_params(RestoreParams, Scope.DELETE)
     certificate_id = params.to_certificate_id(caller.username)
@@ -327,8 +329,8 @@ async def restore_certificate() -> Response:
 async def revoke_deleted_certificate() -> Response:
     """Revoke a deleted certificate.
 
-    Revokes all valid versions of one deleted certificate, which can then not be restored. A certificate that has taken
-    the ID stays valid. Requires the scope `delete`.
+    Revokes all valid versions of one deleted certificate. A certificate that has taken the ID stays valid. Requires the
+    scope `delete`.
     """
     _, caller, params = await authorize_and_read_params(RevokeDeletedParams, Scope.DELETE)
     if not params.deletion_id:
@@ -568,10 +570,11 @@ async def _handle_certificate_deletion(issuer: str, domain: str, name: str) -> R
     query = parse_query(DeleteCertificateQuery)
     id = CertificateId(caller.username, issuer, domain, name)
     revoke = bool(query.revoke)
-    if query.revoke is None and await default_revocation.deletion_revokes_by_default(caller, id):
+    audit_note = await default_revocation.explain_revocation_on_deletion(caller, id) if query.revoke is None else ""
+    if audit_note:
         revoke = True
         current_request().audit_action = "certificate.revoke"
-        current_request().set_audit_detail(f"{WITH_DELETION_DETAIL}; {default_revocation.AUDIT_NOTE}")
+        current_request().set_audit_detail(f"{WITH_DELETION_DETAIL}; {audit_note}")
     reason = parse_revocation_reason(query.reason)
     if reason is not None and not revoke:
         raise InvalidRequest("'reason' is a revocation reason: add 'revoke=true', or remove 'reason'", "reason")

@@ -2,6 +2,9 @@
 
 Storage also keeps a deleted certificate as a soft-deleted version at its path. But the next certificate with the same
 ID pushes that version out of the history, a move purges the path, and backups can't read the version.
+
+A revocation removes the record. Only a private CA's client certificate, which every deletion revokes by default, keeps
+a record without its key, so that the deletion can be undone with a new version.
 """
 
 from __future__ import annotations
@@ -14,6 +17,7 @@ from contextlib import suppress
 from datetime import datetime
 from typing import Any
 
+import attrs
 import msgspec
 
 from acme_manager.common.errors import Conflict
@@ -27,6 +31,7 @@ from acme_manager.domain.certificates.certificate import (
     stored_certificate_to_json,
 )
 from acme_manager.domain.certificates.cleanup import compute_earliest_destruction_time
+from acme_manager.domain.certificates.custody import CertificateAction
 from acme_manager.domain.certificates.issued import list_current_and_previous_serials
 from acme_manager.domain.certificates.keys import parse_leaf_certificate
 from acme_manager.domain.relations import NotIndexed
@@ -35,6 +40,7 @@ from acme_manager.server.services.collections.declaration import Codec, Declarat
 from acme_manager.server.services.collections.layouts import RecordPerKey
 from acme_manager.server.services.collections.registry import CollectionRegistry
 from acme_manager.server.services.collections.stored import StoredCollection
+from acme_manager.server.services.issuers.issuers import IssuerRegistry
 
 _MAX_CONCURRENT_READS = 4
 _DIGEST_CHARACTERS = 16
@@ -99,6 +105,16 @@ class ArchivedCertificate(msgspec.Struct, frozen=True, kw_only=True):
     def retained_until(self) -> datetime:
         """Until when the storage cleanup keeps the certificate at least."""
         return compute_earliest_destruction_time(self.written_at, self.expires_at)
+
+    def is_valid(self, now: datetime) -> bool:
+        """Return True unless the last version has expired, or is marked as revoked."""
+        expires_at = self.expires_at
+        return not self.stored.certificate.revoked_at and expires_at is not None and expires_at > now
+
+    def as_revoked(self, at: int) -> ArchivedCertificate:
+        """Return the record without its private key, and marked as revoked at a time in Unix milliseconds."""
+        certificate = msgspec.structs.replace(self.stored.certificate, revoked_at=at)
+        return msgspec.structs.replace(self, stored=attrs.evolve(self.stored, certificate=certificate, private_key=""))
 
     def is_version_of(self, current: Certificate) -> bool:
         """Return True if the certificate exists, perhaps renewed, because its deletion or restore was interrupted."""
@@ -184,11 +200,30 @@ class CertificateArchive(ArchiveReader):
         """Remove a certificate and its private key from the archive, if the certificate is there."""
         await self._remove_records(certificate, await self._list_entries_of(certificate.id))
 
+    async def mark_revoked(self, certificate: Certificate, at: int) -> None:
+        """Remove a certificate's private key from the archive, and keep its settings for a new version."""
+        for entry in await self._list_entries_of(certificate.id):
+            archived = await self.read(entry) if entry.deletion_id == compute_deletion_id(certificate) else None
+            if archived is not None and not archived.stored.certificate.revoked_at:
+                await self._replace_record(entry, archived.as_revoked(at))
+
+    async def _replace_record(self, entry: ArchiveEntry, archived: ArchivedCertificate) -> None:
+        """Write a new record, because each is written only once. It keeps its place before later deletions."""
+        name = f"{entry.id_digest}-{entry.position - 1}-{entry.deletion_id}"
+        key = keys.DELETED_CERTIFICATE.build_key(*_get_folder(archived.stored.certificate.id), name)
+        await self._collection.edit(key, lambda _: archived)
+        await self._collection.delete(entry.key)
+
     async def _remove_records(self, certificate: Certificate, entries: Sequence[ArchiveEntry]) -> None:
         for entry in entries:
             if entry.deletion_id == compute_deletion_id(certificate):
                 with suppress(Conflict):  # an unreadable record is logged, and must not fail a revocation
                     await self._collection.delete(entry.key)
+
+
+def can_reissue_after_revocation(stored: StoredCertificate, issuers: IssuerRegistry) -> bool:
+    """Return True if restoring a revoked certificate issues a new version, which a private CA does at once."""
+    return stored.certificate.permits(CertificateAction.RENEW) and issuers.is_private_client_certificate(stored)
 
 
 def _get_folder(id: CertificateId) -> tuple[str, str]:
@@ -231,7 +266,9 @@ DELETED_CERTIFICATES = Declaration[ArchivedCertificate](
     entry_type=Codec(_decode_record, _encode_record),
     layout=RecordPerKey(field=None),
     sharing=None,
-    retention=Retention("Until restored, revoked, or destroyed by the storage cleanup"),
+    retention=Retention(
+        "Until restored or destroyed by the storage cleanup; a revocation removes the key or the record"
+    ),
     references=NotIndexed("The records need their issuer for a revocation, but are only in storage"),
     has_secrets=True,
 )

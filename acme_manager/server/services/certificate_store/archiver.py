@@ -15,8 +15,13 @@ from acme_manager.common.storage import keys
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.domain.certificates.identity import with_stored_uid
 from acme_manager.domain.cluster import formats
-from acme_manager.server.services.certificate_store.archive import ArchivedCertificate, CertificateArchive, Deletion
-from acme_manager.server.services.certificate_store.versions import CertificateVersionStore
+from acme_manager.server.services.certificate_store.archive import (
+    ArchivedCertificate,
+    CertificateArchive,
+    Deletion,
+    can_reissue_after_revocation,
+)
+from acme_manager.server.services.certificate_store.versions import CertificateVersionStore, LoadedVersion
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
 _log = structlog.get_logger(__name__)
@@ -45,6 +50,19 @@ class CertificateArchiver:
                         stored=stored, version=current.info.version, written_at=written_at, deletion=deletion
                     )
                 )
+
+    async def archive_after_revocation(self, current: LoadedVersion, deletion: Deletion) -> None:
+        """Archive the settings of a revoked certificate, if a restore can issue a new version."""
+        if current.stored is None or not can_reissue_after_revocation(current.stored, self.deps.issuers):
+            return
+        data_format = self.deps.ring.get_data_format()
+        if data_format < formats.CERTIFICATE_ARCHIVE:
+            return
+        stored = attrs.evolve(current.stored, certificate=with_stored_uid(current.stored.certificate, data_format))
+        archived = ArchivedCertificate(
+            stored=stored, version=current.info.version, written_at=current.info.created, deletion=deletion
+        )
+        await self.archive.save(archived.as_revoked(deletion.at))
 
     async def archive_before_reuse(self, successor: Certificate) -> None:
         """Archive the deleted certificate whose path `successor` is about to take, unless that was done before."""

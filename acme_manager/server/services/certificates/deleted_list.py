@@ -14,6 +14,7 @@ from typing import Literal
 
 import attrs
 import msgspec
+from msgspec.structs import replace
 
 from acme_manager.common.errors import StorageUnavailable
 from acme_manager.common.ports.storage import SecretVersionInfo
@@ -36,8 +37,14 @@ from acme_manager.server.services.certificate_store.archive import (
     ArchiveEntry,
     CertificateArchive,
     Deletion,
+    can_reissue_after_revocation,
     compute_id_digest,
     compute_version_deletion_id,
+)
+from acme_manager.server.services.certificate_store.versions import (
+    CertificateVersion,
+    CertificateVersionStore,
+    LoadedVersion,
 )
 from acme_manager.server.services.revocation.unrevoked import UnrevokedCertificates
 from acme_manager.server.services.runtime.dependencies import NodeDeps
@@ -62,6 +69,8 @@ class DeletedCertificate(msgspec.Struct, frozen=True, kw_only=True):
     revoked: bool | None  # None if the storage cleanup may have destroyed the certificate instead
     restorable_until: datetime | None = None  # at least; None if there is no limit, or if it is not restorable
     obstacle: str = ""  # why the certificate can't be restored
+    # The unexpired and unrevoked versions that are client certificates of a private CA.
+    client_versions: Sequence[CertificateVersion] = ()
 
     @property
     def names(self) -> list[str]:
@@ -85,6 +94,7 @@ class _DeletedSecret(msgspec.Struct, frozen=True, kw_only=True):
     newest: SecretVersionInfo
     certificate: Certificate | None = None
     valid_until: datetime | None = None
+    client_versions: Sequence[CertificateVersion] = ()
 
 
 DeletedSource = ArchiveEntry | CertificateId  # the ID stands for a path without a current certificate
@@ -98,6 +108,7 @@ class DeletedCertificateList:
     copies: UnrevokedCertificates
     audit: AuditLog
     archive: CertificateArchive
+    versions: CertificateVersionStore
 
     async def read_page(
         self, access: CertificateAccessFilter, terms: SearchTerms, select_page: PageSelector
@@ -120,14 +131,18 @@ class DeletedCertificateList:
 
     async def find_restorable(self, id: CertificateId, access: CertificateAccessFilter) -> Sequence[DeletedCertificate]:
         """Return the restorable certificates that had an ID. Recent deletions come first. Raises like `read_page`."""
+        return [
+            entry
+            for entry in await self.find(id)
+            if not entry.obstacle and access.covers(entry.certificate or OwnerData(entry.id.owner))
+        ]
+
+    async def find(self, id: CertificateId) -> Sequence[DeletedCertificate]:
+        """Return the deleted certificates that had an ID. Recent deletions come first. Raises like `read_page`."""
         entries = [self._describe_archived(archived) for archived in await self.archive.find(id)]
         if self.deps.state.certificates.get(id.key) is None and not entries:
             entries += (await self.read_entries([id])).values()
-        return [
-            entry
-            for entry in entries
-            if entry and not entry.obstacle and access.covers(entry.certificate or OwnerData(entry.id.owner))
-        ]
+        return [entry for entry in entries if entry is not None]
 
     async def list_possibly_restorable(self, owner: str) -> Sequence[str]:
         """Return the ID digests of an owner's restorable certificates. Sources beyond a limit are included unread."""
@@ -276,6 +291,9 @@ class DeletedCertificateList:
         revoked = self.deps.state.serials.look_up(certificate).is_revoked
         expires_at = archived.expires_at
         is_valid = not revoked and expires_at is not None and expires_at > self.deps.clock.now()
+        is_restorable = not revoked or can_reissue_after_revocation(archived.stored, self.deps.issuers)
+        last = self.versions.wrap_stored_version(archived.version, archived.stored)
+        earlier = self.versions.list_other_valid_certificates(last, certificate.id)
         return DeletedCertificate(
             id=CertificateId.from_key(certificate.key),
             deletion_id=archived.deletion_id,
@@ -284,9 +302,20 @@ class DeletedCertificateList:
             valid_until=expires_at if is_valid else None,
             deletion=archived.deletion,
             revoked=revoked,
-            restorable_until=archived.retained_until if self.deps.context.flags.cleanup and not revoked else None,
-            obstacle=_REVOKED_OBSTACLE if revoked else "",
+            restorable_until=archived.retained_until if self.deps.context.flags.cleanup and is_restorable else None,
+            obstacle="" if is_restorable else _REVOKED_OBSTACLE,
+            client_versions=self._select_client_versions([last, *earlier]),
         )
+
+    def _select_client_versions(self, versions: Sequence[LoadedVersion]) -> Sequence[CertificateVersion]:
+        return [
+            version.info
+            for version in versions
+            if version.info.valid
+            and version.stored is not None
+            and self.deps.issuers.is_private_client_certificate(version.stored)
+            and not self.deps.state.serials.look_up(version.stored.certificate).is_revoked
+        ]
 
     async def _read_secret(self, id: CertificateId) -> _DeletedSecret | None:
         """Return None if the secret is not deleted: it has just been written, or belongs to another program."""
@@ -294,12 +323,14 @@ class DeletedCertificateList:
         if not history or not (history[-1].deleted or history[-1].destroyed):
             return None
         newest = history[-1]
-        for copy in await self.copies.list_valid_copies(id):
+        copies = await self.copies.list_valid_copies(id)
+        # A destroyed version has no deletion ID by which it could be revoked.
+        client_versions = () if newest.destroyed else self._select_client_versions(copies)
+        secret = _DeletedSecret(id=id, newest=newest, client_versions=client_versions)
+        for copy in copies:
             if copy.info.version == newest.version and copy.stored is not None:
-                return _DeletedSecret(
-                    id=id, newest=newest, certificate=copy.stored.certificate, valid_until=copy.info.not_after
-                )
-        return _DeletedSecret(id=id, newest=newest)
+                return replace(secret, certificate=copy.stored.certificate, valid_until=copy.info.not_after)
+        return secret
 
     def _describe_secret(self, secret: _DeletedSecret, deletion: AuditRecord | None) -> DeletedCertificate:
         flags = self.deps.context.flags
@@ -329,6 +360,7 @@ class DeletedCertificateList:
             revoked=revoked,
             restorable_until=destroyed_from if flags.cleanup and not obstacle else None,
             obstacle=obstacle,
+            client_versions=secret.client_versions,
         )
 
 

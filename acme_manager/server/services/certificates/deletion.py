@@ -191,6 +191,16 @@ class DeletionService:
 
         return await self.deps.jobs.run_or_join(id.key, ("revoke", frozenset(serials)), revoke_and_republish)
 
+    async def revokes_by_default(self, certificate: Certificate) -> bool:
+        """Return True if a deletion revokes a certificate, unless the caller declines. Automatic cleanups don't ask.
+
+        Raises StorageUnavailable, StorageDenied.
+        """
+        if not self.deps.issuers.is_private_ca(certificate.actual_issuer):
+            return False
+        stored, _ = await self.store.read_version(certificate.id)
+        return stored is not None and self.deps.issuers.is_private_client_certificate(stored)
+
     async def delete(
         self,
         id: CertificateId,
@@ -241,7 +251,7 @@ class DeletionService:
             all_versions = await self.revocations.read_all_versions(id)
             versions = select_archived_versions(archived, all_versions, is_id_taken=current is not None)
             last = self.versions.wrap_stored_version(archived.version, archived.stored)
-            # The last version goes last: its revocation ends the deletion ID, which a retry needs.
+            # The last version goes last: its revocation can end the deletion ID, which a retry needs.
             for version in {version.info.serial: version for version in versions if version.info.valid}.values():
                 if version.info.serial != last.info.serial and not self.deps.issuers.is_manual(version.info.issuer):
                     with suppress(RevocationNotStored):  # must not prevent the other revocations
@@ -477,17 +487,24 @@ class DeletionService:
         versions: Sequence[LoadedVersion] = (),
     ) -> None:
         with self.attempts.record_attempt(id, REVOKE_AND_DELETE_REASON, DELETED):
-            if not versions:
+            is_current = not versions
+            if is_current:
                 versions = await self.revocations.read_own_versions(id)
                 versions = [*versions, *await self.revocations.find_compromised_predecessors(id, versions, reason)]
             await self.revocations.revoke_versions(id, versions, reason)
             await self.open_orders.withdraw(id)
             await self.token_binder.prepare_for_replacement(id)
             async with self.deps.jobs.record_locks.hold(id.key):
+                if is_current and versions:
+                    await self.archiver.archive_after_revocation(versions[0], self._describe_current_deletion())
                 await self.versions.destroy_versions(id, versions)
                 # If the newest version was already destroyed, an earlier leader has revoked it.
                 is_revoked = any(version.stored is not None or version.info.destroyed for version in versions[:1])
                 await self.store.delete(id, revoked=is_revoked)
+
+    def _describe_current_deletion(self) -> Deletion:
+        origin = get_current_origin()
+        return Deletion(at=to_unix_milliseconds(self.deps.clock.now()), actor=origin.actor, purpose=origin.purpose)
 
     async def _run_serial_revocation(
         self, version: LoadedVersion, pending: PendingSerialRevocation, *, is_retry: bool = False

@@ -13,10 +13,11 @@ from acme_manager.common.errors import (
     CertificateNotFound,
     InputRejected,
     InvalidRequest,
+    MissingScope,
     Unavailable,
 )
 from acme_manager.common.portable.object_ids import shorten_id
-from acme_manager.domain.access.token import Token
+from acme_manager.domain.access.token import Scope, Token
 from acme_manager.domain.certificates.certificate import (
     Certificate,
     CertificateId,
@@ -31,7 +32,11 @@ from acme_manager.server.services.access.approval_requests import sending_approv
 from acme_manager.server.services.access.issuance_policy import CertificateAuthorizer
 from acme_manager.server.services.access.restore_review import RestoreReviews
 from acme_manager.server.services.activity.attempts import IssuanceAttemptLog
-from acme_manager.server.services.certificate_store.archive import ArchivedCertificate, CertificateArchive
+from acme_manager.server.services.certificate_store.archive import (
+    ArchivedCertificate,
+    CertificateArchive,
+    can_reissue_after_revocation,
+)
 from acme_manager.server.services.certificate_store.archiver import CertificateArchiver
 from acme_manager.server.services.certificate_store.predecessors import select_archived_versions
 from acme_manager.server.services.certificate_store.store import CertificateStore
@@ -40,6 +45,7 @@ from acme_manager.server.services.certificates.actions import CertificateService
 from acme_manager.server.services.certificates.deletion import DeletionService
 from acme_manager.server.services.certificates.pending_moves import PendingMove, PendingMoves
 from acme_manager.server.services.impact.version_check import VersionChecker
+from acme_manager.server.services.orders import changes
 from acme_manager.server.services.preflight.validation import (
     check_certificate_name,
     check_new_certificate_id,
@@ -53,7 +59,7 @@ from acme_manager.server.services.runtime.jobs import Job
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class RestorationService:
-    """Restores deleted certificates on the leader. Nothing is ordered, and a certificate keeps its key."""
+    """Restores deleted certificates on the leader. Only a revoked client certificate gets a new version."""
 
     deps: NodeDeps
     certificates: CertificateService
@@ -78,24 +84,26 @@ class RestorationService:
         The certificate leaves the archive last. The leader completes an interrupted restore.
 
         Raises CertificateExists if the ID or the new name is taken, CertificateNotFound, InputRejected if the
-        certificate was revoked, InvalidRequest, NameNotAllowed, NameOnHold, OperationInProgress, Unavailable.
+        certificate was revoked and can't get a new version, InvalidRequest, NameNotAllowed, NameOnHold,
+        OperationInProgress, Unavailable. A new version also raises MissingScope, and the errors of an order.
         """
         await self.certificates.wait_until_request_can_be_validated(id)
         id = self.certificates.resolve_id(id)
         signature = ("restore", id.key, caller.id, deletion_id, new_name)
         work = partial(self._authorize_and_restore, id, caller, deletion_id, new_name)
 
-        async def run_job() -> StoredCertificate:
-            return await self.deps.jobs.run_or_join(id.key, signature, work)
-
         if new_name in {"", id.name}:
-            return await run_job()
+            return await self.deps.jobs.run_or_join(id.key, signature, work)
         new_id = CertificateId(id.owner, name=new_name)
         check_certificate_name(new_name)
         check_new_certificate_id(new_id)
         await self.certificates.wait_until_request_can_be_validated(new_id)
-        # A second job keeps orders away from the new ID.
-        return await self.deps.jobs.run_or_join(new_id.key, signature, lambda _: run_job())
+
+        async def restore_under_new_name(new_id_job: Job[StoredCertificate]) -> StoredCertificate:
+            return await self.deps.jobs.run_or_join(id.key, signature, lambda _: work(new_id_job))
+
+        # A second job keeps other orders away from the new ID.
+        return await self.deps.jobs.run_or_join(new_id.key, signature, restore_under_new_name)
 
     async def find_selected(self, id: CertificateId, caller: Token, *, deletion_id: str, new_name: str) -> Certificate:
         """Return the deleted certificate that `restore` would select. Raises CertificateNotFound, CertificateExists."""
@@ -104,7 +112,7 @@ class RestorationService:
         return archived.stored.certificate
 
     async def _authorize_and_restore(
-        self, id: CertificateId, caller: Token, deletion_id: str, new_name: str, _job: Job[StoredCertificate]
+        self, id: CertificateId, caller: Token, deletion_id: str, new_name: str, job: Job[StoredCertificate]
     ) -> StoredCertificate:
         archived = await self._select(id, caller, deletion_id, new_name)
         original = archived.stored.certificate
@@ -113,9 +121,11 @@ class RestorationService:
         restored = replace(original, name=new_name or original.name, uid=uid)
         is_renamed = restored.key != original.key
         check_token_may_modify(caller, original)
-        if self.deps.state.serials.look_up(original).is_revoked:
+        is_revoked = self.deps.state.serials.look_up(original).is_revoked
+        if not is_revoked:
+            self._check_version(archived.stored)
+        elif not can_reissue_after_revocation(archived.stored, self.deps.issuers):
             raise InputRejected("the certificate was revoked, so it can't be restored: request a new certificate")
-        self._check_version(archived.stored)
         self.restore_reviews.reject_held_names(None, original, original)
         if is_renamed:
             self._check_new_name(caller, original, restored)
@@ -127,6 +137,8 @@ class RestorationService:
                 advice=f"another certificate has the ID {shorten_id(restored.key)}. Restore the deleted certificate "
                 "under a new name",
             )
+        if is_revoked:
+            return await self._issue_new_version(archived, restored, caller, job)
         if stored is None:
             async with sending_approval_requests():
                 self.authorization.authorize_certificate(caller, restored, request_approval=True)
@@ -143,6 +155,29 @@ class RestorationService:
                 self.store.publish(stored)
                 await self._remove_from_archive(archived, stored.certificate)
         return stored
+
+    async def _issue_new_version(
+        self, archived: ArchivedCertificate, restored: Certificate, caller: Token, job: Job[StoredCertificate]
+    ) -> StoredCertificate:
+        """Order a revoked certificate again, with its settings and its UID. The rules of a new request apply."""
+        if not Scope.CREATE.is_granted_by(caller.scope):
+            raise MissingScope(Scope.CREATE)
+        if self.store.exists(restored.id):  # its deletion is unfinished
+            raise CertificateExists(restored.key)
+        if await self._has_successor(restored):
+            await self.archive.discard(archived.stored.certificate)
+            raise CertificateNotFound(restored.key, advice="the certificate was already restored under another ID")
+        requested = changes.build_reissue_request(restored)
+        self.certificates.validate_csr_key(requested.csr, requested.key)
+        async with sending_approval_requests():
+            self.authorization.authorize_certificate(caller, requested, request_approval=True)
+        stored = await self.certificates.build_order_work(caller, requested).run(job)
+        await self._remove_from_archive(archived, stored.certificate)
+        return stored
+
+    async def _has_successor(self, restored: Certificate) -> bool:
+        """Return True if an interrupted restore has issued the new version. Two certificates must not share a UID."""
+        return bool(restored.uid and await self.deps.state.uid_index.get_all(restored.uid))
 
     def _choose_uid(self, archived: ArchivedCertificate, *, is_at_former_path: bool) -> str:
         """Return the UID of a restored certificate. The UID that an ID implies belongs to the ID's last holder."""

@@ -15,6 +15,7 @@ from acme_manager.server.services.certificates.abandoned_attempts import Abandon
 from acme_manager.server.services.certificates.actions import CertificateService, ManualOrderBuilder
 from acme_manager.server.services.certificates.choices import RequestChoiceService
 from acme_manager.server.services.certificates.cleanup import CleanupScanner, StorageCleanup, cleanup_rules_from_flags
+from acme_manager.server.services.certificates.deleted_clients import DeletedClientCertificates
 from acme_manager.server.services.certificates.deleted_counts import DeletedCertificateCounter
 from acme_manager.server.services.certificates.deleted_list import DeletedCertificateList
 from acme_manager.server.services.certificates.deletion import PENDING_DELETIONS, PENDING_REVOCATIONS, DeletionService
@@ -51,6 +52,7 @@ class CertificateServices:
     deletion: DeletionService
     restoration: RestorationService
     deleted: DeletedCertificateList
+    deleted_clients: DeletedClientCertificates
     request_choices: RequestChoiceService
     leaked_keys: LeakedKeyTracker
     leaked_versions: LeakedVersionFinder
@@ -76,7 +78,9 @@ def build_certificate_services(  # noqa: PLR0913 one parameter for each dependen
 ) -> CertificateServices:
     """Create the certificate services on top of the order and revocation services."""
     leader_tasks = deps.tasks.on_leader
-    deleted = DeletedCertificateList(deps=deps, archive=revocation.archive, copies=revocation.unrevoked, audit=audit)
+    deleted = DeletedCertificateList(
+        deps=deps, archive=revocation.archive, copies=revocation.unrevoked, audit=audit, versions=revocation.versions
+    )
     deps.references.add_storage_lookup(Relation.DELETED_CERTIFICATE_OF_TEAM, deleted.list_possibly_restorable)
     deleted_counter = DeletedCertificateCounter(deps.state, deleted)
     leader_tasks.add_periodic_worker(_DELETED_COUNT_INTERVAL_SECONDS, "deleted certificates", deleted_counter.run_once)
@@ -150,6 +154,7 @@ def build_certificate_services(  # noqa: PLR0913 one parameter for each dependen
             restore_reviews=restore_reviews,
         ),
         deleted=deleted,
+        deleted_clients=_build_deleted_client_certificates(deps, deleted, revocation),
         request_choices=RequestChoiceService(
             deps=deps, authorization=authorization, owners=owners, budgets=limits.budgets, dns=deps.solvers
         ),
@@ -159,6 +164,18 @@ def build_certificate_services(  # noqa: PLR0913 one parameter for each dependen
         pending_moves=pending_moves,
         shared_names=shared_names,
     )
+
+
+def _build_deleted_client_certificates(
+    deps: NodeDeps, deleted: DeletedCertificateList, revocation: RevocationServices
+) -> DeletedClientCertificates:
+    clients = DeletedClientCertificates(deps, deleted, revocation.unrevoked)
+    leader_tasks = deps.tasks.on_leader
+    worker = leader_tasks.make_periodic_loop(
+        _TASK_INTERVAL_SECONDS, "deleted client certificates", clients.run_once, clients.wakeup
+    )
+    leader_tasks.add_loops(wrap_loop_in_context(clients.leadership_term, worker))
+    return clients
 
 
 def _build_leaked_key_tracker(deps: NodeDeps, orders: OrderServices, revoked: RevokedSerials) -> LeakedKeyTracker:

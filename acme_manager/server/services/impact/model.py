@@ -88,6 +88,7 @@ class Impact(msgspec.Struct, frozen=True, kw_only=True):
 
     - `exists`: false if the server has no such object, or the caller may not see it.
     - `serial`: of a certificate, the serial number of its current version.
+    - `revokes`: true if a deletion revokes the certificate, as a private CA's client certificate.
     - `in_use`: true if the server knows a dependent.
     - `usage_unknown`: true if there may be other dependents, because records of use are lost or unreadable.
     - `dependents`: the first 100 of `dependent_count`, the earliest outage first.
@@ -101,6 +102,7 @@ class Impact(msgspec.Struct, frozen=True, kw_only=True):
     id: str
     exists: bool = True
     serial: str = ""
+    revokes: bool = False
     in_use: bool
     usage_unknown: bool = False
     summary: str

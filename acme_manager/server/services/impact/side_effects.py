@@ -81,7 +81,7 @@ class SideEffectFinder:
             archived = await self.archive.read(entry)
             if archived is None or archived.is_version_of(current) or not access.covers(archived.stored.certificate):
                 continue
-            if archived.expires_at is not None and archived.expires_at > self.deps.clock.now():
+            if archived.is_valid(self.deps.clock.now()):
                 descriptions[current.key].append(f"{shorten_id(current.key)} (deletion ID {entry.deletion_id})")
         for renamed, deleted in await self.unrevoked.find_predecessors_from_former_ids(selected):
             if access.covers(deleted):

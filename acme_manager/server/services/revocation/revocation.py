@@ -32,10 +32,12 @@ from acme_manager.domain.certificates.keys import extract_leaf_public_key
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.domain.request_bodies import RevocationReason
+from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.server.services.activity.attempts import IssuanceStepPublisher
 from acme_manager.server.services.audit.certificates import CertificateAudit
 from acme_manager.server.services.certificate_store.archive import (
     CertificateArchive,
+    can_reissue_after_revocation,
     compute_deletion_id,
 )
 from acme_manager.server.services.certificate_store.predecessors import PathHistory
@@ -114,7 +116,10 @@ class Revoker:
                 await self.store_key_status(stored, leaked=leaked)
             await self.store_revoked_serial(stored)
         with suppress(StorageDenied):  # restoring also checks the revoked serial numbers
-            await self.archive.discard(stored.certificate)
+            if can_reissue_after_revocation(stored, self.deps.issuers):
+                await self.archive.mark_revoked(stored.certificate, to_unix_milliseconds(self.deps.clock.now()))
+            else:
+                await self.archive.discard(stored.certificate)
         self.progress.publish_step(stored.certificate.id, IssuanceStep.REVOKED)
         return was_valid
 

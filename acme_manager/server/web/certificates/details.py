@@ -474,6 +474,7 @@ class RestorableCertificate(msgspec.Struct, frozen=True, kw_only=True):
 
     certificate: Certificate | None
     deletion_id: str
+    is_revoked: bool
     may_restore: bool
     by: str
     at: datetime | None
@@ -493,6 +494,7 @@ async def find_restorable_certificate(viewer: Viewer, certificate_id: Certificat
         return RestorableCertificate(
             certificate=entries[0].certificate,
             deletion_id=entries[0].deletion_id,
+            is_revoked=bool(entries[0].revoked),
             may_restore=may_restore_certificate(viewer, certificate_id.owner, entries[0].certificate),
             by=(deletion.purpose or deletion.actor.removeprefix("oidc ")) if deletion else "",
             at=parse_timestamp(deletion.at) if deletion else None,

@@ -306,9 +306,7 @@ async def submit_delete_certificate(viewer: Viewer, form: Form) -> Response:
 
 
 async def _confirm_and_delete_certificate(viewer: Viewer, form: Form, *, revoking: bool) -> Response:
-    current_request().audit_action = "certificate.revoke" if revoking else "certificate.delete"
-    if revoking:
-        current_request().set_audit_detail(WITH_DELETION_DETAIL)
+    _set_removal_audit_action(revoking=revoking)
     certificate = await get_authorized_certificate(viewer, form, Scope.DELETE)
     check_no_concurrent_edit(form, _build_removal_baseline_form(certificate))
     reason = parse_revocation_reason(form["reason"]) if revoking else None
@@ -318,8 +316,12 @@ async def _confirm_and_delete_certificate(viewer: Viewer, form: Form, *, revokin
     accepted_names = {format_certificate_title(certificate), (certificate.name or certificate.domain).strip()}
     if needs_confirmation and form["confirm"] not in accepted_names:
         raise InvalidRequest(f"type '{format_certificate_title(certificate)}' to confirm", "confirm")
+    deletion = current_services().certificates.deletion
+    if not revoking and not form.is_checked("no_revoke") and await deletion.revokes_by_default(certificate):
+        revoking = True
+        _set_removal_audit_action(revoking=True)
     await _revoke_host_tokens(viewer, form, certificate)
-    await current_services().certificates.deletion.delete(
+    await deletion.delete(
         certificate.id,
         revoke=revoking,
         reason=reason,
@@ -331,6 +333,12 @@ async def _confirm_and_delete_certificate(viewer: Viewer, form: Form, *, revokin
     )
     flash = "deleting" if revoking else f"deleted {compute_deletion_id(certificate)} {certificate.key}"
     return redirect_to("certificates", flash=flash)
+
+
+def _set_removal_audit_action(*, revoking: bool) -> None:
+    current_request().audit_action = "certificate.revoke" if revoking else "certificate.delete"
+    if revoking:
+        current_request().set_audit_detail(WITH_DELETION_DETAIL)
 
 
 async def _revoke_host_tokens(viewer: Viewer, form: Form, certificate: Certificate) -> None:
@@ -359,7 +367,8 @@ async def _render_certificate_removal_form(
     certificate = await get_authorized_certificate(viewer, form, Scope.DELETE)
     deployments = await current_services().hosts.catalogue.query_deployments(certificate.id, limit=_MAX_LISTED_HOSTS)
     tokens = _group_tokens_by_host(deployments)
-    action = ImpactAction.REVOKE if revoking else ImpactAction.DELETE
+    revokes_by_default = not revoking and await current_services().certificates.deletion.revokes_by_default(certificate)
+    action = ImpactAction.REVOKE if revoking or revokes_by_default else ImpactAction.DELETE
     return await render_certificate_form(
         "certificates/remove.html",
         viewer,
@@ -368,6 +377,7 @@ async def _render_certificate_removal_form(
         form=rebase_form(form, _build_removal_baseline_form(certificate), error),
         certificate=certificate,
         is_revoking=revoking,
+        revokes_by_default=revokes_by_default,
         is_from_private_ca=current_services().issuers.is_private_ca(certificate.actual_issuer),
         impact=await current_services().impact.analyze_certificate(certificate, action, viewer.read_access),
         host_tokens=tokens if viewer.can_manage_tokens(certificate.owner) else {},

@@ -146,6 +146,27 @@ async def test_delete_accepts_several_names_and_revokes_if_configured(
     assert f"still lists {NAME}: remove the entry" in output
 
 
+@pytest.mark.parametrize(("settings", "call"), [({}, "revoke"), ({"revoke_on_delete": False}, "delete")])
+async def test_delete_revokes_a_client_certificate_unless_declined(
+    host: Host, capsys: pytest.CaptureFixture[str], settings: dict[str, bool], call: str
+) -> None:
+    host.server.issues_client_certificates = True
+    host.configure(WWW, OTHER, **settings)
+    await host.run()
+    assert await host.delete(NAME) == OK
+    assert host.server.calls[2:] == [call]
+    assert ("revoked and deleted" in capsys.readouterr().out) is (call == "revoke")
+
+
+async def test_run_does_not_revoke_a_client_certificate_that_it_cleans_up(host: Host) -> None:
+    host.server.issues_client_certificates = True
+    host.configure(WWW, OTHER)
+    await host.run()
+    host.configure(WWW)
+    await host.run()
+    assert host.server.calls[2:] == ["delete"]
+
+
 async def test_json_output_is_one_document_separate_from_messages(
     host: Host, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -51,6 +51,7 @@ FILES_THAT_CAUSE_ALERTS = (
 )
 TESTED_ELSEWHERE = {
     "unit/admin_cli/commands/hosts/test_key_replacement_outage.py": ["host access revoked"],
+    "unit/server/api/certificates/test_client_certificate_deletion.py": ["deleted client certificates"],
     "unit/domain/alerts/test_writing_rules.py": [
         "held for client",
         "import to revoke",

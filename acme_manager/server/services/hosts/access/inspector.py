@@ -164,7 +164,7 @@ class HostAccessInspector:
         for current in filter(None, map(self.deps.state.certificates.get, sorted(keys))):
             for archived in await self.archive.find(current.id):
                 deleted = archived.stored.certificate
-                is_valid = archived.expires_at is not None and archived.expires_at > self.deps.clock.now()
+                is_valid = archived.is_valid(self.deps.clock.now())
                 is_held = serials & archived.serials or any(access.covers(deleted) for access in bindings)
                 if is_valid and is_held and not (deleted.imported or archived.is_version_of(current)):
                     held.append(

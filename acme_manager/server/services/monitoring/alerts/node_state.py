@@ -15,6 +15,7 @@ from acme_manager.domain.alerts.visibility import OwnerFilter, Reader, Subject, 
 from acme_manager.server.services.activity.attempts import IssuanceAttemptLog
 from acme_manager.server.services.activity.fetches import CertificateFetchLog
 from acme_manager.server.services.certificate_store.shared_names import SharedNameMonitor
+from acme_manager.server.services.certificates.deleted_clients import DeletedClientCertificates
 from acme_manager.server.services.deployments.downloads import DownloadedCopies
 from acme_manager.server.services.features.approvals.workflow import Approvals
 from acme_manager.server.services.features.bulk_operations.directives import BulkDirectives
@@ -52,6 +53,7 @@ class ProblemSources:
     catalogue: CertificateCatalogue
     hosts: HostCatalogue
     shared_names: SharedNameMonitor
+    deleted_clients: DeletedClientCertificates
     tlsa: TlsaMonitor
     renewal_tests: RenewalTestResults
     failed_renewal_tests: FailedRenewalTests

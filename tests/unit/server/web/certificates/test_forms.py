@@ -15,7 +15,7 @@ from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCert
 from acme_manager.domain.request_bodies import RevocationReason
 from tests.unit.server.api.harness import open_api
 from tests.unit.server.api.socket_server import Follower
-from tests.unit.server.services.certificates.helpers import csr_for
+from tests.unit.server.services.certificates.helpers import csr_for, use_as_private_client_ca
 from tests.unit.server.services.harness import ALICE, certificate_params
 from tests.unit.server.web.browser import Browser, administrator, owner
 from tests.unit.server.web.certificates.sample_certificate import (
@@ -193,6 +193,21 @@ async def test_deletion_needs_the_typed_name_only_if_it_also_revokes() -> None:
             assert api.services.certificates.actions.list(ALL_CERTIFICATES) == []
             (version,) = await api.services.certificates.actions.list_versions(EXAMPLE)
             assert (version.deleted, version.destroyed) == (not revoked, bool(revoked))
+
+
+@pytest.mark.parametrize("declines", [False, True])
+async def test_deletion_revokes_a_client_certificate_unless_declined(declines: bool) -> None:
+    async with open_api() as api:
+        use_as_private_client_ca(api.harness)
+        stored = await api.harness.certificates.request(ALICE, certificate_params())
+        admin = await administrator(api)
+        form = await form_on(admin, "certificate-delete")
+        await admin.submit(form, **({"no_revoke": "on"} if declines else {}))
+        await api.settle()
+        assert api.services.certificates.actions.list(ALL_CERTIFICATES) == []
+        assert api.harness.ca.has_revoked(stored.cert) is not declines
+        expected = "Still grants access" if declines else "As a new version"
+        assert expected in (await admin.get("certificates-deleted")).text
 
 
 @pytest.mark.exhaustive

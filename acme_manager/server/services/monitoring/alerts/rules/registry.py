@@ -20,6 +20,7 @@ from acme_manager.server.services.monitoring.alerts.rules.approval_alerts import
 from acme_manager.server.services.monitoring.alerts.rules.backups import find_backup_problems
 from acme_manager.server.services.monitoring.alerts.rules.blocked_fallbacks import find_blocked_fallbacks
 from acme_manager.server.services.monitoring.alerts.rules.certificate_alerts import find_certificate_problems
+from acme_manager.server.services.monitoring.alerts.rules.deleted_clients import find_working_deleted_clients
 from acme_manager.server.services.monitoring.alerts.rules.delivery_alerts import find_failed_deliveries
 from acme_manager.server.services.monitoring.alerts.rules.discovery_alerts import find_discovered_certificates
 from acme_manager.server.services.monitoring.alerts.rules.download_alerts import find_outdated_downloads
@@ -80,6 +81,7 @@ RULES: Sequence[Rule] = (
     Rule("backups", _from_context(find_backup_problems)),
     Rule("renewal windows", _from_context(system.find_moved_renewal_windows)),
     Rule("unrequested identities", _from_context(find_unrequested_identities)),
+    Rule("deleted client certificates", _skip_if_unseen(find_working_deleted_clients)),
     Rule("previous CAs", _from_context(system.find_certificates_of_previous_cas)),
     Rule("damaged records", _from_context(system.find_damaged_records)),
     Rule("restores", _skip_if_unseen(lambda state: state.sources.context.restore_reviews.find_problems())),

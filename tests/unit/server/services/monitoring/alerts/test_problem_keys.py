@@ -38,6 +38,7 @@ RELEASED_KEYS = {
     "…\0… at …",
     "config.yml",
     "damaged records",
+    "deleted client certificates",
     "deploying after expiry",
     "failed DNS credentials …",
     "failed deliveries",
