@@ -22,7 +22,12 @@ from cryptography.x509.oid import AuthorityInformationAccessOID, ExtendedKeyUsag
 from acme_manager.common.errors import InvalidRequest
 from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
 from acme_manager.domain.certificates.client_validation import find_longest_path, is_issued_by
-from acme_manager.domain.certificates.keys import describe_public_key, find_x509_extension, read_private_key
+from acme_manager.domain.certificates.keys import (
+    describe_public_key,
+    find_x509_extension,
+    read_private_key,
+    split_chain,
+)
 from acme_manager.domain.dane import build_recommended_tlsa_record
 from acme_manager.domain.discovery.pem_files import EXTENSION_PARSE_ERRORS
 from acme_manager.domain.limits.sizes import truncate_text
@@ -62,6 +67,15 @@ class ChainCertificate(msgspec.Struct, frozen=True, kw_only=True):
     issuer_urls: tuple[str, ...]  # where to download the issuer's certificate
     timestamps: int
     unlogged: bool
+
+
+def list_crl_urls(certificate_pem: str) -> tuple[str, ...]:
+    """Return the URLs from which a leaf's CRL can be downloaded; none if the leaf can't be read."""
+    try:
+        leaf = describe_chain(split_chain(certificate_pem)[0])[0]
+    except ValueError:
+        return ()
+    return tuple(url for url in leaf.crl_urls if url.lower().startswith("http"))
 
 
 def describe_chain(pem: str) -> Sequence[ChainCertificate]:

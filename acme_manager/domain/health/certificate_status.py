@@ -29,6 +29,7 @@ from acme_manager.domain.health.status_labels import (
     NOT_DEPLOYED_LABEL,
     NOT_VERIFIED_LABEL,
     OUTDATED_ON_HOST_LABEL,
+    REVOCATION_UNKNOWN_LABEL,
     REVOKED_ON_HOST_LABEL,
 )
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus
@@ -88,11 +89,16 @@ class DeploymentSummary(msgspec.Struct, frozen=True, gc=False):
 
 
 def evaluate_certificate_status(
-    condition: CertificateCondition, inputs: ConditionInputs, now: datetime
+    condition: CertificateCondition, inputs: ConditionInputs, now: datetime, revocation_gap: str = ""
 ) -> CertificateStatus:
-    """Return a certificate's own status. `condition` is the result of `evaluate_condition` for these inputs."""
+    """Return a certificate's own status. `condition` is the result of `evaluate_condition` for these inputs.
+
+    `revocation_gap` says why a revocation by the CA would go unnoticed.
+    """
     if condition.code in HOST_CONDITION_CODES:  # which can hide a less urgent problem of the certificate
         condition = evaluate_condition(replace(inputs, hosts={}, predecessor_end=None, never_delivered=()), now)
+    if condition.code in _VALID_CODES and revocation_gap:
+        return CertificateStatus(Severity.QUIET, REVOCATION_UNKNOWN_LABEL, revocation_gap)
     if condition.code in _VALID_CODES:
         return CertificateStatus(Severity.GOOD, "Valid")
     return CertificateStatus(condition.severity, get_condition_label(condition.code), condition.sentence)

@@ -31,3 +31,4 @@ HOST_USE_LABELS: Mapping[HostDeploymentStatus, str] = {
     HostDeploymentStatus.CURRENT: DEPLOYED_LABEL,
 }
 """The label of a certificate's state on one host. It matches the certificate's label if all hosts agree."""
+REVOCATION_UNKNOWN_LABEL = "Revocation unknown"

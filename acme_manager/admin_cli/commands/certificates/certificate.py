@@ -96,7 +96,7 @@ def _format_deployment_deadline(deployment: JsonObject) -> str:
 
 
 def _describe_version(version: JsonObject) -> str:
-    problem = version.get("unrevoked") or version.get("error")
+    problem = version.get("unrevoked") or version.get("error") or version.get("revocation_unknown")
     if problem:
         return str(problem)
     if version.get("revoked"):
@@ -124,7 +124,7 @@ _VERSION_COLUMNS: Columns = {
     "Version": lambda version: version["version"] or "earlier",
     "Serial": "serial",
     "Created": lambda version: format_time(version["created"]),
-    "Valid": lambda version: version.get("valid", False),
+    "Valid": lambda version: "unknown" if version.get("revocation_unknown") else version.get("valid", False),
     "Note": _describe_version,
 }
 

@@ -125,6 +125,7 @@ def show_entry(session: Session, entry_id: str) -> None:
             ("Weaknesses", entry["weaknesses"]),
             ("Issued", format_time_with_distance(entry["not_before"])),
             ("Expires", format_time_with_distance(entry["not_after"])),
+            ("Revocation", "not checked"),
         ]
     )
     print_section("Locations", entry["locations"], _LOCATION_COLUMNS)

@@ -396,6 +396,7 @@ def _print_endpoint(endpoint: JsonObject) -> None:
             ("Must serve", format_id(endpoint["certificate"] or "")),
             ("Untrusted", "accepted" if endpoint["allow_untrusted"] else ""),
             ("Confirmed", ", ".join(endpoint.get("confirmed_addresses", ()))),
+            ("Revocation", "checked only for managed certificates"),
             ("Last check", format_time_with_distance(endpoint["checked_at"])),
             ("Next check", format_time_with_distance(endpoint["next_check_at"])),
         ]

@@ -20,6 +20,7 @@ from acme_manager.domain.certificates.titles import (
     format_certificate_subtitle,
     format_certificate_title,
 )
+from acme_manager.domain.health.status_labels import REVOCATION_UNKNOWN_LABEL
 from acme_manager.domain.hosts.host_report import InstalledCertificate
 from acme_manager.domain.times import parse_timestamp
 from acme_manager.server.actions.access.permissions import Viewer
@@ -64,7 +65,7 @@ async def build_version_hit(viewer: Viewer, match: VersionMatch) -> SearchHit:
     hit = replace(
         await _build_record_hit(viewer, match.record, match.serial),
         expires_at=format_optional_time(match.expires_at),
-        status=_get_validity_badge(match.expires_at, is_revoked=match.is_revoked),
+        status=_get_validity_badge(match.record, match.expires_at, is_revoked=match.is_revoked),
     )
     return _link_to_deleted_list(hit) if match.is_deleted else replace(hit, link=hit.history_link)
 
@@ -76,7 +77,7 @@ async def build_deleted_hit(viewer: Viewer, deleted: DeletedCertificate) -> Sear
     hit = replace(
         await _build_record_hit(viewer, record, record.serial, record.fingerprint),
         expires_at=format_optional_time(record.expires),
-        status=_get_validity_badge(parse_timestamp(record.expires), is_revoked=bool(deleted.revoked)),
+        status=_get_validity_badge(record, parse_timestamp(record.expires), is_revoked=bool(deleted.revoked)),
     )
     return _link_to_deleted_list(hit)
 
@@ -89,7 +90,7 @@ async def build_revoked_hit(viewer: Viewer, revocation: AuditRecord) -> SearchHi
         _link_to_deleted_list(await _build_record_hit(viewer, record, revocation.serial)),
         link=build_page_url("audit", q=revocation.serial),
         detail=f"Revoked at {format_optional_time(revocation.at)} by {format_audit_actor(revocation)}",
-        status=_get_validity_badge(None, is_revoked=True),
+        status=_get_validity_badge(record, None, is_revoked=True),
     )
 
 
@@ -165,9 +166,15 @@ def _link_to_deleted_list(hit: SearchHit) -> SearchHit:
     )
 
 
-def _get_validity_badge(expires_at: datetime | None, *, is_revoked: bool) -> tuple[Severity, str] | None:
+def _get_validity_badge(
+    record: Certificate, expires_at: datetime | None, *, is_revoked: bool
+) -> tuple[Severity, str] | None:
     if is_revoked:
         return Severity.BAD, "Revoked"
     if expires_at is None:
         return None
-    return Severity.QUIET, "Still valid" if expires_at > current_services().clock.now() else "Expired"
+    services = current_services()
+    if expires_at <= services.clock.now():
+        return Severity.QUIET, "Expired"
+    is_unknown = services.renewal.crls.gaps.explain_for_record(record)
+    return Severity.QUIET, REVOCATION_UNKNOWN_LABEL if is_unknown else "Still valid"

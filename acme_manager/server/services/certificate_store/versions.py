@@ -269,6 +269,7 @@ class CertificateVersion(msgspec.Struct, frozen=True, kw_only=True):
     - `key`: the key type, such as `ECDSA-256`.
     - `valid`: true until the version expires or this server revokes it.
     - `revoked`: true if this server is known to have revoked the version. That may be unknown for a destroyed version.
+    - `revocation_unknown`: for a `valid` version, why the server would not notice a revocation by the CA.
     - `unrevoked`: why a requested revocation has not succeeded yet. The server keeps retrying.
     """
 
@@ -286,6 +287,7 @@ class CertificateVersion(msgspec.Struct, frozen=True, kw_only=True):
     not_after: datetime | None = None
     error: str = ""
     unrevoked: str = ""
+    revocation_unknown: str = ""
 
 
 def with_certificate_details(

@@ -25,7 +25,12 @@ from acme_manager.domain.certificates.wildcards import get_covering_wildcard
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.health.condition import attempt_from_json
 from acme_manager.domain.versions.check import list_version_warnings
-from acme_manager.server.services.certificate_store.versions import CertificateVersion, distinct_valid_versions
+from acme_manager.server.services.certificate_store.revocation_gaps import RevocationGaps
+from acme_manager.server.services.certificate_store.versions import (
+    CertificateVersion,
+    LoadedVersion,
+    distinct_valid_versions,
+)
 from acme_manager.server.services.orders.wiring import OrderServices
 from acme_manager.server.services.revocation.wiring import RevocationServices
 from acme_manager.server.services.runtime.dependencies import NodeDeps
@@ -210,7 +215,7 @@ class CertificateReader:
             )
             if not info.serial and info.version in revoked_by_number
             else info
-            for info in (version.info for version in read_versions)
+            for info in map(self._add_revocation_gap, read_versions)
         ]
         listed_serials = {version.serial for version in versions}
         versions += [other.info for other in others if other.info.revoked and other.info.serial not in listed_serials]
@@ -225,6 +230,11 @@ class CertificateReader:
             for version in versions
         ]
         return [version for index, version in enumerate(versions) if index < _RECENT_VERSION_COUNT or version.valid]
+
+    def _add_revocation_gap(self, version: LoadedVersion) -> CertificateVersion:
+        if not version.info.valid or version.stored is None:
+            return version.info
+        return replace(version.info, revocation_unknown=RevocationGaps(self._deps).explain_for_version(version.stored))
 
     async def list_versions_of_many(self, ids: Collection[CertificateId]) -> Sequence[Sequence[CertificateVersion]]:
         """Return the versions of each certificate; none for a missing one. Raises the errors of `list_versions`."""

@@ -13,7 +13,7 @@ from cryptography import x509
 from acme_manager.common.storage.keys import build_certificate_path
 from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate, stored_certificate_from_json
-from acme_manager.domain.certificates.chain import describe_chain
+from acme_manager.domain.certificates.chain import list_crl_urls
 from acme_manager.domain.certificates.issued import IssuedCertificate, parse_stored_previous_certificates
 from acme_manager.domain.certificates.keys import compute_ari_certificate_id, encode_public_key_info, split_chain
 from acme_manager.server.services.runtime.dependencies import NodeDeps
@@ -107,7 +107,6 @@ class CrlSourceIndex:
         try:
             leaf, *chain = x509.load_pem_x509_certificates(f"{stored.cert}\n{stored.ca_issuer}".encode())
             leaf_pem, _ = split_chain(stored.cert)
-            urls = tuple(url for url in describe_chain(leaf_pem)[0].crl_urls if url.lower().startswith("http"))
             authority = (issuer, leaf.issuer.public_bytes(), compute_ari_certificate_id(leaf_pem).partition(".")[0])
         except ValueError:  # edited manually
             return None
@@ -116,7 +115,7 @@ class CrlSourceIndex:
             self._ca_keys[authority] = encode_public_key_info(signer)
         if authority not in self._ca_keys:
             return None
-        source = CrlSource(issuer, urls, self._ca_keys[authority])
+        source = CrlSource(issuer, list_crl_urls(leaf_pem), self._ca_keys[authority])
         return CrlLookup(
             certificate_key=key,
             fingerprint=stored.certificate.fingerprint,

@@ -24,7 +24,7 @@ from msgspec.structs import replace
 from prometheus_client import CollectorRegistry, Counter
 
 from acme_manager.common.config.model import VAULT_PKI, IssuerConfig
-from acme_manager.common.errors import AcmeManagerError
+from acme_manager.common.errors import AcmeManagerError, Unavailable
 from acme_manager.common.observability.metrics import METRIC_PREFIX, initialize_counter_labels
 from acme_manager.common.util.concurrency import (
     CooperativeIterator,
@@ -42,6 +42,7 @@ from acme_manager.domain.renewal.plan import (
 )
 from acme_manager.server.issuance.crl import CrlRevocation, fetch_crl, find_revoked_serials
 from acme_manager.server.services.certificate_store.revocation_facts import RevocationNotStored
+from acme_manager.server.services.certificate_store.revocation_gaps import RevocationGap, RevocationGaps
 from acme_manager.server.services.certificate_store.versions import RevokedSerials
 from acme_manager.server.services.collections.batch import WriteBatch, write_batch
 from acme_manager.server.services.renewal.crl_sources import CrlLookup, CrlSource, CrlSourceIndex, find_version
@@ -114,6 +115,13 @@ class CrlRevocationChecker:
     # The keys of certificates whose next version may have been ordered for a key that has turned out to be compromised.
     _with_leaked_key: set[str] = attrs.field(factory=set, init=False)
     _wakeup: WakeupEvent = attrs.field(factory=WakeupEvent, init=False)
+    gaps: RevocationGaps = attrs.field(
+        default=attrs.Factory(lambda self: RevocationGaps(self.deps), takes_self=True), init=False
+    )
+    _issuers_with_unreadable_crl: set[str] = attrs.field(factory=set, init=False)  # since the daily check began
+    # One certificate of each issuer shows before the daily check whether the CA names a CRL.
+    _sampled_issuers: set[str] = attrs.field(factory=set, init=False)
+    _unread_samples: set[str] = attrs.field(factory=set, init=False)  # certificate keys
 
     @staticmethod
     def create_result_counter(registry: CollectorRegistry) -> Counter:
@@ -125,7 +133,11 @@ class CrlRevocationChecker:
         """Check the CRLs at intervals. Never returns."""
         initialize_counter_labels(self.result_counter, self.deps.issuers.names(), _RESULTS)
         self._holds.clear()
-        with self.deps.state.renewals.watch_changes(self._suspect_if_window_passed):
+        self._sampled_issuers.clear()
+        with (
+            self.deps.state.renewals.watch_changes(self._suspect_if_window_passed),
+            self.deps.state.certificates.watch_changes(self._sample_if_first_of_issuer),
+        ):
             async with run_in_background(self._check_suspects_forever):
                 await trio.sleep(_INITIAL_CRL_CHECK_DELAY_SECONDS)
                 await self.deps.tasks.on_leader.make_periodic_loop(
@@ -135,8 +147,15 @@ class CrlRevocationChecker:
     async def run_once(self) -> WorkerStats:
         """Check all certificates. Raises StorageUnavailable, StorageDenied."""
         await self._index.remove_deleted_certificates()
-        records = self.deps.state.certificates.iter_records_cooperatively()
-        return await self.check_certificates([certificate async for certificate in records])
+        records = [certificate async for certificate in self.deps.state.certificates.iter_records_cooperatively()]
+        self._issuers_with_unreadable_crl.clear()
+        counts = await self.check_certificates(records)
+        without_crl = {
+            record.actual_issuer async for record in CooperativeIterator(records) if await self._names_no_crl(record)
+        }
+        self.gaps.replace(RevocationGap.NO_CRL, without_crl)
+        self.gaps.replace(RevocationGap.UNREADABLE_CRL, self._issuers_with_unreadable_crl)
+        return counts
 
     async def check_certificates(self, records: Sequence[Certificate]) -> WorkerStats:
         """Fetch each CRL once, and look up its certificates. Raises StorageUnavailable, StorageDenied."""
@@ -164,6 +183,32 @@ class CrlRevocationChecker:
             self._suspect_if_window_passed(key)  # a new leader may not have reached this certificate yet
         hold = self._holds.get(key)
         return hold is not None and trio.current_time() < hold.until
+
+    async def _names_no_crl(self, certificate: Certificate) -> bool:
+        """Return True if the CRL of a public CA's current version is unknown."""
+        is_exempt = certificate.imported or self.deps.issuers.is_private_ca(certificate.actual_issuer)
+        if is_exempt or not self.may_be_revoked(certificate):
+            return False
+        lookups = await self._index.list_lookups(certificate)
+        current = [lookup for lookup in lookups if lookup.fingerprint == certificate.fingerprint]
+        is_unchanged = self.deps.state.certificates.get(certificate.key) is certificate
+        return is_unchanged and not any(lookup.source.urls for lookup in current)
+
+    def _sample_if_first_of_issuer(self, key: str) -> None:
+        certificate = self.deps.state.certificates.get(key)
+        if certificate is None or certificate.actual_issuer in self._sampled_issuers:
+            return
+        if self.may_be_revoked(certificate):
+            self._sampled_issuers.add(certificate.actual_issuer)
+            self._unread_samples.add(key)
+            self._wakeup.notify()
+
+    async def _read_samples(self) -> None:
+        for key in tuple(self._unread_samples):
+            certificate = self.deps.state.certificates.get(key)
+            if certificate is not None and await self._names_no_crl(certificate):
+                self.gaps.add(RevocationGap.NO_CRL, certificate.actual_issuer)
+            self._unread_samples.discard(key)
 
     def _end_hold(self, key: str, fingerprint: str) -> None:
         hold = self._holds.get(key)
@@ -196,6 +241,8 @@ class CrlRevocationChecker:
         """Read the CRL of each version whose renewal window has passed, at once and then at growing intervals."""
         async for key in CooperativeIterator(tuple(self.deps.state.renewals.keys())):
             self._suspect_if_window_passed(key)  # an earlier leader has fetched the window
+        async for key in CooperativeIterator(tuple(self.deps.state.certificates.keys())):
+            self._sample_if_first_of_issuer(key)
         while True:
             try:
                 await map_concurrently(self._watch_crl_of, tuple(self._suspects), max_concurrency=_MAX_CONCURRENT_READS)
@@ -204,6 +251,8 @@ class CrlRevocationChecker:
                 await map_concurrently(
                     self._replace_leaked_key, tuple(self._with_leaked_key), max_concurrency=_MAX_CONCURRENT_READS
                 )
+                with suppress(Unavailable):  # the next pass or the daily check reads the samples
+                    await self._read_samples()
             except Exception as error:  # noqa: BLE001 whatever it was, it must not stop the leader's other tasks
                 _log.warning(
                     "the check for revoked certificates failed, and will be repeated. If this recurs, fix the cause "
@@ -256,6 +305,8 @@ class CrlRevocationChecker:
     async def _check_crl(self, source: CrlSource, lookups: Sequence[CrlLookup]) -> list[str]:
         """Read one CRL, record its revocations of these versions, and return the result for each version."""
         revocations = await self._find_revocations_in_crl(source, {lookup.serial for lookup in lookups})
+        if revocations is None:
+            self._issuers_with_unreadable_crl.add(source.issuer)
         results = []
         async with write_batch(is_best_effort=True) as batch:  # a later check finds a lost revocation again
             async for lookup in CooperativeIterator(lookups):

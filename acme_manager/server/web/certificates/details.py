@@ -227,6 +227,7 @@ def _build_properties_context(viewer: Viewer, entry: CatalogueEntry, stored: Sto
     issuer_url = f"../api/v1/issuers/{quote(record.actual_issuer, safe='')}"
     return {
         "fingerprint": stored.chain[0].fingerprint if stored.chain else record.leaf_sha256,
+        "revocation_gap": stored.versions[0].revocation_unknown if stored.versions else "",
         "additional_properties": [(field.label, getattr(record, field.name)) for field in ADDITIONAL_FIELDS],
         "is_private_ca": services.issuers.is_private_ca(record.next_issuer),
         "root_link": f"{issuer_url}/root.crt" if is_from_private_ca else "",

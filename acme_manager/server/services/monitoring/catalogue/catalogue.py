@@ -50,6 +50,7 @@ from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.text.comma_lists import split_comma_list
 from acme_manager.domain.times import parse_timestamp
 from acme_manager.server.services.activity.attempts import REMOVED, make_unsuccessful_attempts_table
+from acme_manager.server.services.certificate_store.revocation_gaps import RevocationGaps
 from acme_manager.server.services.certificate_store.versions import RevokedSerials
 from acme_manager.server.services.deployments.acme_orders import AcmeOrderActivity
 from acme_manager.server.services.deployments.downloads import DownloadedCopies
@@ -143,6 +144,7 @@ class CatalogueRowCache:
         self._rows = ObservableTable[CatalogueRow]()
         self._dirty_keys = KeyBacklog()
         self._revoked = RevokedSerials(deps)
+        self.revocation_gaps = RevocationGaps(deps)
         self._dirty_serials = KeyBacklog()
         self._refresh_schedule = DelayQueue()  # when conditions change with time
         self._refreshed_at = datetime.min.replace(tzinfo=UTC)
@@ -624,7 +626,9 @@ class CertificateCatalogue:
             certificate=row.certificate,
             condition=condition,
             health=row.health,
-            own_status=evaluate_certificate_status(condition, facts, now),
+            own_status=evaluate_certificate_status(
+                condition, facts, now, self._rows.revocation_gaps.explain_for_record(row.certificate)
+            ),
             deployment=summarize_deployment(facts, now),
             unverified_label=choose_unverified_label(facts, condition),
             plan=facts.plan,

@@ -136,7 +136,7 @@ async def test_replaced_versions_are_listed_and_revoked_after_confirmation() -> 
         assert "Revoke earlier versions" not in (await alice.get(history)).text
         await api.services.certificates.actions.renew(EXAMPLE, "a test")
         versions = (await alice.get(history)).id("versions")
-        assert versions.text.count("Valid") == 2
+        assert versions.text.count("Revocation unknown") == 2
         form = (await alice.get(versions.one("a", class_="danger")["href"])).form("certificate-revoke-earlier")
         assert (await alice.submit(form)).status == 400
         done = await alice.submit(form, typed="example.com")
