@@ -63,7 +63,9 @@ async def after_the_restore(site: MutualTls, clients: list[ClientCertificate], f
         await eventually(needs_new_key)
     with case("its key stays blocked, and its name is on hold until the restore is reviewed"):
         name = {"issuer": CLIENT_ISSUER, "domain": "revoked-after"}
-        stolen_csr = (await site.api.get(f"/api/v1/certificate/{CLIENT_ISSUER}/revoked-after")).json()["csr"]
+        stolen_csr = (await site.api.get(f"/api/v1/certificate/{CLIENT_ISSUER}/revoked-after?revoke=false")).json()[
+            "csr"
+        ]
         with_new_key = {**name, "name": "copy", "csr": csr_for("revoked-after")}
         assert "is on hold" in (await site.api.post("/api/v1/certificate", json=with_new_key)).text
         assert (await site.api.post("/api/v1/certificate/renew", json={**name, "domain": "good"})).is_success
@@ -83,7 +85,7 @@ async def after_the_restore(site: MutualTls, clients: list[ClientCertificate], f
         assert "keyCompromise" in (await site.api.post("/api/v1/certificate", json=with_stolen_key)).text
         (await site.api.post("/api/v1/certificate", json=with_new_key)).raise_for_status()
     with case("the revoked certificate can't be brought back by undoing its deletion"):
-        (await site.api.delete(f"/api/v1/certificate/{CLIENT_ISSUER}/revoked-after")).raise_for_status()
+        (await site.api.delete(f"/api/v1/certificate/{CLIENT_ISSUER}/revoked-after?revoke=false")).raise_for_status()
         assert (await site.api.post("/api/v1/certificate/restore", json=name)).is_client_error
     with case("a certificate that nobody has a record of, and a host without an earlier CRL"):
         request = {"serial": f"{forgotten.leaf.serial_number:x}", "force": True}
@@ -165,7 +167,7 @@ async def test_holds_apply_to_certificates_that_were_renewed_or_deleted_and_prev
         await site.issue("superseded")
         superseded, renewed = ({"issuer": CLIENT_ISSUER, "domain": name} for name in ("superseded", "renewed"))
         (await site.api.post("/api/v1/certificate/renew", json=superseded)).raise_for_status()
-        (await site.api.delete(f"/api/v1/certificate/{CLIENT_ISSUER}/deleted")).raise_for_status()
+        (await site.api.delete(f"/api/v1/certificate/{CLIENT_ISSUER}/deleted?revoke=false")).raise_for_status()
         (await admin.put("/api/v1/team/other", json={})).raise_for_status()
         await back_up(site)
         for name in names:
