@@ -30,6 +30,7 @@ DESTRUCTIVE_NAME = re.compile(
 CERTIFICATE_ID = f"shop/test/{DOMAIN}"
 TESTED_ELSEWHERE = {"apply", "certificate renew", "certificate request", "context delete"}
 TESTED_ELSEWHERE |= {"certificate import", "certificate cancel-csr", "certificate automate"}  # in test_imports.py
+TESTED_ELSEWHERE |= {"certificate revoke-deleted-clients"}  # in test_client_certificate_deletion.py
 TESTED_ELSEWHERE |= {"endpoint confirm"}  # in test_automatic.py
 TESTED_ELSEWHERE |= {"endpoint import"}  # in test_confirmation.py
 TESTED_ELSEWHERE |= {"issuer inherit"}  # in declarative/test_server_settings.py
@@ -198,7 +199,9 @@ def test_no_harmless_name_and_no_negation_leads_to_a_destructive_suggestion():
     commands = dict(list_commands())
     all_names = {name for command in commands.values() for name in list_options(command)}
     all_names.update(word for name in commands for word in name.split())
-    dangerous = re.compile(r"prune|revoke|force|--yes|--all$|--lost|--clear|--end-|in-use$|delete$|offboard|lock-out")
+    dangerous = re.compile(
+        r"prune|(?<!no-)revoke|force|--yes|--all$|--lost|--clear|--end-|in-use$|delete$|offboard|lock-out"
+    )
     dangerous_names = list(filter(dangerous.search, all_names))
     harmless_names = all_names.difference(dangerous_names)
     negations = [f"{prefix}{name.lstrip('-')}" for name in dangerous_names for prefix in ("--no-", "--un", "--skip-")]
