@@ -26,6 +26,7 @@ _STEP_CA_INTERNAL_ERROR = "The server experienced an internal error"
 _FAILED_CAA_RECHECK = re.compile(
     r"rechecking caa: While processing CAA for (?:\*\.)?(\S+): CAA record for \S+ prevents issuance"
 )
+_FAILED_CAA_RECHECK_SUMMARY = re.compile(r'Rechecking CAA for "\S+" and \d+ more identifiers failed')
 
 
 def add_order_advice(error: IssuanceFailed, request: OrderRequest, capabilities: CaCapabilities) -> None:
@@ -69,3 +70,11 @@ def may_be_caused_by_replaces(error: IssuanceFailed | IssuerUnavailable) -> bool
 def list_names_failing_caa_recheck(problem: AcmeProblemDocument) -> frozenset[str]:
     """Return the names, without `*.`, whose reused authorizations the CA has refused because of CAA records."""
     return frozenset(_FAILED_CAA_RECHECK.findall(str(problem)))
+
+
+def is_caa_recheck_failure_of_unknown_names(problem: AcmeProblemDocument) -> bool:
+    """Return True if the CAA recheck of several names has failed, and the CA doesn't list them.
+
+    Boulder lists these names in subproblems, which it drops when it stores the error in the order.
+    """
+    return not problem.subproblems and _FAILED_CAA_RECHECK_SUMMARY.search(problem.detail) is not None

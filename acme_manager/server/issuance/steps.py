@@ -71,6 +71,7 @@ from acme_manager.server.issuance.jws import CaAccount
 from acme_manager.server.issuance.refusals import (
     add_order_advice,
     find_lifetime_rejection,
+    is_caa_recheck_failure_of_unknown_names,
     list_names_failing_caa_recheck,
     may_be_caused_by_replaces,
 )
@@ -445,10 +446,13 @@ class AcmeOrderSteps(msgspec.Struct, frozen=True, kw_only=True):
         The CA checks CAA against the method of the earlier validation, and would reuse that validation for weeks.
         """
         names = list_names_failing_caa_recheck(problem)
-        if not names:
+        if names:
+            authorizations = await map_concurrently(self._fetch_authorization, order.authorizations)
+            urls = [authorization.url for authorization in authorizations if authorization.name in names]
+        elif is_caa_recheck_failure_of_unknown_names(problem):
+            urls = list(order.authorizations)
+        else:
             return
-        authorizations = await map_concurrently(self._fetch_authorization, order.authorizations)
-        urls = [authorization.url for authorization in authorizations if authorization.name in names]
         await map_concurrently(self.deactivate_authorization, urls)
         raise OrderLost(f"issuer '{self.config.name}': {format_problem(problem)}", problem)
 

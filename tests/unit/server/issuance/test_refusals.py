@@ -75,6 +75,14 @@ async def test_reused_authorization_that_caa_forbids_is_validated_again(autojump
     assert (ca.given_up, len(ca.placed)) == (["1"], 2)
 
 
+async def test_all_authorizations_are_validated_again_if_the_order_does_not_list_the_forbidden_names(autojump_clock):
+    detail = f'Rechecking CAA for "{NAME}" and 1 more identifiers failed. Refer to sub-problems for more information'
+    ca = make_rechecking_ca(f"Error finalizing order :: {detail}", asynchronous=True)
+    async with open_test_issuer(ca) as issuer:
+        assert (await issue(issuer, make_request("other.example.org"))).chain
+    assert (ca.given_up, len(ca.placed)) == (["1"], 2)
+
+
 @pytest.mark.parametrize(
     "detail",
     [
