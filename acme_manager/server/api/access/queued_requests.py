@@ -39,7 +39,8 @@ routes = Blueprint("queued_requests", __name__, url_prefix="/api/v1/approvals/qu
 class QueuedRequestResponse(msgspec.Struct, frozen=True, kw_only=True):
     """A certificate request that waits for the approval requests `approval_ids`.
 
-    `is_update` is true if it changes an existing certificate. `error` says why it was refused after the approval.
+    `is_update` is true if it changes an existing certificate. `error` says why the request was refused, or will be
+    refused even if it is approved.
     """
 
     certificate: CertificateReference
@@ -132,5 +133,5 @@ def _convert_queued_request(queued: QueuedRequest) -> QueuedRequestResponse:
         approval_ids=list(queued.approval_ids),
         queued_at=format_unix_milliseconds(queued.queued_at),
         is_update=bool(queued.edited),
-        error=queued.error,
+        error=current_services().features.queued_requests.explain_failure(queued),
     )

@@ -41,8 +41,6 @@ from acme_manager.server.web.rendering.paging import parse_page_request
 
 routes = Blueprint("ui_approvals", __name__, url_prefix="/ui")
 
-_BLOCKING_STATUSES = (ApprovalStatus.DENIED, ApprovalStatus.WITHDRAWN, ApprovalStatus.NOT_REQUIRED)
-
 
 class ApprovalsPageQuery(msgspec.Struct, frozen=True, kw_only=True):
     """The query string of `/ui/approvals`."""
@@ -63,15 +61,16 @@ class ApprovalRow(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class QueuedRequestRow(msgspec.Struct, frozen=True):
-    """A queued certificate request. `blocking_status` is that of an approval request that ended without approval."""
+    """A queued certificate request. `failure` says why an approval can't get the certificate issued."""
 
     request: QueuedRequest
-    blocking_status: ApprovalStatus | None
+    failure: str
+    is_denied: bool
 
     @property
     def is_waiting(self) -> bool:
-        """True unless the request has failed, or is blocked by one of its approval requests."""
-        return not self.request.error and self.blocking_status is None
+        """Whether the certificate will be issued once the pending approval requests are approved."""
+        return not (self.failure or self.is_denied)
 
 
 @routes.get("/approvals")
@@ -194,14 +193,16 @@ def build_approval_rows_for_queued_request(viewer: Viewer, queued: QueuedRequest
 
 
 async def list_queued_request_rows(viewer: Viewer) -> Sequence[QueuedRequestRow]:
-    """Return the queued certificate requests that the viewer may see, each with the status that blocks it."""
-    rows = []
-    async for queued in CooperativeIterator(list_visible_queued_requests(viewer)):
-        statuses = current_services().features.approvals.collect_statuses(queued.owner, queued.approval_ids)
-        rows.append(
-            QueuedRequestRow(queued, next((status for status in _BLOCKING_STATUSES if status in statuses), None))
-        )
-    return rows
+    """Return the queued certificate requests that the viewer may see."""
+    visible = CooperativeIterator(list_visible_queued_requests(viewer))
+    return [build_queued_request_row(queued) async for queued in visible]
+
+
+def build_queued_request_row(queued: QueuedRequest) -> QueuedRequestRow:
+    """Return a queued certificate request with its prospects."""
+    features = current_services().features
+    statuses = features.approvals.collect_statuses(queued.owner, queued.approval_ids)
+    return QueuedRequestRow(queued, features.queued_requests.explain_failure(queued), ApprovalStatus.DENIED in statuses)
 
 
 def _require_withdrawal_scope(viewer: Viewer) -> None:

@@ -68,7 +68,7 @@ from acme_manager.server.services.monitoring.alerts.fixes.certificate_cause impo
 from acme_manager.server.services.monitoring.alerts.fixes.certificate_fix import CertificateFixes
 from acme_manager.server.services.monitoring.alerts.grouping import CertificateCase
 from acme_manager.server.services.monitoring.catalogue.views import CatalogueEntry
-from acme_manager.server.web.access.approvals import build_approval_rows_for_queued_request
+from acme_manager.server.web.access.approvals import build_approval_rows_for_queued_request, build_queued_request_row
 from acme_manager.server.web.access.viewer import get_current_viewer
 from acme_manager.server.web.alerts import find_cause_action
 from acme_manager.server.web.certificates.cause import describe_renewal_cause
@@ -129,6 +129,7 @@ async def show_certificate_page() -> Response:
             "certificates/queued.html",
             viewer,
             queued=queued,
+            row=build_queued_request_row(queued),
             rows=build_approval_rows_for_queued_request(viewer, queued),
         )
     await wait_for_replication(

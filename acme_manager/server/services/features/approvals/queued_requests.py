@@ -152,6 +152,23 @@ class ApprovalRequestQueue:
         """Return the queued request for a certificate, if there is one."""
         return self._entries.table.get(_entry_key_for_certificate(certificate_id))
 
+    def explain_failure(self, queued: QueuedRequest) -> str:
+        """Return why a request was refused, or will be refused whatever the approvers decide; otherwise ""."""
+        if queued.error:
+            return queued.error
+        if not self._can_be_approved(queued):
+            return "the approval request was withdrawn or has ended: request the certificate again"
+        try:
+            caller = self._reauthorize_requester(queued)
+            self._deps.issuers.get(queued.params.move_to or queued.params.issuer)
+            if queued.edited:
+                self._get_certificate_to_edit(caller, queued)
+        except Unavailable:
+            return ""
+        except AcmeManagerError as error:
+            return str(error)
+        return ""
+
     async def add(
         self,
         caller: Token,
@@ -206,6 +223,11 @@ class ApprovalRequestQueue:
     async def _store(self, queued: QueuedRequest) -> None:
         await self._entries.edit(_entry_key_for_request(queued), lambda _earlier: queued)
 
+    def _can_be_approved(self, queued: QueuedRequest) -> bool:
+        """Return True unless an approval request has ended. A denial can be reversed."""
+        statuses = self._approvals.collect_statuses(queued.owner, queued.approval_ids)
+        return statuses <= {ApprovalStatus.PENDING, ApprovalStatus.APPROVED, ApprovalStatus.DENIED}
+
     async def _submit_or_discard(self, queued: QueuedRequest) -> None:
         statuses = self._approvals.collect_statuses(queued.owner, queued.approval_ids)
         current = self._deps.state.certificates.get(queued.certificate_id.key)
@@ -213,13 +235,7 @@ class ApprovalRequestQueue:
             obsolete = current is None or current.ref != certificate_from_json(queued.edited).ref
         else:
             obsolete = current is not None
-        # A denial can be reversed.
-        can_be_approved = statuses <= {
-            ApprovalStatus.PENDING,
-            ApprovalStatus.APPROVED,
-            ApprovalStatus.DENIED,
-        }
-        if obsolete or not can_be_approved:
+        if obsolete or not self._can_be_approved(queued):
             await self._entries.delete(_entry_key_for_request(queued))
         elif statuses == {ApprovalStatus.APPROVED} and not queued.error:
             await self._submit_approved(queued)
@@ -241,20 +257,24 @@ class ApprovalRequestQueue:
 
     async def _start_as_requester(self, queued: QueuedRequest) -> None:
         caller = self._reauthorize_requester(queued)
-        if not queued.scope.is_granted_by(caller.scope):
-            raise MissingScope(queued.scope)
         if not queued.edited:
             await self._certificates.begin_request(caller, queued.params)
             return
+        current = self._get_certificate_to_edit(caller, queued)
+        if current is not None:
+            await self._certificates.begin_update(caller, queued.params, versions={current.version})
+
+    def _get_certificate_to_edit(self, caller: Token, queued: QueuedRequest) -> Certificate | None:
+        """Return the certificate, or None if it has the queued edit already. Raises Conflict after another edit."""
         current = self._certificates.get_for_change(queued.certificate_id, caller)
-        if any(changes.iter_changed_fields(certificate_from_json(queued.edited), current)):
-            if self._is_edit_applied(caller, queued, current):
-                return  # the previous leader stopped before it removed the request from the queue
-            raise Conflict(
-                "the certificate was edited while the approval was pending, so your change was not applied: review "
-                "the certificate, and make your change again"
-            )
-        await self._certificates.begin_update(caller, queued.params, versions={current.version})
+        if not any(changes.iter_changed_fields(certificate_from_json(queued.edited), current)):
+            return current
+        if self._is_edit_applied(caller, queued, current):
+            return None  # the previous leader stopped before it removed the request from the queue
+        raise Conflict(
+            "the certificate was edited while the approval was pending, so your change was not applied: review "
+            "the certificate, and make your change again"
+        )
 
     def _is_edit_applied(self, caller: Token, queued: QueuedRequest, current: Certificate) -> bool:
         requested = self._certificates.validate_update_params(caller, queued.params)
@@ -263,7 +283,13 @@ class ApprovalRequestQueue:
         )
 
     def _reauthorize_requester(self, queued: QueuedRequest) -> Token:
-        """Return the requester with the rights that they have now. Raises Denied if they have lost their access."""
+        """Return the requester with the rights that they have now. Raises Denied if they may no longer do this."""
+        caller = self._get_current_requester(queued)
+        if not queued.scope.is_granted_by(caller.scope):
+            raise MissingScope(queued.scope)
+        return caller
+
+    def _get_current_requester(self, queued: QueuedRequest) -> Token:
         if not queued.login:
             token = self._deps.state.tokens.get(queued.caller_id)
             if token is None or token.username != queued.owner or has_token_expired(token, self._deps.clock.now()):

@@ -10,7 +10,7 @@ from acme_manager.domain.access.approval import ApprovalParticipant
 from acme_manager.domain.access.team import Team
 from acme_manager.domain.access.token import COMBINABLE_SCOPES, Scope, hash_secret
 from tests.unit.server.api.audit.helpers import audited, entries
-from tests.unit.server.api.harness import open_api
+from tests.unit.server.api.harness import ADMIN, open_api
 from tests.unit.server.services.harness import open_harness, token_params
 from tests.unit.server.web.access.helpers import secret_of
 from tests.unit.server.web.access.sso import GROUP, member
@@ -270,3 +270,39 @@ async def test_canceling_a_certificate_request_says_that_its_approval_request_st
         assert "Its approval requests are unchanged" in canceled.text
         assert not api.services.features.queued_requests.list_all()
         assert [request.status for request in api.services.features.approvals.list_requests()] == ["pending"]
+
+
+async def remove_requester(api):
+    await api.services.access.teams.save_team("shop", Team(groups=("others",)))
+
+
+async def remove_approval_request(api):
+    await api.services.features.approvals.remove_owner_requests("shop")
+
+
+async def end_protection(api):
+    await api.services.access.teams.save_team("pay", Team())
+
+
+@pytest.mark.parametrize("change", [remove_requester, remove_approval_request, end_protection])
+async def test_request_that_no_approval_can_complete_is_not_promised(change):
+    async with member() as site:
+        api = site.api
+        await api.services.access.teams.save_team("pay", PROTECTING)
+        sent = await request_certificate(site.browser)
+        admin = await administrator(api)
+
+        async def list_promises():
+            (queued,) = await (await api.client.get("/api/v1/approvals/queued", headers=ADMIN)).get_json()
+            pages = (await admin.get("approvals"), await admin.follow(sent))
+            return [not queued["error"], *("automatically once it is approved" in page.text for page in pages)]
+
+        assert await list_promises() == [True, True, True]
+        await change(api)
+        assert await list_promises() == [False, False, False]
+        await process_queue(api)
+        for request in api.services.features.approvals.list_requests():
+            if request.status == "pending":
+                await api.services.features.approvals.approve(request.id, OTHER_ADMIN)
+        await process_queue(api)
+        assert issued_names(api) == []
