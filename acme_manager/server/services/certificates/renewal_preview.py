@@ -76,7 +76,7 @@ class RenewalPreviewer:
         Raises StorageUnavailable.
         """
         credentials = self.settings.config.dns_credentials
-        preview = await self._run_checks(caller, current, SharedAnswers() if preflight else None)
+        preview = await self._run_checks(caller, current, SharedAnswers(checks_accounts=True) if preflight else None)
         if preflight:
             self.dns_status.record_renewal_test(credentials, preview.findings)
             await self._record(current, preview, is_manual=True)

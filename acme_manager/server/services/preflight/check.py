@@ -200,7 +200,7 @@ class PreflightChecker:
             return too_large
         await preparse_large_san_and_csr(params)
         request = PreflightRequest.from_params(caller, params)
-        issuer = IssuerMetadataCache(self.deps.issuers, params.move_to or params.issuer)
+        issuer = IssuerMetadataCache(self.deps.issuers, params.move_to or params.issuer, checks_account=True)
         probes = ProbeRecorder(self.probe_http01)
         results_by_check = await map_concurrently(
             partial(_run_check_with_timeout, self.deps.ring.name), self._list_async_checks(request, issuer, probes)
@@ -253,7 +253,9 @@ class PreflightChecker:
         params = CertificateParams(**settings)
         await preparse_large_san_and_csr(params)
         request = PreflightRequest.from_params(caller or build_administrator_token(current.owner), params)
-        issuer = shared.issuers.setdefault(params.issuer, IssuerMetadataCache(self.deps.issuers, params.issuer))
+        issuer = shared.issuers.setdefault(
+            params.issuer, IssuerMetadataCache(self.deps.issuers, params.issuer, checks_account=shared.checks_accounts)
+        )
         checks = [
             *self._list_order_checks(request, issuer, probe=self.probe_http01, hosted_zones=shared.hosted_zones),
             ("budget", partial(self._check_rate_limits, request, current, requested if caller else None)),

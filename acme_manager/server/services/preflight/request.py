@@ -18,10 +18,12 @@ from acme_manager.common.errors import (
     ApprovalRequired,
     InputRejected,
     InvalidRequest,
+    IssuerUnavailable,
     PrivateCaFault,
     Unavailable,
 )
 from acme_manager.common.ports.issuance import IssuerMetadata
+from acme_manager.common.util.concurrency import raise_on_timeout
 from acme_manager.domain.access.restrictions import check_token_restrictions
 from acme_manager.domain.access.token import Token
 from acme_manager.domain.alerts.runbook import get_runbook_entry
@@ -195,14 +197,19 @@ def collect_validation_failures(
 
 
 CHECK_TIMEOUT_SECONDS = 8.0
+_CA_TIMEOUT_SECONDS = CHECK_TIMEOUT_SECONDS - 1  # a CA that doesn't respond fails its check, before the check times out
 
 
 class IssuerMetadataCache:
-    """Queries the CA of one request once, and shares the result among all checks."""
+    """Queries the CA of one request once, and shares the result among all checks.
 
-    def __init__(self, issuers: IssuerRegistry, name: str) -> None:
+    The issuer's metadata can be an hour old. With `checks_account`, the CA must also respond now.
+    """
+
+    def __init__(self, issuers: IssuerRegistry, name: str, *, checks_account: bool = False) -> None:
         self._issuers = issuers
         self._name = name
+        self._checks_account = checks_account
         self._outcome: IssuerMetadata | AcmeManagerError | None = None
         self._lock = trio.Lock()
 
@@ -218,10 +225,14 @@ class IssuerMetadataCache:
 
     async def _fetch_metadata(self) -> IssuerMetadata:
         issuer = self._issuers.get(self._name)
-        deadline = trio.current_time() + CHECK_TIMEOUT_SECONDS
-        facts = await issuer.fetch_metadata(deadline)
-        if facts.private_ca:  # its facts come from the configuration, and don't show whether it can sign
-            await issuer.check_account(deadline)
+        timeout_error = IssuerUnavailable(
+            f"issuer '{self._name}': the CA did not respond within {_CA_TIMEOUT_SECONDS:g} s: try again later"
+        )
+        with raise_on_timeout(_CA_TIMEOUT_SECONDS, timeout_error) as scope:
+            facts = await issuer.fetch_metadata(scope.deadline)
+            # A private CA's facts come from the configuration, and don't show whether it can sign.
+            if facts.private_ca or (self._checks_account and facts.account):
+                await issuer.check_account(scope.deadline)
         return facts
 
     async def require_metadata(self) -> IssuerMetadata:
@@ -238,6 +249,7 @@ class SharedAnswers:
 
     issuers: dict[str, IssuerMetadataCache] = attrs.field(factory=dict)
     hosted_zones: HostedZoneCache = attrs.field(factory=HostedZoneCache)
+    checks_accounts: bool = False  # the daily tests leave that to the issuers' health checks
 
 
 async def check_issuer_available(issuer: IssuerMetadataCache, *, is_admin: bool) -> list[PreflightResult]:

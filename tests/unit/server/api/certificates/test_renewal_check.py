@@ -2,7 +2,10 @@
 
 from unittest import mock
 
-from acme_manager.common.errors import Conflict
+import pytest
+import trio
+
+from acme_manager.common.errors import Conflict, IssuerUnavailable
 from acme_manager.common.ports.issuance import IssuerMetadata
 from acme_manager.domain.access.token import Scope
 from acme_manager.server.services.certificate_store.versions import RevokedSerials
@@ -33,6 +36,22 @@ async def test_checks_use_the_issuer_that_renews():
         renewer = Buyer(buyer.api, buyer.api.token(Scope.UPDATE, issuers=("imported",)))
         assert "caa" in await list_failed_checks(renewer)
         assert not await list_failed_checks(renewer, preflight=False)
+
+
+async def refuse_connection():
+    raise IssuerUnavailable("connection refused")
+
+
+@pytest.mark.parametrize("fault", [refuse_connection, trio.sleep_forever])
+async def test_checks_fail_as_soon_as_the_ca_is_down(autojump_clock, monkeypatch, fault):
+    async with open_api() as api:
+        await api.harness.certificates.request(ALICE, certificate_params(name="shop"))
+        buyer = Buyer(api, api.token())
+        assert await list_failed_checks(buyer) == set()
+        monkeypatch.setattr(api.harness.ca, "check_account", lambda _deadline: fault())  # the metadata is cached
+        assert await list_failed_checks(buyer) == {"issuer"}
+        request = await buyer.send("POST", "certificate/check", issuer="test", domain="new.example.com")
+        assert [finding["check"] for finding in request["findings"] if finding["ok"] is False] == ["issuer"]
 
 
 async def test_compromised_key_cannot_be_confirmed():
