@@ -8,8 +8,9 @@ from collections.abc import Iterator
 import msgspec
 
 from acme_manager.domain.alerts.facts import ProblemFacts
+from acme_manager.domain.hosts.facts import ServiceFaultCode
 from acme_manager.domain.hosts.legacy_reports import identify_step
-from acme_manager.server.services.hosts.status.evaluator import HostStatus
+from acme_manager.server.services.hosts.status.evaluator import HostDeployment, HostStatus
 
 _MAX_STEPS_IN_KEY = 3  # never change this number, because silences store the key
 
@@ -42,6 +43,7 @@ class HostFacts(msgspec.Struct, ProblemFacts, frozen=True):
     certificate_key: str = ""
     outages: tuple[str, ...] = ()  # see `Alert.outages`; never change these names, because their digests are stored
     legacy_outages: tuple[str, ...] | None = None  # see `Alert.legacy_outages`
+    silence_parts: tuple[str, ...] = ()  # the affected names and services; see `Problem.silence_parts`
 
 
 def iter_host_problems(host: HostStatus) -> Iterator[HostFacts]:
@@ -62,13 +64,15 @@ def iter_host_problems(host: HostStatus) -> Iterator[HostFacts]:
     elif host.unreported:
         yield HostFacts(host, HostProblemKind.UNREPORTED, rank=host.oldest_report_at.timestamp())
     keys_without_chain = tuple(deployment.id.key for deployment in host.deployments_without_chain)
-    for key in keys_without_chain:
+    for deployment in host.deployments_without_chain:
+        key = deployment.id.key
         yield HostFacts(
             host,
             HostProblemKind.MISSING_CHAIN,
             keys_without_chain,
             certificate_key=key,
             outages=(f"{key} missing chain",),
+            silence_parts=_list_places_without_chain(deployment),
         )
     yield from _iter_uncovered_name_problems(host)
     if not host.silent or host.failed_verifications:
@@ -81,7 +85,27 @@ def _iter_uncovered_name_problems(host: HostStatus) -> Iterator[HostFacts]:
     for deployment in deployments:
         key = deployment.id.key
         outages = tuple(f"{key} does not cover {name}" for name in deployment.uncovered_names)
-        yield HostFacts(host, HostProblemKind.UNCOVERED_NAMES, keys, certificate_key=key, outages=outages)
+        yield HostFacts(
+            host,
+            HostProblemKind.UNCOVERED_NAMES,
+            keys,
+            certificate_key=key,
+            outages=outages,
+            silence_parts=tuple(deployment.uncovered_names),
+        )
+
+
+def _list_places_without_chain(deployment: HostDeployment) -> tuple[str, ...]:
+    served = deployment.installed.served
+    faults = served.list_faults(ServiceFaultCode.MISSING_CHAIN) if served else ()
+    return tuple(f"{fault.service} {site}" for fault in faults for site in fault.sites or ("",))
+
+
+def _list_failing_places(deployment: HostDeployment) -> tuple[str, ...]:
+    """Return the names that get a wrong certificate, and the failing services if there are several services."""
+    served = deployment.installed.served
+    services = (f"service {state.service_name}" for state in deployment.services if state.use.needs_attention)
+    return (*(served.failing_sites if served else ()), *services)
 
 
 def _iter_reported_problems(host: HostStatus) -> Iterator[HostFacts]:
@@ -101,12 +125,14 @@ def _iter_reported_problems(host: HostStatus) -> Iterator[HostFacts]:
                 deployment.id.key,
                 deployment.outages,
                 deployment.legacy_outages,
+                _list_failing_places(deployment),
             )
     for deployment in host.deleted:
         key = deployment.id.key
         yield HostFacts(host, HostProblemKind.DELETED, (deployment.runbook_key, key), deployment.severity.rank, key)
     if host.undone:  # hosts with one configuration have the same mistakes
         steps = sorted(map(identify_step, host.manual_steps[:_MAX_STEPS_IN_KEY]))
-        yield HostFacts(host, HostProblemKind.MANUAL_STEPS, tuple(steps))
+        further_steps = tuple(map(identify_step, host.manual_steps[_MAX_STEPS_IN_KEY:]))
+        yield HostFacts(host, HostProblemKind.MANUAL_STEPS, tuple(steps), silence_parts=further_steps)
     if host.unverifiable_certificates:
         yield HostFacts(host, HostProblemKind.UNVERIFIABLE)

@@ -125,3 +125,33 @@ async def test_offline_host_and_foreign_certificate_raise_no_alert_about_names(h
     host.clock.at += timedelta(days=8)
     assert not [alert for alert in await list_host_alerts(host) if "mismatch" in alert["title"]]
     assert "Name not covered" not in await get_certificate_list(host)
+
+
+def report_uncovered(host, *names):
+    host.report([attrs.evolve(EXPANDED, names=(DOMAIN, *names), added_names=names, uncovered_names=names)])
+
+
+def report_wrong_certificate(host, *names):
+    faults = tuple(ServiceFault(code=ServiceFaultCode.WRONG_CERTIFICATE, sites=(name,)) for name in names)
+    host.report([SHOP], served=ServedCertificateProbe(why="wrong", faults=faults) if names else None)
+
+
+@pytest.mark.parametrize("report_names", [report_uncovered, report_wrong_certificate])
+@pytest.mark.parametrize("later_names", [("m.example.com",), (WWW, "m.example.com")])
+async def test_silence_covers_only_the_names_that_it_was_set_for(host, report_names, later_names):
+    async def is_silenced():
+        (alert,) = await list_host_alerts(host)
+        return bool(alert["silenced_until"])
+
+    host.clock.at += timedelta(hours=2)
+    report_names(host, WWW)
+    (alert,) = await list_host_alerts(host)
+    body = {"duration": "12h", "reason": "working on it"}
+    await host.api.client.post(f"/api/v1/alerts/{alert['id']}/silence", json=body, headers=ADMIN)
+    assert await is_silenced()
+    report_names(host)
+    assert await list_host_alerts(host) == []
+    report_names(host, WWW)
+    assert await is_silenced()
+    report_names(host, *later_names)
+    assert not await is_silenced()

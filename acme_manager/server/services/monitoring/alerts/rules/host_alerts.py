@@ -201,6 +201,7 @@ def build_problems_of_host(
                 group=group,
                 facts=facts,
                 describe=_describe,
+                silence_parts=facts.silence_parts,
                 notified_as=get_host_notification_key(facts, alert_key),
             )
             for facts in members

@@ -105,7 +105,7 @@ async def test_neither_an_upgrade_nor_random_sentences_change_anything(name, mon
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("name", ["sites", "chain", "reload", "general"])
+@pytest.mark.parametrize("name", ["reload", "general"])
 async def test_neither_an_upgrade_nor_random_sentences_end_a_silence(name, monkeypatch):
     async with open_site(monkeypatch) as site:
         body = await build_report(site, **SITUATIONS[name])
