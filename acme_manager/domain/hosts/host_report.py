@@ -360,6 +360,12 @@ class AgentHostReport:
         """Return the facts about `undone`, for an agent of any release."""
         return self.manual_steps or tuple(map(translate_manual_step, self.undone))
 
+    @property
+    def has_silent_service(self) -> bool:
+        """Whether the agent got no certificate from a service that it has checked before, or is configured to check."""
+        checked = (installed for installed in self.certificates if installed.check)
+        return any(installed.served is None or not installed.served.shown for installed in checked)
+
     def with_sites(self, sites: Iterable[ReportedSite]) -> AgentHostReport:
         """Return the report with these sites, within the limits of a report. The most urgent sites come first."""
         ordered = sort_sites_by_urgency(map(_fit_site, sites))

@@ -18,6 +18,14 @@ REFRESH_INTERVAL_MS = 3600 * 1000  # an unchanged report is stored only if the l
 _MAX_SENDERS_PER_HOST = 100
 
 
+def keep_sites_of_stopped_server(sent: HostReport, previous: HostReport | None) -> HostReport:
+    """Return the report with the last known sites, which an agent can't read while their web server is stopped."""
+    if previous is None or sent.report.sites is not None or not sent.report.has_silent_service:
+        return sent
+    report = attrs.evolve(sent.report, sites=previous.report.sites, omitted_sites=previous.report.omitted_sites)
+    return replace(sent, report=report)
+
+
 def merge_report(
     sent: HostReport, previous: HostReport | None, sender: str, can_see: Callable[[InstalledCertificate], bool] | None
 ) -> HostReport | None:

@@ -57,7 +57,12 @@ from acme_manager.server.services.hosts.reports.deployment_totals import (
 )
 from acme_manager.server.services.hosts.reports.destination_names import get_configured_name
 from acme_manager.server.services.hosts.reports.machines import Agent, MachineIndex, Placement
-from acme_manager.server.services.hosts.reports.merging import REFRESH_INTERVAL_MS, merge_report, track_current_senders
+from acme_manager.server.services.hosts.reports.merging import (
+    REFRESH_INTERVAL_MS,
+    keep_sites_of_stopped_server,
+    merge_report,
+    track_current_senders,
+)
 from acme_manager.server.services.hosts.reports.record import (
     HOST_REPORTS,
     MAX_REPORT_BYTES,
@@ -193,7 +198,7 @@ class HostReportRegistry:
         now = to_unix_milliseconds(self._clock.now())
         sent = HostReport(owner=owner, report=report, at=now, size=0, machine=machine)
         previous = self._reports.get(sent.key)
-        sent = self._drop_sites_without_room(sent, previous)
+        sent = self._drop_sites_without_room(keep_sites_of_stopped_server(sent, previous), previous)
         new = merge_report(sent, previous, sender, can_see)
         if new is None:
             return

@@ -173,6 +173,11 @@ class HostCatalogue:
         host_key = parse_host_alert_key(alert_key)
         return host_key is not None and host_key not in self._reports.all_reports()
 
+    def is_alert_of_unobservable_host(self, alert_key: str) -> bool:
+        """Return True if an alert key belongs to a host that is offline, or has a service that does not answer."""
+        host = self._reports.all_reports().get(parse_host_alert_key(alert_key) or "")
+        return host is not None and (self._reports.is_offline(host) or host.report.has_silent_service)
+
 
 def get_deployment_sort_key(row: HostRow, certificate_key: str) -> SortKey:
     """Return a host's place among the hosts of a certificate: the worst status first, then by name."""

@@ -206,6 +206,7 @@ class NotificationDispatcher:
         state = initialize_digest_month(state, current_time, calendar.zone)
         selected = _select_alerts_by_severity(alerts, receiver, state)
         hidden_keys = {key for key in state.problems if key in hidden_keys or key in notified.recovering_keys}
+        hidden_keys.update(filter(self.alerts.is_fault_on_host_unobservable, state.problems))
         if not problems.is_complete:
             hidden_keys = state.problems
         state = prune_lagging_targets(
