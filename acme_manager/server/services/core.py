@@ -10,8 +10,10 @@ import attrs
 
 from acme_manager.common.ports.acme_clients import OrderingClients
 from acme_manager.server.services.access.issuance_policy import ApprovalCheck
+from acme_manager.server.services.access.kept_key_rights import KeptKeyRights
 from acme_manager.server.services.access.offboarding.offboarded_users import OffboardedUsers
 from acme_manager.server.services.access.restore_review import RestoreReviews
+from acme_manager.server.services.access.restricted_keys import RestrictedKeys
 from acme_manager.server.services.access.teams.owners import OwnerDirectory
 from acme_manager.server.services.access.tokens.service import Tokens
 from acme_manager.server.services.activity.wiring import ActivityServices, build_activity_services
@@ -38,6 +40,8 @@ from acme_manager.server.services.renewal.wiring import RenewalServices, build_r
 from acme_manager.server.services.revocation.wiring import RevocationServices, build_revocation_services
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
+_KEY_RULE_START_INTERVAL_SECONDS = 5.0  # keys are unprotected until the first run in the new format
+_KEY_RIGHT_CLEANUP_INTERVAL_SECONDS = 300.0
 _TOKEN_BINDING_INTERVAL_SECONDS = 3600.0  # most runs have nothing to do
 
 
@@ -94,6 +98,7 @@ def build_core(deps: NodeDeps, owners: OwnerDirectory, ports: CorePorts) -> Core
     )
     restore_reviews = RestoreReviews(deps, activity.fetches)
     host_token_binder = _build_host_token_binder(deps, tokens, audit)
+    _schedule_kept_key_rights(deps, audit, activity, token_users)
 
     revocation = build_revocation_services(deps, activity.progress, certificate_audit)
     version_checker = VersionChecker(
@@ -166,6 +171,28 @@ def _build_host_reports(deps: NodeDeps) -> HostReportRegistry:
     deps.tasks.add_subscriptions(reports.subscribed)
     deps.tasks.on_every_node.add_loops(reports.detect_offline_hosts_forever)
     return reports
+
+
+def _schedule_kept_key_rights(
+    deps: NodeDeps, audit: AuditLog, activity: ActivityServices, token_users: TokenUsers
+) -> None:
+    """Register the workers that maintain the rights to keys that tokens have downloaded without a grant."""
+    reports = token_users.reports
+    rights = KeptKeyRights(
+        deps=deps,
+        restricted_keys=RestrictedKeys(deps),
+        audit=audit,
+        fetches=activity.fetches,
+        load_reports=reports.collection.synchronizer.compare_once,
+        list_host_tokens=lambda certificate: (
+            token for host, _ in reports.list_holdings(certificate) for token in token_users.list_tokens(host)
+        ),
+    )
+    workers = deps.tasks.on_leader
+    workers.add_periodic_worker(_KEY_RULE_START_INTERVAL_SECONDS, "key rights upgrade", rights.record_earlier_downloads)
+    workers.add_periodic_worker(
+        _KEY_RIGHT_CLEANUP_INTERVAL_SECONDS, "key rights cleanup", rights.remove_superseded_rights
+    )
 
 
 def _build_host_token_binder(deps: NodeDeps, tokens: Tokens, audit: AuditLog) -> HostTokenBinder:

@@ -47,7 +47,9 @@ def explain_unavailable_key(viewer: Viewer, certificate: Certificate) -> str:
     """Return why the viewer can't download a certificate's private key, or an empty string if the viewer can."""
     if not certificate.is_key_on_server:
         return _KEY_IS_ON_HOST
-    refusal = _explain_refusal(viewer, certificate.owner)
+    restricted_keys = current_services().certificates.authorization.restricted_keys
+    caller = viewer.get_acting_token(certificate.owner)
+    refusal = _explain_refusal(viewer, certificate.owner) or restricted_keys.explain_refusal(caller, certificate)
     if refusal or is_connection_protected(current_request()):
         return refusal
     return str(ConnectionUnencrypted())
@@ -67,6 +69,9 @@ async def confirm_private_key_access(viewer: Viewer, certificate: Certificate) -
     ConnectionUnencrypted, StateNotCurrent, and the errors of storage.
     """
     services = current_services()
+    restricted_keys = services.certificates.authorization.restricted_keys
+    if restricted_keys.is_protected(certificate) and not viewer.admin:
+        await services.access.freshness.confirm_team(certificate.owner, strict=True)  # the team may have the grant
     if viewer.session is not None:
         if not await services.access.sessions.confirm_session(viewer.session, strict=True):
             raise NotAuthenticated("the session has ended: log in again")
@@ -83,6 +88,7 @@ async def confirm_private_key_access(viewer: Viewer, certificate: Certificate) -
             f"the token may no longer read the certificate '{certificate.key}': ask an administrator for a token "
             "that covers the certificate's names and issuer"
         )
+    restricted_keys.require_access(viewer.get_acting_token(certificate.owner), certificate)
     if current_request().method != "HEAD":
         require_protected_connection()
 

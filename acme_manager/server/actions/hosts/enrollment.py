@@ -90,7 +90,7 @@ async def create_enrollment(
     await current_services().access.freshness.confirm_team(certificate_id.owner, strict=True)
     certificate = current_services().certificates.actions.get_metadata(certificate_id, viewer.read_access)
     current_request().set_audit_subject(certificate)
-    current_services().certificates.authorization.authorize_certificate(
+    current_services().certificates.authorization.authorize_installation(
         viewer.get_acting_token(certificate.owner), certificate
     )
     _validate_target(target, certificate)

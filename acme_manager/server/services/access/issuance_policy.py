@@ -39,6 +39,7 @@ from acme_manager.domain.limits.sizes import MAX_DELETED_CERTIFICATES_QUOTA_FACT
 from acme_manager.domain.refs import ObjectKind
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.server.services.access.owner_names import collect_owner_names
+from acme_manager.server.services.access.restricted_keys import RestrictedKeys
 from acme_manager.server.services.access.teams.store import TEAMS, describe_unreadable_team
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 from acme_manager.server.services.runtime.identities import Identities
@@ -86,6 +87,16 @@ class CertificateAuthorizer:
     planned_removals: Counter[str] = attrs.field(factory=Counter, init=False)  # numbers of certificates, by owner
     _reservations: dict[str, Counter[str]] = attrs.field(factory=dict, init=False)  # by owner and certificate key
 
+    @property
+    def restricted_keys(self) -> RestrictedKeys:
+        """The rule for the private keys of restricted issuers."""
+        return RestrictedKeys(self.deps)
+
+    def authorize_installation(self, caller: Token, certificate: Certificate) -> None:
+        """Raise NameNotAllowed unless the caller may give a host an existing certificate with its key."""
+        self.authorize_certificate(caller, certificate)
+        self.restricted_keys.require_access(caller, certificate)
+
     def authorize_certificate(
         self, caller: Token, requested: Certificate, *, move_to: str = "", request_approval: bool = False
     ) -> None:
@@ -123,6 +134,12 @@ class CertificateAuthorizer:
         if existing and not requested.is_key_on_server and _certifies_another_key(requested, existing):
             self.takeover.check_new_key(caller, existing)
         issuer, added = self._find_added_names(requested, existing)
+        if (
+            existing
+            and requested.is_key_on_server
+            and (move_to or issuer) != self.deps.state.get_renewal_issuer(existing)
+        ):
+            self.restricted_keys.require_access(caller, existing)  # the next issuer may certify the same key
         if added or move_to:
             self._check_teams_readable(requested, move_to or issuer, added)
             self._check_issuer_allowed(caller, requested.owner, move_to or issuer, None if move_to else requested)

@@ -13,6 +13,7 @@ import attrs
 
 from acme_manager.common.build import AgentPackageRepository
 from acme_manager.domain.hosts.host_report import AgentHostReport
+from acme_manager.server.services.access.restricted_keys import RestrictedKeys
 from acme_manager.server.services.access.wiring import AccessServices
 from acme_manager.server.services.core import CoreServices
 from acme_manager.server.services.features.discovery.expiry import DiscoveredExpiryMonitor
@@ -80,6 +81,7 @@ def build_host_enrollment(deps: NodeDeps, access: AccessServices, sync_permissio
         tokens=access.tokens,
         state=deps.state,
         sync_permissions=sync_permissions,
+        restricted_keys=RestrictedKeys(deps),
     )
 
 

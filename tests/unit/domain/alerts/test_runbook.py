@@ -50,6 +50,7 @@ FILES_THAT_CAUSE_ALERTS = (
     "integration/issuance/test_revocation_survives_restore.py",
 )
 TESTED_ELSEWHERE = {
+    "unit/server/api/access/test_restricted_keys.py": ["kept key rights"],
     "unit/admin_cli/commands/hosts/test_key_replacement_outage.py": ["host access revoked"],
     "unit/server/api/certificates/test_client_certificate_deletion.py": ["deleted client certificates"],
     "unit/domain/alerts/test_writing_rules.py": [

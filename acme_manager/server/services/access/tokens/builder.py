@@ -31,6 +31,7 @@ from acme_manager.domain.refs import Ref
 from acme_manager.domain.request_bodies import TokenParams
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.server.services.access.offboarding.offboarded_users import OffboardedUsers
+from acme_manager.server.services.access.restricted_keys import RestrictedKeys
 from acme_manager.server.services.access.teams.owners import OwnerDirectory
 from acme_manager.server.services.access.tokens.field_support import TokenFieldSupport
 from acme_manager.server.services.access.tokens.installs import apply_installs
@@ -85,6 +86,7 @@ class TokenBuilder:
         self._users = users
         self._invited_users = UserDirectory(deps)
         self._identities = Identities(deps)
+        self._restricted_keys = RestrictedKeys(deps)
         self._support = support
         self._lifetimes = lifetimes
 
@@ -132,6 +134,9 @@ class TokenBuilder:
             limits_reading = old is None or old.limits_reading or not old.has_restrictions
             token = attrs.evolve(token, limits_reading=limits_reading)
         if params.keep_secret and old is not None:
+            if origin.role is CreatorRole.MEMBER:
+                unchanged_uids = [binding.uid for binding in old.bindings] if Scope.READ in old.scope else []
+                self._restricted_keys.require_member_access(token, unchanged_uids)
             token = attrs.evolve(token, **{name: getattr(old, name) for name in _SECRET_BOUND_FIELDS})
             if token.machine != old.machine:
                 self._lifetimes.require_unexpired(old)
@@ -194,6 +199,7 @@ class TokenBuilder:
             if origin.role is CreatorRole.MEMBER:
                 check_member_lifetime(self._state.get_team(token.username), token, self._clock.now())
                 self._lifetimes.check_lifetime(token)
+                self._restricted_keys.require_member_access(token)
         if self._support.cluster_supports_format(formats.TOKEN_CREATORS):
             token = attrs.evolve(token, created_by=origin.creator)
         if end_acme_accounts:

@@ -27,6 +27,7 @@ from acme_manager.domain.certificates.issued import IssuedCertificate, parse_sto
 from acme_manager.domain.certificates.keys import extract_leaf_public_key
 from acme_manager.domain.imports.chain import ImportedLeaf
 from acme_manager.domain.text.name_lists import format_truncated_name_list
+from acme_manager.server.services.access.restricted_keys import RestrictedKeys
 from acme_manager.server.services.certificate_store.pending_csrs import PendingCsrStore
 from acme_manager.server.services.certificate_store.versions import CertificateVersionStore, LoadedVersion
 from acme_manager.server.services.features.imports.targets import ImportTarget
@@ -50,6 +51,7 @@ class ImportKeyFinder:
 
     csrs: PendingCsrStore
     versions: CertificateVersionStore
+    restricted_keys: RestrictedKeys
 
     async def find_certificate_id(self, caller: Token, leaf: ImportedLeaf, default: CertificateId) -> CertificateId:
         """Return the ID of the pending CSR that a leaf answers, or `default` if that ID or no CSR has the key."""
@@ -86,6 +88,7 @@ class ImportKeyFinder:
                 settings = _merge_settings(pending.certificate, current)
                 return KeySource(settings=settings, private_key=pending.private_key, is_pending_csr=True)
         if current is not None and has_current_key:
+            self.restricted_keys.require_access(caller, current.certificate)
             return KeySource(settings=current.certificate, private_key=current.private_key)
         if upload.private_keys:
             settings = replace(current.certificate, quoted_csr=encode_quoted_text("")) if current else Certificate()
@@ -98,6 +101,7 @@ class ImportKeyFinder:
                 "created",
                 "files",
             )
+        self.restricted_keys.require_access(caller, earlier.certificate)
         return KeySource(
             settings=_merge_settings(earlier.certificate, current),
             private_key=earlier.private_key,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import attrs
 
+from acme_manager.server.services.access.restricted_keys import RestrictedKeys
 from acme_manager.server.services.core import CoreServices
 from acme_manager.server.services.features.imports.automation import RenewalAutomation
 from acme_manager.server.services.features.imports.csrs import CsrService
@@ -45,7 +46,7 @@ def build_import_services(deps: NodeDeps, core: CoreServices, analyzer: ImpactAn
         importer=CertificateImporter(
             deps=deps,
             targets=targets,
-            keys=ImportKeyFinder(csrs=csrs, versions=core.revocation.versions),
+            keys=ImportKeyFinder(csrs=csrs, versions=core.revocation.versions, restricted_keys=RestrictedKeys(deps)),
             reviewer=reviewer,
             orders=orders,
             revoked=revoked,

@@ -105,4 +105,4 @@ class MigrationRights:
 
     def authorize_key(self, migration: Migration, certificate: Certificate) -> None:
         """Raise AccessDenied or Conflict unless the confirming person could install this certificate on a host."""
-        self.authorization.authorize_certificate(self.get_caller(migration), certificate)
+        self.authorization.authorize_installation(self.get_caller(migration), certificate)

@@ -56,6 +56,7 @@ from acme_manager.server.services.access.invitations import (
     Invitation,
     InvitationStore,
 )
+from acme_manager.server.services.access.restricted_keys import RestrictedKeys
 from acme_manager.server.services.access.tokens.installs import find_bound_certificate
 from acme_manager.server.services.access.tokens.service import Tokens, build_token_patterns
 from acme_manager.server.services.audit.change import record_system_change
@@ -114,6 +115,7 @@ class HostEnrollment:
     tokens: Tokens
     state: ClusterState
     sync_permissions: SyncPermissions
+    restricted_keys: RestrictedKeys
 
     async def create_enrollment_code(
         self, certificate: Certificate, creator: InstallCommandCreator, sync_permission: SyncPermission | None = None
@@ -294,7 +296,8 @@ class HostEnrollment:
                 "--revoke-tokens', and repeat the install command. The host then gets no renewals of the previous "
                 "owner's certificates"
             )
-        is_readable = current_token.read_access.covers(certificate)
+        is_key_refused = bool(self.restricted_keys.explain_refusal(current_token, certificate))
+        is_readable = current_token.read_access.covers(certificate) and not is_key_refused
         is_own_token = host.has_own_token
         gets_binding = (is_own_token or set(host.token_hosts) == {host.name}) and self._can_add_binding(current_token)
         if Scope.READ not in current_token.scope or not (is_readable or is_own_token or gets_binding):

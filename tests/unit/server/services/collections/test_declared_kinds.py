@@ -117,6 +117,7 @@ def test_retention_is_enforced_by_the_collection_or_by_a_listed_service() -> Non
         if declaration.retention.is_expired is None and not no_expiry.fullmatch(declaration.retention.description)
     }
     assert unenforced <= {
+        keys.KEPT_KEY_RIGHTS,
         keys.ACME_ACCOUNT,
         keys.ACME_CA_METADATA,
         keys.API_KEYS,

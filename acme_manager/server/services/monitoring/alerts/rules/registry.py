@@ -28,6 +28,7 @@ from acme_manager.server.services.monitoring.alerts.rules.endpoint_alerts import
 from acme_manager.server.services.monitoring.alerts.rules.follow_up_alerts import find_follow_ups
 from acme_manager.server.services.monitoring.alerts.rules.host_alerts import find_host_problems
 from acme_manager.server.services.monitoring.alerts.rules.identities import find_unrequested_identities
+from acme_manager.server.services.monitoring.alerts.rules.kept_key_rights import find_kept_key_rights
 from acme_manager.server.services.monitoring.alerts.rules.loss_alerts import find_lost_credentials, find_lost_names
 from acme_manager.server.services.monitoring.alerts.rules.operation_alerts import find_paused_operations
 from acme_manager.server.services.monitoring.alerts.rules.rate_limit_alerts import (
@@ -101,6 +102,7 @@ RULES: Sequence[Rule] = (
     Rule("discovered certificates", find_discovered_certificates, Effect.UNMANAGED_HEALTH, is_large=True),
     Rule("approval requests", find_approval_requests, is_large=True),
     Rule("blocked fallbacks", _skip_if_unseen(find_blocked_fallbacks)),
+    Rule("kept key rights", _skip_if_unseen(find_kept_key_rights)),
     Rule("lost names", find_lost_names),
     Rule("lost credentials", find_lost_credentials),
     Rule("ACME clients", _skip_if_unseen(find_pending_acme_clients)),

@@ -85,6 +85,7 @@ RELEASED_KEYS = {
     "token …",
     "unknown {} for your domains since yesterday …",
     "blocked fallback …",
+    "kept key rights",
     "voters",
     "windows of …",
     "worker …",
