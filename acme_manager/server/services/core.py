@@ -98,7 +98,7 @@ def build_core(deps: NodeDeps, owners: OwnerDirectory, ports: CorePorts) -> Core
     )
     restore_reviews = RestoreReviews(deps, activity.fetches)
     host_token_binder = _build_host_token_binder(deps, tokens, audit)
-    _schedule_kept_key_rights(deps, audit, activity, token_users)
+    _schedule_kept_key_rights(deps, audit, activity, host_reports, token_users)
 
     revocation = build_revocation_services(deps, activity.progress, certificate_audit)
     version_checker = VersionChecker(
@@ -174,10 +174,9 @@ def _build_host_reports(deps: NodeDeps) -> HostReportRegistry:
 
 
 def _schedule_kept_key_rights(
-    deps: NodeDeps, audit: AuditLog, activity: ActivityServices, token_users: TokenUsers
+    deps: NodeDeps, audit: AuditLog, activity: ActivityServices, reports: HostReportRegistry, token_users: TokenUsers
 ) -> None:
     """Register the workers that maintain the rights to keys that tokens have downloaded without a grant."""
-    reports = token_users.reports
     rights = KeptKeyRights(
         deps=deps,
         restricted_keys=RestrictedKeys(deps),
