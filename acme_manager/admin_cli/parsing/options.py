@@ -30,7 +30,7 @@ class Limit(click.ParamType[int]):
 
     def convert(self, value: str | int, param: click.Parameter | None, ctx: click.Context | None) -> int:
         """Return the number. Raises BadParameter."""
-        number = click.INT.convert(value, param, ctx)
+        number: int = click.types.convert_type(int).convert(value, param, ctx)
         if number < 1:
             advice = f"To remove an existing limit, use --clear {self._clear_setting}"
             self.fail(f"a limit must be at least 1. {advice}", param, ctx)

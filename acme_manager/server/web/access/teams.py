@@ -215,7 +215,7 @@ def _team_to_form(team: Team) -> Form:
 
 def _parse_team_form(form: Form) -> Team:
     """Return the settings in a submitted form. Raises InvalidRequest."""
-    form.require_positive_limits("most_certificates", "orders_a_week", "max_token_days")
+    form.reject_zero_limits("most_certificates", "orders_a_week", "max_token_days")
     typed_groups = tuple(filter(None, map(str.strip, form["groups"].splitlines())))
     return Team(
         names=_add_checked_values(form.get_words("names"), form.get_values("add_names")),

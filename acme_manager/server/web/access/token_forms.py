@@ -80,7 +80,7 @@ def parse_token_form(viewer: Viewer, form: Form) -> TokenParams:
 
 def parse_submitted_token_form(viewer: Viewer, form: Form) -> TokenParams:
     """Return the fields of a token form that is saved. Raises InvalidRequest for a rate limit or window of 0."""
-    form.require_positive_limits("rate_limit_max_requests", if_empty="for the server's limit")
+    form.reject_zero_limits("rate_limit_max_requests", if_empty="for the server's limit")
     if is_zero_or_negative_duration(form["rate_limit_window"]):
         raise InvalidRequest(
             "enter a duration above 0, such as 1h, or leave the field empty for the server's window",

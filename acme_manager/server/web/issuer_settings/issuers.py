@@ -182,7 +182,7 @@ def _issuer_to_form(issuer: IssuerSettingsResponse) -> Form:
 
 
 def _parse_issuer_form(form: Form) -> IssuerParams:
-    form.require_positive_limits("max_days")
+    form.reject_zero_limits("max_days")
     challenge_type, _, challenge = form["challenge"].partition(":")
     return IssuerParams(
         type=VAULT_PKI if form["ca"] == _PRIVATE_CA else "acme",

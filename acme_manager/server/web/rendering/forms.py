@@ -147,10 +147,10 @@ class Form(Mapping[str, str]):
         text = self[name] or "0"
         return int(text) if text.isdecimal() and len(text) < 10 else -1
 
-    def require_positive_limits(self, *names: str, if_empty: str = "for no limit") -> None:
-        """Raise InvalidRequest unless each field is empty or a positive number. A stored 0 would lift the limit."""
+    def reject_zero_limits(self, *names: str, if_empty: str = "for no limit") -> None:
+        """Raise InvalidRequest for each field that contains 0, which would lift the limit."""
         message = f"enter a whole number of at least 1, or leave the field empty {if_empty}"
-        invalid_names = [name for name in names if self[name] and self.get_int(name) < 1]
+        invalid_names = [name for name in names if self[name] and self.get_int(name) == 0]
         raise_validation_errors([ValidationError(name, message) for name in invalid_names])
 
     def has_any(self, names: Iterable[str]) -> bool:

@@ -202,5 +202,5 @@ def _validate_team_settings(owner: str, team: Team) -> None:
         errors.run_and_collect(validate_issuer_pattern, pattern, "issuers")
     for field in ("most_certificates", "orders_a_week", "max_token_days"):
         if getattr(team, field) < 0:
-            errors.add_error(field, f"invalid '{field}' parameter: enter a whole number, or 0 for no limit")
+            errors.add_error(field, f"invalid '{field}' parameter: enter a whole number, or nothing for no limit")
     errors.raise_if_any()
