@@ -234,6 +234,11 @@ class ApiClient:
         self.context = self.context._replace(urls=tuple(urls))
 
 
+def encode_choice(choice: bool | None) -> str | None:
+    """Return the query value of a parameter for which an explicit false differs from the server's default."""
+    return None if choice is None else str(choice).lower()
+
+
 def _encode_query(query: Query) -> str:
     parameters = {
         name: "true" if value is True else value

@@ -147,7 +147,7 @@ def _count_dependents(request: JsonObject, impact: JsonObject) -> int:
     That client is whoever has the secret, which the question covers. The server lists a first use with a delay.
     """
     count = int(impact["dependent_count"])
-    if impact["kind"] == "token" and request["action"] in {"revoke", "replace"}:
+    if impact["kind"] == "token" and request["action"] in {"revoke", "replace", "replace_keeping_accounts"}:
         count -= sum(dependent["kind"] == "api_client" for dependent in impact["dependents"])
     return count
 

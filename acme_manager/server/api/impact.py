@@ -41,6 +41,7 @@ _FIELDS_BY_ACTION = {
     ImpactAction.REVOKE: ("certificates", "tokens", "teams", "serials"),
     ImpactAction.REVOKE_EARLIER: ("certificates",),
     ImpactAction.REPLACE: ("certificates", "tokens", "end_tokens"),
+    ImpactAction.REPLACE_KEEPING_ACCOUNTS: ("tokens",),
     ImpactAction.RENAME: ("certificates",),
     ImpactAction.TRANSFER: ("certificates",),
     ImpactAction.RETIRE: ("root",),
@@ -73,11 +74,13 @@ class CertificateUpdateParams:
 class ImpactParams:
     """The body of POST `/api/v1/impact`.
 
-    - `action`: `delete`, `revoke`, `revoke_earlier`, `replace`, `retire`, `rename`, `transfer` or `update`.
+    - `action`: `delete`, `revoke`, `revoke_earlier`, `replace`, `replace_keeping_accounts`, `retire`, `rename`,
+      `transfer` or `update`.
     - `certificates`: certificate IDs, `OWNER/NAME` or `OWNER/ISSUER/DOMAIN`. `replace` replaces the key, and revokes
       the old certificate.
     - `no_revoke`: for `delete`, assume that the deletions of certificates set `revoke` to false.
-    - `tokens`: token IDs. `replace` gives the token a new secret.
+    - `tokens`: token IDs. `replace` gives the token a new secret, and ends its ACME accounts.
+      `replace_keeping_accounts` only gives it a new secret.
     - `end_tokens`: for `replace`, the IDs of tokens that are revoked before the keys are replaced.
     - `teams`: the owners of teams that are deleted together with their tokens.
     - `issuers`, `dns_credentials`: for `delete`, the names of issuers and of DNS credentials. Their impact leaves out

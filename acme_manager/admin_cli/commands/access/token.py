@@ -11,7 +11,7 @@ from typing import Any
 
 import click
 
-from acme_manager.admin_cli.api.client import ApiClient, JsonObject, build_path
+from acme_manager.admin_cli.api.client import ApiClient, JsonObject, build_path, encode_choice
 from acme_manager.admin_cli.api.session import Session
 from acme_manager.admin_cli.commands.access.access_review import print_access_review
 from acme_manager.admin_cli.local_io.files import STANDARD_STREAM, prepare_file
@@ -351,48 +351,60 @@ def _print_usage_note(body: JsonObject) -> None:
 )
 @_token_argument
 @click.option("--duration", metavar="DURATION", help="A new lifetime from now, or 'never'. By default, expiry stays.")
-@click.option("--end-acme-accounts", is_flag=True, help="Also end the token's ACME accounts. Use this after a leak.")
+@click.option(
+    "--end-acme-accounts/--keep-acme-accounts",
+    default=None,
+    help="End the token's ACME accounts, which is the default, or let them keep ordering.",
+)
 @_secret_output_option
 @confirmation_options
 @click.pass_obj
 def rotate_token(
-    session: Session, /, reference: str, duration: str | None, end_acme_accounts: bool, output: str, yes: bool
+    session: Session, /, reference: str, duration: str | None, end_acme_accounts: bool | None, output: str, yes: bool
 ) -> None:
-    """Give a token a new secret. Its scope and restrictions stay the same."""
+    """Give a token a new secret. Its scope and restrictions stay the same.
+
+    The token's ACME accounts end: their clients must register again with the new EAB credentials.
+    """
     client = session.admin_client
     token = find_token(client, reference)
     if duration is None:
         send = partial(client.request, "POST", build_path("token", token["id"], "rotate"))
     else:
         send = partial(client.request, "PUT", "/token", body={"id": token["id"], "duration": encode_duration(duration)})
-    _print_acme_accounts(client, token, are_ending=end_acme_accounts)
+    accounts = _list_acme_accounts(client, token, must_end=bool(end_acme_accounts))
+    if end_acme_accounts is None and accounts:
+        end_acme_accounts = True  # during an upgrade, the leader may have another default
+    outcome = "ends" if end_acme_accounts else "keeps working"
+    warning = "The old secret stops working immediately."
+    if accounts and end_acme_accounts:
+        warning += " The ACME clients must register again with the new EAB credentials."
+    impact_action = "replace_keeping_accounts" if accounts and not end_acme_accounts else "replace"
     confirm_action(
         session,
         f"Rotate {_describe_token(token)}",
         yes=yes,
-        warning="The old secret stops working immediately.",
-        impacts=request_impacts(session, client, "revoke" if end_acme_accounts else "replace", tokens=[token["id"]]),
+        warning=warning,
+        objects=[f"{_describe_acme_account(account)} {outcome}" for account in accounts],
+        impacts=request_impacts(session, client, impact_action, tokens=[token["id"]]),
     )
-    _issue_secret(
-        session, lambda: send(query={"end_acme_accounts": end_acme_accounts}).json(), output, "Rotated", token["id"]
-    )
+    query = {"end_acme_accounts": encode_choice(end_acme_accounts)}
+    _issue_secret(session, lambda: send(query=query).json(), output, "Rotated", token["id"])
 
 
-def _print_acme_accounts(client: ApiClient, token: JsonObject, *, are_ending: bool) -> None:
-    """Say what a rotation does to a token's ACME accounts. Raises CliError if the server can't end them."""
+def _list_acme_accounts(client: ApiClient, token: JsonObject, *, must_end: bool) -> list[JsonObject]:
+    """Return the ACME accounts that can order with a token. Raises ApiError if they must end, but the server can't."""
     try:
-        accounts = client.get_all(build_path("token", token["id"], "acme-accounts", "active"))
+        return client.get_all(build_path("token", token["id"], "acme-accounts", "active"))
     except ApiError as error:
-        if are_ending or error.status != HTTPStatus.NOT_FOUND:  # an older server lacks the route
+        if must_end or error.status != HTTPStatus.NOT_FOUND:  # an older server lacks the route
             raise
-        return
-    if not accounts:
-        return
-    creators = dict.fromkeys((account["origin"] or {}).get("creator", "an unknown person") for account in accounts)
-    outcome = "They keep working, except those of locked users. To end all of them, add --end-acme-accounts."
-    if are_ending:
-        outcome = "They stop working."
-    print_note(f"ACME accounts of this token: {len(accounts)}, registered by {', '.join(creators)}. {outcome}")
+        return []
+
+
+def _describe_acme_account(account: JsonObject) -> str:
+    creator = (account["origin"] or {}).get("creator", "an unknown person")
+    return f"The ACME account {account['account']} (registered by {creator})"
 
 
 def warn_about_unknown_issuers(token: JsonObject) -> None:

@@ -12,6 +12,7 @@ from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.access.origin import CredentialOrigin
 from acme_manager.domain.access.token import Token
 from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.cluster import formats
 from acme_manager.server.http_server.requests.request import current_services
 
 _issued_at = attrgetter("issued_at")
@@ -60,6 +61,17 @@ def list_acme_accounts_using_token(token: Token) -> Sequence[AcmeAccountUsage]:
         for account_id, account_certificates in certificates_by_account.items()
     ]
     return sorted(usages, key=attrgetter("sort_key"))
+
+
+def should_end_acme_accounts(token: Token, choice: bool | None = None) -> bool:
+    """Return whether a person's request for a new secret ends a token's ACME accounts. An explicit `choice` wins.
+
+    An account may be registered during the request, so a token counts as soon as it has EAB credentials.
+    """
+    if choice is not None:
+        return choice
+    is_supported = current_services().access.tokens.support.cluster_supports_format(formats.CREDENTIAL_ORIGINS)
+    return bool(list_active_acme_accounts(token)) or (token.has_eab_credentials and is_supported)
 
 
 def list_active_acme_accounts(token: Token) -> Sequence[ActiveAcmeAccount]:

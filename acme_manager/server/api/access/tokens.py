@@ -21,6 +21,7 @@ from acme_manager.domain.hosts.machine_id import validate_machine_id
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.request_bodies import ExtensionParams, ReleaseParams, RenewalParams, TokenParams
 from acme_manager.domain.text.search import parse_search_terms
+from acme_manager.server.actions.access.acme_accounts import should_end_acme_accounts
 from acme_manager.server.actions.access.owners import require_default_owner
 from acme_manager.server.actions.access.token_schemas import (
     TokenResponse,
@@ -119,12 +120,9 @@ class NewSecretQuery(msgspec.Struct, frozen=True, kw_only=True):
     """The query string of a request that gives a token a new secret."""
 
     end_acme_accounts: Annotated[
-        bool, msgspec.Meta(description="Also end the ACME accounts that are registered for the token")
-    ] = False
-
-
-def _should_end_acme_accounts() -> bool:
-    return parse_query(NewSecretQuery).end_acme_accounts
+        bool | None,
+        msgspec.Meta(description="End the token's ACME accounts. By default, they end if the token gets a new secret"),
+    ] = None
 
 
 def _require_cluster_support_for_ending_accounts(handler: RouteHandler) -> RouteHandler:
@@ -134,7 +132,7 @@ def _require_cluster_support_for_ending_accounts(handler: RouteHandler) -> Route
     async def handle_if_supported(**arguments: Any) -> Response:
         if "end_acme_accounts" in dict(list_sent_parameters()):
             require_api_key()
-            if _should_end_acme_accounts():
+            if parse_query(NewSecretQuery).end_acme_accounts:
                 current_services().access.tokens.support.require_support_for_ending_accounts()
         return await handler(**arguments)
 
@@ -201,7 +199,8 @@ async def replace_token() -> Response:
     Changes the token `id` and gives it a new secret. With `keep_secret`, the secret stays, and `token` in the response
     is empty. Omitted fields keep their values, and without `duration` the expiry date stays. To remove a restriction,
     send the field with an empty value. With `keep_secret`, the owner and the lifetime stay, and the response header
-    `Ignored-Fields` names the fields that would have changed them.
+    `Ignored-Fields` names the fields that would have changed them. A new secret ends the token's ACME accounts, unless
+    you send `end_acme_accounts=false`.
 
     With `If-Match`, the update fails with 412 unless the token still has that `ETag`. Of two concurrent requests, one
     gets 409. If storage does not confirm the new secret, the old secret stays valid. After 503 `outcome-unknown`, it is
@@ -210,12 +209,13 @@ async def replace_token() -> Response:
     params = await read_json_body(TokenParams)
     current_request().set_audit_subject(Ref(kind=ObjectKind.TOKEN, name=params.id))
     old_token = current_services().access.tokens.get_token(params.id)
+    choice = parse_query(NewSecretQuery).end_acme_accounts
     token, bearer = await current_services().access.tokens.replace_token(
         params,
         sent_fields=await read_sent_field_names(),
         expected_version=_check_if_match_token_version(params.id),
         origin=current_request().administrator_origin,
-        end_acme_accounts=_should_end_acme_accounts(),
+        end_acme_accounts=bool(choice) if params.keep_secret else should_end_acme_accounts(old_token, choice),
     )
     audit_token_change(token, old_token)
     if params.keep_secret:
@@ -258,7 +258,7 @@ async def rotate_token(token_id: str) -> Response:
     purpose, rate limits and the expiry date stay the same. Returns 409 for an expired token. With `If-Match`, the
     request fails with 412 unless the token still has that `ETag`.
 
-    ACME accounts that are registered for the token keep working, unless you send `end_acme_accounts=true`.
+    The token's ACME accounts end, unless you send `end_acme_accounts=false`.
     """
     request = current_request()
     request.set_audit_subject(Ref(kind=ObjectKind.TOKEN, name=token_id))
@@ -267,7 +267,7 @@ async def rotate_token(token_id: str) -> Response:
         token_id,
         expected_version=_check_if_match_token_version(token_id),
         origin=request.administrator_origin,
-        end_acme_accounts=_should_end_acme_accounts(),
+        end_acme_accounts=should_end_acme_accounts(old_token, parse_query(NewSecretQuery).end_acme_accounts),
     )
     audit_ended_acme_accounts(token, old_token)
     return _add_token_etag(json_response(_build_token_with_secret_response(token, bearer)), token)

@@ -338,7 +338,7 @@ class ImpactAnalyzer:
     async def analyze_tokens(
         self, tokens: Sequence[Token], action: ImpactAction, combined_with: Sequence[Impact] = ()
     ) -> list[Impact]:
-        """Return the impact on each token. `REPLACE` gives a token a new secret, which its ACME accounts survive.
+        """Return the impact on each token. `REPLACE` gives a token a new secret, which ends its ACME accounts.
 
         The outages in `combined_with`, the impacts of the rest of the action, replace those of the same dependents.
         """

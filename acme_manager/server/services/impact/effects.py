@@ -50,6 +50,7 @@ Effect = Outage | Notice | Indirect | Unaffected
 _DELETE = ImpactAction.DELETE
 _REVOKE = ImpactAction.REVOKE
 _REPLACE = ImpactAction.REPLACE
+_REPLACE_KEEPING_ACCOUNTS = ImpactAction.REPLACE_KEEPING_ACCOUNTS
 _ON_EARLIER_VERSIONS = (ImpactAction.REVOKE_EARLIER, ImpactAction.RETIRE)
 _MOVES = (ImpactAction.RENAME, ImpactAction.TRANSFER)
 
@@ -60,7 +61,7 @@ ACTIONS: Mapping[ObjectKind, Sequence[ImpactAction]] = {
     ObjectKind.HOST: (_REVOKE,),
     ObjectKind.ISSUER: (_DELETE,),
     ObjectKind.TEAM: (_DELETE,),
-    ObjectKind.TOKEN: (_DELETE, _REVOKE, _REPLACE),
+    ObjectKind.TOKEN: (_DELETE, _REVOKE, _REPLACE, _REPLACE_KEEPING_ACCOUNTS),
     ObjectKind.USER: (_REVOKE,),
 }
 """The destructive actions on each kind. The effect of an update depends on its values, and is in `updates.py`."""
@@ -133,7 +134,7 @@ def _when_certificate_is_gone(effect: Effect) -> Mapping[ImpactAction, Effect]:
 
 
 def _when_secret_ends(effect: Effect) -> Mapping[ImpactAction, Effect]:
-    return dict.fromkeys((_DELETE, _REVOKE, _REPLACE), effect)
+    return dict.fromkeys((_DELETE, _REVOKE, _REPLACE, _REPLACE_KEEPING_ACCOUNTS), effect)
 
 
 EFFECTS: Mapping[ObjectKind, Mapping[Relation, Mapping[ImpactAction, Effect]]] = {
@@ -201,7 +202,10 @@ EFFECTS: Mapping[ObjectKind, Mapping[Relation, Mapping[ImpactAction, Effect]]] =
     ObjectKind.TOKEN: {
         Relation.HOST_REPORTS_WITH_TOKEN: _when_secret_ends(_HOST_WITHOUT_TOKEN),
         Relation.HOST_ENROLLED_WITH_TOKEN: _when_secret_ends(_HOST_WITHOUT_TOKEN),
-        Relation.ACCOUNT_BOUND_TO_TOKEN: {**_when_secret_ends(_CLIENT_WITHOUT_ACCOUNT), _REPLACE: Unaffected()},
+        Relation.ACCOUNT_BOUND_TO_TOKEN: {
+            **_when_secret_ends(_CLIENT_WITHOUT_ACCOUNT),
+            _REPLACE_KEEPING_ACCOUNTS: Unaffected(),
+        },
         Relation.API_CLIENT_USES_TOKEN: _when_secret_ends(
             Outage("Its requests fail until it has a valid token.", is_immediate=True)
         ),

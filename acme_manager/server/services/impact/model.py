@@ -23,6 +23,7 @@ class ImpactAction(enum.StrEnum):
     REVOKE = "revoke"
     REVOKE_EARLIER = "revoke_earlier"
     REPLACE = "replace"
+    REPLACE_KEEPING_ACCOUNTS = "replace_keeping_accounts"
     RETIRE = "retire"
     RENAME = "rename"
     TRANSFER = "transfer"

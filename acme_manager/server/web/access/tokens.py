@@ -30,7 +30,7 @@ from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.titles import format_certificate_title
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.request_bodies import TokenParams
-from acme_manager.server.actions.access.acme_accounts import list_active_acme_accounts
+from acme_manager.server.actions.access.acme_accounts import list_active_acme_accounts, should_end_acme_accounts
 from acme_manager.server.actions.access.permissions import Viewer
 from acme_manager.server.actions.access.tokens import (
     TokenUpdateParams,
@@ -172,7 +172,11 @@ async def submit_replace_token(viewer: Viewer, form: Form) -> Response:
     installs = get_sent_installs(params, submitted_fields, old_token)
     require_confirmed_impact(form, await _analyze_token_edit(old_token, params, installs))
     token, bearer = await current_services().access.tokens.replace_token(
-        params, sent_fields=submitted_fields, expected_version=form["known"], origin=viewer.origin
+        params,
+        sent_fields=submitted_fields,
+        expected_version=form["known"],
+        origin=viewer.origin,
+        end_acme_accounts=not params.keep_secret and should_end_acme_accounts(old_token),
     )
     audit_token_change(token, old_token)
     return (
@@ -233,7 +237,7 @@ async def submit_rotate_token(viewer: Viewer, form: Form) -> Response:
         expected_version=form["known"],
         origin=viewer.origin,
         purpose=purpose,
-        end_acme_accounts=form.is_checked("end_acme_accounts"),
+        end_acme_accounts=form.is_checked("end_acme_accounts") and should_end_acme_accounts(old_token),
     )
     audit_ended_acme_accounts(token, old_token)
     return await render_new_secret_page(viewer, token, bearer)
@@ -364,6 +368,7 @@ async def _render_token_form(
             if token is None or token.is_view_only == (scope == Scope.VIEW)
         ],
         coverage=await preview_coverage(params, token, chosen),
+        accounts=list_active_acme_accounts(token) if token else (),
         is_for_agent=False,
         chosen=chosen,
         unconfirmed=get_unconfirmed_impact(error),

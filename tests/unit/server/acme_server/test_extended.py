@@ -86,7 +86,8 @@ async def test_certificates_follow_their_token_to_another_owner_as_clients_renew
         await client.certificate(WWW)
         ((_, token),) = server.harness.state.tokens.items()
         params = {"id": token.id, "username": "web", "scope": ["create"], "domains": [WWW], "duration": "1y"}
-        assert (await server.http.put("/api/v1/token", json=params, headers={"X-API-Key": "admin"})).status_code == 200
+        path = "/api/v1/token?end_acme_accounts=false"
+        assert (await server.http.put(path, json=params, headers={"X-API-Key": "admin"})).status_code == 200
         clock.at += timedelta(days=65)
         await client.certificate(WWW)
         await server.harness.services.activity.fetches.flush()

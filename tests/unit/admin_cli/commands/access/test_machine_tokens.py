@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from tests.unit.admin_cli.cli import open_cli, work_in_empty_folder  # noqa: F401 a fixture
-from tests.unit.server.access.harness import DOMAIN
+from tests.unit.server.access.harness import ACME_DOMAIN, DOMAIN
+from tests.unit.server.access.principals import Principal
 
 pytestmark = pytest.mark.exhaustive
 
@@ -47,3 +48,15 @@ async def test_existing_token_becomes_an_agent_token_with_the_same_secret():
         await cli.run("token extend old --duration never")
         token = cli.scene.services.access.tokens.authenticate(created["token"])
         assert (token.machine, token.expires) == ("agent", "Never")
+
+
+async def test_rotation_lists_and_ends_the_acme_accounts():
+    async with open_cli() as cli:
+        client = await cli.scene.acme_client(Principal.ACME_ACCOUNT)
+        token_id = cli.scene.tokens[Principal.ACME_ACCOUNT].id
+        for option, outcome, can_order in (("--keep-acme-accounts", "keeps working", True), ("", "ends", False)):
+            output = await cli.text(f"token rotate {token_id} {option} --yes")
+            assert f"The ACME account {client.account.rpartition('/')[2]} (registered by" in output
+            assert f") {outcome}" in output
+            response, _ = await client.order(ACME_DOMAIN)
+            assert (response.status_code == 201) is can_order

@@ -183,7 +183,7 @@ async def change_tokens(action, route, site):
     token_ids = site.rng.sample(site.token_ids, 4)
     preview = await site.preview(action, {"tokens": token_ids})
     for token_id in token_ids:
-        await site.send(route.format(token_id), {} if action == "replace" else None)
+        await site.send(route.format(token_id), {} if action.startswith("replace") else None)
     return preview
 
 
@@ -233,6 +233,9 @@ PERFORMERS = {
     "delete token": partial(change_tokens, "delete", "DELETE /token/{}"),
     "revoke token": partial(change_tokens, "revoke", "DELETE /token/{}"),
     "replace token": partial(change_tokens, "replace", "POST /token/{}/rotate"),
+    "replace_keeping_accounts token": partial(
+        change_tokens, "replace_keeping_accounts", "POST /token/{}/rotate?end_acme_accounts=false"
+    ),
     "delete team": delete_team,
     "delete issuer": partial(change_object, "delete", {"issuers": ["ca"]}, "DELETE /issuers/ca?force=true", None),
     "delete dns-credentials": partial(
