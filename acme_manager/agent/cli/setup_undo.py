@@ -78,7 +78,7 @@ def _print_agent_state(places: AgentInstallation, undo: Undo) -> None:
             f"\n{agent_status} Its certificates and keys remain, but are no longer renewed: remove "
             f"{places.get_certificate_dir()} if nothing uses them.\n"
             "If the server still lists this host, its status and alerts are outdated. Remove the host on the Hosts "
-            "page of the web UI, or with `acme-manager host remove HOST --revoke-tokens`."
+            "page of the web UI, or with `acme-manager host remove HOST`."
         )
 
 

@@ -234,6 +234,7 @@ INDEX_SNAPSHOT_PART = RecordKind("picture/parts/{layer}/{number}", OnRestore.OMI
 # A certificate request that waits for approval:
 QUEUED_REQUEST = RecordKind("queued-requests/{owner}/{digest}", OnRestore.KEEP)
 RECEIVER = RecordKind("receivers/{name}", OnRestore.KEEP)  # a notification receiver, with its URL
+REMOVED_HOST_TOKENS = RecordKind("removed-host-tokens/{shard}", OnRestore.MERGE)
 REPLACED_API_KEYS = RecordKind("replaced-api-keys", OnRestore.MERGE)  # hashes of rotated keys and their replacements
 # A restore whose credentials have not been reviewed yet:
 RESTORE_REVIEW = RecordKind("restore-review/{id}", OnRestore.KEEP)

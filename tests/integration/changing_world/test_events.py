@@ -172,7 +172,6 @@ def find_failures_of_healthy_sites(world: World) -> Iterator[str]:
 def allow_caused_problems(world: World) -> None:
     """Limit the closing check to the hosts of the healthy sites."""
     codes = ("alert", "wrong_serial", *HostDeploymentStatus)
-    closing_check.allow("alert", about="unknown tokens", reason="the agent of a removed host keeps running")
     for site in world.sites:
         if not site.is_healthy() or len(site.hosts) > 1:
             closing_check.allow(*codes, about=site.label, reason="an event has broken or cloned the site")

@@ -54,9 +54,10 @@ async def issue_new_certificate(server: Server, certificate_id: str, names: Sequ
 
 
 async def remove_hosts(server: Server) -> None:
-    """Remove all hosts from the server's list, as an administrator does after an undo."""
+    """Remove all hosts from the server's list after an undo. The tokens stay, for the next install command."""
     for host in await server.interfaces.get("hosts"):
-        (await server.interfaces.client.delete(f"/api/v1/hosts/{host['owner']}/{host['name']}")).raise_for_status()
+        path = f"/api/v1/hosts/{host['owner']}/{host['name']}?revoke_tokens=false"
+        (await server.interfaces.client.delete(path)).raise_for_status()
 
 
 async def create_install_command(server: Server, certificate_id: str) -> str:

@@ -26,6 +26,7 @@ from tests.support.preloaded_script import preloaded_admin_cli
 from tests.unit.admin_cli.cli import open_cli
 from tests.unit.common.config.samples import CLEAN
 from tests.unit.packages.ansible import install_collection, run_ansible, run_playbook
+from tests.unit.server.access.harness import HOST
 
 pytestmark = pytest.mark.exhaustive
 
@@ -156,12 +157,17 @@ async def test_cleanup_revokes_the_token_of_a_renamed_host_but_not_of_a_cloned_h
     async with open_cli() as cli:
         arguments = {"url": cli.url, "api_key": "admin", "owner": "web", "host": "new", "new_id": "new"}
         arguments |= {"inventory": ["new", "original"], "reported_names": ["new"]}
-        tasks = []
+        tasks: list[dict[str, object]] = []
         for host in ("renamed", "original"):
             token = await cli.json(f"token create --owner web --scope read --purpose 'Agent on {host} (Ansible)'")
             tasks.append({"acme_manager.deploy.host_cleanup": arguments | {"old_id": token["id"]}})
+        [enrolled_id] = (await cli.json(f"host show {HOST}"))["token_ids"]
+        retired = {"owner": "shop", "host": HOST, "reported_names": [HOST], "old_id": enrolled_id, "new_id": ""}
+        tasks.append({"acme_manager.deploy.host_cleanup": arguments | retired, "register": "retired"})
+        tasks.append({"assert": {"that": f"'token revoke {enrolled_id}' in retired.diff.prepared"}})
         (home / "cleanup.yml").write_text(json.dumps([{"hosts": "localhost", "gather_facts": False, "tasks": tasks}]))
         await trio.to_thread.run_sync(run_ansible, home, "ansible-playbook", "cleanup.yml")
+        assert enrolled_id not in await cli.text("token list")
         (remaining,) = await cli.json("token list --owner web")
     assert remaining["purpose"] == "Agent on original (Ansible)"
 

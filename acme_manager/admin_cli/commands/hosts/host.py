@@ -9,16 +9,16 @@ from typing import Any
 
 import click
 
-from acme_manager.admin_cli.api.client import ApiClient, JsonObject, build_path
+from acme_manager.admin_cli.api.client import ApiClient, JsonObject, build_path, encode_choice
 from acme_manager.admin_cli.api.session import Session
 from acme_manager.admin_cli.commands.certificates.certificate import print_deployments
 from acme_manager.admin_cli.commands.certificates.lookup import find_certificate
 from acme_manager.admin_cli.commands.hosts import migration
+from acme_manager.admin_cli.commands.hosts.removal import RemovalOutcome
 from acme_manager.admin_cli.commands.hosts.sites import print_sites
 from acme_manager.admin_cli.local_io.output import (
     Colored,
     Columns,
-    ask_yes_or_no,
     can_prompt,
     color_by_severity,
     confirm,
@@ -533,105 +533,90 @@ def _describe_checked_endpoints(client: ApiClient, hosts: Iterable[JsonObject]) 
     ]
 
 
-@group.command("remove", examples="acme-manager host remove web-3 --revoke-tokens")
+@group.command("remove", examples="acme-manager host remove web-3")
 @_host_argument
-@click.option("--revoke-tokens", is_flag=True, help="Also revoke the token that the host got at its enrollment.")
+@click.option(
+    "--revoke-tokens/--keep-tokens",
+    default=None,
+    help="Fail unless the token from the host's enrollment can be revoked, or keep that token.",
+)
 @click.option(
     "--revoke-shared-tokens", is_flag=True, help="Revoke that token even if other hosts still report with it."
 )
 @confirmation_options
 @click.pass_obj
 def remove_host(
-    session: Session, name: str, owner: str | None, *, revoke_tokens: bool, revoke_shared_tokens: bool, yes: bool
+    session: Session, name: str, owner: str | None, *, revoke_tokens: bool | None, revoke_shared_tokens: bool, yes: bool
 ) -> None:
-    """Remove a host that no longer exists. Its certificates stay.
+    """Remove a host, and revoke the token that it got from an install command. Its certificates stay.
 
-    On a terminal, an administrator is asked whether to revoke the host's token. With --yes, the token stays valid
-    unless you add --revoke-tokens. A token with which another host still reports, as after renaming or cloning a
-    machine, stays valid unless you add --revoke-shared-tokens.
+    A token with which another host still reports, as after renaming or cloning a machine, stays valid unless you add
+    --revoke-shared-tokens. A token that a person has created stays valid too.
 
-    An administrator can remove a host at any time. If its agent still runs, the host reappears within an hour.
+    An administrator can remove a host at any time. With --keep-tokens, a host whose agent still runs reappears within
+    an hour. Without an admin API key, you can only remove a host that no longer reports, and its token stays valid.
     """
-    revoke_tokens = revoke_tokens or revoke_shared_tokens
+    if revoke_shared_tokens:
+        if revoke_tokens is False:
+            raise InvalidInput("--revoke-shared-tokens contradicts --keep-tokens", "Omit one of them.")
+        revoke_tokens = True
     client = session.admin_client if revoke_tokens else session.client
-    host = _find_host(client, name, owner)
-    path = build_path("hosts", host["owner"], host["name"])
-    other_hosts = ", ".join(client.get(path).get("shares_token_with", ()))
+    listed_host = _find_host(client, name, owner)
+    path = build_path("hosts", listed_host["owner"], listed_host["name"])
+    host = client.get(path)
+    other_hosts = ", ".join(host.get("shares_token_with", ()))
     if other_hosts and revoke_tokens and not revoke_shared_tokens:
         raise InvalidInput(
             f"{name} shares its token with {other_hosts}, which would get no more renewals",
             f"Nothing was changed. To remove only {name}, omit --revoke-tokens. To revoke the token anyway, add "
             "--revoke-shared-tokens.",
         )
-    kept_token_ids = [] if revoke_tokens else _list_unrevoked_token_ids(client, host)
-    may_ask = client.is_admin and can_prompt() and not (yes or session.is_dry_run or other_hosts)
-    question = "Also revoke the host's token, which has access to certificates and private keys?"
-    is_agent_gone = host["removable"]
-    if not (is_agent_gone or revoke_tokens):
-        print_note(f"The agent for {name} may still be running. A running agent needs its token to get renewals.")
-    if may_ask and _are_enrollment_tokens(client, kept_token_ids) and ask_yes_or_no(question, default=is_agent_gone):
-        revoke_tokens = True
-        kept_token_ids = []
-    consequence = ", and revoke its tokens" if revoke_tokens else ""
-    impacts = request_impacts(session, client, "revoke", tokens=host["token_ids"]) if revoke_tokens else []
-    action = f"Remove the host {format_with_owner(host['name'], host['owner'])}{consequence}"
-    objects = _describe_checked_endpoints(client, [host])
-    objects += [f"The token {token_id} will not be revoked" for token_id in kept_token_ids]
+    removal = RemovalOutcome.predict(host, revoke_tokens=revoke_tokens)
+    objects = [*_describe_checked_endpoints(client, [host]), *removal.describe()]
     if other_hosts and revoke_tokens:
         objects.append(f"{other_hosts} will get no more renewals")
+    elif other_hosts:
+        objects.append(f"The shared token stays valid, because it is still in use on {other_hosts}")
+    action = f"Remove the host {format_with_owner(host['name'], host['owner'])}"
+    impacts = []
+    if removal.revoked_token_ids:
+        action += ", and revoke its tokens"
+        impacts = request_impacts(session, client, "revoke", tokens=removal.revoked_token_ids)
     confirm_action(session, action, yes=yes, objects=objects, impacts=impacts)
-    client.delete(path, {"revoke_tokens": revoke_tokens, "revoke_shared_tokens": revoke_shared_tokens})
-    session.print_result({"owner": host["owner"], "name": host["name"]}, f"Removed the host {name}.")
-    if other_hosts and not revoke_tokens:
-        print_note(f"The host's token stays valid, because it is still in use on {other_hosts}.")
-        return
-    for token_id in kept_token_ids:
-        print_note(
-            "The host's token keeps its access to certificates and private keys until it expires or is revoked. "
-            f"If nothing else uses the token, run as an administrator: {format_command('token', 'revoke', token_id)}",
-            "yellow",
-        )
-
-
-def _are_enrollment_tokens(client: ApiClient, token_ids: list[str]) -> bool:
-    """Return True if there are tokens, and all are from install commands. A removal can't revoke other tokens."""
-    usages = [client.get(build_path("token", token_id, "usage")) for token_id in token_ids]
-    return bool(usages) and all(usage.get("enrolled_host") for usage in usages)
-
-
-def _list_unrevoked_token_ids(client: ApiClient, host: JsonObject) -> list[str]:
-    """Return the IDs of a host's tokens. Only an administrator can look up, and so omit, the revoked tokens."""
-    return [
-        token_id
-        for token_id in host["token_ids"]
-        if not client.is_admin or client.exists(build_path("token", token_id))
-    ]
+    if revoke_tokens is None and not (other_hosts and removal.revoked_token_ids):
+        revoke_tokens = bool(removal.revoked_token_ids)  # as confirmed, whatever the leader's release and default
+    client.delete(path, {"revoke_tokens": encode_choice(revoke_tokens), "revoke_shared_tokens": revoke_shared_tokens})
+    result = {"owner": host["owner"], "name": host["name"], "removal": removal._asdict()}
+    revocation = ", and revoked its tokens" if removal.revoked_token_ids else ""
+    session.print_result(result, f"Removed the host {name}{revocation}.")
+    removal.print_next_steps()
 
 
 @group.command("prune", examples="acme-manager host prune")
+@click.option("--keep-tokens", is_flag=True, help="Keep the hosts' tokens. A host reappears with its next report.")
 @confirmation_options
 @click.pass_obj
-def prune_hosts(session: Session, yes: bool) -> None:
-    """Remove all offline hosts from the list. A host reappears with its next report."""
+def prune_hosts(session: Session, keep_tokens: bool, yes: bool) -> None:
+    """Remove all offline hosts, and revoke their tokens as 'host remove' does. Their certificates stay."""
     offline_hosts = session.client.get_all("/hosts", {"status": "offline"})
     objects = [format_with_owner(host["name"], host["owner"]) for host in offline_hosts]
     objects += _describe_checked_endpoints(session.client, offline_hosts)
-    confirm_action(
-        session, f"Remove {format_count(len(offline_hosts), 'offline host')} from the list", yes=yes, objects=objects
-    )
+    action = f"Remove {format_count(len(offline_hosts), 'offline host')}"
+    if session.client.is_admin and not keep_tokens:
+        action += ", and revoke their tokens from install commands"
+    confirm_action(session, action, yes=yes, objects=objects)
+    query = {"revoke_tokens": "false" if keep_tokens else None}
     try:
-        result = session.client.post("/hosts/dismiss-offline")
+        result = session.client.request("POST", "/hosts/dismiss-offline", query=query).json()
     except ApiError as error:
         if error.problem_type != "not-found":
             raise
         session.print_result({"hosts": 0}, "There are no offline hosts that you may remove.")
         return
-    session.print_result(result, f"Removed {format_count(result['hosts'], 'host')}.")
-    print_note(
-        "Removed hosts keep their access until their tokens expire or are revoked. To list these tokens, run as an "
-        f"administrator: {format_command('host', 'list', '--tokens-without-host')}",
-        "yellow",
-    )
+    removal = RemovalOutcome.from_response(result, offline_hosts)
+    revoked_count = format_count(len(removal.revoked_token_ids), "token")
+    session.print_result(result, f"Removed {format_count(result['hosts'], 'host')}, and revoked {revoked_count}.")
+    removal.print_next_steps()
 
 
 @group.command(

@@ -83,5 +83,5 @@ def describe_abandoned_destination(name: str) -> str:
     """Return the notice for a removed destination."""
     return (
         f"The destination {name} keeps its certificate, but gets no renewals. The server lists the destination "
-        f"until you run `acme-manager host remove {name}`, or click 'Remove from list' on the Hosts page."
+        f"until you run `acme-manager host remove {name}`, or click 'Remove…' on the Hosts page."
     )

@@ -23,7 +23,7 @@ from acme_manager.server.actions.certificates.request_defaults import (
     complete_update,
 )
 from acme_manager.server.actions.hosts.enrollment import describe_creator
-from acme_manager.server.actions.hosts.management import revoke_tokens_and_remove_host
+from acme_manager.server.actions.hosts.removal import revoke_tokens_and_remove_host
 from acme_manager.server.http_server.endpoint import build_install_command
 from acme_manager.server.http_server.requests.request import current_request, current_services, describe_client_address
 from acme_manager.server.services.access.install_commands import InstallCommandCreator, build_new_host_subject

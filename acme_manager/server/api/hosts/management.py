@@ -15,8 +15,10 @@ from acme_manager.common.errors import InvalidRequest, NotFound
 from acme_manager.domain.access.origin import CredentialOrigin
 from acme_manager.domain.access.token import Token
 from acme_manager.domain.alerts.advice import Steps
+from acme_manager.domain.audit.subjects import build_owned_subject
 from acme_manager.domain.hosts.host_report import UnmanagedCertificate
 from acme_manager.domain.hosts.sites import SYNC_COMMAND
+from acme_manager.domain.refs import ObjectKind
 from acme_manager.domain.request_bodies import EnrollmentParams
 from acme_manager.domain.targets.catalogue import require_target
 from acme_manager.domain.targets.model import TargetGroup
@@ -33,9 +35,14 @@ from acme_manager.server.actions.hosts.enrollment import (
 )
 from acme_manager.server.actions.hosts.management import (
     build_upgrade_advice,
-    dismiss_hosts,
-    find_enrolled_machines,
+    can_change_hosts,
     request_redeployment,
+)
+from acme_manager.server.actions.hosts.removal import (
+    HostRemoval,
+    find_enrolled_machines,
+    plan_host_removal,
+    remove_hosts,
     revoke_tokens_and_remove_host,
 )
 from acme_manager.server.actions.hosts.sync_permissions import find_host_permission
@@ -102,6 +109,19 @@ class HostSiteResponse(msgspec.Struct, frozen=True, kw_only=True):
     uncovered_names: tuple[str, ...]
 
 
+class HostRemovalResponse(msgspec.Struct, frozen=True, kw_only=True):
+    """What the caller's removal of hosts does to their tokens and certificates.
+
+    - `revoked_token_ids`: the tokens from install commands with which no other host reports.
+    - `kept_token_ids`: the tokens that stay valid although no other host reports with them.
+    - `unused_certificates`: the IDs of the certificates that no other host has. They stay valid, and are still renewed.
+    """
+
+    revoked_token_ids: list[str]
+    kept_token_ids: list[str]
+    unused_certificates: list[str]
+
+
 class HostResponse(msgspec.Struct, frozen=True, kw_only=True):
     """A host, according to the last report of its agent. Times are in RFC 3339.
 
@@ -117,6 +137,7 @@ class HostResponse(msgspec.Struct, frozen=True, kw_only=True):
       empty. `sync_obstacle` says why the host can't use that permission, if so.
     - `shares_token_with`: the other hosts that still report with the token from this host's enrollment, if any. Only
       administrators get this field, and only for a single host.
+    - `removal`: what a removal without parameters would do. Only for a single host.
     - `deployment_count`: the number of all deployments, even if `nested_limit` has shortened the list.
     - `manual_steps`: the work that the agent has left for an administrator.
     - `old_client_hint`: how to stop another ACME client that still renews a replaced certificate; otherwise empty.
@@ -157,6 +178,7 @@ class HostResponse(msgspec.Struct, frozen=True, kw_only=True):
     site_count: int
     sites: list[HostSiteResponse] | None
     shares_token_with: list[str] | msgspec.UnsetType = msgspec.UNSET
+    removal: HostRemovalResponse | msgspec.UnsetType = msgspec.UNSET
 
 
 class HostListQuery(NestedPageQuery, frozen=True, kw_only=True):
@@ -171,16 +193,28 @@ class HostListQuery(NestedPageQuery, frozen=True, kw_only=True):
 class HostRemovalQuery(msgspec.Struct, frozen=True, kw_only=True):
     """The query string of DELETE `/api/v1/hosts/{owner}/{name}`."""
 
-    revoke_tokens: Annotated[bool, Meta(description="Revoke the tokens that the host got at its enrollment")] = False
+    revoke_tokens: Annotated[
+        bool | None,
+        Meta(description="Revoke the tokens from the host's enrollment. By default, unless another host uses them"),
+    ] = None
     revoke_shared_tokens: Annotated[
-        bool, Meta(description="With `revoke_tokens`: revoke even the tokens with which other hosts still report")
+        bool, Meta(description="Revoke even the tokens with which other hosts still report")
     ] = False
 
 
+class OfflineHostRemovalQuery(msgspec.Struct, frozen=True, kw_only=True):
+    """The query string of POST `/api/v1/hosts/dismiss-offline`."""
+
+    revoke_tokens: Annotated[
+        bool | None, Meta(description="Revoke the tokens from the hosts' enrollments. The default for administrators")
+    ] = None
+
+
 class HostCountResponse(msgspec.Struct, frozen=True, kw_only=True):
-    """The number of hosts that a request has affected."""
+    """The number of removed hosts, and what became of their tokens and certificates."""
 
     hosts: int
+    removal: HostRemovalResponse
 
 
 class UnreportedHostResponse(msgspec.Struct, frozen=True, kw_only=True):
@@ -287,12 +321,22 @@ async def get_host(owner: str, name: str) -> Response:
         raise NotFound(f"'{owner}' has no host '{name}' that you may see: GET /api/v1/hosts lists the hosts")
     hosts = current_services().hosts
     response = _convert_host(host, hosts.catalogue.read_newest_agent_version())
+    reports = hosts.reports.reports_of_host(owner, name)
+    if can_change_hosts(viewer, owner):
+        response = msgspec.structs.replace(response, removal=_convert_removal(await plan_host_removal(viewer, reports)))
     if viewer.admin:
-        reports = hosts.reports.reports_of_host(owner, name)
         tokens = [token for report in reports for token in hosts.token_users.list_enrolled_tokens(report)]
         other_hosts = hosts.token_users.list_other_online_hosts(name, tokens)
         response = msgspec.structs.replace(response, shares_token_with=other_hosts or msgspec.UNSET)
     return json_response(response)
+
+
+def _convert_removal(removal: HostRemoval) -> HostRemovalResponse:
+    return HostRemovalResponse(
+        revoked_token_ids=[token.id for token in removal.revoked_tokens],
+        kept_token_ids=[token.id for token in removal.kept_tokens],
+        unused_certificates=[certificate.key for certificate in removal.unused_certificates],
+    )
 
 
 @routes.delete("/<owner>/<name>")
@@ -305,45 +349,55 @@ async def get_host(owner: str, name: str) -> Response:
 )
 @runs_on_leader("host.dismiss")
 async def remove_host(owner: str, name: str) -> Response:
-    """Remove a host.
+    """Remove a host, and revoke its tokens.
 
-    The admin API key can remove a host at any time. If the agent still runs, the host reappears within an hour. A token
-    needs the scope `update` and access to all certificates of its owner, and the host must be `removable`:
-    disconnected, offline for seven days, or without a valid token.
+    The admin API key can remove a host at any time. That revokes the tokens that the host got from install commands,
+    unless another host reports with them. With `revoke_tokens=false`, a running agent's host reappears within an hour.
+    With `revoke_tokens=true`, the response is 404 if there is no such token, and 409 if another host reports with the
+    token, unless `revoke_shared_tokens` is true.
 
-    The host keeps its access until its token is revoked: see `/api/v1/hosts/tokens-without-host`.
-    `revoke_tokens=true` requires the admin API key, and works for hosts that were enrolled with the install command.
-    If another host still reports with such a token, the response is 409 unless `revoke_shared_tokens` is true.
-    The host's certificates stay valid: use `/api/v1/hosts/lock-out` for a compromised host.
+    A token needs the scope `update` and access to all certificates of its owner, and the host must be `removable`:
+    disconnected, offline for seven days, or without a valid token. A token can't revoke tokens.
+
+    The host's certificates stay valid, and are still renewed: use `/api/v1/hosts/lock-out` for a compromised host.
     """
     viewer = await require_viewer()
-    request = current_request()
     query = parse_query(HostRemovalQuery)
-    if query.revoke_shared_tokens and not query.revoke_tokens:
+    if query.revoke_shared_tokens and query.revoke_tokens is False:
         raise InvalidRequest(
-            "'revoke_shared_tokens' has no effect alone: add revoke_tokens=true", "revoke_shared_tokens"
+            "'revoke_shared_tokens' contradicts revoke_tokens=false: omit one of them", "revoke_shared_tokens"
         )
-    if query.revoke_tokens:
+    if query.revoke_tokens or query.revoke_shared_tokens:
+        current_request().set_audit_subject(build_owned_subject(ObjectKind.HOST, owner, name))
         tokens = find_enrolled_machines(viewer, owner, name)
         await revoke_tokens_and_remove_host(name, tokens, revoke_shared_tokens=query.revoke_shared_tokens)
-        request.skip_audit_as_recorded()  # each revoked token has its own audit entry
     else:
-        await dismiss_hosts(viewer, owner, name)
+        await remove_hosts(viewer, owner, name, revoke_tokens=query.revoke_tokens is None)
     return Response(b"", 204)
 
 
 @routes.post("/dismiss-offline")
 @describe_route(
-    {200: HostCountResponse}, security=ANY_CALLER, problems=_ACTION_PROBLEMS, preview="GET /api/v1/hosts?status=offline"
+    {200: HostCountResponse},
+    query=OfflineHostRemovalQuery,
+    security=ANY_CALLER,
+    problems=_ACTION_PROBLEMS,
+    preview="GET /api/v1/hosts?status=offline",
 )
 @runs_on_leader("host.dismiss")
 async def remove_offline_hosts() -> Response:
-    """Remove all offline hosts from the list.
+    """Remove all offline hosts, and revoke their tokens.
 
-    A token needs the scope `update`, and access to all certificates of its owner. Returns 404 if no host is offline.
-    The hosts' tokens are not revoked.
+    With the admin API key, the tokens from install commands are revoked, unless another host reports with them or you
+    send `revoke_tokens=false`. A token can't revoke tokens. It needs the scope `update`, and access to all certificates
+    of its owner. Returns 404 if no host is offline.
     """
-    return json_response(HostCountResponse(hosts=await dismiss_hosts(await require_viewer())))
+    viewer = await require_viewer()
+    revoke_tokens = parse_query(OfflineHostRemovalQuery).revoke_tokens
+    if revoke_tokens:
+        viewer.require_token_manager(viewer.owner)
+    removal = await remove_hosts(viewer, revoke_tokens=revoke_tokens is not False)
+    return json_response(HostCountResponse(hosts=len(removal.hosts), removal=_convert_removal(removal)))
 
 
 @routes.post("/<owner>/<name>/redeploy")

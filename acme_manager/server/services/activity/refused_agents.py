@@ -5,7 +5,7 @@ The requests are unauthenticated, so the counts are bounded, stay out of storage
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import timedelta
 from operator import attrgetter
@@ -66,9 +66,10 @@ class _RefusalTable:
 
 
 class RefusedAgentMonitor:
-    """Counts this node's refusals, and shares the repeated refusals with the other nodes."""
+    """Counts this node's refusals, and shares the repeated refusals with the other nodes. Removed hosts don't count."""
 
-    def __init__(self, ring: ClusterPort, clock: Clock) -> None:
+    def __init__(self, ring: ClusterPort, clock: Clock, is_refusal_intended: Callable[[str], bool]) -> None:
+        self._is_refusal_intended = is_refusal_intended  # receives a token ID
         self._clock = clock
         self._node_name = ring.name
         self._attribute = NodeAttribute(ring, "refused-agents")
@@ -83,6 +84,8 @@ class RefusedAgentMonitor:
 
     def record_refusal(self, address: str, token_id: str) -> None:
         """Record that an agent has sent an unknown token, or a secret that the token does not have."""
+        if self._is_refusal_intended(token_id):
+            return
         now = self._clock.now()
         now_ms = to_unix_milliseconds(now)
         agent = self._repeated.get(address, token_id) or self._first.get(address, token_id)
@@ -105,6 +108,7 @@ class RefusedAgentMonitor:
         for encoded in self._attribute.values_of_other_nodes().values():
             with suppress(msgspec.DecodeError):  # written by a node of another version
                 agents += msgspec.json.decode(encoded, type=list[RefusedAgent])
+        agents = [agent for agent in agents if not self._is_refusal_intended(agent.token_id)]
         return sorted(agents, key=attrgetter("first_at", "address"))
 
     async def publish_forever(self) -> None:

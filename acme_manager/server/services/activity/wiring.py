@@ -14,6 +14,7 @@ from acme_manager.server.services.activity.long_poll import CertificateLongPoll
 from acme_manager.server.services.activity.node_status import NodeStatusExchange
 from acme_manager.server.services.activity.plain_http import PlainHttpMonitor
 from acme_manager.server.services.activity.refused_agents import RefusedAgentMonitor
+from acme_manager.server.services.activity.removed_hosts import RemovedHostTokens
 from acme_manager.server.services.activity.signals import UiChangeNotifier
 from acme_manager.server.services.runtime.background_tasks import WorkerRunTracker, run_and_save_on_shutdown
 from acme_manager.server.services.runtime.dependencies import NodeDeps
@@ -33,6 +34,7 @@ class ActivityServices:
     node_status: NodeStatusExchange
     plain_http: PlainHttpMonitor
     refused_agents: RefusedAgentMonitor
+    removed_hosts: RemovedHostTokens
 
 
 def build_activity_services(deps: NodeDeps) -> ActivityServices:
@@ -44,6 +46,7 @@ def build_activity_services(deps: NodeDeps) -> ActivityServices:
     clock = context.clock
     progress = IssuanceStepPublisher()
     worker_runs = tasks.runs
+    removed_hosts = RemovedHostTokens(deps)
     services = ActivityServices(
         progress=progress,
         attempts=IssuanceAttemptLog(ring, progress, clock),
@@ -54,7 +57,8 @@ def build_activity_services(deps: NodeDeps) -> ActivityServices:
         fetches=CertificateFetchLog(deps),
         node_status=NodeStatusExchange(ring, context.settings),
         plain_http=PlainHttpMonitor(ring, clock, context.registry),
-        refused_agents=RefusedAgentMonitor(ring, clock),
+        refused_agents=RefusedAgentMonitor(ring, clock, removed_hosts.is_refusal_intended),
+        removed_hosts=removed_hosts,
     )
 
     tasks.add_subscriptions(

@@ -49,6 +49,11 @@ class TokenUsers:
         hosts = (host for token in tokens for host in self.list_current_reports(token))
         return sorted({host.report.host for host in hosts if not self.reports.is_offline(host)} - {host_name})
 
+    def list_unshared_tokens(self, host: HostReport) -> list[Token]:
+        """Return a host's tokens with which no other host still reports."""
+        tokens = (token for token in self.list_tokens(host) if not self._is_left_to_other_host(host, token.id))
+        return [token for token in tokens if not self.list_other_online_hosts(host.report.host, [token])]
+
     def may_be_cloned(self, token: Token, host_name: str, machine_id: str) -> bool:
         """Return True if an enrolled host's token may be in use on another machine than the one that is described."""
         if self.reports.machines.may_share_token(Agent(token.username, token.id, host_name, machine_id)):

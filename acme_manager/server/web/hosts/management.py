@@ -60,12 +60,16 @@ from acme_manager.server.actions.hosts.enrollment import (
 )
 from acme_manager.server.actions.hosts.management import (
     build_upgrade_advice,
-    dismiss_hosts,
-    find_enrolled_machines,
     request_redeployment,
-    revoke_tokens_and_remove_host,
 )
 from acme_manager.server.actions.hosts.migrations import list_open_migrations
+from acme_manager.server.actions.hosts.removal import (
+    find_enrolled_machines,
+    find_removable_hosts,
+    plan_host_removal,
+    remove_hosts,
+    revoke_tokens_and_remove_host,
+)
 from acme_manager.server.actions.lan_names import preview_lan_names
 from acme_manager.server.http_server.endpoint import current_server_endpoint, make_command_unattended
 from acme_manager.server.http_server.middleware import with_audit_action
@@ -199,11 +203,34 @@ async def _find_tokens_without_host(viewer: Viewer, query: HostQuery) -> list[To
     return sorted(tokens, key=attrgetter("updated_at"), reverse=True)
 
 
-@form_handler(routes, "hosts-dismiss", "host.dismiss")
+@form_page(routes, "hosts-dismiss")
+async def show_dismiss_hosts_form(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
+    """Ask for confirmation before one host is removed, or all offline hosts if the form names none."""
+    owner = form.sent.get("owner", "")
+    host = form.sent.get("host", "")
+    removal = await plan_host_removal(viewer, find_removable_hosts(viewer, owner, host))
+    token_users = current_services().hosts.token_users
+    enrolled_tokens = token_users.list_enrolled_tokens(removal.hosts[0]) if host else []
+    return await render_page(
+        "hosts/dismiss.html",
+        viewer,
+        owner=owner,
+        host=host,
+        removal=removal,
+        other_hosts=token_users.list_other_online_hosts(host, enrolled_tokens),
+        impact=await current_services().impact.analyze_loss_of_tokens("host", host, removal.revoked_tokens),
+        failure=error,
+    )
+
+
+@show_dismiss_hosts_form.on_submit("host.dismiss")
 async def submit_dismiss_hosts(viewer: Viewer, form: Form) -> Response:
-    """Remove one host from the list, or all offline hosts if the form names none."""
-    await dismiss_hosts(viewer, form.sent.get("owner", ""), form.sent.get("host", ""))
-    return redirect_to("hosts", flash="dismissed-host")
+    """Remove one host, or all offline hosts if the form names none."""
+    revoke_tokens = not form.is_checked("keep_tokens")
+    removal = await remove_hosts(
+        viewer, form.sent.get("owner", ""), form.sent.get("host", ""), revoke_tokens=revoke_tokens
+    )
+    return redirect_to("hosts", flash="dismissed-with-tokens" if removal.revoked_tokens else "dismissed-host")
 
 
 @form_handler(routes, "hosts-redeliver", "host.redeliver")
@@ -246,12 +273,14 @@ async def show_remove_host_form(viewer: Viewer, form: Form, error: BaseException
     host = form.sent.get("host", "")
     tokens = find_enrolled_machines(viewer, form.sent.get("owner", ""), host, token_id)
     host = host or tokens[0].enrolled_host
+    reports = current_services().hosts.reports.reports_of_host(tokens[0].username, host)
     return await render_page(
         "hosts/remove.html",
         viewer,
         host=host,
         owner=tokens[0].username,
         token_id=token_id,
+        removal=await plan_host_removal(viewer, reports),
         other_hosts=current_services().hosts.token_users.list_other_online_hosts(host, tokens),
         impact=await current_services().impact.analyze_loss_of_tokens("host", host, tokens),
         machines=[EnrolledMachine(token) for token in tokens],

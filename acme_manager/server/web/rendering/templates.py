@@ -55,6 +55,7 @@ FLASH_MESSAGES: Mapping[str, str] = {
         "Removed from the list. A host keeps its access until its token is revoked, and is listed again as soon as its "
         "agent sends another report."
     ),
+    "dismissed-with-tokens": "Removed, and the tokens from install commands are revoked. The certificates stay valid.",
     "sync-allowed": "The host may now get certificates for its sites.",
     "sync-withdrawn": "The permission was withdrawn. The host keeps its certificates.",
     "redelivering": "The agent will redeploy the certificates within a minute, and then report the result.",

@@ -39,14 +39,21 @@ def is_outdated_token(params: Resource, token: Resource) -> bool:
     return belongs_to_host and token["id"] != params["new_id"]
 
 
-def explain_shared_token(params: Resource, token: Resource, hosts: Sequence[Resource]) -> str:
+def is_enrollment_of(module: AnsibleModule, token: Resource, entries: Sequence[Resource]) -> bool:
+    """Return True if one of these entries of the host list has got the token from an install command."""
+    if not any(token["id"] in entry["token_ids"] for entry in entries):
+        return False
+    return bool(run_cli(module, "token", "show", token["id"])["usage"].get("enrolled_host"))
+
+
+def explain_shared_token(params: Resource, token: Resource, hosts: Sequence[Resource], *, is_enrolled: bool) -> str:
     """Return why something else may use a token, as after cloning a machine; empty if only this host does."""
     users = {host["name"] for host in hosts if token["id"] in host["token_ids"]}
     other_users = sorted(users - set(params["reported_names"]))
     created_for = parse_token_purpose(token.get("purpose") or "")
     if other_users:
         return f"these hosts have also used the token: {', '.join(other_users)}"
-    if not created_for:
+    if not (created_for or is_enrolled):
         return "the role has not created the token"
     if created_for != params["host"] and created_for in params["inventory"]:
         return f"the token belongs to {created_for}"
@@ -80,9 +87,11 @@ def main() -> None:
     params = module.params
     tokens = [token for token in run_cli(module, "token", "list") if is_outdated_token(params, token)]
     hosts = run_cli(module, "host", "list")
+    token_ids = {params["old_id"], *(token["id"] for token in tokens)}
+    entries = [host for host in hosts if is_outdated_entry(params, host, token_ids)]
     commands = []
     for token in tokens:
-        reason = explain_shared_token(params, token, hosts)
+        reason = explain_shared_token(params, token, hosts, is_enrolled=is_enrollment_of(module, token, entries))
         if reason:
             module.warn(
                 f"The previous token of {params['host']} stays valid, because {reason}. If nothing else needs the "
@@ -90,8 +99,6 @@ def main() -> None:
             )
         else:
             commands.append(["token", "revoke", token["id"]])
-    token_ids = {params["old_id"], *(token["id"] for token in tokens)}
-    entries = [host for host in hosts if is_outdated_entry(params, host, token_ids)]
     commands += [["host", "remove", entry["name"], f"--owner={entry['owner']}"] for entry in entries]
     if not module.check_mode:
         for command in commands:

@@ -123,7 +123,7 @@ groups:
           severity: critical
         annotations:
           summary: "The CRL of {{ $labels.issuer }} on {{ $labels.host }} is about to expire"
-          description: "The CRL expires in {{ $value | humanizeDuration }}. Services that use this CRL will then reject all client certificates. Check the agent on the host: `acme-manager-client status`. If the agent has stopped, start the agent: `systemctl start acme-manager-client`. If the CRL of an offline root is expiring, create a new CRL from the root's existing database, copy the file to the server, and import it: `acme-manager-server storage ca-import root.crl`. If the host no longer exists, remove the host with \"Remove from list\" on the Hosts page."
+          description: "The CRL expires in {{ $value | humanizeDuration }}. Services that use this CRL will then reject all client certificates. Check the agent on the host: `acme-manager-client status`. If the agent has stopped, start the agent: `systemctl start acme-manager-client`. If the CRL of an offline root is expiring, create a new CRL from the root's existing database, copy the file to the server, and import it: `acme-manager-server storage ca-import root.crl`. If the host no longer exists, remove the host with \"Remove\u2026\" on the Hosts page."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#a-crl-on-a-host-is-about-to-expire'
 
       # From the agents' own metrics, so this rule also fires when all servers are down.
@@ -136,7 +136,7 @@ groups:
           severity: critical
         annotations:
           summary: "The CRL of {{ $labels.issuer }} on {{ $labels.instance }} is about to expire"
-          description: "The CRL expires in {{ $value | humanizeDuration }}. Services that use this CRL will then reject all client certificates. Check the agent on the host: `acme-manager-client status`. If the agent has stopped, start the agent: `systemctl start acme-manager-client`. If the CRL of an offline root is expiring, create a new CRL from the root's existing database, copy the file to the server, and import it: `acme-manager-server storage ca-import root.crl`. If the host no longer exists, remove the host with \"Remove from list\" on the Hosts page."
+          description: "The CRL expires in {{ $value | humanizeDuration }}. Services that use this CRL will then reject all client certificates. Check the agent on the host: `acme-manager-client status`. If the agent has stopped, start the agent: `systemctl start acme-manager-client`. If the CRL of an offline root is expiring, create a new CRL from the root's existing database, copy the file to the server, and import it: `acme-manager-server storage ca-import root.crl`. If the host no longer exists, remove the host with \"Remove\u2026\" on the Hosts page."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#a-crl-on-a-host-is-about-to-expire'
 
       - alert: PrivateKeyDisclosed

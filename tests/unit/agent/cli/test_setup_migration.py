@@ -499,7 +499,7 @@ def test_undo_of_all_migrations_removes_the_routes_that_they_share(empty_host, m
     assert host.setup("--undo", "--all", "--yes") == 1
     assert "added.test would get" in host.output
     assert (host.setup("--undo", "--all", "--yes", "--force"), host.read_files()) == (0, files)
-    assert "acme-manager host remove HOST --revoke-tokens" in host.output
+    assert "acme-manager host remove HOST" in host.output
 
 
 @pytest.mark.exhaustive

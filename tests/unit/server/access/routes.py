@@ -914,6 +914,7 @@ DISCOVERY_VIEWERS = VIEWERS & ~Principal.HOST_TOKEN  # a host token reaches only
 HOST_PAGES = (
     Route("GET /ui/hosts", VIEWERS, shows=HOST),
     Route("GET /ui/host", VIEWERS, query=HOST_OF_SHOP),
+    Route("GET /ui/hosts-dismiss", EDITORS, query=HOST_OF_SHOP, given=harness.given_departed_host),
     Route("POST /ui/hosts-dismiss", EDITORS, form=HOST_OF_SHOP, given=harness.given_departed_host),
     Route("POST /ui/hosts-redeliver", EDITORS, form=HOST_OF_SHOP),
     Route("GET /ui/host-add", MANAGERS | Principal.AUDITOR, query={"certificate": f"shop/test/{DOMAIN}"}),

@@ -10,7 +10,7 @@ from acme_manager.common.config.model import ApiKey
 from acme_manager.domain.access.token import hash_secret
 from tests.support.admin_cli import run_cli
 from tests.unit.admin_cli.cli import Cli, build_api, open_cli, work_in_empty_folder  # noqa: F401 a fixture
-from tests.unit.server.access.harness import DOMAIN, HOST
+from tests.unit.server.access.harness import DOMAIN, HOST, given_offline_host
 from tests.unit.server.web.access.helpers import configure_common, copyable_texts
 from tests.unit.server.web.browser import Browser, administrator
 from tests.unit.server.web.hosts.enrollment import enroll_machine
@@ -45,43 +45,37 @@ async def test_viewer_has_access_without_keys():
 async def test_host_removal_names_the_token_that_stays():
     async with open_cli() as cli:
         [token_id] = (await cli.json(f"host show {HOST}"))["token_ids"]
-        assert f"{token_id} will not be revoked" in await cli.text(f"host remove {HOST} --dry-run")
-        output = await cli.text(f"host remove {HOST} --yes")
+        assert f"{token_id} will not be revoked" in await cli.text(f"host remove {HOST} --keep-tokens --dry-run")
+        output = await cli.text(f"host remove {HOST} --keep-tokens --yes")
         assert token_id in await cli.text("token list")
         await cli.run(f"{find_advised_command(output)} --yes")
         assert token_id not in await cli.text("token list")
 
 
-@pytest.mark.exhaustive
-@pytest.mark.parametrize(("option", "answer", "is_kept"), [("", True, False), ("", False, True), ("--yes", True, True)])
-async def test_host_removal_asks_about_the_token(monkeypatch, option, answer, is_kept):
-    for module in ("commands.hosts.host", "local_io.output"):
-        monkeypatch.setattr(f"acme_manager.admin_cli.{module}.can_prompt", lambda: True)
-    monkeypatch.setattr("click.confirm", lambda question, **_: answer or question.startswith("Remove"))
+async def test_host_removal_revokes_the_token_and_names_the_certificate_that_stays():
     async with open_cli() as cli:
         [token_id] = (await cli.json(f"host show {HOST}"))["token_ids"]
-        await cli.run(f"host remove {HOST} {option}")
+        preview = await cli.text(f"host remove {HOST} --dry-run")
+        assert f"{token_id} will be revoked" in preview
+        assert f"{DOMAIN} stays, although no other host has it" in preview
+        output = await cli.text(f"host remove {HOST} --yes")
+        assert token_id not in await cli.text("token list")
+        await cli.run(f"{find_advised_command(output)} --yes")
+        await cli.run(f"certificate show {DOMAIN}", expect=1)
+
+
+@pytest.mark.parametrize(("option", "is_kept"), [("", False), ("--keep-tokens", True)])
+async def test_pruning_revokes_the_tokens(option, is_kept):
+    async with open_cli() as cli:
+        [token_id] = (await cli.json(f"host show {HOST}"))["token_ids"]
+        await given_offline_host(cli.scene)
+        assert "Removed 1 host" in await cli.text(f"host prune {option} --yes")
         assert (token_id in await cli.text("token list")) is is_kept
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("is_agent_gone", [True, False])
-async def test_host_removal_keeps_the_token_of_an_active_agent_by_default(monkeypatch, is_agent_gone):
-    for module in ("commands.hosts.host", "local_io.output"):
-        monkeypatch.setattr(f"acme_manager.admin_cli.{module}.can_prompt", lambda: True)
-    monkeypatch.setattr("click.confirm", lambda question, default=False, **_: default or question.startswith("Remove"))
-    evaluator = "acme_manager.server.services.hosts.status.evaluator.HostEvaluator"
-    monkeypatch.setattr(f"{evaluator}.can_dismiss_host", lambda *_: is_agent_gone)
-    async with open_cli() as cli:
-        [token_id] = (await cli.json(f"host show {HOST}"))["token_ids"]
-        await cli.run(f"host remove {HOST}")
-        assert (token_id not in await cli.text("token list")) is is_agent_gone
-
-
-@pytest.mark.exhaustive
 async def test_host_removal_revokes_a_shared_token_only_by_choice(monkeypatch):
-    for module in ("commands.hosts.host", "local_io.output"):
-        monkeypatch.setattr(f"acme_manager.admin_cli.{module}.can_prompt", lambda: True)
+    monkeypatch.setattr("acme_manager.admin_cli.local_io.output.can_prompt", lambda: True)
     monkeypatch.setattr("click.confirm", lambda *_, **__: True)
     async with open_cli() as cli:
         api = build_api(cli)

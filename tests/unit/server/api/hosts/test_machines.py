@@ -300,7 +300,7 @@ async def test_host_that_reports_fewer_certificates_is_online_and_the_advice_end
             await live.install("example.com")
             entries += build_served_entries(api, "example.com")
         elif fix == "remove":
-            await api.client.delete("/api/v1/hosts/alice/web", headers=ADMIN)
+            await api.client.delete("/api/v1/hosts/alice/web?revoke_tokens=false", headers=ADMIN)
         else:
             await original.report()
         await live.report(certificates=entries)

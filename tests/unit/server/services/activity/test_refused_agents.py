@@ -17,12 +17,14 @@ async def test_leader_sees_the_refusals_of_a_follower_until_they_end(autojump_cl
     leader_node = SingleNode("leader")
     leader_node.describe_members = lambda: [{"name": "follower", "state": "ACTIVE"}]
     leader_node.get = follower_node.get
-    follower = RefusedAgentMonitor(follower_node, clock)
+    follower = RefusedAgentMonitor(follower_node, clock, lambda _token_id: False)
 
     async def list_addresses_on_leader() -> list[str]:
         with trio.move_on_after(1):
             await follower.publish_forever()
-        return [agent.address for agent in RefusedAgentMonitor(leader_node, clock).list_agents()]
+        return [
+            agent.address for agent in RefusedAgentMonitor(leader_node, clock, lambda _token_id: False).list_agents()
+        ]
 
     for expected in ([], ["10.0.0.7"]):
         follower.record_refusal("10.0.0.7", "id")
@@ -34,7 +36,7 @@ async def test_leader_sees_the_refusals_of_a_follower_until_they_end(autojump_cl
 
 async def test_flood_is_bounded_and_single_requests_displace_no_listed_agent() -> None:
     clock = MovableClock()
-    monitor = RefusedAgentMonitor(SingleNode("one"), clock)
+    monitor = RefusedAgentMonitor(SingleNode("one"), clock, lambda _token_id: False)
 
     def refuse_twice(address: str, token_count: int) -> None:
         for _ in range(2):

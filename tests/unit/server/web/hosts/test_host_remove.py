@@ -96,8 +96,8 @@ async def test_host_reported_to_earlier_release_is_found_by_name() -> None:
         page = await admin.get("hosts")
         assert not page.root.all(id="unreported-machines")
         remove, _lock_out = page.id("host-list").one("tbody").all("a", class_="button")
-        form = (await admin.get(remove["href"])).form("host-remove")
-        assert "No hosts yet" in (await admin.follow(await admin.submit(form, typed="web-1"))).text
+        form = (await admin.get(remove["href"])).form("hosts-dismiss")
+        assert "No hosts yet" in (await admin.follow(await admin.submit(form))).text
         assert not await works(api, host)
 
 
@@ -118,7 +118,9 @@ async def test_old_name_of_a_renamed_host_is_removed_as_the_alert_advises() -> N
     async with open_api() as api:
         await enroll_and_rename(api)
         admin = await administrator(api)
-        await admin.submit((await admin.get("hosts?q=old")).form("hosts-dismiss"))
+        page = await admin.get("hosts-dismiss?owner=alice&host=old")
+        assert "still in use on new" in page.id("shared-token").text
+        await admin.submit(page.form("hosts-dismiss"))
         assert await list_refusals(api) == {"new": False}
 
 
@@ -142,7 +144,7 @@ async def test_api_revokes_a_token_once_no_other_host_uses_it() -> None:
         async def remove_host(option: str) -> int:
             return (await api.client.delete(f"/api/v1/hosts/alice/old?{option}=true", headers=ADMIN)).status_code
 
-        assert await remove_host("revoke_shared_tokens") == 400
+        assert await remove_host("revoke_tokens=false&revoke_shared_tokens") == 400
         assert await remove_host("revoke_tokens") == 409
         assert await works(api, headers)
         await enroll_machine(api, "example.com", "new")

@@ -143,21 +143,22 @@ async def test_host_is_listed_until_authorized_user_dismisses_it() -> None:
         report(api, "alice", "web-3")
         reader = await (await owner(api, Scope.READ)).get("hosts")
         assert list(rows(reader)) == ["two", "web-0", "web-1", "web-2", "web-3"]
-        assert not reader.has_form("hosts-dismiss")
+        assert "Remove" not in reader.id("host-list").text
         alice = await owner(api, Scope.UPDATE)
         api.services.hosts.reports.accept_report("alice", AgentHostReport(host="web-4"), sender="revoked")
-        assert (await alice.get("hosts?q=web-4")).has_form("hosts-dismiss")
+        assert "Remove…" in (await alice.get("hosts?q=web-4")).id("host-list").text
         api.services.hosts.reports.remove_host("alice/web-4")
-        assert not (await alice.get("hosts?q=web-3")).id("host-list").all("form", action="hosts-dismiss")
-        form = Form.read((await alice.get("hosts?q=web-1")).id("host-list").one("form", action="hosts-dismiss"))
+        assert "Remove" not in (await alice.get("hosts?q=web-3")).id("host-list").text
+        form = (await alice.get("hosts-dismiss?owner=alice&host=web-1")).form("hosts-dismiss")
         refused = await alice.submit(form, host="web-3")  # the host that still reports
         assert (refused.status, "offline for 7 days" in refused.text) == (400, True)
         page = await alice.follow(await alice.submit(form))
         assert list(rows(page)) == ["two", "web-0", "web-2", "web-3"]
-        everything = next(form for form in page.root.all("form") if "2 offline hosts" in form.text)
-        assert list(rows(await alice.follow(await alice.submit(Form.read(everything))))) == ["two", "web-3"]
+        link = next(link for link in page.root.all("a") if "2 offline hosts" in link.text)
+        everything = (await alice.get(link["href"])).form("hosts-dismiss")
+        assert list(rows(await alice.follow(await alice.submit(everything)))) == ["two", "web-3"]
         admin = await administrator(api)
-        form = Form.read((await admin.get("hosts?q=web-3")).id("host-list").one("form", action="hosts-dismiss"))
+        form = (await admin.get("hosts-dismiss?owner=alice&host=web-3")).form("hosts-dismiss")
         assert list(rows(await admin.follow(await admin.submit(form)))) == ["two"]
 
 

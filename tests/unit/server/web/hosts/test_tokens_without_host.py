@@ -30,7 +30,9 @@ async def test_removed_host_is_shown_with_its_last_use_after_a_year_and_a_restar
         await send_report(api, bearer, "web-1")
         assert await list_tokens(api) == []
         admin = await administrator(api)
-        page = await admin.follow(await admin.submit((await admin.get("hosts")).form("hosts-dismiss")))
+        confirmation = await admin.get(f"hosts-dismiss?owner={token.username}&host=web-1")
+        assert token.id in confirmation.id("kept-tokens").one("a")["href"]
+        page = await admin.follow(await admin.submit(confirmation.form("hosts-dismiss")))
         assert "keeps its access" in page.said
         await api.services.activity.fetches.store_pending()
 

@@ -7,6 +7,7 @@ from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.server.acme_server.accounts import PENDING_ACME_ACCOUNTS, PendingAccount
 from acme_manager.server.acme_server.clients import ACME_CA_METADATA
 from acme_manager.server.acme_server.records import LastKnownCaMetadata
+from acme_manager.server.services.activity.removed_hosts import REMOVED_HOST_TOKENS
 from acme_manager.server.services.backup.review_record import HELD_NAMES
 from acme_manager.server.services.certificate_store import revocation_facts
 from acme_manager.server.services.certificates.identity_scan import IDENTITY_REPORTS, IdentityReport
@@ -45,6 +46,7 @@ def make_ca_metadata(key, number):
 SAMPLES = [
     Sample(revocation_facts.COMPROMISED_KEYS, make_expiry),
     Sample(revocation_facts.RETIRED_KEYS, make_expiry),
+    Sample(REMOVED_HOST_TOKENS, make_expiry),
     Sample(revocation_facts.REVOKED_SERIALS, make_expiry),
     Sample(revocation_facts.REVOKED_CLIENT_SERIALS, make_expiry),
     Sample(dns_status.DNS_TEST_RESULTS, make_dns_result),

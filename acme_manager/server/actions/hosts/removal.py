@@ -1,0 +1,167 @@
+"""Removes hosts and revokes their tokens, and says beforehand what a removal would leave behind."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+import msgspec
+
+from acme_manager.common.errors import Conflict, InvalidRequest, NotFound
+from acme_manager.common.util.concurrency import CooperativeIterator
+from acme_manager.domain.access.token import Scope, Token
+from acme_manager.domain.audit.subjects import build_owned_subject
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.refs import ObjectKind, Ref
+from acme_manager.domain.text.name_lists import format_truncated_name_list
+from acme_manager.server.actions.access.permissions import Viewer
+from acme_manager.server.actions.access.tokens import revoke_tokens_with_audit
+from acme_manager.server.actions.hosts.management import can_change_hosts
+from acme_manager.server.http_server.requests.request import current_request, current_services
+from acme_manager.server.services.hosts.reports.record import HostReport
+
+
+class HostRemoval(msgspec.Struct, frozen=True, kw_only=True):
+    """What the removal of hosts does to their tokens and certificates.
+
+    `kept_tokens` stay valid although no other host is known to need them. `unused_certificates` are on no other host.
+    """
+
+    hosts: Sequence[HostReport]
+    revoked_tokens: Sequence[Token]
+    kept_tokens: Sequence[Token]
+    unused_certificates: Sequence[Certificate]
+
+
+async def plan_host_removal(viewer: Viewer, hosts: Sequence[HostReport], *, revoke_tokens: bool = True) -> HostRemoval:
+    """Return what a removal does. It revokes the tokens from install commands with which no other host reports.
+
+    A token that a person has created may also serve scripts, or hosts that send no reports.
+    """
+    token_users = current_services().hosts.token_users
+    revoked_tokens: dict[str, Token] = {}
+    kept_tokens: dict[str, Token] = {}
+    async for host in CooperativeIterator(hosts):
+        for token in token_users.list_unshared_tokens(host):
+            is_revoked = revoke_tokens and token.rules.is_enrolled and viewer.can_manage_tokens(token.username)
+            (revoked_tokens if is_revoked else kept_tokens)[token.id] = token
+    return HostRemoval(
+        hosts=hosts,
+        revoked_tokens=list(revoked_tokens.values()),
+        kept_tokens=list(kept_tokens.values()),
+        unused_certificates=await _list_unused_certificates(viewer, hosts),
+    )
+
+
+async def _list_unused_certificates(viewer: Viewer, hosts: Sequence[HostReport]) -> list[Certificate]:
+    """Return the visible certificates that only these hosts report."""
+    services = current_services()
+    reports = services.hosts.reports
+    host_keys = {host.key for host in hosts}
+    certificate_keys = {
+        installed.build_certificate_key(host.owner) for host in hosts for installed in host.report.certificates
+    }
+    certificates = filter(None, map(services.state.certificates.get, sorted(certificate_keys)))
+    return [
+        certificate
+        async for certificate in CooperativeIterator(certificates)
+        if viewer.read_access.covers(certificate)
+        and reports.host_keys_with_certificate(certificate.key) <= host_keys  # faster than the next check
+        and all(holder.key in host_keys for holder, _ in reports.list_holdings(certificate))
+    ]
+
+
+def find_removable_hosts(viewer: Viewer, owner: str = "", name: str = "") -> list[HostReport]:
+    """Return one host, or without a `name` all offline hosts that the viewer may remove.
+
+    Raises NotFound, MissingScope, and InvalidRequest if the agent is still active and the viewer is no administrator.
+    """
+    hosts = current_services().hosts
+    if name and viewer.can_see_owner(owner):
+        viewer.require_scope(Scope.UPDATE, owner, f"{owner}/{name}")
+    candidates = hosts.reports.reports_of_host(owner, name) if name else hosts.catalogue.list_offline_hosts()
+    host_reports = [report for report in candidates if can_change_hosts(viewer, report.owner)]
+    if not host_reports:
+        raise NotFound(f"there is no host '{name}' that you may remove" if name else "no hosts are offline")
+    if not viewer.admin and not all(map(hosts.catalogue.can_dismiss_host, host_reports)):
+        raise InvalidRequest(
+            f"host '{name}' can't be removed from the list until it is disconnected, has been offline for 7 days, or "
+            "its token is no longer valid. An administrator can remove the host at any time",
+            "host",
+        )
+    return host_reports
+
+
+async def remove_hosts(viewer: Viewer, owner: str = "", name: str = "", *, revoke_tokens: bool) -> HostRemoval:
+    """Remove one host, or without a `name` all offline hosts. Raises the errors of `find_removable_hosts`.
+
+    Nobody has decided about each offline host, so such an agent raises an alert if it returns and is refused.
+    """
+    services = current_services()
+    current_request().set_audit_subject(
+        build_owned_subject(ObjectKind.HOST, owner, name) if name else Ref(kind=ObjectKind.HOST, name="silent hosts")
+    )
+    await services.hosts.changes.load_reports()  # any report may show that a token is shared
+    removal = await plan_host_removal(viewer, find_removable_hosts(viewer, owner, name), revoke_tokens=revoke_tokens)
+    if name:
+        token_ids = services.hosts.token_users.list_token_ids(owner, name)
+        await services.activity.removed_hosts.record({*token_ids, *(token.id for token in removal.revoked_tokens)})
+    await revoke_tokens_with_audit(removal.revoked_tokens)  # first: after a failure, the host is there for a retry
+    await services.hosts.changes.remove_hosts(removal.hosts)
+    return removal
+
+
+async def revoke_tokens_and_remove_host(
+    host: str,
+    tokens: Sequence[Token],
+    *,
+    revoke_shared_tokens: bool,
+    expected_versions: Mapping[str, str] | None = None,
+) -> None:
+    """Revoke a host's tokens, and remove only that host. Other hosts with these tokens stay listed, as refused.
+
+    Other machines with the same host name reappear with their next report. Raises the token service's revocation
+    errors, and without `revoke_shared_tokens` Conflict if another host still reports with one of the tokens.
+    """
+    hosts = current_services().hosts
+    await hosts.changes.load_reports()
+    other_hosts = hosts.token_users.list_other_online_hosts(host, tokens)
+    if other_hosts and not revoke_shared_tokens:
+        raise Conflict(
+            f"nothing was changed: '{host}' shares its token with {format_truncated_name_list(other_hosts)}, which "
+            f"would get no more renewals. Remove '{host}' without revoking its token, or choose to "
+            "revoke the shared token (in the API: revoke_shared_tokens=true)"
+        )
+    await current_services().activity.removed_hosts.record([token.id for token in tokens])
+    for token in tokens:
+        is_token_of_host = any(
+            enrolled.id == token.id
+            for report in hosts.reports.reports_of_host(token.username, host)
+            for enrolled in hosts.token_users.list_enrolled_tokens(report)
+        )
+        await revoke_tokens_with_audit([token], expected_versions)
+        if is_token_of_host:
+            await hosts.changes.remove_hosts(hosts.reports.reports_of_host(token.username, host))
+
+
+def find_enrolled_machines(viewer: Viewer, owner: str, host: str, token_id: str = "") -> list[Token]:
+    """Return the tokens of the machines that report as a host, and the host token with `token_id` if that is given.
+
+    Raises AdministratorsOnly, and NotFound if there is no such token that the viewer may revoke.
+    """
+    viewer.require_token_manager(viewer.owner)
+    tokens = []
+    if token_id:
+        token = current_services().access.tokens.get_token(token_id)
+        if token.rules.is_enrolled:
+            tokens.append(token)
+    for report in current_services().hosts.reports.reports_of_host(owner, host):
+        tokens += current_services().hosts.token_users.list_enrolled_tokens(report)
+    if not (tokens and all(viewer.can_manage_tokens(token.username) for token in tokens)):
+        subject = f"host '{host}'" if host or not token_id else f"the host with the token '{token_id}'"
+        raise NotFound(
+            f"{subject} is unknown, or was not enrolled with the install command, so it has no token of its own to "
+            "revoke. Remove a host that was set up manually without revoking tokens. If no other host uses its "
+            "token, revoke that token on the Tokens page "
+            "(`acme-manager token revoke TOKEN`)"
+        )
+    return tokens
