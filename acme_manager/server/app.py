@@ -64,7 +64,7 @@ from acme_manager.server.issuance.metrics import IssuanceMetrics
 from acme_manager.server.issuance.vault_pki import PkiIssuer
 from acme_manager.server.ring.fence_store import FenceRecordStore
 from acme_manager.server.ring.node import Ring, open_ring
-from acme_manager.server.ring.settings import build_gossip_keyring, list_local_addresses, resolve_ring_address
+from acme_manager.server.ring.settings import get_ring_keys, list_local_addresses, resolve_ring_address
 from acme_manager.server.ring.transport import UdpTcpTransport
 from acme_manager.server.services.access.teams.owners import OwnerDirectory
 from acme_manager.server.services.audit.log import AuditLog
@@ -83,6 +83,7 @@ from acme_manager.server.services.issuers.solvers import (
 from acme_manager.server.services.node_checks.checks import register_clock_monitor, register_external_storage_monitors
 from acme_manager.server.services.node_checks.rollout import StorageReachability, track_rollout_readiness
 from acme_manager.server.services.runtime.dependencies import NodeContext, NodeDeps
+from acme_manager.server.services.runtime.node_name import get_data_folder
 from acme_manager.server.services.runtime.readiness import HealthCheck, NodeHealthChecker
 from acme_manager.server.services.runtime.storage import exchange_hosts_with_free_disk_space, run_embedded_storage
 from acme_manager.server.services.settings import ConfigSubscriber, Reconfigurable
@@ -107,7 +108,11 @@ async def open_cluster_membership(
     def awaits_upgrade_backup() -> bool:
         return can_make_backups(context.settings.config) and not context.upgrade_backup_made.is_set()
 
-    settings = attrs.evolve(build_ring_settings(config, context.flags), is_format_switch_delayed=awaits_upgrade_backup)
+    settings = attrs.evolve(
+        build_ring_settings(config, context.flags),
+        is_format_switch_delayed=awaits_upgrade_backup,
+        data_folder=get_data_folder(config),
+    )
     if embedded and embedded.address:
         settings = attrs.evolve(
             settings, storage_host=embedded.address.host, get_storage_hosts=embedded.get_member_hosts
@@ -123,6 +128,7 @@ async def open_cluster_membership(
         storage,
         keys.FENCE.build_path(prefix),
         keys.IDENTITY.build_path(prefix),
+        keys.GOSSIP_KEY.build_path(prefix),
         location=_describe_storage_location(config.vault, settings.address.host),
         token_path=keys.strip_slashes(config.vault.token_prefix),
         explain_why_not_to_start_empty=markers.explain_why_not_to_start_empty,
@@ -438,7 +444,7 @@ async def _register_reconfiguration(
         ConfigSubscriber(deps.context.descriptions.reconfigure),
         budgets,
         issuer_pool,
-        ConfigSubscriber(lambda changed: ring.set_keyring(build_gossip_keyring(changed))),
+        ConfigSubscriber(lambda changed: ring.gossip_keys.set_ring_keys(get_ring_keys(changed))),
         tls,
         tls_subscriber,
         storage,

@@ -90,7 +90,8 @@ common:
   # experimental: false
 
   # Keys that encrypt the traffic between nodes, in base64 (openssl rand -base64 32), the same on every node. The first
-  # key encrypts and all keys decrypt, so that keys can be rotated one node at a time.
+  # key encrypts and all keys decrypt, so that keys can be rotated one node at a time. Without keys, the cluster
+  # generates a key. [plaintext] turns encryption off.
   # ring_keys: []
 
   # Addresses of all cluster nodes, including this node. The flag --ring.join-members takes precedence.

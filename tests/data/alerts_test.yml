@@ -378,10 +378,6 @@ tests:
 
   - interval: 1m
     input_series:
-      - series: acme_manager_ring_unencrypted{job="acme-manager",instance="a"}
-        values: 1x100
-      - series: acme_manager_ring_unencrypted{job="acme-manager",instance="b"}
-        values: 0x100
       - series: acme_manager_plain_http_refused_clients{job="acme-manager",instance="a"}
         values: 0x100
       - series: acme_manager_plain_http_refused_clients{job="acme-manager",instance="b"}
@@ -451,15 +447,6 @@ tests:
             exp_annotations:
               summary: "b has not loaded the certificates and tokens yet"
               description: "The node responds with 503 until a leader has read all data from storage. See /ready on the node, and the leader's log."
-      - alertname: RingUnencrypted
-        eval_time: 50m
-      - alertname: RingUnencrypted
-        eval_time: 90m
-        exp_alerts:
-          - exp_labels: {severity: warning, job: acme-manager, instance: a}
-            exp_annotations:
-              summary: "Gossip traffic of a is not encrypted"
-              description: "Anyone who can reach the node's gossip port can join the cluster, read and change its state, and stop it."
       - alertname: PlainHttpRefused
         eval_time: 3m
       - alertname: PlainHttpRefused

@@ -1,4 +1,4 @@
-"""In-memory fence and storage identity records, for clusters within one process."""
+"""In-memory fence, storage identity and gossip key records, for clusters within one process."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import trio
 from acme_manager.common.errors import StorageUnavailable
 from acme_manager.server.ring.election.fence import FenceRecord
 from acme_manager.server.ring.election.messages import FenceWriteOutcome
+from acme_manager.server.ring.encryption.keys import GeneratedKey
 from acme_manager.server.ring.storage_guard.identity import StorageIdentity
 
 
@@ -26,6 +27,8 @@ class MemoryFence:
         self.version = 0
         self.identity: StorageIdentity | None = None
         self.identity_version = 0
+        self.gossip_key: GeneratedKey | None = None
+        self.gossip_key_version = 0
         self.history: list[FenceRecord] = []
 
     async def read(self) -> tuple[FenceRecord | None, int]:
@@ -52,6 +55,18 @@ class MemoryFence:
         if expected != self.identity_version:
             return FenceWriteOutcome.STALE
         self.identity, self.identity_version = identity, self.identity_version + 1
+        return FenceWriteOutcome.OK
+
+    async def read_gossip_key(self) -> tuple[GeneratedKey | None, int]:
+        await self._pass()
+        return self.gossip_key, self.gossip_key_version
+
+    async def write_gossip_key(self, generated: GeneratedKey, expected: int) -> FenceWriteOutcome:
+        await self._pass()
+        if expected != self.gossip_key_version:
+            return FenceWriteOutcome.STALE
+        self.gossip_key = generated
+        self.gossip_key_version += 1
         return FenceWriteOutcome.OK
 
     async def _pass(self) -> None:

@@ -116,7 +116,9 @@ def list_ineffective_flags(given: Mapping[str, FlagValue]) -> list[str]:
     `given` is `Flags.ring_memberlist`.
     """
     if given["tls-enabled"]:
-        message = "isn't supported: remove this flag, and set common.ring_keys to encrypt gossip between nodes"
+        message = (
+            "isn't supported: remove this flag. Gossip between nodes is encrypted without it (see common.ring_keys)"
+        )
         raise make_flag_error(f"--{MEMBERLIST_FLAG_PREFIX}tls-enabled", message)
     return [
         f"--{declared.name}"

@@ -33,6 +33,7 @@ from acme_manager.common.config.http_stores import REQUIRED_KEY_BY_STORE
 from acme_manager.common.config.model import (
     ACME,
     AUTO,
+    GENERATED,
     MISSING_TLS_SECRET_MESSAGE,
     PLAINTEXT,
     VAULT_PKI,
@@ -354,8 +355,10 @@ def _check_common(raw: dict[Any, Any], *, allow_unverified_plugins: bool, strict
             yield ("http_client_retry_status_code", index), "must be an HTTP error status, between 400 and 599"
     yield from _check_api_keys(raw)
     for index, key in _enumerate_list_value(raw, "ring_keys"):
+        if key in (GENERATED, PLAINTEXT):
+            continue
         # These are the key sizes of AES.
-        if isinstance(key, str) and key != PLAINTEXT and len(decode_base64_or_empty(key)) not in {16, 24, 32}:
+        if isinstance(key, str) and len(decode_base64_or_empty(key)) not in {16, 24, 32}:
             yield (
                 ("ring_keys", index),
                 (

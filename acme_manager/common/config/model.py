@@ -58,7 +58,8 @@ from acme_manager.domain.text.encoding import decode_base64_or_empty
 # DNS-01: the credentials for writing records, and the name servers to query.
 AUTO = "auto"
 """As `dns_challenge`: use the credentials for the zone."""
-PLAINTEXT = "plaintext"  # a value in `ring_keys` that accepts unencrypted gossip while the cluster gets its first key
+PLAINTEXT = "plaintext"  # in `ring_keys`: unencrypted gossip
+GENERATED = "generated"  # in `ring_keys`: the key that the cluster generates, and the meaning of an empty list
 
 AUTHORITATIVE, RESOLVERS, NONE = CHECKS = ("authoritative", "resolvers", "none")
 
@@ -202,7 +203,7 @@ class CommonConfig:
     rate_limit_enabled: bool = False
     rate_limit_window: Duration = 3600.0
     rate_limit_max_requests: Annotated[int, readers.make_integer_reader(1, 10**9)] = 1
-    ring_keys: tuple[str, ...] = attrs.field(default=(), repr=False)  # base64, or PLAINTEXT
+    ring_keys: tuple[str, ...] = attrs.field(default=(), repr=False)  # base64, GENERATED or PLAINTEXT
     ring_members: tuple[str, ...] = ()  # all nodes, as in --ring.join-members, which takes precedence
     experimental: bool = False  # draft challenges: dns-account-01, dns-persist-01
     server_managed_keys: bool = True  # false: requests without a CSR are rejected

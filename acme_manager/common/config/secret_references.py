@@ -77,7 +77,7 @@ class SecretReference:
     def read_value(self, environ: Mapping[str, str]) -> str:
         """Return the value without surrounding whitespace. Raises ValueError, which never contains the value.
 
-        An empty value is an error. As an absent setting, it would turn off TLS or the encryption of gossip.
+        An empty value is an error. As an absent setting, it would turn off TLS or change the gossip key.
         """
         if self.file is None:
             value = environ.get(self.variable, "").strip()

@@ -177,6 +177,7 @@ ENDPOINT_RESULTS = RecordKind("endpoint-results/{shard}", OnRestore.REVERT)  # t
 ENDPOINT_NAMES = RecordKind("endpoint-names/{shard}", OnRestore.KEEP)  # the names with automatic endpoints
 ENDPOINTS = RecordKind("endpoints/{owner}", OnRestore.KEEP)  # all monitored endpoints of an owner
 FENCE = RecordKind("fence", OnRestore.OMIT)  # the leader, its term, and the voters
+GOSSIP_KEY = RecordKind("gossip-key", OnRestore.OMIT)  # generated for nodes without configured keys
 HOST = RecordKind("hosts/{owner}/{host}", OnRestore.REVERT)  # a host's last report
 PENDING_MOVE = RecordKind("moves/{digest}", OnRestore.REVERT)  # a rename, transfer or restoration in progress
 PENDING_OFFBOARDING = RecordKind("pending-offboardings/{digest}", OnRestore.ERASE)

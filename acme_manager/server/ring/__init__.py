@@ -5,7 +5,7 @@ The leader's writes to the shared map soon reach every node, and a node that was
 interpret the contents of the map.
 
 Public modules: `node` is a node's interface to the cluster, with `settings` and `transport`; `fence_store` and
-`storage_guard.identity` are the cluster's two records in storage; `seeds` parses and resolves member addresses. Begin
+`storage_guard.identity` are the cluster's records in storage; `seeds` parses and resolves member addresses. Begin
 with docs/internals/leadership.md, then `node.py` and `interfaces.py`. The folders `members`, `election` and
 `shared_map` are state machines without I/O; `membership_driver.py`, `election_driver.py` and `replica.py` connect them
 to the network and the clock.

@@ -1,4 +1,4 @@
-"""Reads and writes the cluster's two records in storage: the fence record and the storage identity."""
+"""Reads and writes the cluster's records in storage: the fence record, the storage identity and the gossip key."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from acme_manager.common.ports.storage import Storage
 from acme_manager.server.ring.election.fence import FenceRecord, fence_from_json, fence_to_json
 from acme_manager.server.ring.election.leases import LeaseConfig
 from acme_manager.server.ring.election.messages import FenceWriteOutcome
+from acme_manager.server.ring.encryption.keys import GeneratedKey, generated_key_from_json, generated_key_to_json
 from acme_manager.server.ring.storage_guard.identity import StorageIdentity, identity_from_json, identity_to_json
 
 _log = structlog.get_logger(__name__)
@@ -24,11 +25,11 @@ _MAX_READ_AGE_SECONDS = 0.25  # safe: a write needs the exact version, and a tak
 
 
 class FenceRecordStore:
-    """Stores the fence record, for which all nodes compete, and the identity record, under two keys of a Storage.
+    """Stores the fence record, for which all nodes compete, the identity record and the generated gossip key.
 
     `location` describes the storage for messages. `token_path` is the path of the API tokens in the same storage.
-    `explain_why_not_to_start_empty` returns a message if storage without either record has lost its data. `is_quiet`
-    returns True during a quiet period (storage/quiet_period.py). The caller sets timeouts.
+    `explain_why_not_to_start_empty` returns a message if storage without fence and identity has lost its data.
+    `is_quiet` returns True during a quiet period (storage/quiet_period.py). The caller sets timeouts.
     """
 
     def __init__(
@@ -36,6 +37,7 @@ class FenceRecordStore:
         storage: Storage,
         key: str,
         identity_key: str,
+        gossip_key_path: str,
         location: str = "",
         token_path: str = "",
         explain_why_not_to_start_empty: Callable[[], Awaitable[str]] | None = None,
@@ -46,6 +48,7 @@ class FenceRecordStore:
         self._key = key
         self._is_quiet = is_quiet
         self._identity_key = identity_key
+        self._gossip_key_path = gossip_key_path
         self.location = location
         self.token_path = token_path
         self.explain_why_not_to_start_empty = explain_why_not_to_start_empty
@@ -93,6 +96,17 @@ class FenceRecordStore:
     async def create_identity_if_missing(self, identity: StorageIdentity) -> bool:
         """Write the identity record if storage has none. Return True if the record was written."""
         return await self.write_identity(identity, 0) is FenceWriteOutcome.OK
+
+    async def read_gossip_key(self) -> tuple[GeneratedKey | None, int]:
+        """Return the generated gossip key and its version. An invalid record counts as missing. Raises Unavailable."""
+        stored = await self._storage.get(self._gossip_key_path)
+        with suppress(ValueError):
+            return generated_key_from_json(stored.value or {}), stored.version
+        return None, stored.version
+
+    async def write_gossip_key(self, generated: GeneratedKey, expected: int) -> FenceWriteOutcome:
+        """Replace the gossip key if its version is `expected`. Raises Unavailable if the outcome is unknown."""
+        return await self._compare_and_set_record(self._gossip_key_path, generated_key_to_json(generated), expected)
 
     async def detect_active_leader(self, *, is_run_by_server: bool) -> str:
         """Return the name of a leader that keeps writing the fence record, or an empty string.

@@ -94,6 +94,19 @@ class GuardedFence(Protocol):
         """Replace the fence record if its version is `expected`. Raises Unavailable."""
 
 
+# --- implemented by the gossip key driver
+
+
+class GossipKeyChecks(Protocol):
+    """What the generated gossip key requires of a node that is about to lead."""
+
+    async def prepare_for_election(self) -> None:
+        """Make sure that this node and its storage have the same key. Raises Unavailable."""
+
+    def explain_why_not_to_start_empty(self) -> str:
+        """Return why this node must not found a cluster, or an empty string."""
+
+
 # --- implemented by Ring
 
 

@@ -37,6 +37,7 @@ class NodeRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     reads: Annotated[int, msgspec.Meta(ge=formats.FIRST)] = formats.FIRST  # newest readable storage format
     strangers: tuple[str, ...] = ()  # some recently seen nodes of other clusters
     storage_host: str = ""  # the node's host in the cluster of embedded storage; empty from an earlier release
+    gossip_key_step: int = 0  # a KeyStep: how far the node uses the generated gossip key
 
     def uses_storage(self, storage_id: str) -> bool | None:
         """Return whether the node uses the storage with this ID (empty if unknown); None if it has not checked yet."""

@@ -36,7 +36,6 @@ from acme_manager.common.errors import (
 from acme_manager.common.ports.clock import Clock
 from acme_manager.common.ports.cluster import Cluster
 from acme_manager.common.util.concurrency import WakeupEvent, run_in_background
-from acme_manager.domain.alerts.runbook import load_runbook_entries
 from acme_manager.server.ring import member_registry
 from acme_manager.server.ring.cluster_identity import ClusterIdentity
 from acme_manager.server.ring.confirmation import ReplicaConfirmation
@@ -44,13 +43,14 @@ from acme_manager.server.ring.election.fence import FenceRecord, fence_from_json
 from acme_manager.server.ring.election.leadership import ElectionStateMachine
 from acme_manager.server.ring.election.leases import majority_size
 from acme_manager.server.ring.election_driver import EXPECTED_ELECTION_SECONDS, ElectionDriver
+from acme_manager.server.ring.encryption.driver import GossipKeyDriver
 from acme_manager.server.ring.fence_store import FenceRecordStore
 from acme_manager.server.ring.member_registry import MemberRegistry, describe_member
 from acme_manager.server.ring.members.membership import SwimMembership
 from acme_manager.server.ring.membership_driver import SwimMembershipDriver
 from acme_manager.server.ring.metrics import RingMetricsCollector
 from acme_manager.server.ring.peer_discovery import PeerDiscovery, ResolveSeeds
-from acme_manager.server.ring.protocol.envelope import Keyring
+from acme_manager.server.ring.protocol.envelope import GossipEnvelope
 from acme_manager.server.ring.protocol.meta import encode_meta, parse_cluster_origin
 from acme_manager.server.ring.protocol.meta import parse_meta_untrusted as parse_meta
 from acme_manager.server.ring.replica import SharedMapReplica, encode_map_summary
@@ -101,7 +101,8 @@ class Ring(Cluster):
         self._api_url = settings.api_url
         self._outdated_members: set[str] = set()  # members that can't read everything in storage
         self.cluster_identity = ClusterIdentity(lambda _origin: self._announce_metadata())
-        self.message_transport = GossipMessageTransport(transport, settings.envelope)
+        envelope = GossipEnvelope(label=config.label.encode(), accepts_any_label=not config.verify_label)
+        self.message_transport = GossipMessageTransport(transport, envelope, awaits_keyring=True)
         membership = SwimMembership(config, self.name, self.address, encode_meta(self._api_url), rng, now)
         local_map = ReplicatedMap()
         self.member_registry = MemberRegistry(self.name, membership, local_map.get, now)
@@ -151,6 +152,7 @@ class Ring(Cluster):
             cluster_identity=self.cluster_identity,
             quorum=self,
             ready=self.ready,
+            get_gossip_keys=lambda: self.gossip_keys,
             on_checked=self.publish_node_record,
         )
         self.election = ElectionDriver(
@@ -176,6 +178,16 @@ class Ring(Cluster):
             quorum=self,
             synced=replica.synced,
         )
+        self.gossip_keys: GossipKeyDriver = GossipKeyDriver(
+            settings,
+            fences,
+            transport=self.message_transport,
+            guard=self._storage,
+            member_registry=self.member_registry,
+            is_leader=self.is_leader,
+            on_step_changed=self.publish_node_record,
+            on_new_key=self.peer_discovery.contact_seeds_again,
+        )
 
     async def start(self) -> None:
         """Start all parts. The network listener starts last, so that no message arrives too early."""
@@ -185,6 +197,7 @@ class Ring(Cluster):
         for loop in (
             *self.swim.loops,
             self.storage.run,
+            self.gossip_keys.run,
             self._watch_node_records,
             self.peer_discovery.run,
             self._become_ready_after_discovery,
@@ -395,10 +408,11 @@ class Ring(Cluster):
         """Return the current statistics. Counters run since startup; sizes are in bytes unless named otherwise."""
         local_map = self.replica.local_map
         fence = self.fence
+        accepts_plaintext = self.message_transport.accepts_plaintext
         return {
             "ready": self.ready.is_set(),
-            "encrypted": not self.message_transport.accepts_plaintext,
-            "unencrypted_and_reachable": self.is_unencrypted_and_reachable,
+            "encrypted": not accepts_plaintext,
+            "unencrypted_and_reachable": accepts_plaintext and not self.settings.address.is_loopback,
             "term": self.election.leader_term(),
             "leader_term": fence.term if fence is not None else None,
             "leader_since": fence.since if fence is not None else None,
@@ -422,11 +436,6 @@ class Ring(Cluster):
             "traffic": attrs.asdict(self.transport.traffic),
             "refusals": {**attrs.asdict(self.message_transport.rejections), "unknown": self.swim.unknown_payload_count},
         }
-
-    def set_keyring(self, keyring: Keyring) -> None:
-        """Use new keys from the next message on. Add a key on all nodes before making it the primary key on any."""
-        self.message_transport.envelope = attrs.evolve(self.message_transport.envelope, keyring=keyring)
-        _warn_if_unencrypted_or_loopback(self)
 
     # --- state
 
@@ -462,11 +471,6 @@ class Ring(Cluster):
             contact_times.append(member.since)
         last_contact = max((contact_time for contact_time in contact_times if contact_time is not None), default=None)
         return None if last_contact is None else self.clock.now() - timedelta(seconds=now - last_contact)
-
-    @property
-    def is_unencrypted_and_reachable(self) -> bool:
-        """Whether anyone can join: plaintext is accepted, and other hosts can reach the gossip address."""
-        return self.message_transport.accepts_plaintext and not self.settings.address.is_loopback
 
     @override
     def explain_why_not_writable(self) -> Unavailable:
@@ -578,6 +582,7 @@ class Ring(Cluster):
             )
         self._outdated_members = outdated
         self.election.update_members(election_peers)
+        self.gossip_keys.schedule_update_if_due()
         self.storage.schedule_identity_write_if_due()
 
     # --- events from leadership
@@ -646,6 +651,7 @@ class Ring(Cluster):
             reads=self.settings.max_readable_format,
             strangers=tuple(labels[:_MAX_PUBLISHED_FOREIGN_NODES]),
             storage_host=self.settings.storage_host,
+            gossip_key_step=self.gossip_keys.step.value,
         )
         self.replica.publish_node_attribute(member_registry.NODE_RECORD_ATTRIBUTE, msgspec.msgpack.encode(record))
 
@@ -685,7 +691,7 @@ async def open_ring(
         _log.info(
             "cluster gossip started", name=ring.name, address=join_host_port(*ring.address), seeds=len(settings.seeds)
         )
-        _warn_if_unencrypted_or_loopback(ring)
+        _warn_if_loopback(ring)
         await ring.start()
         try:
             yield ring
@@ -697,7 +703,7 @@ async def open_ring(
                 await ring.leave()
 
 
-def _warn_if_unencrypted_or_loopback(ring: Ring) -> None:
+def _warn_if_loopback(ring: Ring) -> None:
     address = ring.settings.address
     if address.is_loopback:
         # A node without an API URL runs alone anyway.
@@ -706,11 +712,4 @@ def _warn_if_unencrypted_or_loopback(ring: Ring) -> None:
             "cluster gossip listens on loopback only, so no other host can join; for a multi-node cluster, set "
             "--ring.instance-addr",
             address=ring.address[0],
-        )
-    elif ring.is_unencrypted_and_reachable:
-        _log.warning(
-            "CLUSTER GOSSIP TRAFFIC IS NOT ENCRYPTED: anyone who can reach the gossip port can read and change the "
-            "cluster state, and disrupt the cluster",
-            address=join_host_port(*ring.address),
-            remedy=load_runbook_entries()["encryption"].advice,
         )

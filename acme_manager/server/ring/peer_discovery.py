@@ -67,6 +67,12 @@ class PeerDiscovery:
                 else _RESOLVE_INTERVAL_WHILE_ALONE_SECONDS
             )
 
+    def contact_seeds_again(self) -> None:
+        """Contact the seeds without waiting for the next retry, because this node has a new gossip key."""
+        if self._seeds:
+            self._connector.set_seeds(())
+            self._connector.set_seeds(self._seeds)
+
     async def wait_for_initial_state(self) -> None:
         """Wait until this node has its cluster's state, there is no state to wait for, or the wait times out."""
         timeout = self._settings.startup_sync_timeout

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ipaddress
 import socket
 from collections.abc import Callable, Collection, Sequence
+from pathlib import Path
 from typing import cast
 
 import attrs
@@ -12,14 +13,12 @@ import ifaddr
 import msgspec
 
 from acme_manager.common.config.flags import MEMBERLIST_FLAG_PREFIX, MEMBERLIST_FLAGS, Flags
-from acme_manager.common.config.model import PLAINTEXT, Config
+from acme_manager.common.config.model import GENERATED, PLAINTEXT, Config
 from acme_manager.common.errors import make_flag_error, make_setting_error
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.text.comma_lists import split_comma_list
-from acme_manager.domain.text.encoding import decode_base64_or_empty
 from acme_manager.server.ring.config import RingConfig
 from acme_manager.server.ring.election.leases import LeaseConfig
-from acme_manager.server.ring.protocol.envelope import GossipEnvelope, Keyring
 from acme_manager.server.ring.seeds import (
     Seed,
     SeedLookup,
@@ -42,7 +41,8 @@ class RingSettings:
     api_url_is_explicit: bool = False  # set by the administrator, so its scheme is never adjusted
     seeds: tuple[Seed, ...] = ()
     guess_seeds: bool = True  # also try the voters' names as host names
-    envelope: GossipEnvelope = attrs.field(factory=GossipEnvelope)
+    ring_keys: tuple[str, ...] = (PLAINTEXT,)  # as in `common.ring_keys`, but never empty
+    data_folder: Path | None = None  # for the copy of the generated gossip key
     config: RingConfig = attrs.field(factory=RingConfig)
     heartbeat_period: float = 5.0
     heartbeat_timeout: float = 60.0
@@ -57,21 +57,18 @@ class RingSettings:
     is_format_switch_delayed: Callable[[], bool] = bool  # true until the backup for a rollback is made
 
     @classmethod
-    def from_flags(cls, flags: Flags, *, api_url: str, keyring: Keyring) -> RingSettings:
+    def from_flags(cls, flags: Flags, *, api_url: str, ring_keys: tuple[str, ...]) -> RingSettings:
         """Return the settings from the command line. Raises ConfigInvalid naming the flag.
 
         `randomize-node-name` has no effect: a voter must keep its name across restarts.
         """
-        config = RingConfig.from_flags(flags)
         return cls(
             name=get_node_name(flags),
             address=resolve_ring_address(flags),
             api_url=api_url,
             seeds=parse_seeds_from_flags(flags),
-            envelope=GossipEnvelope(
-                label=config.label.encode(), keyring=keyring, accepts_any_label=not config.verify_label
-            ),
-            config=config,
+            ring_keys=ring_keys,
+            config=RingConfig.from_flags(flags),
             heartbeat_period=flags.ring_heartbeat_period,
             heartbeat_timeout=flags.ring_heartbeat_timeout,
             keep_on_shutdown=flags.ring_keep_instance_in_ring_on_shutdown,
@@ -110,9 +107,9 @@ class RingAddress(msgspec.Struct, frozen=True, kw_only=True):
         return self.host, self.port or bound_address[1]
 
 
-def build_gossip_keyring(config: Config) -> Keyring:
-    """Return the gossip encryption keys from the configuration."""
-    return Keyring(*(None if key == PLAINTEXT else decode_base64_or_empty(key) for key in config.common.ring_keys))
+def get_ring_keys(config: Config) -> tuple[str, ...]:
+    """Return the entries of `common.ring_keys`. Without any, the cluster generates its key."""
+    return config.common.ring_keys or (GENERATED,)
 
 
 def apply_ring_members_to_flags(flags: Flags, members: Sequence[str]) -> Flags:

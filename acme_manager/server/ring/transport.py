@@ -11,7 +11,7 @@ import attrs
 import structlog
 import trio
 
-from acme_manager.server.ring.protocol.envelope import GossipEnvelope
+from acme_manager.server.ring.protocol.envelope import GossipEnvelope, Keyring
 from acme_manager.server.ring.protocol.messages import Err, Message, parse_packet_untrusted
 from acme_manager.server.ring.protocol.streams import StreamMessage, StreamMessageParser, encode_stream_message
 from acme_manager.server.ring.types import Address, BadPacket, SendPacket
@@ -211,32 +211,53 @@ class RejectedInputCounters:
     bad: int = 0  # packets that can't be read although the sender has the key, and unreadable streams
 
 
+class _IncompleteStream(BadPacket):
+    """A peer has closed the connection before the end of its message."""
+
+
 class GossipMessageTransport:
     """Sends and receives memberlist messages.
 
-    `envelope` may be replaced at any time, effective for the next message.
+    With `awaits_keyring`, nothing is sent or accepted before `set_keyring`: packets are dropped, and streams wait.
     """
 
-    def __init__(self, transport: UdpTcpTransport, envelope: GossipEnvelope) -> None:
-        self.envelope = envelope
+    def __init__(self, transport: UdpTcpTransport, envelope: GossipEnvelope, *, awaits_keyring: bool = False) -> None:
+        self._envelope = envelope
+        self._has_keyring = trio.Event()
+        if not awaits_keyring:
+            self._has_keyring.set()
+        self.unreadable_peers = set[Address]()  # have answered their last request with another key or label
         self.rejections = RejectedInputCounters()
         self._transport = transport
 
     @property
     def accepts_plaintext(self) -> bool:
         """Whether unencrypted messages are accepted, so that senders are not authenticated."""
-        return self.envelope.keyring.accepts_plaintext
+        return self._has_keyring.is_set() and self._envelope.keyring.accepts_plaintext
+
+    @property
+    def sends_plaintext(self) -> bool:
+        """Whether outgoing messages are unencrypted."""
+        return self._has_keyring.is_set() and not self._envelope.keyring.encrypts
+
+    def set_keyring(self, keyring: Keyring) -> None:
+        """Use these keys from the next message on."""
+        self._envelope = attrs.evolve(self._envelope, keyring=keyring)
+        self._has_keyring.set()
 
     def send_packet(self, packet: SendPacket) -> None:
         """Wrap and send a packet. Delivery is not guaranteed."""
-        self._transport.send(packet.to, self.envelope.wrap_packet(packet.payload))
+        if self._has_keyring.is_set():
+            self._transport.send(packet.to, self._envelope.wrap_packet(packet.payload))
 
     async def receive_messages(self) -> tuple[list[Message], Address]:
         """Return the messages and the source of the next readable packet."""
         while True:
             datagram, source = await self._transport.receive()
+            if not self._has_keyring.is_set():
+                continue
             try:
-                payload = self.envelope.unwrap_packet_untrusted(datagram)
+                payload = self._envelope.unwrap_packet_untrusted(datagram)
             except BadPacket:
                 self.rejections.unauthenticated += 1
                 continue
@@ -247,11 +268,12 @@ class GossipMessageTransport:
 
     async def send_request(self, to: Address, request: StreamMessage) -> StreamMessage:
         """Send a request over a new connection, and return the reply. Raises OSError or BadPacket; has no timeout."""
-        envelope = self.envelope
+        envelope = await self._wait_for_envelope()
         try:
             connection = await self._transport.dial(to)
         except BaseException:  # also if it takes too long
             self._transport.traffic.streams_unopened += 1
+            self.unreadable_peers.discard(to)
             raise
         async with connection as stream:
             try:
@@ -259,6 +281,12 @@ class GossipMessageTransport:
                 reply = await self._read_stream_message(stream, StreamMessageParser(envelope, from_initiator=False))
             except trio.BrokenResourceError as error:
                 raise ConnectionError(str(error.__cause__ or "the connection broke")) from error
+            except _IncompleteStream:
+                raise
+            except BadPacket:
+                self.unreadable_peers.add(to)
+                raise
+        self.unreadable_peers.discard(to)
         if isinstance(reply, Err):
             raise BadPacket(f"the peer answered: {reply.error}")
         return reply
@@ -267,7 +295,7 @@ class GossipMessageTransport:
         """Handle every TCP request from other nodes, each within `timeout` seconds. Never returns."""
 
         async def handle_connection(stream: trio.abc.Stream, peer: Address) -> None:
-            envelope = self.envelope
+            envelope = await self._wait_for_envelope()
             reader = StreamMessageParser(envelope, from_initiator=True)
 
             async def send_reply(message: StreamMessage) -> None:
@@ -289,6 +317,11 @@ class GossipMessageTransport:
 
         await self._transport.serve(handle_connection, timeout)
 
+    async def _wait_for_envelope(self) -> GossipEnvelope:
+        if not self._has_keyring.is_set():
+            await self._has_keyring.wait()
+        return self._envelope
+
     async def _write_and_count_bytes(self, stream: trio.abc.Stream, data: bytes) -> None:
         await stream.send_all(data)
         self._transport.traffic.stream_bytes_out += len(data)
@@ -299,4 +332,4 @@ class GossipMessageTransport:
             message = parser.feed_untrusted(bytes(chunk))
             if message is not None:
                 return message
-        raise BadPacket("the stream ended before the message was complete")
+        raise _IncompleteStream("the stream ended before the message was complete")

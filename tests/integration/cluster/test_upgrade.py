@@ -8,6 +8,7 @@ from contextlib import suppress
 from datetime import datetime
 from pathlib import Path
 
+import msgspec
 import pytest
 import trio
 from cryptography import x509
@@ -38,6 +39,7 @@ FORMAT_34_RELEASE = "25b50c68f8e0c32c895a2f35ddb1390527903fb0"
 FORMAT_35_RELEASE = "879bad2886429fb78bb7f0f133d389c105eb83b6"
 PREVIOUS_RELEASE = "6b7982b1d5712618608fb78863962a6702d1100b"  # 0.6.0
 CERTIFICATE = "/api/v1/certificate"
+MEMBERLIST_ACK = 2
 
 
 @pytest.fixture(
@@ -155,6 +157,25 @@ def parse_whole_seconds(timestamp):
     return datetime.fromisoformat(timestamp).replace(microsecond=0)
 
 
+async def answers_plaintext_gossip(node):
+    """Return True if a node's gossip port answers memberlist's unencrypted ping with an unencrypted ack."""
+    port = next(word for word in node.program.argv if word.startswith("--ring.instance-port=")).partition("=")[2]
+    with trio.fail_after(WAIT_TIMEOUT_SECONDS):
+        async with await trio.open_tcp_stream(node.program.place.address, int(port)) as stream:
+            await stream.send_all(b"\0" + msgspec.msgpack.encode({"SeqNo": 7, "Node": node.name}))
+            return (await stream.receive_some())[0] == MEMBERLIST_ACK
+
+
+async def check_gossip_becomes_encrypted(cluster):
+    for node in cluster.nodes:
+
+        async def refuses_plaintext(node=node):
+            return not await answers_plaintext_gossip(node)
+
+        await eventually(refuses_plaintext)
+        assert (node.folder / "certificates" / "gossip-key.json").exists()
+
+
 async def use_every_node(stage, cluster, token, agents, revoked):
     """Issue and revoke a certificate through each node, and wait until the agents have all revocations."""
     for number, node in enumerate(cluster.nodes):
@@ -216,6 +237,7 @@ async def test_rolling_upgrade_keeps_data_and_clients_working(tmp_path, earlier_
         # An earlier release logs tracebacks if its storage starts slowly.
         log_offsets = {node.name: len(node.program.log()) for node in cluster.nodes}
         for node in reversed(cluster.nodes):
+            assert all([await answers_plaintext_gossip(member) for member in cluster.nodes])
             await upgrade_node(node)
             await wait_until_usable(cluster, token)
             await use_every_node(f"after-{node.name}", cluster, token, agents, revoked)
@@ -233,6 +255,7 @@ async def test_rolling_upgrade_keeps_data_and_clients_working(tmp_path, earlier_
                 return any("evil.shop.example" in alert["detail"] + alert["title"] for alert in home["troubles"])
 
             await eventually(new_format_is_in_use)
+            await check_gossip_becomes_encrypted(cluster)
             if has_hidden_name:
                 await eventually(hidden_name_raises_an_alert)
             (await request(client, "approved.pay.example")).raise_for_status()

@@ -80,7 +80,7 @@ async def ours(*seeds: Address, key: str = "", name: str = "ours") -> AsyncItera
             address=RingAddress(bind=transport.address, host=LOOPBACK),
             api_url="http://127.0.0.1:8989",
             seeds=tuple(Seed(SeedLookup.LITERAL, *seed) for seed in seeds),
-            envelope=envelope,
+            ring_keys=(key or "plaintext",),
             config=RingConfig(delegate_version=5),
         )
         async with open_ring(

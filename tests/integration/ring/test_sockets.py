@@ -15,7 +15,6 @@ from structlog.testing import capture_logs
 from acme_manager.common.errors import Unavailable
 from acme_manager.server.ring.config import RingConfig
 from acme_manager.server.ring.node import Ring, open_ring
-from acme_manager.server.ring.protocol.envelope import GossipEnvelope, Keyring
 from acme_manager.server.ring.seeds import Seed, SeedLookup
 from acme_manager.server.ring.settings import RingAddress, RingSettings
 from acme_manager.server.ring.transport import UdpTcpTransport
@@ -40,7 +39,7 @@ class Running:
 
 
 async def _run(
-    number: int, port: int, fences: MemoryFence, envelope: GossipEnvelope, *, task_status: trio.TaskStatus[Running]
+    number: int, port: int, fences: MemoryFence, key: str, label: str, *, task_status: trio.TaskStatus[Running]
 ) -> None:
     hosts = [f"127.0.0.{other}" for other in (1, 2, 3)]
     host = hosts[number - 1]
@@ -50,8 +49,8 @@ async def _run(
         api_url=f"http://{host}:8989",
         seeds=tuple(Seed(SeedLookup.LITERAL, other, port) for other in hosts),
         guess_seeds=False,
-        envelope=envelope,
-        config=RingConfig(lease=_LEASE_SECONDS),
+        ring_keys=(key,),
+        config=RingConfig(lease=_LEASE_SECONDS, label=label),
     )
     with trio.CancelScope() as scope, UdpTcpTransport.bind(host, port) as transport:
         async with open_ring(
@@ -62,10 +61,10 @@ async def _run(
 
 
 @asynccontextmanager
-async def three(envelope: GossipEnvelope) -> AsyncIterator[list[Running]]:
+async def three(key: str, label: str) -> AsyncIterator[list[Running]]:
     fences, port = MemoryFence(), free_port(EVERYWHERE)
     async with trio.open_nursery() as nursery:
-        nodes = [await nursery.start(_run, number, port, fences, envelope) for number in (1, 2, 3)]
+        nodes = [await nursery.start(_run, number, port, fences, key, label) for number in (1, 2, 3)]
         yield nodes
         nursery.cancel_scope.cancel()
 
@@ -85,11 +84,9 @@ async def all_have(nodes: list[Running], key: str, value: bytes) -> None:
             await trio.sleep(0.005)
 
 
-@pytest.mark.parametrize(
-    "envelope", [GossipEnvelope(), GossipEnvelope(label=b"x", keyring=Keyring(bytes(32)))], ids=["open", "sealed"]
-)
-async def test_three_nodes_share_writes_and_survive_their_leader(envelope: GossipEnvelope) -> None:
-    async with three(envelope) as nodes:
+@pytest.mark.parametrize(("key", "label"), [("plaintext", ""), ("generated", "x")], ids=["open", "sealed"])
+async def test_three_nodes_share_writes_and_survive_their_leader(key: str, label: str) -> None:
+    async with three(key, label) as nodes:
         started_at = trio.current_time()
         leader = await agreed(nodes)
         for number in range(500):

@@ -311,6 +311,13 @@ def test_documented_ring_key_rotation_is_accepted() -> None:
         old_config = new_config
 
 
+def test_node_without_ring_keys_must_keep_the_generated_key_at_first() -> None:
+    old_config = SERVER_CONFIG | {"common": {}}
+    for keys, is_safe in ((["generated", "new"], True), (["plaintext", "new"], False)):
+        new_config = SERVER_CONFIG | {"common": {"ring_keys": keys}}
+        assert is_safe != bool(settings.list_unsafe_server_changes(old_config, new_config, allow_new_tls_secret=False))
+
+
 def test_renamed_issuer_counts_as_removed() -> None:
     old_config = {"issuer": {"public": {}, "dns": {}}}
     assert settings.list_removed_issuers(old_config, {"issuer": {"renamed": {}, "dns": {}}}) == ["public"]

@@ -90,6 +90,7 @@ _PAUSED_MESSAGE = (
 _READ_RETRY_DELAY_SECONDS = 1.0  # many agents may be waiting for a leader
 READINESS_COMPONENT = "forwarding"  # in /ready
 _CONNECTION_LIMITS = httpx.Limits(max_connections=256, max_keepalive_connections=32, keepalive_expiry=30)
+_TLS_PUBLISH_INTERVAL_SECONDS = 10.0
 _HEALTH_PROBE_TIMEOUT_SECONDS = 5.0
 HOP_REFUSED = "refused"  # the value of the hop header in a response if nothing was done
 DEADLINE_HEADER = INTERNAL_HEADER_PREFIX + "Deadline"  # how many seconds the caller will wait
@@ -520,6 +521,13 @@ def _publish_tls_settings(cluster: Cluster, tls: ServerTlsManager) -> None:
     cluster.advertise_tls(tls.server_context is not None and (is_certificate_published or not tls.allows_plain_http))
 
 
+async def _keep_tls_settings_published(cluster: Cluster, tls: ServerTlsManager) -> None:
+    """Publish the TLS settings again and again, because a running node can start to encrypt gossip. Never returns."""
+    while True:
+        await trio.sleep(_TLS_PUBLISH_INTERVAL_SECONDS)
+        _publish_tls_settings(cluster, tls)
+
+
 @asynccontextmanager
 async def open_leader_forwarder(
     cluster: Cluster,
@@ -531,7 +539,10 @@ async def open_leader_forwarder(
     forwarder = LeaderForwarder(cluster, tls, get_timeouts, pauses or PauseDetector())
     async with (
         forwarder.transport,
-        run_in_background(partial(tls.watch_and_reload, partial(_publish_tls_settings, cluster, tls))),
+        run_in_background(
+            partial(tls.watch_and_reload, partial(_publish_tls_settings, cluster, tls)),
+            partial(_keep_tls_settings_published, cluster, tls),
+        ),
     ):
         yield forwarder
 

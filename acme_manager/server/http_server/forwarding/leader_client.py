@@ -13,7 +13,6 @@ from werkzeug.datastructures import Headers
 
 from acme_manager.common.errors import OUTCOME_UNKNOWN_ADVICE, NotLeader, OutcomeUnknown
 from acme_manager.common.net.errors import iter_error_chain
-from acme_manager.domain.alerts.runbook import load_runbook_entries
 from acme_manager.server.http_server.requests.request import CLIENT_HOST_HEADER, INTERNAL_HEADER_PREFIX, ApiRequest
 
 _ERRORS_BEFORE_SENDING = (httpx.ConnectError, httpx.ConnectTimeout, httpx.PoolTimeout, httpx.UnsupportedProtocol)
@@ -25,7 +24,8 @@ _ERROR_DESCRIPTIONS: Mapping[type[httpx.HTTPError], str] = {
 }
 HTTP_TIMEOUT = httpx.Timeout(connect=2, write=30, read=None, pool=5)  # the caller limits the wait for a response
 _TRUST_ADVICE = (
-    "With a gossip encryption key (ring_keys), nodes learn and trust each other's TLS certificates automatically"
+    "Nodes trust each other's TLS certificates automatically once gossip is encrypted: upgrade all nodes, and check "
+    "that common.ring_keys does not list `plaintext`"
 )
 
 # RFC 9110 section 7.6.1, and similar headers that older programs send.
@@ -154,6 +154,5 @@ def _describe_root_cause(error: BaseException) -> str:
     """Return the text of the innermost cause that has a text, because the wrapping libraries drop it."""
     *_, cause = (cause for cause in iter_error_chain(error) if str(cause) or cause is error)
     if isinstance(cause, ssl.SSLCertVerificationError):
-        remedy = f"{_TRUST_ADVICE}. {load_runbook_entries()['encryption'].advice}"
-        return f"certificate verify failed: {cause.verify_message.rstrip('.')}. {remedy}"
+        return f"certificate verify failed: {cause.verify_message.rstrip('.')}. {_TRUST_ADVICE}"
     return str(cause) or type(cause).__name__

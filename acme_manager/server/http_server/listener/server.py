@@ -52,7 +52,7 @@ from acme_manager.server.http_server.tls.alpn_challenge import (
     serve_tls_alpn_challenge,
 )
 from acme_manager.server.http_server.tls.contexts import ServerTlsManager
-from acme_manager.server.ring.settings import RingSettings, build_gossip_keyring
+from acme_manager.server.ring.settings import RingSettings, get_ring_keys
 
 _log = structlog.get_logger(__name__)
 
@@ -377,7 +377,7 @@ def build_ring_settings(config: Configuration, flags: Flags) -> RingSettings:
             "these flags are accepted for compatibility but have no effect; you can remove them",
             flags=", ".join(ignored),
         )
-    settings = RingSettings.from_flags(flags, api_url="", keyring=build_gossip_keyring(config))
+    settings = RingSettings.from_flags(flags, api_url="", ring_keys=get_ring_keys(config))
     uses_tls = config.tls.with_flags(flags).is_enabled
     url = compute_advertised_url(flags, settings.address.host, is_clustered=bool(settings.seeds), uses_tls=uses_tls)
     return attrs.evolve(

@@ -30,7 +30,7 @@ from acme_manager.server.ring.cluster_identity import ClusterIdentity
 from acme_manager.server.ring.election.fence import FenceRecord
 from acme_manager.server.ring.election.messages import FenceWriteOutcome
 from acme_manager.server.ring.fence_store import FenceRecordStore
-from acme_manager.server.ring.interfaces import MapAccess, QuorumStatus
+from acme_manager.server.ring.interfaces import GossipKeyChecks, MapAccess, QuorumStatus
 from acme_manager.server.ring.member_registry import MemberRegistry, build_node_record_key
 from acme_manager.server.ring.settings import RingSettings
 from acme_manager.server.ring.storage_guard.identity import (
@@ -118,7 +118,7 @@ class StorageGuardDriver:
     the fence record gets longer.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913 each dependency is explicit
         self,
         settings: RingSettings,
         record_store: FenceRecordStore,
@@ -128,6 +128,7 @@ class StorageGuardDriver:
         cluster_identity: ClusterIdentity,
         quorum: QuorumStatus,
         ready: trio.Event,
+        get_gossip_keys: Callable[[], GossipKeyChecks],
         on_checked: Callable[[], None],
     ) -> None:
         self._settings = settings
@@ -137,6 +138,7 @@ class StorageGuardDriver:
         self._cluster_identity = cluster_identity
         self._quorum = quorum
         self._ready = ready
+        self._get_gossip_keys = get_gossip_keys
         self._on_checked = on_checked  # called after each check of the storage identity
         self._max_readable_format = settings.max_readable_format
         self._lease_config = settings.lease
@@ -195,7 +197,7 @@ class StorageGuardDriver:
         """
         if self.view.identity is None or self._compute_common_readable_format() <= self.get_data_format():
             return []
-        records = map(self._member_registry.get_node_record, self._list_recent_nodes())
+        records = map(self._member_registry.get_node_record, self.list_recent_nodes())
         recent_hosts = {record.storage_host for record in records if record is not None}
         return sorted(set(self._settings.get_storage_hosts() or ()) - recent_hosts)
 
@@ -275,6 +277,8 @@ class StorageGuardDriver:
             await self._verify_storage()
         if self.error is not None:
             raise self.error
+        if not self._is_leader():
+            await self._get_gossip_keys().prepare_for_election()
         self._verified_fence = fence_and_version
         return fence_and_version
 
@@ -432,9 +436,9 @@ class StorageGuardDriver:
 
     def _compute_common_readable_format(self) -> int:
         """Return the newest storage format that every recent node can read, according to its last report."""
-        return min(map(self._member_registry.get_max_readable_format, self._list_recent_nodes()))
+        return min(map(self._member_registry.get_max_readable_format, self.list_recent_nodes()))
 
-    def _list_recent_nodes(self) -> set[str]:
+    def list_recent_nodes(self) -> set[str]:
         """Return the names of the running nodes, the voters and the recently gone nodes.
 
         Other gone nodes don't count, because a node that was replaced under a new name never comes back.
@@ -512,6 +516,7 @@ class StorageGuardDriver:
         """Return why empty storage must have lost its data, although no running node remembers the data."""
         explain = self._record_store.explain_why_not_to_start_empty
         reason = await explain() if explain is not None else ""
+        reason = reason or self._get_gossip_keys().explain_why_not_to_start_empty()
         if not reason:
             return ""
         fence, _ = await self._read_fence()  # another node may have just started the cluster, and recorded that

@@ -171,7 +171,9 @@ def _add_holds(holds: Mapping[str, set[str]], entries: MapEntries) -> MapEntries
 
 def open_fence_store(storage: Storage, prefix: str) -> FenceRecordStore:
     """Return the store of the fence record and the storage identity, for a command."""
-    return FenceRecordStore(storage, keys.FENCE.build_path(prefix), keys.IDENTITY.build_path(prefix))
+    return FenceRecordStore(
+        storage, keys.FENCE.build_path(prefix), keys.IDENTITY.build_path(prefix), keys.GOSSIP_KEY.build_path(prefix)
+    )
 
 
 async def announce_restore(

@@ -27,9 +27,6 @@ from acme_manager.server.services.settings import Settings
 
 ABSENT_MEMBER_GRACE_SECONDS = 86400.0  # an invited host may take some time to join
 CONFIG_ROLLOUT_GRACE_SECONDS = 900.0  # operators change the nodes one after the other
-_UNENCRYPTED_GOSSIP_MESSAGE = (
-    "anyone who can reach the gossip port can join the cluster, read and change its state, and stop it"
-)
 _LOW_LOGINS_THRESHOLD = 20  # enough for two weeks of a token_max_ttl of a day, and some starts
 
 
@@ -122,13 +119,6 @@ async def check_foreign_cluster_nodes(cluster: Cluster) -> HealthResults:
             f"{format_truncated_name_list(foreign_nodes)}"
         )
     }
-
-
-async def check_gossip_encryption(cluster: Cluster) -> HealthResults:
-    """Report if gossip is unencrypted and reachable from other hosts."""
-    return (
-        {"encryption": _UNENCRYPTED_GOSSIP_MESSAGE} if cluster.get_statistics().get("unencrypted_and_reachable") else {}
-    )
 
 
 async def check_vault_secret_id_expiry(

@@ -145,7 +145,7 @@ async def _find_rollout_error(ring: ClusterPort, storage_checks: tuple[HealthChe
         return error
     if leader := ring.get_unreachable_leader():
         return (
-            f"this node can't reach the leader '{leader}'. Check that both nodes share a key in common.ring_keys, and "
+            f"this node can't reach the leader '{leader}'. Check that both nodes have the same common.ring_keys, and "
             "that the firewall or network policy allows the ring's port"
         )
     if not ring.is_leader() and ring.get_leader_url() is None:

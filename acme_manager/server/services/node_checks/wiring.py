@@ -134,9 +134,7 @@ def build_health_services(
         activity.node_status,
         PersistentConditionFilter(CONFIG_ROLLOUT_GRACE_SECONDS),
     )
-    tasks.add_dependency_monitor(
-        _MONITOR_INTERVAL_SECONDS, "members", absent, differing, partial(monitors.check_gossip_encryption, ring)
-    )
+    tasks.add_dependency_monitor(_MONITOR_INTERVAL_SECONDS, "members", absent, differing)
     tasks.add_dependency_monitor(
         _MONITOR_INTERVAL_SECONDS, "strangers", partial(monitors.check_foreign_cluster_nodes, ring)
     )

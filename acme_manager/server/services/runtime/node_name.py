@@ -32,7 +32,7 @@ def use_persistent_node_name(config: Config, flags: Flags) -> Iterator[Flags]:
     The file with the name stays locked while the block runs, so containers that share a volume keep different names.
     """
     host_name = socket.gethostname()
-    folder = _get_data_folder(config)
+    folder = get_data_folder(config)
     has_chosen_name = flags.ring_instance_id or flags.ring_memberlist["nodename"]
     with ExitStack() as stack:
         if folder is not None and not has_chosen_name and _CONTAINER_ID.fullmatch(host_name):
@@ -50,7 +50,7 @@ def use_persistent_node_name(config: Config, flags: Flags) -> Iterator[Flags]:
         yield flags
 
 
-def _get_data_folder(config: Config) -> Path | None:
+def get_data_folder(config: Config) -> Path | None:
     """Return a folder on the node's volume. The folder of new embedded storage must be empty, so use its parent."""
     if config.common.rootpath_certificate is not None:
         return config.common.rootpath_certificate

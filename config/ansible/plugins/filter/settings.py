@@ -82,12 +82,13 @@ def list_unsafe_server_changes(old: Settings | None, new: Settings, allow_new_tl
             "server_tls_secret differs from the node's secret, so clients with the old pin could no longer connect. "
             "Restore the value, or set server_allow_new_tls_secret."
         )
-    old_keys = old.get("common", {}).get("ring_keys") or ["plaintext"]
+    old_keys = old.get("common", {}).get("ring_keys") or ["generated"]
     new_keys = new["common"]["ring_keys"]
     if not isinstance(old_keys, list) or old_keys[0] not in new_keys or new_keys[0] not in old_keys:
         errors.append(
             "With these server_ring_keys, the nodes could not decrypt each other's messages. Restore the value, or "
-            "rotate the key in three runs: [OLD, NEW], then [NEW, OLD], then [NEW]."
+            "rotate the key in three runs: [OLD, NEW], then [NEW, OLD], then [NEW]. If a node has no ring_keys, OLD "
+            "is the word generated."
         )
     return errors
 

@@ -346,17 +346,6 @@ groups:
           description: "Audit entries are buffered on the node (on disk if common.rootpath_certificate is set). Beyond 1,000 entries, they are only written to the node's log. With an external Vault or OpenBao, check that it is running and reachable, and unseal it if it is sealed: `vault operator unseal`. With embedded storage, see what is wrong: `acme-manager-server storage status`."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#storage-is-unavailable'
 
-      - alert: RingUnencrypted
-        expr: |
-          acme_manager_ring_unencrypted == 1
-        for: 1h
-        labels:
-          severity: warning
-        annotations:
-          summary: "Gossip traffic of {{ $labels.instance }} is not encrypted"
-          description: "Anyone who can reach the node's gossip port can join the cluster, read and change its state, and stop it. Generate a key: `openssl rand -base64 32`. Then change `common.ring_keys` on all nodes in three steps: `[plaintext, KEY]`, then `[KEY, plaintext]`, then `[KEY]`. KEY is the new key, and `plaintext` is a literal word. After each step, wait until every node has logged `configuration applied`."
-          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#gossip-traffic-between-the-nodes-is-not-encrypted'
-
       - alert: PlainHttpRefused
         expr: |
           acme_manager_plain_http_refused_clients > 0
@@ -371,10 +360,9 @@ groups:
   - name: acme-manager-dependencies
     interval: 30s
     rules:
-      # Gossip encryption has an alert of its own.
       - alert: DependencyFailing
         expr: |
-          acme_manager_dependency_error{part!="encryption"} > 0
+          acme_manager_dependency_error > 0
         for: 10m
         labels:
           severity: warning

@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import random
+from base64 import b64encode
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from functools import partial
@@ -26,7 +27,6 @@ from acme_manager.common.errors import (
 from acme_manager.domain.cluster import formats
 from acme_manager.server.ring.config import RingConfig
 from acme_manager.server.ring.node import Ring, open_ring
-from acme_manager.server.ring.protocol.envelope import GossipEnvelope, Keyring
 from acme_manager.server.ring.settings import RingAddress, RingSettings
 from acme_manager.server.ring.shared_map.entries import MAX_VALUE_BYTES
 from acme_manager.server.ring.types import Address
@@ -750,16 +750,15 @@ def test_recent_confirmation_skips_storage_read(monkeypatch: pytest.MonkeyPatch)
 
 
 def test_gossip_keys_rotate_without_restart_and_exclude_unknown_keys() -> None:
-    first, second = bytes(32), bytes([1]) * 32
-    steps = [(None, first), (first, None), (first,), (first, second), (second, first), (second,)]
+    first, second = (b64encode(bytes([number]) * 32).decode() for number in (0, 1))
+    steps = [("plaintext", first), (first, "plaintext"), (first,), (first, second), (second, first), (second,)]
 
     async def scenario(harness: Harness) -> None:
-        envelope = GossipEnvelope(keyring=Keyring(first))
         nodes = await harness.cluster()
         leader = await harness.agreed()
         for keys, node in product(steps, nodes):
-            node.ring.set_keyring(Keyring(*keys))
-            assert node.ring.get_statistics()["unencrypted_and_reachable"] == (None in keys)
+            node.ring.gossip_keys.set_ring_keys(keys)
+            assert node.ring.get_statistics()["unencrypted_and_reachable"] == ("plaintext" in keys)
             for _ in range(3):
                 await trio.sleep(1)
                 leader.ring.put("certificate/a", str(trio.current_time()).encode())
@@ -775,7 +774,7 @@ def test_gossip_keys_rotate_without_restart_and_exclude_unknown_keys() -> None:
             lambda: all(node.ring.get_authenticated_node_attribute(leader.name, "colour") == b"red" for node in nodes),
             1.0,
         )
-        for settings in ({}, {"envelope": envelope}):
+        for settings in ({}, {"ring_keys": (first,)}):
             stranger = await harness.start(4, **settings)
             await trio.sleep(10)
             assert stranger.ring.get("certificate/a") is None
@@ -790,8 +789,8 @@ def test_gossip_keys_rotate_without_restart_and_exclude_unknown_keys() -> None:
 
 def test_another_clusters_label_is_refused() -> None:
     async def scenario(harness: Harness) -> None:
-        nodes = await harness.cluster(envelope=GossipEnvelope(label=b"prod"), config=RingConfig(label="prod"))
-        stranger = await harness.start(4, envelope=GossipEnvelope(label=b"test"), config=RingConfig(label="test"))
+        nodes = await harness.cluster(config=RingConfig(label="prod"))
+        stranger = await harness.start(4, config=RingConfig(label="test"))
         await trio.sleep(20)
         assert len(stranger.ring.describe_members()) == 1
         assert len(nodes[0].ring.describe_members()) == 3

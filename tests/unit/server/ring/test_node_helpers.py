@@ -168,7 +168,6 @@ def flags(memberlist: dict[str, Any] | None = None, **given: Any) -> Flags:
 
 
 def test_flags_become_settings() -> None:
-    keyring = Keyring(bytes(32))
     settings = RingSettings.from_flags(
         flags(
             {"cluster-label": "prod", "join": ("10.0.0.2",)},
@@ -179,10 +178,10 @@ def test_flags_become_settings() -> None:
             ring_keep_instance_in_ring_on_shutdown=False,
         ),
         api_url="http://127.0.0.1:8989",
-        keyring=keyring,
+        ring_keys=("generated",),
     )
     assert settings.name == "node1"
-    assert settings.envelope == GossipEnvelope(label=b"prod", keyring=keyring)
+    assert (settings.config.label, settings.ring_keys) == ("prod", ("generated",))
     assert settings.lease.forget_after == 30.0
     assert settings.lease.leader_lease == 9.0
     assert not settings.keep_on_shutdown
@@ -195,27 +194,29 @@ def test_flags_become_settings() -> None:
 
 def test_node_name_is_stable_and_has_three_sources() -> None:
     assert (
-        RingSettings.from_flags(flags({"nodename": "a"}, ring_instance_id="b"), api_url="", keyring=Keyring()).name
+        RingSettings.from_flags(
+            flags({"nodename": "a"}, ring_instance_id="b"), api_url="", ring_keys=("generated",)
+        ).name
         == "a"
     )
-    assert RingSettings.from_flags(flags(ring_instance_id="b"), api_url="", keyring=Keyring()).name == "b"
+    assert RingSettings.from_flags(flags(ring_instance_id="b"), api_url="", ring_keys=("generated",)).name == "b"
     assert (
-        RingSettings.from_flags(flags(), api_url="", keyring=Keyring()).name
-        == RingSettings.from_flags(flags(), api_url="", keyring=Keyring()).name
+        RingSettings.from_flags(flags(), api_url="", ring_keys=("generated",)).name
+        == RingSettings.from_flags(flags(), api_url="", ring_keys=("generated",)).name
         != ""
     )
 
 
 def test_a_wrong_seed_is_refused_at_the_start() -> None:
     with pytest.raises(ConfigInvalid, match=r"--ring.join-members"):
-        RingSettings.from_flags(flags(ring_join_members="a:b:c"), api_url="", keyring=Keyring())
+        RingSettings.from_flags(flags(ring_join_members="a:b:c"), api_url="", ring_keys=("generated",))
 
 
 # --- the fence record in storage ---------------------------------------------------------------------------------
 
 
 async def test_fence_record_is_written_with_check_and_set() -> None:
-    for fences in (FenceRecordStore(MemoryStorage(Still()), "fence", "identity"), MemoryFence()):
+    for fences in (FenceRecordStore(MemoryStorage(Still()), "fence", "identity", "gossip-key"), MemoryFence()):
         assert await fences.read() == (None, 0)
         first = FenceRecord(term=1, holder="a", voters=("a",), since="now")
         assert await fences.write(first, 0) is FenceWriteOutcome.OK
@@ -225,7 +226,7 @@ async def test_fence_record_is_written_with_check_and_set() -> None:
 
 async def test_storage_that_keeps_all_versions_of_the_record_is_noticed() -> None:
     storage, fence = MemoryStorage(Still(), kept=1000), FenceRecord(term=1, holder="a", voters=("a",))
-    fences = FenceRecordStore(storage, "fence", "identity")
+    fences = FenceRecordStore(storage, "fence", "identity", "gossip-key")
     with capture_logs() as logs:
         for version in range(999):
             await fences.write(fence, version)
@@ -238,7 +239,7 @@ async def test_invalid_fence_record_error_names_the_field() -> None:
     storage = MemoryStorage(Still())
     await storage.put("fence", {"term": "x"}, expected=0)
     with pytest.raises(ValueError, match="term"):
-        await FenceRecordStore(storage, "fence", "identity").read()
+        await FenceRecordStore(storage, "fence", "identity", "gossip-key").read()
 
 
 async def test_read_only_fence_record_counts_as_unavailable() -> None:
@@ -249,7 +250,7 @@ async def test_read_only_fence_record_counts_as_unavailable() -> None:
     storage = ReadOnly(Still())
     await storage.put("fence", fence_to_json(FenceRecord(term=1, holder="a", voters=("a",), since="now")), expected=0)
     with pytest.raises(StorageUnavailable):
-        await FenceRecordStore(storage, "fence", "identity").read()
+        await FenceRecordStore(storage, "fence", "identity", "gossip-key").read()
 
 
 async def test_unreachable_fence_record_is_reported() -> None:

@@ -47,7 +47,11 @@ class StorageMember(VaultTransport):
         quiet_period = QuietPeriod(lambda: self.is_only_member)
         self.storage = VaultStorage(CONFIG, self, login, metrics, quiet_period)
         self.fences = FenceRecordStore(
-            self.storage, FENCE, keys.IDENTITY.build_path("c"), is_quiet=quiet_period.is_active
+            self.storage,
+            FENCE,
+            keys.IDENTITY.build_path("c"),
+            keys.GOSSIP_KEY.build_path("c"),
+            is_quiet=quiet_period.is_active,
         )
 
     async def send_request(

@@ -53,7 +53,7 @@ async def test_untrusted_leader_error_says_what_to_change(flags: Flags, tmp_path
         error = await check_forwarding(FollowerWithLeaderCertificate(leader.url), ServerTlsManager(flags))
     assert error is not None
     assert f"the leader 'node-b' at {leader.url} can't be reached: certificate verify failed: self-signed" in error
-    assert "change `common.ring_keys` on all nodes" in error
+    assert "common.ring_keys does not list `plaintext`" in error
 
 
 @pytest.mark.exhaustive

@@ -231,6 +231,17 @@ async def test_https_url_is_advertised_once_all_nodes_support_tls(*, keyed: bool
         assert node.tls is secure
 
 
+async def test_https_url_is_advertised_when_gossip_becomes_encrypted(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("acme_manager.server.http_server.forwarding.forward._TLS_PUBLISH_INTERVAL_SECONDS", 0.01)
+    node = SingleNode("node-a")
+    tls = ServerTlsManager(Flags(), attrs.evolve(OWN, allow_plain_http=True), NAMES)
+    async with open_leader_forwarder(node, tls):
+        with monkeypatch.context() as plaintext_gossip:
+            plaintext_gossip.setattr(SingleNode, "get_authenticated_node_attribute", lambda *_: None)
+            await eventually(lambda: node.tls is False)
+        await eventually(lambda: node.tls is True)
+
+
 def test_startup_is_not_retried_for_invalid_tls_file(tmp_path: Path) -> None:
     """The error's source decides whether systemd retries (cli/failure.py). A missing file may still appear."""
     certificate, key = self_signed(tmp_path)

@@ -25,7 +25,7 @@ from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCert
 from acme_manager.server.issuance.responses import CaDirectoryForbidden, CaInternalError, NonAcmeResponse
 from acme_manager.server.issuance.transport import CaResponse
 from acme_manager.server.services.backup.backup import LastBackupRecord
-from acme_manager.server.services.node_checks.monitors import check_foreign_cluster_nodes, check_gossip_encryption
+from acme_manager.server.services.node_checks.monitors import check_foreign_cluster_nodes
 from acme_manager.server.services.renewal.ari import MovedRenewalWindows, moved_window_entries
 from acme_manager.server.services.runtime.readiness import HealthResults
 from tests.fakes.single_node import SingleNode
@@ -315,15 +315,12 @@ async def test_every_cluster_alert_shows_remedy_until_fixed() -> None:
         node.others[0]["trouble"] = "its storage is another one"
         async with view.expect_alert("wrong storage", "Node node-2"):
             del node.others[0]["trouble"]
-        for known, figures, look in (
-            ("encryption", {"unencrypted_and_reachable": True}, partial(check_gossip_encryption, node)),
-            ("strangers", {"strangers": ["10.0.0.9"]}, partial(check_foreign_cluster_nodes, node)),
-        ):
-            node.figures = figures
+        node.figures = {"strangers": ["10.0.0.9"]}
+        look = partial(check_foreign_cluster_nodes, node)
+        await view.look(look)
+        async with view.expect_alert("strangers"):
+            node.figures = {}
             await view.look(look)
-            async with view.expect_alert(known):
-                node.figures = {}
-                await view.look(look)
         node.figures = {"format_blocked_by": ["10.0.0.3"]}
         async with view.expect_alert("format blocked", "10.0.0.3"):
             node.figures = {}
