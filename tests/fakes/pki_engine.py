@@ -54,7 +54,7 @@ def add_private_ca(base: NodeDeps, name: str, engine: PkiEngineApi, *, built_in:
         storage_format=lambda: base.ring.get_data_format(),  # noqa: PLW0108 tests replace the ring
         built_in=built_in,
     )
-    config = IssuerConfig(name=name, type=VAULT_PKI, role="clients")
+    config = IssuerConfig(name=name, type=VAULT_PKI, role="clients", restricted=False)
     issuer = PkiIssuer(
         config, engine, IssuanceMetrics.for_registry(CollectorRegistry()), base.clock, ca, built_in=built_in
     )

@@ -33,7 +33,7 @@ from tests.unit.domain.private_ca.external_root import build_root_crl
 
 ANOTHER_ROOT = next(block.text for block in PAGE if "root/rotate" in block.text)
 ISSUERS = next(yaml.safe_load(block.text)["issuer"] for block in PAGE if block.text.startswith("issuer:"))
-GRANTS = ["*", *ISSUERS]  # the issuers of the manual are restricted
+GRANTS = ["*", *ISSUERS, "servers", "none"]  # private issuers are restricted
 
 
 async def replace_root(client: httpx.AsyncClient, bao: OpenBao, folder: Path, issued: dict[str, Any]) -> None:
