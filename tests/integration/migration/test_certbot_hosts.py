@@ -227,7 +227,7 @@ systemctl kill --kill-who=main --signal=USR1 acme-manager-client
 
 
 async def purge_certbot_temporarily(machine: Machine) -> None:
-    """Check that the service's configuration loads after the purge script of Debian's package, and put certbot's folder back.
+    """Check that the service's configuration loads after Debian's purge script, and put certbot's folder back.
 
     A restart would fail the observer's handshakes.
     """
