@@ -160,7 +160,7 @@ def _check_agent_config(flags: AgentFlags, environ: Mapping[str, str]) -> int:
             return OK
         print(error.error_lines)
         return INVALID
-    config_problems = loaded.strict_warnings or trio.run(find_broken_destination_programs, loaded.config.destinations)
+    config_problems = loaded.invalid_settings or trio.run(find_broken_destination_programs, loaded.config.destinations)
     tolerated_problems = config_problems if flags.config_check_lenient else ()
     unverifiable_warnings = (
         trio.run(find_unverifiable_destinations, loaded.config.destinations) if not config_problems else ()

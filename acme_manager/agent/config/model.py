@@ -287,6 +287,24 @@ class CommonSection:
 
 
 @attrs.frozen(kw_only=True)
+class RefusedEntries:
+    """The entries that the agent leaves as they are, each with the reason: a setting would not work as written."""
+
+    all_certificates: str = ""  # including those that are installed without an entry
+    certificates: Mapping[str, str] = attrs.field(factory=dict)  # by identity
+    exports: Mapping[str, str] = attrs.field(factory=dict)  # by folder, including `trust_exports`
+    destinations: Mapping[str, str] = attrs.field(factory=dict)  # by name
+
+    def get_certificate_reason(self, identity: str) -> str:
+        """Return why a certificate is refused; empty if it isn't."""
+        return self.certificates.get(identity) or self.all_certificates
+
+    def get_delivery_reason(self, identity: str, destination_name: str) -> str:
+        """Return why a certificate's delivery to a destination is refused; empty if it isn't."""
+        return self.get_certificate_reason(identity) or self.destinations.get(destination_name, "")
+
+
+@attrs.frozen(kw_only=True)
 class AgentConfig:
     """The complete contents of `client-config.yml`."""
 
@@ -296,6 +314,7 @@ class AgentConfig:
     destinations: Mapping[str, Destination] = attrs.field(factory=dict)  # by name
     trust_exports: tuple[TrustExport, ...] = ()
     installs_all: bool = False  # also install the readable certificates that have no entry
+    refused: RefusedEntries = attrs.field(factory=RefusedEntries, eq=False)
 
     def as_pull_only(self) -> AgentConfig:
         """Apply `--client.pull-only`: the host installs every entry, and everything else that its token can read."""

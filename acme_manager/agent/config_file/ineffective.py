@@ -1,7 +1,6 @@
 """Find settings that have no effect, or that need a second setting to work. Each warning names the remedy.
 
-These are warnings and never errors, so that configurations of earlier releases still start. A setting that has its
-default value is not reported.
+A setting that has its default value is not reported.
 
 The request fields of an entry (`san`, `key_type` and so on) are accepted in pull-only mode, because earlier install
 commands wrote them. The planner reports those that differ from the server's certificate.
@@ -44,7 +43,6 @@ _IGNORED_IN_PULL_MODE = {
     "delay_before_delete": "this agent deletes no certificates on the server",
 }
 _TEMPORARY_FOLDERS = ("/tmp", "/var/tmp")  # noqa: S108 only compared
-_NEEDS_COMMANDS = "has no effect: commands only run with 'cmd_enabled: true' in 'common'"
 _NEEDS_KEYSTORE = "has no effect: add 'pkcs12' or 'jks' to 'formats'"
 _KEYSTORE_FORMATS = frozenset({CertificateFileFormat.PKCS12, CertificateFileFormat.JKS})
 _NEEDS_DEPLOY = "has no effect: files are only installed with 'certificate_deploy: true' in 'common'"
@@ -60,7 +58,7 @@ def find_ineffective_settings(config: AgentConfig, raw_common: Mapping[str, Any]
         for key, message in _keep_first_warning_per_key(_find_ineffective_certificate_settings(entry, config.common)):
             yield ("certificate", index, key), message
         for export_index, export in enumerate(entry.exports):
-            for key, message in _find_ineffective_export_settings(export, config.common):
+            for key, message in _find_ineffective_export_settings(export):
                 yield ("certificate", index, "exports", export_index, key), message
     yield from _find_ineffective_trust_exports(config)
     used_destinations = {name for entry in config.certificates for name in entry.destinations}
@@ -76,10 +74,9 @@ def find_ineffective_settings(config: AgentConfig, raw_common: Mapping[str, Any]
 
 def _find_ineffective_trust_exports(config: AgentConfig) -> Iterator[SettingError]:
     for index, trust_export in enumerate(config.trust_exports):
-        if trust_export.post_cmd_run and not config.common.cmd_enabled:
-            yield ("trust_exports", index, "post_cmd_run"), _NEEDS_COMMANDS
-        elif not (trust_export.post_cmd_run or trust_export.rereads_crls):
-            yield ("trust_exports", index), "needs 'post_cmd_run': without a reload, the service admits revoked clients"
+        if not (trust_export.rereads_crls or (trust_export.post_cmd_run and config.common.cmd_enabled)):
+            risk = "without a reload, the service admits revoked clients"
+            yield ("trust_exports", index), f"needs 'post_cmd_run', and 'cmd_enabled: true' in 'common': {risk}"
 
 
 def find_ineffective_flags(flags: AgentFlags) -> Iterator[str]:
@@ -135,9 +132,6 @@ def _find_ineffective_common_settings(config: AgentConfig, raw_common: Mapping[s
 
 def _find_ineffective_command_settings(config: AgentConfig) -> Iterator[_KeyWarning]:
     common = config.common
-    if not common.cmd_enabled:
-        for key in _list_non_default_keys(common, ["pre_cmd_run", "post_cmd_run", "reload"]):
-            yield key, _NEEDS_COMMANDS
     has_post_command = common.post_cmd_run or any(
         entry.post_cmd_run or any(export.post_cmd_run for export in entry.exports) for entry in config.certificates
     )
@@ -160,9 +154,6 @@ def _find_ineffective_certificate_settings(
         for key in _list_non_default_keys(entry, [*_ENTRY_FILE_SETTINGS, "destinations"]):
             yield key, _NEEDS_DEPLOY
     yield from _find_ineffective_key_renewal(entry, common)
-    if not common.cmd_enabled:
-        for key in _list_non_default_keys(entry, ["post_cmd_run", "rollback"]):
-            yield key, _NEEDS_COMMANDS
     if entry.rollback and not (entry.post_cmd_run or common.post_cmd_run):
         yield "rollback", "has no effect, because only a failed command causes a rollback: set 'post_cmd_run'"
     if entry.group and not _is_group_setting_effective(entry, common):
@@ -170,9 +161,7 @@ def _find_ineffective_certificate_settings(
     yield from _find_ineffective_keystore_settings(entry)
 
 
-def _find_ineffective_export_settings(export: CertificateExport, common: CommonSection) -> Iterator[_KeyWarning]:
-    if export.post_cmd_run and not common.cmd_enabled:
-        yield "post_cmd_run", _NEEDS_COMMANDS
+def _find_ineffective_export_settings(export: CertificateExport) -> Iterator[_KeyWarning]:
     if export.format_password and _KEYSTORE_FORMATS.isdisjoint(export.formats):
         yield "format_password", _NEEDS_KEYSTORE
 

@@ -1,8 +1,7 @@
 """Loads and validates `client-config.yml`.
 
-As in the Go original, an unknown key is not an error. It causes a warning, because it is usually a typo. Keys that
-begin with `x-` are reserved for users, for YAML anchors and notes. Invalid values of known keys are errors, which are
-all reported together.
+A value that can't be parsed makes the whole file invalid. With any other error, the file loads, and the agent refuses
+at most the entries that depend on the setting: see refusals.py. All errors are reported together.
 """
 
 from __future__ import annotations
@@ -39,11 +38,17 @@ from acme_manager.agent.config.model import (
 from acme_manager.agent.config_file.ineffective import find_ineffective_settings
 from acme_manager.agent.config_file.open_keys import warn_about_world_readable_keys
 from acme_manager.agent.config_file.outdated_hooks import find_outdated_hooks
+from acme_manager.agent.config_file.refusals import (
+    find_broken_hooks,
+    find_misread_values,
+    is_user_key,
+    refuse_affected_entries,
+)
 from acme_manager.agent.config_file.warnings import (
     EXTENSION_SETTINGS,
     find_destination_conflicts,
+    find_invalid_settings,
     find_local_config_warnings,
-    find_strict_warnings,
 )
 from acme_manager.agent.files.folders import (
     write_text_durably,
@@ -56,7 +61,6 @@ from acme_manager.common.config.document import (
     KeyPath,
     ParseContext,
     YamlDocument,
-    format_key_path,
     read_yaml_document,
 )
 from acme_manager.common.config.environment import with_vault_address, with_vault_variables
@@ -64,7 +68,6 @@ from acme_manager.common.config.plugins import validate_plugins
 from acme_manager.common.config.schema import SettingError, format_unknown_key_error, list_section_keys, parse_section
 from acme_manager.common.config.vault import VaultConfig
 from acme_manager.common.config.warnings import (
-    find_syntax_warnings,
     find_vault_warnings,
     find_world_readable_secret_files,
     has_secrets,
@@ -78,7 +81,6 @@ from acme_manager.domain.renewal.plan import parse_renewal_window
 
 T = TypeVar("T", bound=attrs.AttrsInstance)
 
-_DOMAIN_NAME_KEYS = ("domain", "san")  # characters pasted around a name are stripped, so they cause no warning
 _TOP_LEVEL_KEYS = ("common", "certificate", "destinations", "trust_exports", "storage")
 _SECTION_CLASSES = {"common": CommonSection, "certificate": ConfiguredCertificate, "destinations": Destination}
 _MAX_MODE = 0o777  # earlier releases accepted every number up to this one as a mode
@@ -90,33 +92,18 @@ _RECENT_CHANGE_SECONDS = 3600.0  # an invalid file that changed this recently pr
 class LoadedAgentConfig(msgspec.Struct, frozen=True, kw_only=True):
     """The agent's configuration with its warnings, and the SHA-256 of the file in hex.
 
-    `strict_warnings` make `--config-check` fail, although the agent runs with them. `unknown_keys` has the warnings
-    about unknown keys, whose intended settings are missing from the configuration. `ended` is copied from the YAML
-    document. If `load_error` is set, the file has become invalid, and this is the last valid configuration.
+    `invalid_settings` make `--config-check` and each run fail. `may_lack_entries` is True if one of these errors can
+    hide or rename an entry. `ended` is copied from the YAML document. If `load_error` is set, the file has become
+    invalid, and this is the last valid configuration.
     """
 
     config: AgentConfig
     warnings: tuple[ValidationError, ...]
-    strict_warnings: tuple[ValidationError, ...]
-    unknown_keys: tuple[ValidationError, ...]
-    empty_anchors: frozenset[str]  # the settings whose value YAML has read as an anchor
+    invalid_settings: tuple[ValidationError, ...]
+    may_lack_entries: bool
     digest: str
     ended: bool
     load_error: ConfigInvalid | None = None
-
-    @property
-    def ignored_format_passwords(self) -> Mapping[str, str]:
-        """The reason why a certificate's `format_password` is ignored, by certificate identity."""
-        identities_by_setting = {
-            f"certificate[{index}].format_password": certificate.identity
-            for index, certificate in enumerate(self.config.certificates)
-        }
-        return {
-            identities_by_setting[warning.where]: f"'format_password' {warning.message}"
-            for warning in self.strict_warnings
-            # Earlier releases renewed a certificate despite an anchor, so an upgrade must not stop those renewals.
-            if warning.where in identities_by_setting and warning.where not in self.empty_anchors
-        }
 
 
 def load_agent_config(
@@ -139,8 +126,8 @@ def load_agent_config(
     if storage.get("vault"):
         vault = reader.read_section(("storage", "vault"), with_vault_address(storage["vault"], environ), VaultConfig)
     if vault is not None:
-        vault = with_vault_variables(vault, environ, reader.errors, reader.strict_warnings)
-        reader.strict_warnings += reader.add_file_positions(find_vault_warnings(vault))
+        vault = with_vault_variables(vault, environ, reader.errors, reader.invalid_settings)
+        reader.invalid_settings += reader.add_file_positions(find_vault_warnings(vault))
     if common is not None:
         reader.errors += reader.add_file_positions(
             _validate_common_settings(common, vault, path, has_vault_section="vault" in storage)
@@ -149,7 +136,6 @@ def load_agent_config(
             reader.add_error(("common", "certificate_dir"), "is missing: '--client.pull-only' installs the files there")
         elif common.certificate_dir is None and any(certificate.install for certificate in certificates):
             reader.add_error(("common", "certificate_dir"), "is missing: 'install' entries write their files there")
-        _collect_config_warnings(reader, path, common, certificates)
         if not reader.errors:
             reader.errors += reader.add_file_positions(
                 _validate_destination_references(common, certificates, destinations)
@@ -166,8 +152,12 @@ def load_agent_config(
     )
     if pull:
         config = config.as_pull_only()
-    reader.strict_warnings += reader.add_file_positions(find_destination_conflicts(config.certificates, destinations))
-    reader.warnings += reader.add_file_positions(find_ineffective_settings(config, top_level.get("common") or {}))
+    raw_common = top_level.get("common") or {}
+    refusals = [*reader.unknown_keys, *reader.misread_values, *find_misread_values(reader.document)]
+    refusals += find_broken_hooks(config, raw_common)
+    config = attrs.evolve(config, refused=refuse_affected_entries(config, reader.document, refusals))
+    _check_against_host(reader, path, config)
+    reader.warnings += reader.add_file_positions(find_ineffective_settings(config, raw_common))
     reader.warnings += reader.add_file_positions(warn_about_world_readable_keys(common))
     if os.path.isdir(path.with_name(SETUP_RECORDS_FOLDER_NAME)):  # noqa: PTH112 never raises
         reader.warnings += reader.add_file_positions(find_outdated_hooks(config))
@@ -176,10 +166,9 @@ def load_agent_config(
     )
     return LoadedAgentConfig(
         config=config,
-        warnings=(*reader.unknown_keys, *reader.warnings, *permission_warnings),
-        strict_warnings=tuple(reader.strict_warnings),
-        unknown_keys=tuple(reader.unknown_keys),
-        empty_anchors=frozenset(map(format_key_path, reader.document.empty_anchors)),
+        warnings=(*reader.warnings, *permission_warnings),
+        invalid_settings=tuple(dict.fromkeys([*reader.add_file_positions(refusals), *reader.invalid_settings])),
+        may_lack_entries=bool(refusals),
         digest=reader.document.compute_digest(),
         ended=reader.document.ends_with_newline,
     )
@@ -238,21 +227,19 @@ class LastValidConfigCache:
         return loaded
 
 
-def _collect_config_warnings(
-    reader: _AgentConfigReader, path: Path, common: CommonSection, certificates: Sequence[ConfiguredCertificate]
-) -> None:
-    """Record warnings about settings that are valid, but probably unintended."""
+def _check_against_host(reader: _AgentConfigReader, path: Path, config: AgentConfig) -> None:
+    """Record the errors and warnings that stop no entry, most of which depend on this host."""
+    common = config.common
     if common.cmd_enabled and is_world_accessible(path, stat.S_IWOTH):
         message = (
             "lets every user of this host run commands as the agent, because the configuration file is "
             f"world-writable. Run: chmod o-w {shlex.quote(str(path))}"
         )
-        reader.add_strict_warning(("common", "cmd_enabled"), message)
-    reader.warnings += reader.add_file_positions(find_local_config_warnings(common, certificates))
-    problems = (*find_syntax_warnings(reader.document), *find_strict_warnings(common, certificates))
-    reader.strict_warnings += reader.add_file_positions(
-        problem for problem in problems if problem[0][-1] not in _DOMAIN_NAME_KEYS
-    )
+        reader.add_invalid_setting(("common", "cmd_enabled"), message)
+    reader.warnings += reader.add_file_positions(find_local_config_warnings(config))
+    reader.invalid_settings += reader.add_file_positions(find_invalid_settings(common, config.certificates))
+    conflicts = find_destination_conflicts(config.certificates, config.destinations)
+    reader.invalid_settings += reader.add_file_positions(conflicts)
 
 
 def _read_certificate_sections(
@@ -291,7 +278,7 @@ def _read_destination_sections(reader: _AgentConfigReader, raw: Any) -> dict[str
             program = {"path": destination.program, "checksum": destination.checksum}
             for (*_, key), message in validate_plugins([program], allow_unverified=False):
                 # The program would not run.
-                reader.add_strict_warning((*steps, str(key).replace("path", "program")), message)
+                reader.add_invalid_setting((*steps, str(key).replace("path", "program")), message)
     return destinations
 
 
@@ -390,7 +377,7 @@ def _describe_command_syntax_error(text: str, common: CommonSection) -> str:
 
 
 def _describe_unknown_key(key: object, valid_keys: Iterable[str]) -> str:
-    """Return the warning for an unknown key, which names the right section if the key belongs in another one."""
+    """Return the error for an unknown key, which names the right section if the key belongs in another one."""
     section_names = [name for name, section in _SECTION_CLASSES.items() if key in list_section_keys(section)]
     return (
         f"unknown key here; it belongs in '{section_names[0]}'"
@@ -400,35 +387,33 @@ def _describe_unknown_key(key: object, valid_keys: Iterable[str]) -> str:
 
 
 class _AgentConfigReader(ParseContext):
-    """Reads the sections of the agent's configuration, and collects warnings in addition to errors."""
+    """Reads the sections of the agent's configuration, and collects the problems with which the file still loads."""
 
     def __init__(self, document: YamlDocument) -> None:
         super().__init__(document)
         self.warnings = list[ValidationError]()
-        self.strict_warnings = list[ValidationError]()
-        self.unknown_keys = list[ValidationError]()
+        self.invalid_settings = list[ValidationError]()
+        self.unknown_keys = list[SettingError]()
+        self.misread_values = list[SettingError]()
 
     def add_file_positions(self, problems: Iterable[SettingError]) -> Iterator[ValidationError]:
         return (self.document.make_validation_error(*problem) for problem in problems)
 
-    def add_strict_warning(self, steps: KeyPath, message: str) -> None:
-        self.strict_warnings.append(self.document.make_validation_error(steps, message))
+    def add_invalid_setting(self, steps: KeyPath, message: str) -> None:
+        self.invalid_settings.append(self.document.make_validation_error(steps, message))
 
     def filter_known_keys(self, steps: KeyPath, raw: Any, keys: Iterable[str]) -> dict[str, Any]:
-        """Return the entries of a mapping that have one of `keys`. Other keys cause a warning."""
+        """Return the entries of a mapping that have one of `keys`. Record the other keys as unknown."""
         valid_keys = sorted(keys)
         entries = self.expect_mapping(steps, raw)
         for key in entries:
-            if key not in valid_keys and not str(key).startswith("x-"):
-                self.unknown_keys.append(
-                    self.document.make_validation_error((*steps, str(key)), _describe_unknown_key(key, valid_keys))
-                )
+            if key not in valid_keys and not is_user_key(key):
+                self.unknown_keys.append(((*steps, str(key)), _describe_unknown_key(key, valid_keys)))
         return {key: value for key, value in entries.items() if key in valid_keys}
 
     def read_section(self, steps: KeyPath, raw: Any, section_class: type[T]) -> T | None:
         """Read one section; None if it has errors."""
         errors_before = len(self.errors)
-        unknown_keys_before = len(self.unknown_keys)
         value, problems = parse_section(
             self._restore_numbers_as_text(
                 steps, self.filter_known_keys(steps, raw, list_section_keys(section_class)), section_class
@@ -438,7 +423,10 @@ class _AgentConfigReader(ParseContext):
         for inner_steps, message in problems:
             self.add_error((*steps, *inner_steps), message)
         if any(message.startswith("is missing") for _, message in problems):
-            self.errors += self.unknown_keys[unknown_keys_before:]  # the missing key may be present, but misspelt
+            # The missing key may be present, but misspelt.
+            self.errors += self.add_file_positions(
+                error for error in self.unknown_keys if error[0][: len(steps)] == steps
+            )
         return value if len(self.errors) == errors_before else None
 
     def read_certificate_entry(self, steps: KeyPath, raw: Any) -> ConfiguredCertificate | None:
@@ -446,7 +434,7 @@ class _AgentConfigReader(ParseContext):
         raw = self._read_ownership(steps, raw)
         if isinstance(raw, dict) and isinstance(raw.get("exports"), list):
             raw["exports"] = [
-                self._read_ownership((*steps, "exports", index), export) for index, export in enumerate(raw["exports"])
+                self._prepare_export((*steps, "exports", index), export) for index, export in enumerate(raw["exports"])
             ]
         if not (isinstance(raw, dict) and "install" in raw):
             return self.read_section(steps, raw, ConfiguredCertificate)
@@ -475,6 +463,13 @@ class _AgentConfigReader(ParseContext):
             if value is not None:
                 yield (key, index), value
 
+    def _prepare_export(self, steps: KeyPath, raw: Any) -> Any:
+        """Return an export's known keys, with the same corrections as in an entry."""
+        if not isinstance(raw, dict):
+            return raw
+        section = self.filter_known_keys(steps, self._read_ownership(steps, raw), list_section_keys(CertificateExport))
+        return self._restore_numbers_as_text(steps, section, CertificateExport)
+
     def _read_ownership(self, steps: KeyPath, raw: Any) -> Any:
         """Return a copy of a section with IDs as text, and with `owner: USER:GROUP` split into two settings."""
         if not isinstance(raw, dict):
@@ -486,7 +481,7 @@ class _AgentConfigReader(ParseContext):
             if section.get("group") in (None, ""):
                 section["group"] = ownership.group
             elif ownership.group not in ("", section["group"]):
-                self.add_strict_warning((*steps, "owner"), "has a group that 'group' overrides: remove one of the two")
+                self.add_invalid_setting((*steps, "owner"), "has a group that 'group' overrides: remove one of the two")
         return section
 
     def _restore_numbers_as_text(
@@ -504,10 +499,11 @@ class _AgentConfigReader(ParseContext):
                     restored[key] = parse_unquoted_file_mode(self.document.number_literals.get(key_steps, str(value)))
                 except ValueError as error:
                     if 0 < value <= _MAX_MODE:
-                        self.add_strict_warning(key_steps, str(error))
+                        self.misread_values.append((key_steps, str(error)))
                         restored[key] = f"{value:04o}"
             elif value == 0 and fields[key].default == "":
-                self.add_strict_warning(key_steps, "is ignored, since YAML reads it as the number 0, not as text")
+                message = "is ignored, since YAML reads it as the number 0, not as text: put the value in quotes"
+                self.misread_values.append((key_steps, message))
         return restored
 
 

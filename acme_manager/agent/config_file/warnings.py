@@ -1,6 +1,5 @@
-"""Finds settings in `client-config.yml` that don't work as written.
+"""Finds the errors and warnings in `client-config.yml` that stop no entry. refusals.py has the errors that do.
 
-The agent still runs with these settings, because hosts may depend on that, but `--config-check` rejects most of them.
 The checks inspect the host, so they block.
 """
 
@@ -18,6 +17,7 @@ import attrs
 
 from acme_manager.agent.config.destination_checks import describe_unsupported_key_type, get_certificate_slots
 from acme_manager.agent.config.model import (
+    AgentConfig,
     CommonSection,
     ConfiguredCertificate,
     Destination,
@@ -35,7 +35,7 @@ from acme_manager.agent.files.layout import (
     get_certificate_paths,
 )
 from acme_manager.agent.files.permissions import FileOwnership
-from acme_manager.agent.hooks.command import SHELL_SYNTAX_ADVICE, HookCommand
+from acme_manager.agent.hooks.command import HookCommand
 from acme_manager.common.config.document import (
     PASTED_KEY_MESSAGE,
     KeyPath,
@@ -52,18 +52,10 @@ from acme_manager.domain.text.sanitize import contains_private_key
 EXTENSION_SETTINGS = ("certificate_file_ext", "certificate_keyfile_ext", "certificate_ca_file_ext")
 
 
-def find_strict_warnings(
+def find_invalid_settings(
     common: CommonSection, certificates: Sequence[ConfiguredCertificate]
 ) -> Iterator[SettingError]:
-    """Yield the configuration warnings that make `--config-check` fail."""
-    for steps, command in _list_configured_commands(common, certificates):
-        if shell_syntax := command.first_shell_syntax:
-            yield steps, f"contains {shell_syntax}, {SHELL_SYNTAX_ADVICE}"
-        if character := command.first_typographic_character:
-            yield (
-                steps,
-                f"contains the typographic character '{character}': replace it with a plain ASCII quote or hyphen",
-            )
+    """Yield the errors with which an installed certificate can still be renewed."""
     for index, certificate in enumerate(certificates):
         for key, value in attrs.asdict(certificate).items():
             if isinstance(value, str) and contains_private_key(value):
@@ -73,14 +65,14 @@ def find_strict_warnings(
         except InvalidRequest as error:
             yield ("certificate", index, "labels"), str(error)
     if common.certificate_dir is not None:
-        yield from _find_file_layout_warnings(common, common.certificate_dir, certificates)
+        yield from _find_file_layout_errors(common, common.certificate_dir, certificates)
         yield from _find_unknown_owners_and_groups(certificates)
 
 
 def find_destination_conflicts(
     certificates: Sequence[ConfiguredCertificate], destinations: Mapping[str, Destination]
 ) -> Iterator[SettingError]:
-    """Yield warnings about key types that a destination rejects, and certificates that overwrite each other.
+    """Yield errors about key types that a destination rejects, and certificates that overwrite each other.
 
     The key types of `install` entries are not checked, because only the server knows them.
     """
@@ -100,9 +92,10 @@ def find_destination_conflicts(
                 yield ("certificate", index, "destinations"), f"{conflict}: {remedy}"
 
 
-def _list_configured_commands(
-    common: CommonSection, certificates: Sequence[ConfiguredCertificate]
-) -> Iterator[tuple[KeyPath, HookCommand]]:
+def list_configured_commands(config: AgentConfig) -> Iterator[tuple[KeyPath, HookCommand]]:
+    """Return all hooks, each with the path of its key."""
+    common = config.common
+    certificates = config.certificates
     texts: list[tuple[KeyPath, str]] = [
         (("common", key), getattr(common, key)) for key in ("pre_cmd_run", "post_cmd_run")
     ]
@@ -115,14 +108,18 @@ def _list_configured_commands(
         for entry_index, certificate in enumerate(certificates)
         for index, export in enumerate(certificate.exports)
     ]
+    texts += [
+        (("trust_exports", index, "post_cmd_run"), export.post_cmd_run)
+        for index, export in enumerate(config.trust_exports)
+    ]
     return ((steps, HookCommand(text=text, timeout=0, shell=common.cmd_shell)) for steps, text in texts if text)
 
 
-def find_local_config_warnings(
-    common: CommonSection, certificates: Sequence[ConfiguredCertificate]
-) -> Iterator[SettingError]:
+def find_local_config_warnings(config: AgentConfig) -> Iterator[SettingError]:
     """Yield warnings about this host: missing programs, and files that services can't reach."""
-    for steps, command in _list_configured_commands(common, certificates):
+    common = config.common
+    certificates = config.certificates
+    for steps, command in list_configured_commands(config):
         if common.cmd_enabled and (problem := command.explain_why_unrunnable()):
             yield steps, problem
     if common.certificate_dir is None:
@@ -135,7 +132,7 @@ def find_local_config_warnings(
     files = [
         str(path) for identity in wildcards for path in get_certificate_paths(common, identity).list_public_paths()
     ]
-    for steps, command in _list_configured_commands(common, certificates):
+    for steps, command in list_configured_commands(config):
         if path := next(filter(command.is_expanded_as_glob, files), ""):
             yield (
                 steps,
@@ -191,7 +188,7 @@ def _find_folder_blocking_file_owner(
     return find_folder_blocking_user(paths, uid, gids, mode)
 
 
-def _find_file_layout_warnings(
+def _find_file_layout_errors(
     common: CommonSection, folder: Path, certificates: Sequence[ConfiguredCertificate]
 ) -> Iterator[SettingError]:
     if problem := describe_unexpanded_path(folder):

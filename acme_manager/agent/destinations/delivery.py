@@ -199,9 +199,11 @@ class DestinationDeliveryPass:
         if parts is None:
             return statuses
         for name in self._selected_destination_names(configured):
+            is_refused = bool(self.context.config.refused.get_delivery_reason(configured.identity, name))
+            only_verifies = is_refused or (held and name not in self.redeliver)
             async with self._locks.hold(name):
                 status = await self._verify_and_deliver_if_due(
-                    configured, parts, self.context.config.destinations[name], held=held and name not in self.redeliver
+                    configured, parts, self.context.config.destinations[name], held=only_verifies
                 )
             held = held or status.delivery.blocks_later_destinations(self.context.unix_now)
             labels = (name, configured.issuer, configured.name, configured.domain)

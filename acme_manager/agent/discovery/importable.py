@@ -32,7 +32,7 @@ _MAX_CHAIN_LENGTH = 8
 
 
 class ImportRefused(AcmeManagerError):
-    """The path given to `--import` can't be searched."""
+    """The path given to `--import` can't be searched, or an entry has an invalid setting."""
 
 
 @attrs.frozen(kw_only=True)

@@ -21,6 +21,7 @@ class Topic(enum.StrEnum):
     CONFIGURATION_INVALID = "the configuration file is invalid, so the last valid configuration stays in use"
     CONFIGURATION_WARNING = "configuration warning about {}"
     DELETIONS_POSTPONED = "{} deletion(s) postponed until the steps for all other certificates have succeeded"
+    INVALID_SETTING = "invalid setting {}"
     NEEDS_CLIENT_FOLDER = "{} needs another ACME client's folder"
     PRE_COMMAND_FAILED = "nothing was changed on the server, because pre_cmd_run failed"
     RELAY_NOT_UPDATED = "the settings of the HTTP-01 relay can't be updated"

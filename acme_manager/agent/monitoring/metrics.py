@@ -120,10 +120,10 @@ class AgentMetrics:
             "certificate_config_error",
             "1 while the agent can't load its configuration file (the agent's log says why), otherwise 0",
         )
-        self.config_warnings = gauge(
+        self.invalid_settings = gauge(
             "client_config_objections",
-            "Number of invalid settings in the agent's configuration; the agent keeps running, and --config-check "
-            "lists them",
+            "Number of invalid settings in the agent's configuration, which can stop the updates of the affected "
+            "certificates; --config-check lists them",
         )
         self.role = gauge(
             "client_role", "Role of the agent: 1 if it requests certificates, 2 if it only installs certificates"

@@ -24,7 +24,12 @@ from acme_manager.agent.config.model import (
     ConfiguredCertificate,
     get_certificate_names,
 )
-from acme_manager.agent.discovery.importable import CertificateFileScan, ImportableCertificate, scan_for_certificates
+from acme_manager.agent.discovery.importable import (
+    CertificateFileScan,
+    ImportableCertificate,
+    ImportRefused,
+    scan_for_certificates,
+)
 from acme_manager.agent.files.certificate_files import CertificateFiles
 from acme_manager.agent.files.formats import detect_key_type
 from acme_manager.agent.files.install import InstallRefused
@@ -227,6 +232,10 @@ async def import_from_folder(runner: AgentRunner, folder: Path, password: str) -
         server = prepared.plan_input.server
         if isinstance(server, FailedServerQuery):
             return server
+        for identity in context.config.certificates_by_identity:
+            refusal = context.config.refused.get_certificate_reason(identity)
+            if refusal:
+                raise ImportRefused(f"nothing was imported, and {identity} is {refusal}")
         scan = await trio.to_thread.run_sync(scan_for_certificates, folder, password)
         issuers = await context.server_client.list_issuers()
         import_all = partial(

@@ -12,7 +12,7 @@ from acme_manager.agent.operations.selection import load_config_or_default
 from acme_manager.agent.run.runner import AgentRunner
 from acme_manager.agent.state.matching import complete_install_entries
 from acme_manager.agent.state.state_file import open_state_file
-from acme_manager.common.errors import NotFound
+from acme_manager.common.errors import InputRejected, NotFound
 
 
 class DeliveryResult(msgspec.Struct, frozen=True, kw_only=True):
@@ -33,6 +33,11 @@ async def deliver_to_destinations(runner: AgentRunner, names: Sequence[str]) -> 
         )
     if not names:
         raise NotFound(f"specify a destination: {', '.join(config.destinations) or 'none is configured'}")
+    for entry in config.certificates:
+        for name in filter(entry.destinations.__contains__, names):
+            refusal = config.refused.get_delivery_reason(entry.identity, name)
+            if refusal:
+                raise InputRejected(f"the destination '{name}' is {refusal}")
     state_file = await open_state_file(config.common, read_only=flags.dry_run)
     config = complete_install_entries(config, state_file.entries, {})
     async with runner.open_server_client(config.common) as server_client:

@@ -59,6 +59,7 @@ def add_local_host_state(
         plan_input,
         disk=inspect_installed_files(plan_input),
         config_doubt=_explain_why_config_may_be_incomplete(loaded, own_listing),
+        may_lack_entries=loaded.may_lack_entries,
         previously_configured=own_listing.certificates,
         stale_mount_reasons=find_stale_container_mounts(folder) if folder is not None else {},
         other_configs=_find_other_configs(own_config_path, folder, config_listings, environ)
@@ -170,8 +171,6 @@ def _explain_why_config_may_be_incomplete(loaded: LoadedAgentConfig, previous_li
     """Return why entries may be missing from a configuration; empty if it appears complete."""
     if loaded.load_error:
         return "the configuration file is invalid"
-    if loaded.unknown_keys:
-        return f"the configuration has an unknown key: {loaded.unknown_keys[0]}"
     if previous_listing.ended and not loaded.ended:
         return "the configuration file may be truncated: its last line no longer ends with a line break"
     return ""

@@ -98,6 +98,15 @@ async def record_config_changes(prepared: PreparedRun, flags: AgentFlags) -> Non
         )
 
 
+def list_unreported_invalid_settings(prepared: PreparedRun, problems: Sequence[ManualStep]) -> list[ManualStep]:
+    """Return a step for each invalid setting that is not the reason of one of these problems."""
+    return [
+        build_general_step(Topic.INVALID_SETTING, f"invalid setting {error}", error.where)
+        for error in prepared.loaded.invalid_settings
+        if not any(str(error) in problem.message for problem in problems)
+    ]
+
+
 async def record_problems_and_warnings(
     prepared: PreparedRun,
     verification: DeploymentVerificationResult,

@@ -70,6 +70,7 @@ from acme_manager.agent.run.plan.planner import plan_steps
 from acme_manager.agent.run.prepared_run import PreparedRun
 from acme_manager.agent.run.records import (
     CONFIGURATION_WARNING,
+    list_unreported_invalid_settings,
     record_config_changes,
     record_installed_certificates,
     record_problems_and_warnings,
@@ -285,14 +286,7 @@ class AgentRunner:
         loaded = await trio.to_thread.run_sync(self.load_config)
         for warning in loaded.warnings:
             _log.warning(CONFIGURATION_WARNING, where=warning.where, err=warning.message)
-        for invalid_setting in loaded.strict_warnings:
-            _log.error(
-                "invalid setting in the configuration: the agent keeps running, but --config-check rejects the file. "
-                "Correct the setting named in the where field",
-                where=invalid_setting.where,
-                err=invalid_setting.message,
-            )
-        self.metrics.config_warnings.set(len(loaded.strict_warnings))
+        self.metrics.invalid_settings.set(len(loaded.invalid_settings))
         config = loaded.config
         # httpx logs every request; observability/logs.py silences it by default.
         logging.getLogger("httpx").setLevel(logging.INFO if config.common.http_client_debug else logging.WARNING)
@@ -421,12 +415,7 @@ class AgentRunner:
         problem_steps = await self._record_config_and_renew_credentials(prepared)
 
         _log_planned_steps(prepared.steps)
-        executor = PlanExecutor(
-            context=prepared.context,
-            backup=prepared.backup,
-            refusal_reasons=prepared.loaded.ignored_format_passwords,
-            failed_orders=self.failed_orders,
-        )
+        executor = PlanExecutor(context=prepared.context, backup=prepared.backup, failed_orders=self.failed_orders)
         await executor.repair_damaged_links(prepared.plan_input)
         hooks = HookRunner(context=prepared.context, environ=self.environ)
         to_verify = [identity for identity in prepared.identities_to_verify if identity not in self.unconfigured]
@@ -454,6 +443,7 @@ class AgentRunner:
         verification, not_served = await deployer.verify()
         sites = await self.compare_sites(prepared.context)
         problem_steps += deployer.list_write_problems()
+        problem_steps += list_unreported_invalid_settings(prepared, problem_steps)
         command_errors = [*pre_command_errors, *hooks.list_post_command_errors()]
         result = AgentRunResult(step_results=step_results, services=deployer.build_outcomes(verification))
         if not isinstance(prepared.plan_input.server, FailedServerQuery):

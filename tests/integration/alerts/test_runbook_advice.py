@@ -251,17 +251,17 @@ async def test_logged_warnings_appear_in_every_interface_until_resolved(tmp_path
             operator.reload()
             await eventually(partial(holds, read_only_alert, ""))
 
-        with case("a setting of an agent without effect"):
+        with case("a hook of an agent that would never run"):
             entry = {"issuer": "pebble", "domain": "host.example.test"}
             agent.configure(entry, post_cmd_run="true")
-            assert (await agent.run("--client.once")).returncode == 0
+            assert (await agent.run("--client.once")).returncode == 4
             (host,) = (await client.get("/ui/hosts", headers={"Accept": "application/json"})).json()
-            assert "has no effect: commands only run with" in await read_only_alert(
+            assert "common.post_cmd_run: would never run" in await read_only_alert(
                 get_runbook_entry("undone").format_title(host["name"])
             )
             status = await agent.run("status")
-            assert status.returncode == 0, "as the run"
-            assert re.search(r"(?m)^warning: .* commands only run with", status.stderr.decode())
+            assert status.returncode == 4, "as the run"
+            assert b"would never run" in status.stdout + status.stderr
             agent.configure(entry, cmd_enabled=True)
             assert (await agent.run("--client.once")).returncode == 0
             await read_only_alert("")

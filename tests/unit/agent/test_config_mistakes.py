@@ -67,9 +67,9 @@ async def keeps_everything(host: Host, reason: str, **flags: Any) -> None:
 @pytest.mark.parametrize(
     ("old", "new", "reason"),
     [
-        ("certificate:", "certificates:", "unknown key: certificates: unknown key; did you mean 'certificate'?"),
+        ("certificate:", "certificates:", "certificates: unknown key; did you mean 'certificate'?"),
         ("certificate:", "Certificate:", "did you mean 'certificate'?"),
-        ("certificate:", "certs:", "unknown key: certs"),
+        ("certificate:", "certs:", "certs: unknown key"),
         ("certificate:", "certificate:\nx-certificate:", "lists no certificates"),
         ("certificate:", "certificate: []\nx-certificate:", "lists no certificates"),
         ("certificate:", "x-certificate:", "acme-manager-client delete ca/www.example.com"),
@@ -149,8 +149,9 @@ async def test_renamed_certificate_stays_until_it_is_deleted_manually(
     await host.run()
     write(host, MORE.replace(old, new))
     await keeps_everything(host, "did you mean" if "nmae" in new else f"'{instead}")
-    assert len(host.server.stored) == 3
+    assert len(host.server.stored) == (2 if "nmae" in new else 3)
     write(host, MORE.replace(old, new.replace("nmae", "x-name")))
+    await host.run()
     await keeps_everything(host, f"'{instead}")
     # An intended change is not blocked.
     write(host, MORE.replace(old, new.replace("nmae", "x-name")).replace("domain: www", "domain: third"))
@@ -297,23 +298,21 @@ async def test_misspelt_key_removes_no_name_and_no_certificate(host: Host, revok
     write(host, text)
     await host.run()
     write(host, text.replace("san:", "sann:"))
-    await keeps_everything(host, "a.example.com would be removed from the certificate and the configuration has an")
+    await keeps_everything(host, "sann: unknown key")
     write(host, text + "    key_type: ec384\n    ower: www\n")
-    if revoke:
-        await keeps_everything(host, "the old certificate would be revoked and the configuration has an unknown key")
-    assert (await host.run()).exit_code == (INCOMPLETE if revoke else OK)
+    await keeps_everything(host, "ower: unknown key")
     write(host, text + "    key_type: ec384\n")
     assert (await host.run()).exit_code == OK
     assert len(host.server.revoked) == revoke
     assert host.server.calls == ["create", "update", *["update"] * revoke]
 
 
-async def test_lost_key_is_replaced_despite_misspelt_settings(host: Host) -> None:
+async def test_lost_key_is_replaced_without_revocation_if_the_file_may_be_truncated(host: Host) -> None:
     text = GOOD.replace("revoke_on_delete", "verify: false\n  revoke_on_update")
     write(host, text)
     await host.run()
     host.lose(f"{WWW}.key")
-    write(host, text + "    ower: www\n")
+    write(host, text.rstrip())
     assert (await host.run()).exit_code == OK
     assert host.server.calls == ["create", "update"]
     assert host.server.revoked == []

@@ -77,7 +77,8 @@ class ServiceDeployer:
         self._verifier = verifier
         self._identities_to_verify = identities_to_verify
         self._request = request
-        self._write_errors: dict[str, str] = {}  # by service key
+        refused_exports = self._context.config.refused.exports
+        self._write_errors = {key: f"the files in {key} are {reason}" for key, reason in refused_exports.items()}
         self._unloaded_exports: dict[str, CertificateExport | TrustExport] = {}  # by service key
 
     async def verify_before_retries(self) -> None:
@@ -85,7 +86,7 @@ class ServiceDeployer:
         due = self._hooks.select_deployments_past_backoff()
         if any(self._deployments[key].depends_on_verification and self._hooks.has_command(key) for key in due):
             for key, service in self._hooks.services.items():
-                if service.export and self._hooks.has_hooks_left(key):
+                if service.export and self._hooks.has_hooks_left(key) and not self._hooks.get_refusal(key):
                     self._unloaded_exports[key] = service.export
             await self._verify_and_record({})
 
@@ -149,13 +150,16 @@ class ServiceDeployer:
     def find_incomplete_identities(self) -> set[str]:
         """Return the certificates of which a service may lack the installed version."""
         unserved = (key for key, deployment in self._deployments.items() if not deployment.served)
-        return {self._hooks.get_identity(key) for key in (*self._write_errors, *unserved)}
+        refused = filter(self._hooks.get_refusal, self._context.state_file.entries)
+        return {self._hooks.get_identity(key) for key in (*self._write_errors, *unserved, *refused)}
 
     def build_outcomes(self, verification: DeploymentVerificationResult) -> Mapping[str, ServiceOutcome]:
         """Return the outcome for each configured service, by its key."""
         return {
             key: ServiceOutcome(
-                error=self._write_errors.get(key) or "; ".join(self._hooks.list_post_command_errors(key)),
+                error=self._write_errors.get(key)
+                or self._hooks.get_refusal(key)
+                or "; ".join(self._hooks.list_post_command_errors(key)),
                 checks=verification.services[key].checks if key in verification.services else {},
             )
             for key in self._hooks.own_commands
@@ -176,6 +180,8 @@ class ServiceDeployer:
         """Update the exports among these services, and return the keys of the exports whose files are current."""
         written = set()
         for service in services:
+            if self._hooks.get_refusal(service.key):
+                continue
             with self._recording_write_error(service.key):
                 if service.export and await self._write_export(service, service.export):
                     written.add(service.key)
@@ -199,6 +205,8 @@ class ServiceDeployer:
         now = self._context.clock.now()
         for export in self._context.config.trust_exports:
             assert certificate_dir is not None
+            if self._hooks.get_refusal(export.key):
+                continue
             with self._recording_write_error(export.key):
                 trust = await trio.to_thread.run_sync(read_installed_trust, certificate_dir, export.issuer, now)
                 write = partial(write_trust_export, export, trust)

@@ -58,7 +58,6 @@ class PlanExecutor:
 
     context: RunContext
     backup: VaultKeyBackup | None = None
-    refusal_reasons: Mapping[str, str] = attrs.field(factory=dict)  # by identity; these certificates are not ordered
     nonfatal_errors: list[ManualStep] = attrs.field(factory=list)  # errors that did not make a step fail
     # Received from the server in this run, by identity.
     received_certificates: dict[str, Certificate] = attrs.field(factory=dict)
@@ -78,6 +77,8 @@ class PlanExecutor:
         """Rebuild the damaged links of this host's certificates. This precedes all steps, and needs no server."""
         for subject in map(plan_input.for_certificate, plan_input.wanted_identities):
             if not (subject.disk.link_damage and self._installer.installs_files(subject.identity)):
+                continue
+            if plan_input.config.refused.get_certificate_reason(subject.identity):
                 continue
             paths = self.context.certificate_files(subject.identity).paths
             try:
@@ -216,9 +217,7 @@ class PlanExecutor:
 
     @cached_property
     def _keys(self) -> PrivateKeyProvider:
-        return PrivateKeyProvider(
-            context=self.context, installer=self._installer, backup=self.backup, refusal_reasons=self.refusal_reasons
-        )
+        return PrivateKeyProvider(context=self.context, installer=self._installer, backup=self.backup)
 
     @cached_property
     def _orderer(self) -> CertificateOrderer:

@@ -85,11 +85,12 @@ class HookRunner:
 
     @property
     def due_deployments(self) -> LocalDeployments:
-        """The deployments to attempt now. A deployment waits while its command is configured but not enabled."""
+        """The deployments to attempt now. A deployment waits while its entry is refused, or its command is disabled."""
         return {
             key: deployment
             for key, deployment in self.select_deployments_past_backoff().items()
-            if (self.common.cmd_enabled or not self._get_first_command_line(key)) and not self.is_result_pending(key)
+            if (self.common.cmd_enabled or not self._get_first_command_line(key))
+            and not (self.is_result_pending(key) or self.get_refusal(key))
         }
 
     def select_deployments_past_backoff(self) -> LocalDeployments:
@@ -107,6 +108,13 @@ class HookRunner:
         """Return the identity of a service's certificate. Files without an entry have their identity as the key."""
         service = self.services.get(key) or self.context.config.trust_exports_by_key.get(key)
         return service.identity if service else key
+
+    def get_refusal(self, key: str) -> str:
+        """Return why a service's files and hooks are left alone; empty if the service's settings are valid."""
+        refused = self.context.config.refused
+        if key in self.context.config.trust_exports_by_key:
+            return refused.exports.get(key, "")
+        return refused.exports.get(key) or refused.get_certificate_reason(self.get_identity(key))
 
     def has_command(self, key: str) -> bool:
         """Return whether deploying a service runs any command."""

@@ -30,7 +30,6 @@ class PrivateKeyProvider:
     context: RunContext
     installer: CertificateInstaller
     backup: VaultKeyBackup | None
-    refusal_reasons: Mapping[str, str]  # by identity; these certificates are not ordered
 
     async def obtain_order_key(self, step: PlannedStep) -> str:
         """Return the private key for an order: the existing key if it may be reused, otherwise a new key.
@@ -90,7 +89,4 @@ class PrivateKeyProvider:
     @cached_property
     def _install_blockers(self) -> Mapping[str, str]:
         """The reasons why certificates can't be installed, by identity."""
-        return {
-            **find_file_name_collisions(self.context.common, self.context.config.certificates_by_identity),
-            **self.refusal_reasons,
-        }
+        return find_file_name_collisions(self.context.common, self.context.config.certificates_by_identity)

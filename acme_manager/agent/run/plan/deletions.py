@@ -148,6 +148,8 @@ def _explain_uncertain_ownership(plan_input: PlanInput, identity: str) -> str:
     other_config = plan_input.find_other_config_listing(identity)
     if plan_input.config_doubt:
         return f"the certificate is not in the configuration, but is kept because {plan_input.config_doubt}"
+    if plan_input.may_lack_entries:
+        return "the certificate is not in the configuration, but is kept while the configuration has an invalid setting"
     if other_config is None:
         return ""
     if other_config.state is OtherConfigStatus.PRESENT:

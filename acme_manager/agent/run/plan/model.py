@@ -179,6 +179,7 @@ class PlanInput(msgspec.Struct, frozen=True, kw_only=True):
     server_now: float | None = None  # the server's time; None: unknown
     max_deletions: int | None = 1  # per run; None: unlimited
     config_doubt: str = ""  # why the configuration may be incomplete
+    may_lack_entries: bool = False  # an invalid setting can hide or rename an entry
     previously_configured: frozenset[str] = frozenset()  # identities; empty: unknown
     other_configs: Sequence[OtherAgentConfig] = ()
     stale_mount_reasons: Mapping[str, str] = {}  # by identity: why a container still has an earlier version

@@ -68,7 +68,11 @@ def draft_steps(plan_input: PlanInput) -> list[PlannedStep]:
     read_only = find_read_only_identities(config, server)
     steps = []
     for subject in map(plan_input.for_certificate, plan_input.wanted_identities):
-        if config.only_installs(subject.identity):
+        refusal = config.refused.get_certificate_reason(subject.identity)
+        step: PlannedStep | None
+        if refusal:
+            step = subject.make_blocked_step(refusal)
+        elif config.only_installs(subject.identity):
             step = plan_installation(subject)
         elif subject.identity in read_only:
             step = subject.make_blocked_step("an 'install' entry lists the same certificate: remove one of the entries")

@@ -19,6 +19,7 @@ from acme_manager.agent.config.model import (
     parse_service_name,
 )
 from acme_manager.agent.config.services import LocalService, ServiceSettings, derive_service_name
+from acme_manager.agent.config_file.refusals import is_misread_password
 from acme_manager.agent.files.permissions import FileOwnership
 from acme_manager.agent.hooks.command import HookCommand
 from acme_manager.agent.setup.targets.dialogue import TargetDialogue
@@ -153,6 +154,8 @@ def _parse_owner(text: str) -> str:
 def _parse_password(text: str) -> str:
     if not (text.isascii() and text.isprintable()):
         raise ValueError("must be one line of ASCII characters, because Java can't open the keystore otherwise")
+    if is_misread_password(text):
+        raise ValueError("is a placeholder, which the agent would refuse: enter the password itself")
     return text
 
 

@@ -83,7 +83,7 @@ def validate_files(module: AnsibleModule, staged: Mapping[Path, Path]) -> None:
     report = output + error
     for path, staged_path in staged.items():
         report = report.replace(staged_path.name, path.name)
-    if exit_code != 0 or _MISSPELLED_HOOK.search(report):  # the agent itself only warns, and runs no hook
+    if exit_code != 0 or _MISSPELLED_HOOK.search(report):  # agents up to 0.6.0 only warn, and run no hook
         module.fail_json(msg=f"The new configuration is invalid, and was not installed: {report.strip()}")
     for warning in re.findall(r"(?m)^warning: (.*)", report):
         module.warn(warning)

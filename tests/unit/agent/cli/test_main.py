@@ -38,8 +38,8 @@ def test_a_configuration_is_checked_without_a_token(path: Path, capsys: pytest.C
     assert main(check) == 0
     assert capsys.readouterr().out == "config file is valid\n"
     path.write_text("commn: {}\n")
-    assert main(check) == 0
-    assert capsys.readouterr().out.startswith("warning: commn: unknown key; did you mean 'common'?")
+    assert main(check) == 1
+    assert capsys.readouterr().out.startswith("commn: unknown key; did you mean 'common'?")
     path.write_text("common: {cmd_enabled: 2}\n")
     assert main(check) == 1
     assert capsys.readouterr().out.startswith("common.cmd_enabled: must be true or false")

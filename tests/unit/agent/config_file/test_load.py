@@ -127,17 +127,17 @@ def test_pasted_domain_names_are_normalized(tmp_path: Path) -> None:
     loaded = load_agent_config(path, {})
     (certificate,) = loaded.config.certificates
     assert (certificate.domain, certificate.san) == ("example.com", "www.example.com,shop.example.com,example.org")
-    assert loaded.strict_warnings == ()
+    assert loaded.invalid_settings == ()
 
 
-def test_unknown_key_warns_with_a_suggestion(tmp_path: Path) -> None:
+def test_unknown_key_is_invalid_with_a_suggestion(tmp_path: Path) -> None:
     path = tmp_path / "client-config.yml"
     path.write_text(
         "common:\n  certificate_dirr: /x\ncertificate:\n- {domain: a.example, issuer: ca, sann: b}\nmore: 1\n"
     )
-    warnings = {warning.where: warning.message for warning in load_agent_config(path, {}).warnings}
-    assert set(warnings) == {"common.certificate_dirr", "certificate[0].sann", "more"}
-    assert "did you mean 'certificate_dir'? (line 2)" in warnings["common.certificate_dirr"]
+    errors = {error.where: error.message for error in load_agent_config(path, {}).invalid_settings}
+    assert set(errors) == {"common.certificate_dirr", "certificate[0].sann", "more"}
+    assert "did you mean 'certificate_dir'? (line 2)" in errors["common.certificate_dirr"]
 
 
 def test_missing_key_error_points_to_a_similar_key(tmp_path: Path) -> None:
@@ -150,32 +150,31 @@ def test_missing_key_error_points_to_a_similar_key(tmp_path: Path) -> None:
     assert "did you mean 'issuer'?" in messages["certificate[0].isuer"]
 
 
-def test_misplaced_key_warning_names_the_correct_section(tmp_path: Path) -> None:
+def test_misplaced_key_error_names_the_correct_section(tmp_path: Path) -> None:
     path = tmp_path / "client-config.yml"
     path.write_text(
         "cmd_enabled: true\ncommon: {group: www-data}\n"
         "certificate: [{domain: a.example.com, issuer: le, certificate_keyfile_perm: 0640}]\n"
     )
 
-    assert {warning.where: warning.message for warning in load_agent_config(path, {}).unknown_keys} == {
+    assert {warning.where: warning.message for warning in load_agent_config(path, {}).invalid_settings} == {
         "cmd_enabled": "unknown key here; it belongs in 'common' (line 1)",
         "common.group": "unknown key here; it belongs in 'certificate' (line 2)",
         "certificate[0].certificate_keyfile_perm": "unknown key here; it belongs in 'common' (line 3)",
     }
 
 
-def test_unknown_keys_are_tracked_separately_and_user_defined_keys_do_not_warn(tmp_path: Path) -> None:
+def test_user_defined_keys_are_valid(tmp_path: Path) -> None:
     path = tmp_path / "client-config.yml"
     path.write_text(
         "x-web: &web {issuer: ca, x-owner: the web team}\n"
-        "common: {post_cmd_run: reload}\n"
+        "common: {}\n"
         "certificate: [{<<: *web, domain: a.example}]\n"
         "certificates: []\n"
     )
     loaded = load_agent_config(path, {})
     assert [certificate.issuer for certificate in loaded.config.certificates] == ["ca"]
-    assert [warning.where for warning in loaded.unknown_keys] == ["certificates"]
-    assert [warning.where for warning in loaded.warnings] == ["certificates", "common.post_cmd_run"]
+    assert [warning.where for warning in loaded.invalid_settings] == ["certificates"]
 
 
 @pytest.mark.parametrize(("text", "ended"), [("common:\n", True), ("common:", False), ("", False)])
@@ -253,17 +252,18 @@ def test_pull_mode_needs_a_folder_for_the_files(tmp_path: Path) -> None:
     assert "--client.pull-only" in error.message
 
 
-@pytest.mark.parametrize("enabled", [True, False])
-def test_commands_that_never_run_cause_warnings(tmp_path: Path, enabled: bool) -> None:
+@pytest.mark.parametrize("switch", [{}, {"cmd_enabled": None}, {"cmd_enabled": False}, {"cmd_enabled": True}])
+def test_hooks_need_an_explicit_cmd_enabled(tmp_path: Path, switch: dict[str, bool | None]) -> None:
     path = tmp_path / "client-config.yml"
-    common = {"cmd_enabled": enabled, "pre_cmd_run": "true", "post_cmd_run": "true"}
+    common = {**switch, "pre_cmd_run": "true", "post_cmd_run": "true", "reload": True}
     plain = {"domain": "a.example", "issuer": "ca"}
     certificates = [plain, {**plain, "domain": "b.example", "post_cmd_run": "true", "rollback": True}]
     path.write_text(yaml.safe_dump({"common": common, "certificate": certificates}))
-    warnings = {warning.where: warning.message for warning in load_agent_config(path, {}).warnings}
-    ignored = {"common.pre_cmd_run", "common.post_cmd_run", "certificate[1].post_cmd_run", "certificate[1].rollback"}
-    assert set(warnings) == (set() if enabled else ignored)
-    assert all("cmd_enabled" in message for message in warnings.values())
+    loaded = load_agent_config(path, {})
+    hooks = {"common.pre_cmd_run", "common.post_cmd_run", "common.reload", "certificate[1].post_cmd_run"}
+    is_explicit = switch.get("cmd_enabled") is not None
+    assert {error.where for error in loaded.invalid_settings} == (set() if is_explicit else hooks)
+    assert not loaded.warnings
 
 
 @pytest.mark.parametrize(("quote", "warned"), [("", True), ("'", False), ('"', False)])

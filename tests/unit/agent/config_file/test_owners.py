@@ -33,23 +33,13 @@ def test_entries_and_exports_read_the_same_owner(tmp_path, settings, owner, grou
     loaded = load(tmp_path, settings)
     (entry,) = loaded.config.certificates
     assert {(section.owner, section.group) for section in (entry, *entry.exports)} == {(owner, group)}
-    assert [warning in problem.message for problem in loaded.strict_warnings] == ([True, True] if warning else [])
+    assert [warning in problem.message for problem in loaded.invalid_settings] == ([True, True] if warning else [])
 
 
 def test_base_60_number_keeps_its_value(tmp_path):
     loaded = load(tmp_path, "owner: root", "post_cmd_timeout: 1:30")
     assert loaded.config.common.post_cmd_timeout == 90
-    assert "base-60" in loaded.strict_warnings[0].message
-
-
-def test_password_read_as_an_anchor_warns_but_stops_no_renewal(tmp_path):
-    file = tmp_path / "config.yml"
-    file.write_text("common: {certificate_dir: /certs}\ncertificate:\n- install: www\n  format_password: &Secret1\n")
-    loaded = load_agent_config(file, {})
-    (warning,) = loaded.strict_warnings
-    assert "anchor" in warning.message
-    assert "Secret1" not in warning.message
-    assert not loaded.ignored_format_passwords
+    assert "base-60" in loaded.invalid_settings[0].message
 
 
 @pytest.mark.parametrize("new", [{"owner": "44", "group": "33"}, {"owner": "33", "group": "44"}, {"owner": "33"}])
@@ -60,4 +50,4 @@ def test_each_half_of_an_owner_can_be_changed(tmp_path, new):
     file.write_text(editor.text)
     loaded = load_agent_config(file, {})
     (entry,) = loaded.config.certificates
-    assert (entry.owner, entry.group, loaded.strict_warnings) == (new["owner"], new.get("group", ""), ())
+    assert (entry.owner, entry.group, loaded.invalid_settings) == (new["owner"], new.get("group", ""), ())

@@ -1,4 +1,4 @@
-"""Settings that `--config-check` rejects. The agent still runs with them, because earlier releases accepted them."""
+"""Settings that `--config-check` rejects, although the file loads."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from acme_manager.agent.cli.main import main
 from acme_manager.agent.config.model import AgentConfig
 from acme_manager.agent.config_file.load import load_agent_config
 from acme_manager.agent.files.formats import generate_private_key_pem
-from acme_manager.agent.run.runner import COMMAND_FAILED, INCOMPLETE, OK
+from acme_manager.agent.run.runner import INCOMPLETE, OK
 from tests.unit.agent.harness import Host, host
 
 __all__ = ["host"]
@@ -41,9 +41,9 @@ def written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def checked(path: Path) -> tuple[AgentConfig, dict[str, str]]:
-    """Return the configuration that the agent runs with, and the warnings that fail the check."""
+    """Return the configuration that the agent runs with, and the errors that fail the check."""
     loaded = load_agent_config(path, {})
-    messages = {warning.where: warning.message for warning in loaded.strict_warnings}
+    messages = {warning.where: warning.message for warning in loaded.invalid_settings}
     assert main(["--config-check", f"--client.config-path={path}"]) == (1 if messages else 0)
     return loaded.config, messages
 
@@ -91,7 +91,12 @@ def test_agent_starts_when_the_backup_ca_file_is_missing(written: Path) -> None:
 
 
 def test_variables_are_expanded_only_by_the_shell_of_a_command(written: Path) -> None:
-    shell = {"cmd_shell": True, "pre_cmd_run": "${HOME}/stop", "post_cmd_run": "systemctl reload ${SERVICE}"}
+    shell = {
+        "cmd_enabled": True,
+        "cmd_shell": True,
+        "pre_cmd_run": "${HOME}/stop",
+        "post_cmd_run": "systemctl reload ${SERVICE}",
+    }
     assert read(written, shell, A)[1] == {}
     assert list(read(written, shell, A | {"labels": "team=${TEAM}"})[1]) == ["certificate[0].labels"]
 
@@ -118,7 +123,7 @@ def test_a_mode_is_the_same_through_an_anchor(written: Path) -> None:
 @pytest.mark.parametrize(
     ("text", "mode"), [("62", 0o76), ("298", 0o452), ("402", 0o622), ("0x180", 0o600), ("07", 0o7)]
 )
-def test_invalid_modes_fail_the_check_and_keep_their_old_meaning(written: Path, text: str, mode: int) -> None:
+def test_invalid_modes_fail_the_check_but_still_load(written: Path, text: str, mode: int) -> None:
     written.write_text(f"common: {{certificate_keyfile_perm: {text}}}\n")
     config, refused = checked(written)
     assert config.common.certificate_keyfile_perm == mode
@@ -154,7 +159,7 @@ def test_zero_is_a_valid_user_but_not_a_valid_password(written: Path) -> None:
 def test_misleading_settings_fail_the_check_but_still_load(
     written: Path, common: dict[str, Any], certificates: list[dict[str, Any]], where: str, reason: str
 ) -> None:
-    _, refused = read(written, common, *certificates)
+    _, refused = read(written, {"cmd_enabled": True, **common}, *certificates)
     assert set(refused) == set(where.split())
     assert all(reason in message for message in refused.values())
 
@@ -195,7 +200,7 @@ def test_key_type_unsupported_by_the_device_is_rejected(written: Path) -> None:
     written.write_text(yaml.safe_dump(content))
     reason = "Zyxel GS1900 does not support ec256 keys: set 'key_type: rsa2048' on the certificate (line 2)"
     assert checked(written)[1] == {"certificate[0].key_type": reason}
-    assert not load_agent_config(written, {}, pull=True).strict_warnings  # the server may have another
+    assert not load_agent_config(written, {}, pull=True).invalid_settings  # the server may have another
 
 
 def test_file_extensions_may_begin_with_any_character(written: Path) -> None:
@@ -232,9 +237,10 @@ async def test_private_key_is_never_sent_to_the_server(host: Host) -> None:
     assert not any(line in f"{outcome.problems}{logs}" for line in PASTED.splitlines())
 
 
-async def test_agent_reports_strict_warnings_and_continues(host: Host) -> None:
+async def test_invalid_setting_that_stops_no_entry_fails_the_run_and_is_reported(host: Host) -> None:
     host.configure({**A, "name": "shop"}, certificate_file_ext="pem")
-    assert (await host.run()).exit_code == OK
+    assert (await host.run()).exit_code == INCOMPLETE
+    assert "invalid setting common.certificate_file_ext" in host.server.reports[-1]["undone"][0]
     assert host.text("shoppem") == host.server.stored["shop"].cert
     assert host.counted("client_config_objections") == 1
     host.configure({**A, "name": "shop"})
@@ -248,7 +254,7 @@ async def test_agent_reports_strict_warnings_and_continues(host: Host) -> None:
     [
         ({**A, "owner": "no-such-user"}, "no user 'no-such-user'"),
         ({**A, "name": "other.ca"}, "'other.ca.crt'"),
-        ({**A, "formats": ["pkcs12"], "format_password": 0}, "'format_password' is ignored"),
+        ({**A, "formats": ["pkcs12"], "format_password": 0}, "format_password: is ignored"),
     ],
 )
 async def test_certificate_that_cannot_be_installed_is_not_ordered(
@@ -274,9 +280,8 @@ async def test_unknown_file_owner_does_not_stop_renewals(host: Host) -> None:
     host.configure(A)
     await host.run()
     host.configure({**A, "owner": "no-such-user"})
-    assert (await host.run()).exit_code == OK
     host.server.renew_by_itself(NAME)
-    assert (await host.run()).exit_code == OK
+    assert (await host.run()).exit_code == INCOMPLETE
     assert host.text(f"{NAME}.crt") == host.server.stored[NAME].cert
 
 
@@ -291,7 +296,7 @@ async def test_hosts_with_colliding_file_names_keep_their_files(host: Host, plai
     for renewed in ((), names, names[:1], names[1:]):
         for name in renewed:
             host.server.renew_by_itself(name)
-        assert (await host.run()).exit_code == OK
+        assert (await host.run()).exit_code == INCOMPLETE
         for name in names:
             assert host.text(f"{name}.crt") == host.server.stored[name].cert
         assert {result.step.action for result in (await host.run()).step_results} == {"keep"}
@@ -307,10 +312,10 @@ async def test_truncated_command_is_never_run(host: Host, monkeypatch: pytest.Mo
     host.configure({**A, "rollback": True}, cmd_enabled=True, post_cmd_run=command)
     for _ in range(2):
         outcome = await host.run()
-        assert outcome.exit_code == COMMAND_FAILED
-        assert "'touch' was not run" in outcome.problems[0]
+        assert outcome.exit_code == INCOMPLETE
+        assert "which only a shell understands" in outcome.problems[0]
     assert not (host.folder / "ran").exists()
-    assert host.text(f"{NAME}.crt") == host.server.stored[NAME].cert  # the new version is not to blame
+    assert host.text(f"{NAME}.crt") != host.server.stored[NAME].cert
     assert host.counted("client_config_objections") == 1
     host.configure({**A, "rollback": True}, cmd_enabled=True, cmd_shell=True, post_cmd_run=command)
     assert (await host.run()).exit_code == OK

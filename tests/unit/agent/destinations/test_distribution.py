@@ -142,7 +142,7 @@ async def test_hanging_program_is_killed_with_its_children_and_a_modified_progra
         with (host.folder / "to-a-device").open("a") as file:
             file.write("# changed\n")
         later(host, minutes=11)
-        assert "does not match its checksum" in (await host.run(forced=True)).problems[0]
+        assert "does not match its checksum" in (await host.run(forced=True)).problems[1]
         assert fw.runs == ["deploy"]
 
 
@@ -497,8 +497,9 @@ async def test_unsupported_key_type_is_not_deployed(host: Host) -> None:
     host.configure(
         {**FW, "destinations": ["switch"]}, destinations=[{"name": "switch", "program": "acmesh", "env": env}]
     )
-    (problem,) = (await host.run()).problems
-    assert "Zyxel GS1900 does not support ec256 keys: set 'key_type: rsa2048' on the certificate" in problem
+    invalid_setting, failed_delivery = (await host.run()).problems
+    for problem in (invalid_setting, failed_delivery):
+        assert "Zyxel GS1900 does not support ec256 keys: set 'key_type: rsa2048' on the certificate" in problem
 
 
 async def test_unverifiable_destination_is_deployed_to_once_after_the_state_file_is_lost(host: Host) -> None:

@@ -287,7 +287,7 @@ def test_suggested_entries_are_valid_with_a_single_issuer(tmp_path: Path, monkey
     with path.open("a") as file:
         file.write(text.replace("CHANGE-ME", "ca"))
     loaded = load_agent_config(path, {})
-    assert (loaded.strict_warnings, loaded.warnings) == ((), ())
+    assert (loaded.invalid_settings, loaded.warnings) == ((), ())
     assert len(loaded.config.certificates) == 1 + len(lineages) + 1
     assert suggest_config_entries(loaded.config, scan_for_certificates(tmp_path / "le")) == ""
     assert all(

@@ -100,7 +100,7 @@ async def test_links_are_not_followed_and_foreign_files_are_kept(host: Host) -> 
         ([{"owner": "app"}], "is missing"),
         ([{"folder": "tls"}], "absolute path"),
         ([{"folder": "/tls"}, {"folder": "/tls/"}], "already the folder"),
-        ([{"folder": "/tls", "ownr": "app"}], "did you mean 'owner'"),
+        ([{"foldr": "/tls"}], "did you mean 'folder'"),
         ([{"folder": "/tls", "post_cmd_run": "echo '"}], "can't be split"),
     ],
 )

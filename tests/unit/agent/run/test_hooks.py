@@ -131,7 +131,7 @@ async def test_a_command_also_runs_where_folders_can_not_be_flushed(
 
 async def test_skipped_command_runs_once_when_commands_are_enabled(host: Host) -> None:
     hook_log = host.folder / "told"
-    host.configure(WWW, post_cmd_run=noting(hook_log))
+    host.configure(WWW, cmd_enabled=False, post_cmd_run=noting(hook_log))
     assert [(await host.run()).exit_code for _ in range(2)] == [OK, OK]
     assert not hook_log.exists()
     host.configure(WWW, cmd_enabled=True, post_cmd_run=noting(hook_log))

@@ -502,7 +502,7 @@ async def test_unconfigured_format_is_removed(host: Host) -> None:
 async def test_file_extension_may_equal_that_of_a_format(host: Host) -> None:
     for formats in ([], ["fullchain"]):
         host.configure({**WWW, "formats": formats}, certificate_file_ext=".fullchain.pem")
-        assert (await host.run()).exit_code == OK
+        assert (await host.run()).exit_code == (INCOMPLETE if formats else OK)  # as with --config-check
         assert [done.step.action for done in (await host.run()).step_results] == ["keep"]
         assert host.text(f"{NAME}.fullchain.pem") == host.server.stored[NAME].cert
 

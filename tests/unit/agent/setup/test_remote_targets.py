@@ -52,7 +52,7 @@ def test_answers_become_a_valid_destination_without_secrets(target: Target, tmp_
     config_file.write_text(text)
 
     loaded = load_agent_config(config_file, {})
-    assert loaded.strict_warnings == loaded.unknown_keys == ()
+    assert loaded.invalid_settings == ()
     assert describe_missing_variables(loaded.config.destinations["nas"]) == ""
     assert SECRET not in f"{text} {dialogue.retry_values}"
     assert read_destination_answers(destination, target).items() <= {**dialogue.answers, "name": "nas"}.items()
