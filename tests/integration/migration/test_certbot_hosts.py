@@ -58,7 +58,7 @@ RESTORED_SITE = f"/etc/nginx/sites-available/{REDIRECTING_NAME}"
 MIGRATED_NAMES = set().union(*NAME_SETS)
 DOVECOT_FILE = "/etc/dovecot/conf.d/10-ssl.conf"
 RESTORE_MAIL_LINES = (
-    f"postconf -X smtpd_tls_chain_files; cp /root/dovecot-ssl.conf {DOVECOT_FILE}; postfix reload; doveadm reload"
+    f"postconf -X smtpd_tls_chain_files; cp /var/tmp/10-ssl.conf.orig {DOVECOT_FILE}; postfix reload; doveadm reload"
 )
 CONFIGURATION_TESTS = {"nginx": "nginx -t", "apache": "apachectl -t", "mail": "doveconf -x >/dev/null"}
 HASH_CONFIGURATION = "find /etc/nginx /etc/apache2 -type f ! -path '*/acme-manager/*' | sort | xargs sha256sum"
@@ -161,7 +161,7 @@ async def migrate_mail(lab: Lab, machine: Machine) -> None:
     output, _ = await migrate(lab, machine, exit_code=EXIT_MANUAL_STEP)
     assert list_certbot_renewals(machine) == {MAIL_NAME}, "Postfix and Dovecot still read certbot's files"
     machine.run(read_printed_lines(output, "For Postfix"))
-    machine.run(f"cp {DOVECOT_FILE} /root/dovecot-ssl.conf; {build_dovecot_edit(output)}")
+    machine.run(f"cp {DOVECOT_FILE} /var/tmp/10-ssl.conf.orig; {build_dovecot_edit(output)}")
     await run_on(machine, re.findall(r"`sudo (acme-manager-client setup --retry)`", output)[0])
 
 
