@@ -11,8 +11,9 @@ import pytest
 import yaml
 
 from acme_manager.common.config.load import load_config
-from acme_manager.common.config.model import VAULT_PKI, Config
+from acme_manager.common.config.model import PLAINTEXT, VAULT_PKI, Config
 from acme_manager.server.cli.installation import init
+from acme_manager.server.ring.settings import get_ring_keys
 from acme_manager.server.services.backup.status import can_make_backups, has_daily_backups
 from scripts.packages import collection
 from scripts.support.markdown_pages import ROOT
@@ -81,6 +82,9 @@ def load_guide_config(folder: Path) -> Config:
 @pytest.mark.parametrize("load", [load_init_config, load_helm_config, load_ansible_config, load_guide_config])
 def test_installation_has_the_safe_values(load, tmp_path: Path) -> None:
     config = load(tmp_path)
+    ring_keys = get_ring_keys(config)
+    assert ring_keys
+    assert PLAINTEXT not in ring_keys
     assert {issuer.restricted for issuer in config.issuers.values() if issuer.type == VAULT_PKI} == {True}
     assert config.common.automatic_endpoints
     assert has_daily_backups(config)
