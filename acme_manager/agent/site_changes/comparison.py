@@ -49,7 +49,13 @@ def compare_sites(
             changes.append(change)
             sites.update((site.key, site) for site in change.sites)
     return SiteComparison(
-        sites=list(sites.values()), changes=changes, certificates=certificates, read_errors=host.read_errors
+        sites=list(sites.values()),
+        changes=changes,
+        certificates=certificates,
+        unlisted_names={
+            certificate.identity: removals.list_unlisted_names(certificate) for certificate in certificates
+        },
+        read_errors=host.read_errors,
     )
 
 

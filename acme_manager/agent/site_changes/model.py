@@ -136,9 +136,13 @@ class CertificateChange(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SiteComparison(msgspec.Struct, frozen=True, kw_only=True):
-    """All sites, and the changes that they need. With `read_errors`, no change drops a name or a certificate."""
+    """All sites, and the changes that they need. With `read_errors`, no change drops a name or a certificate.
+
+    `unlisted_names` has the names that no site lists, by their certificate's identity. A default site may serve them.
+    """
 
     sites: Sequence[ComparedSite]
     changes: Sequence[CertificateChange]
     certificates: Sequence[ManagedCertificate] = ()
+    unlisted_names: Mapping[str, Sequence[str]] = {}
     read_errors: Collection[str] = ()

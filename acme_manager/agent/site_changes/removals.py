@@ -56,8 +56,8 @@ class RemovalFinder:
             and all(self.find_former_source(certificate, name) for name in certificate.names)
         )
 
-    def list_dropped_names(self, certificate: ManagedCertificate) -> Sequence[str]:
-        """Return the names of a certificate that a site had, and that no site has or may serve now."""
+    def list_unlisted_names(self, certificate: ManagedCertificate) -> Sequence[str]:
+        """Return the names of a certificate that certainly no site lists, either exactly or by a pattern."""
         if not self._may_shrink(certificate):
             return []
         blocks = self._blocks_by_identity.get(certificate.identity, ())
@@ -65,9 +65,15 @@ class RemovalFinder:
             name
             for name in certificate.names
             if not (name in self._listed_names or name in self._needed_names)
-            and not any(_may_serve(block, name) for block in blocks)
-            and self.find_former_source(certificate, name)
+            and not any(_may_list(block, name) for block in blocks)
         ]
+
+    def list_dropped_names(self, certificate: ManagedCertificate) -> Sequence[str]:
+        """Return the names of a certificate that a site had, and that no site has or may serve now."""
+        blocks = self._blocks_by_identity.get(certificate.identity, ())
+        if any(block.is_catch_all or block.is_default for block in blocks):
+            return []
+        return [name for name in self.list_unlisted_names(certificate) if self.find_former_source(certificate, name)]
 
     def find_former_source(self, certificate: ManagedCertificate, name: str) -> SiteSource | None:
         """Return the configuration that had a site for a certificate's name; None unless it could be read again."""
@@ -85,15 +91,11 @@ def _add_wildcards(names: set[str]) -> set[str]:
     return names | set(map(get_covering_wildcard, names))
 
 
-def _may_serve(block: SiteBlock, certificate_name: str) -> bool:
-    """Return True if a block may answer for a certificate's name. Regular expressions are not evaluated."""
-    return (
-        block.is_catch_all
-        or block.is_default
-        or any(
-            pattern.startswith("~")
-            or fnmatchcase(certificate_name, pattern)
-            or is_name_covered([certificate_name], pattern)
-            for pattern in block.names
-        )
+def _may_list(block: SiteBlock, certificate_name: str) -> bool:
+    """Return True if a block's names may match a certificate's name. Regular expressions are not evaluated."""
+    return any(
+        pattern.startswith("~")
+        or fnmatchcase(certificate_name, pattern)
+        or is_name_covered([certificate_name], pattern)
+        for pattern in block.names
     )

@@ -8,7 +8,6 @@ import attrs
 
 from acme_manager.agent.setup.sync.model import SyncNotice, SyncOptions, SyncTask
 from acme_manager.common.net.http01 import ACME_CHALLENGE_PATH
-from acme_manager.domain.certificates.wildcards import is_name_covered
 from acme_manager.domain.hosts.sites import SYNC_COMMAND
 from acme_manager.domain.hosts.sync import ExaminedCertificate, ExaminedRemoval, NameResult, NameStatus
 from acme_manager.domain.text.name_lists import format_truncated_name_list
@@ -121,7 +120,11 @@ class TaskReview:
             self.task = attrs.evolve(task, notes=_describe_removal(examined), expects_deletion=not examined.keep_reason)
 
     def remove_absent_names(self, other_holders: Sequence[str] = ()) -> None:
-        """Keep the names that don't point to this host out of the order, because one such name fails the order."""
+        """Keep the names that don't point to this host out of the order, because one such name fails the order.
+
+        A name that a site lists stays on the certificate, and the order waits: the name may point to a maintenance page
+        for an hour, or a CDN may refuse the server's probe.
+        """
         checks = self._checks
         if not self._options.always_proposes:
             absent = checks.select(self.task.added_names, NameStatus.UNREACHABLE, NameStatus.NOT_ALLOWED)
@@ -136,7 +139,7 @@ class TaskReview:
         elif departed == self.task.names:
             self._report_departed(departed, f"{_PROXY_ADVICE} {_MOVED_SITE_ADVICE}")
             self._postpone_order(departed[0])
-        elif self._options.may_drop and self._has_reason_to_drop(departed):
+        elif self._options.may_drop and set(departed).issubset(self.task.unlisted_names):
             notes = [f"{name} no longer points to this host: {checks.describe(name)}." for name in departed]
             dropped = [*self.task.dropped_names, *departed]
             self.task = attrs.evolve(self.task, dropped_names=dropped, notes=[*self.task.notes, *notes])
@@ -153,14 +156,6 @@ class TaskReview:
         if not (unverified and self.task.needs_route):
             return ""
         return f"{unverified[0]} is not verified to reach only this host: {self._checks.describe(unverified[0])}"
-
-    def _has_reason_to_drop(self, departed_names: Sequence[str]) -> bool:
-        """Return True if an order is due anyway, or if the sites have given up one of the names.
-
-        DNS alone is no reason, because a name may point to a maintenance page for an hour.
-        """
-        site_names = {name for site in self.task.sites for name in site.names}
-        return self.task.needs_order or not all(is_name_covered(site_names, name) for name in departed_names)
 
     def _announce_verification(self) -> None:
         names = [name for name in self.task.added_names if name in self._checks.unrouted_names]

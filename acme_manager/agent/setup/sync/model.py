@@ -39,6 +39,7 @@ class SyncTask:
 
     `installed` is the certificate as the server has it now; None for a new certificate. `unbound_names` are covered,
     but their sites have other files. `unrouted_names` are covered, but their challenges don't reach the server.
+    `unlisted_names` are on the certificate, but in no site. No other name is ever dropped.
     """
 
     sites: Sequence[ComparedSite] = ()
@@ -46,6 +47,7 @@ class SyncTask:
     installed: HostEnrollment | None = None
     added_names: Sequence[str] = ()
     dropped_names: Sequence[str] = ()
+    unlisted_names: Collection[str] = ()
     unbound_names: Sequence[str] = ()
     unrouted_names: Sequence[str] = ()
     is_unused: bool = False

@@ -47,7 +47,8 @@ def list_tasks(
         if change.is_unused:
             tasks.append(SyncTask(sites=sites, identity=certificate.identity, installed=current, is_unused=True))
         elif sites and current:
-            tasks.append(_build_update(certificate.identity, current, change, sites))
+            update = _build_update(certificate.identity, current, change, sites)
+            tasks.append(attrs.evolve(update, unlisted_names=comparison.unlisted_names.get(certificate.identity, ())))
         elif sites and not certificate.is_fixed:
             tasks.append(_build_replacement(certificate, change, sites))
     if options.keeps_site_files:

@@ -70,6 +70,21 @@ def compare(
     )
 
 
+@pytest.mark.parametrize(
+    ("blocks", "host", "unlisted"),
+    [
+        ([tls("a.test", A, is_default=True)], {}, ["www.a.test"]),
+        ([tls("a.test", A), redirect(BOTH)], {}, []),
+        ([tls("a.test *.a.test", A)], {}, []),
+        ([tls("a.test ~^www", A)], {}, []),
+        ([tls("a.test", A)], {"read_errors": ["permission denied"]}, []),
+    ],
+    ids=["default site", "redirect", "wildcard", "regular expression", "unreadable"],
+)
+def test_name_is_unlisted_only_if_no_site_can_list_the_name(blocks, host, unlisted) -> None:
+    assert compare(blocks, [A], **host).unlisted_names == {"A": unlisted}
+
+
 ADDITIONS = {
     "unchanged": ([tls(BOTH, A), redirect(BOTH)], []),
     "new site": ([plain("www.n.test n.test _ localhost box ~^x n.* 10.0.0.1")], ["new +www.n.test +n.test"]),

@@ -64,11 +64,13 @@ def test_lost_route_is_repaired_and_drops_no_name() -> None:
     assert (result.task.action, result.task.names) == (SyncAction.REPAIR, [APEX, WWW])
 
 
-def test_name_that_has_moved_away_holds_back_no_added_name_after_a_confirmation() -> None:
+@pytest.mark.parametrize("status", [NameStatus.MISSING, NameStatus.ELSEWHERE])
+def test_order_waits_instead_of_dropping_a_name_that_a_site_lists(status) -> None:
     task = build_task([APEX, WWW], added_names=[SHOP], sites=[build_site(APEX, WWW, SHOP)])
-    result = review(task, {APEX: NameStatus.ELSEWHERE})
+    result = review(task, {APEX: status})
 
-    assert result.task.names == [WWW, SHOP]
+    assert (result.task.action, result.task.names) == (SyncAction.KEEP, [APEX, WWW])
+    assert result.notices[-1].is_failure
 
 
 @pytest.mark.parametrize("status", [NameStatus.MISSING, NameStatus.ELSEWHERE])
@@ -80,7 +82,9 @@ def test_name_that_a_site_still_has_is_not_dropped_only_because_of_dns(status) -
 
 
 def test_moved_name_is_dropped_once_the_default_site_no_longer_lists_the_name() -> None:
-    result = review(build_task([APEX, WWW], sites=[build_site(WWW)]), {APEX: NameStatus.ELSEWHERE})
+    result = review(
+        build_task([APEX, WWW], sites=[build_site(WWW)], unlisted_names=[APEX]), {APEX: NameStatus.ELSEWHERE}
+    )
 
     assert result.task.names == [WWW]
 
@@ -152,11 +156,14 @@ def test_no_combination_drops_without_consent_or_orders_a_name_that_must_fail() 
     for _ in range(3000):
         present = generator.sample(names, generator.randint(0, 3))
         absent = [name for name in names if name not in present]
+        unlisted = generator.sample(present, generator.randint(0, max(len(present) - 1, 0)))
+        listed = [name for name in names if name not in unlisted]
         task = build_task(
             present,
-            sites=[build_site(*names)],
+            sites=[build_site(*listed)],
+            unlisted_names=unlisted,
             added_names=generator.sample(absent, generator.randint(0 if present else 1, 2)),
-            dropped_names=generator.sample(present, generator.randint(0, max(len(present) - 1, 0))),
+            dropped_names=generator.sample(unlisted, generator.randint(0, len(unlisted))),
         )
         statuses = {name: generator.choice([NameStatus.REACHES_HOST, *NameStatus]) for name in names}
         unrouted = generator.sample(names, generator.randint(0, 1))
@@ -169,8 +176,7 @@ def test_no_combination_drops_without_consent_or_orders_a_name_that_must_fail() 
         case = (task, statuses, unrouted, options, examined, decided)
         if not options.may_drop or examined.other_holders:
             assert not decided.dropped_names, case
-        if not (decided.added_names or task.dropped_names):
-            assert not decided.dropped_names, case
+        assert set(decided.dropped_names).isdisjoint(listed), case
         if present:
             assert decided.names, case
         if decided.needs_order and not decided.confirmation_reason:
