@@ -10,7 +10,7 @@ import attrs
 import msgspec
 
 from acme_manager.common.errors import InvalidRequest
-from acme_manager.domain.certificates.certificate import CertificateId
+from acme_manager.domain.certificates.certificate import CertificateId, CertificateParams
 from acme_manager.domain.certificates.names import clean_pasted_name, clean_pasted_patterns
 from acme_manager.domain.limits.sizes import MAX_SELECTED_SERIALS, MAX_SELECTION_BYTES, limited_list_field
 from acme_manager.domain.text.name_lists import format_truncated_name_list
@@ -24,6 +24,20 @@ def _restriction_field(default: Any, *mistaken_names: str) -> Any:
     Unknown fields are ignored, but a field that resembles this one is refused (http_server/requests/bodies.py).
     """
     return attrs.field(default=default, metadata={MISTAKEN_NAMES_KEY: mistaken_names})
+
+
+@attrs.frozen(kw_only=True)
+class CertificateEditParams(CertificateParams):
+    """The body of PUT `/api/v1/certificate`: the fields of a new certificate, and one more field.
+
+    - `allow_in_use`: apply the update even if it loses names in use.
+    """
+
+    allow_in_use: bool = False
+
+    def to_certificate_params(self) -> CertificateParams:
+        """Return the settings of the certificate, without the confirmation."""
+        return CertificateParams(**{name: getattr(self, name) for name in attrs.fields_dict(CertificateParams)})
 
 
 @attrs.frozen(kw_only=True)

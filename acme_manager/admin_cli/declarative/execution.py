@@ -12,6 +12,7 @@ from acme_manager.admin_cli.api.client import ORDER_TIMEOUT_SECONDS, ApiClient, 
 from acme_manager.admin_cli.api.session import Session
 from acme_manager.admin_cli.commands.certificates.lookup import CertificateRef
 from acme_manager.admin_cli.declarative.changes import Change
+from acme_manager.admin_cli.declarative.impacts import list_lost_names
 from acme_manager.admin_cli.declarative.model import CERTIFICATE, ENDPOINT, ISSUER, TEAM, TOKEN, Kind
 from acme_manager.admin_cli.declarative.server_settings import Secrets, change_server_settings, sort_by_dependency
 from acme_manager.admin_cli.declarative.server_state import ExistingResource, build_request_body
@@ -301,6 +302,8 @@ def _change_certificate(client: ApiClient, change: Change, version_after_rename:
         client.request("DELETE", path, query=query, headers=headers, timeout_seconds=ORDER_TIMEOUT_SECONDS)
         return
     body["revoke"] = False
+    if list_lost_names(change):  # as the plan has shown
+        body["allow_in_use"] = True
     client.request(
         "PUT", "/certificate", query=query, body=body, headers=headers, timeout_seconds=ORDER_TIMEOUT_SECONDS
     )

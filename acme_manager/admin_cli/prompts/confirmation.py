@@ -80,14 +80,12 @@ def confirm_update(
             print_note(line)
 
 
-def reject_lost_names(preview: JsonObject, advice: str) -> None:
+def reject_lost_names(lost_names: Sequence[str], impact: JsonObject, advice: str) -> None:
     """Raise CliError if a certificate's next version lacks names in use. For commands that can't ask a person."""
-    if not preview.get("lost_names"):  # an older server does not send the field
+    if not lost_names:
         return
-    heading = f"names in use would stop working: {', '.join(preview['lost_names'])}. Nothing was changed."
-    raise CliError(
-        "\n".join([heading, *describe_impact(preview["impact"])]), f"{advice}\nTo continue anyway, add --allow-in-use."
-    )
+    heading = f"names in use would stop working: {', '.join(lost_names)}. Nothing was changed."
+    raise CliError("\n".join([heading, *describe_impact(impact)]), f"{advice}\nTo continue anyway, add --allow-in-use.")
 
 
 def end_if_dry_run(

@@ -154,6 +154,8 @@ def _find_ineffective_certificate_settings(
         for key in _list_non_default_keys(entry, [*_ENTRY_FILE_SETTINGS, "destinations"]):
             yield key, _NEEDS_DEPLOY
     yield from _find_ineffective_key_renewal(entry, common)
+    if entry.allow_in_use and entry.install:
+        yield "allow_in_use", f"{_NO_EFFECT_IN_PULL_MODE} or 'install': change the names on the server instead"
     if entry.rollback and not (entry.post_cmd_run or common.post_cmd_run):
         yield "rollback", "has no effect, because only a failed command causes a rollback: set 'post_cmd_run'"
     if entry.group and not _is_group_setting_effective(entry, common):

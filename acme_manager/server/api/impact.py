@@ -242,6 +242,7 @@ async def _analyze_certificate_update(viewer: Viewer, update: CertificateUpdateP
     impact = await services.update_impact.analyze_certificate_update(
         certificate,
         viewer.read_access,
+        caller_id=viewer.token.id if viewer.token else "",
         names=update.names,
         issuer=update.issuer,
         move_to=update.move_to,

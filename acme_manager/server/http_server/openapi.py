@@ -22,7 +22,13 @@ from acme_manager import __version__
 from acme_manager.domain.certificates.certificate import CertificateParams
 from acme_manager.domain.hosts.host_report import AgentHostReport
 from acme_manager.domain.limits.sizes import get_field_size_limits
-from acme_manager.domain.request_bodies import ManualRenewalParams, OperationParams, RenewParams, TokenParams
+from acme_manager.domain.request_bodies import (
+    CertificateEditParams,
+    ManualRenewalParams,
+    OperationParams,
+    RenewParams,
+    TokenParams,
+)
 from acme_manager.server.http_server.responses.problem_kinds import ALL_PROBLEM_KINDS
 from acme_manager.server.http_server.responses.problems import ProblemDocument
 
@@ -123,6 +129,7 @@ _OPERATION_ATTRIBUTE = "acme_manager_operation"
 _SIZE_LIMITED_PARAMS = (CertificateParams, RenewParams, TokenParams, OperationParams)
 _REQUIRED_FIELDS = {
     CertificateParams: ["domain", "issuer"],
+    CertificateEditParams: ["domain", "issuer"],
     TokenParams: ["username", "scope"],
     AgentHostReport: ["host"],
 }
@@ -130,6 +137,7 @@ _OLD_TEAM_FIELDS = ("guards", "agreed", "most_certificates", "orders_a_week")
 _DEPRECATED_FIELDS = {"TeamAnswer": _OLD_TEAM_FIELDS, "TeamParams": _OLD_TEAM_FIELDS}  # by the name of the schema
 _EXAMPLES = {  # without an example, Swagger UI fills in every field
     CertificateParams: {"domain": "www.example.com", "issuer": "letsencrypt", "san": "example.com"},
+    CertificateEditParams: {"domain": "www.example.com", "issuer": "letsencrypt", "san": "example.com"},
     ManualRenewalParams: {"domain": "www.example.com", "issuer": "letsencrypt"},
     RenewParams: {"domain": "www.example.com", "issuer": "letsencrypt"},
     TokenParams: {

@@ -29,12 +29,12 @@ from acme_manager.server.services.hosts.access.enrollment import HostTokenBinder
 from acme_manager.server.services.hosts.name_lookup import HostNameLookup
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.server.services.hosts.token_users import TokenUsers
+from acme_manager.server.services.impact.name_uses import NameUseFinder
 from acme_manager.server.services.impact.version_check import VersionChecker
 from acme_manager.server.services.issuer_settings.store import IssuerSettingsStore
 from acme_manager.server.services.leader.wiring import LeaderServices, build_leader_services
 from acme_manager.server.services.limits.wiring import LimitServices, build_limit_services
 from acme_manager.server.services.orders.wiring import OrderServices, build_order_services
-from acme_manager.server.services.preflight.results import RenewalTestResults
 from acme_manager.server.services.renewal.crls import RevocationTimeReader
 from acme_manager.server.services.renewal.wiring import RenewalServices, build_renewal_services
 from acme_manager.server.services.revocation.wiring import RevocationServices, build_revocation_services
@@ -101,13 +101,12 @@ def build_core(deps: NodeDeps, owners: OwnerDirectory, ports: CorePorts) -> Core
     _schedule_kept_key_rights(deps, audit, activity, host_reports, token_users)
 
     revocation = build_revocation_services(deps, activity.progress, certificate_audit)
+    name_uses = NameUseFinder(deps=deps, reports=host_reports, endpoints=ports.endpoints)
     version_checker = VersionChecker(
         deps=deps,
         revoked=revocation.revoked,
-        reports=host_reports,
+        name_uses=name_uses,
         downloads=DownloadedCopies(deps, activity.fetches, host_reports),
-        endpoints=ports.endpoints,
-        renewal_tests=RenewalTestResults(deps, activity.attempts),
     )
     orders = build_order_services(
         deps,
@@ -120,6 +119,7 @@ def build_core(deps: NodeDeps, owners: OwnerDirectory, ports: CorePorts) -> Core
         host_names=host_names,
         before_create=host_token_binder.update_bindings,
         version_checker=version_checker,
+        name_uses=name_uses,
         clients=ports.clients,
     )
     certificates = build_certificate_services(

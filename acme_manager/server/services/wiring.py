@@ -659,6 +659,7 @@ def _build_impact_analysis(
         acme_clients,
         side_effects,
         core.orders.version_checker,
+        name_uses=core.orders.name_uses,
         revocations=core.revocation.actions,
         reports=core.host_reports,
         fetches=core.activity.fetches,

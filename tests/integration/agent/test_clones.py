@@ -51,6 +51,10 @@ async def test_a_certificate_is_revoked_once_neither_the_original_nor_the_clone_
         assert (await run_on("clone", OTHER), installed()) == ("", second)
         assert await site.ca.status(first) == "Revoked"
 
+        # The clone may not take the name away from the original.
+        assert "set 'allow_in_use'" in await run_on("clone", WWW)
+        assert installed() == second
+
         # Removed from the clone, then from the original.
         assert "the host original still lists it" in await run_on("clone")
         assert await run_on("original", OTHER) == ""

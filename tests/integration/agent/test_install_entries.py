@@ -65,7 +65,7 @@ async def test_host_with_both_kinds_of_entry_follows_a_shared_certificate(tmp_pa
         await run_command(f"certificate update www.example.test --issuer {SERVER_ISSUER}")
         assert (await agent.once()).exit_code == OK
         assert x509.load_pem_x509_certificate((agent.certificates / "shared.crt").read_bytes()) != last
-        await run_command("certificate update www.example.test --domain new.example.test")
+        await run_command("certificate update www.example.test --domain new.example.test --allow-in-use")
         last = await install_and_check("new.example.test")
         await run_command("certificate rename alice/new.example.test renamed --yes")
 

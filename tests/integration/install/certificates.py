@@ -48,6 +48,8 @@ async def issue_new_certificate(server: Server, certificate_id: str, names: Sequ
     """Request a certificate with the CLI's defaults, or change its names. Return the serial number."""
     body = with_cli_defaults(name=certificate_id, issuer=ISSUER, domain=names[0], san=",".join(names[1:]))
     method = "PUT" if exists else "POST"
+    if exists:
+        body["allow_in_use"] = True
     response = await server.interfaces.client.request(method, "/api/v1/certificate", params=_OWNER, json=body)
     assert response.is_success, response.text
     return x509.load_pem_x509_certificate(response.json()["cert"].encode()).serial_number

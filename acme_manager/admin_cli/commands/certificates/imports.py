@@ -150,7 +150,7 @@ def import_certificate(
         print_note(f"Note: {notice}.")
     end_if_dry_run(session, action, objects=[f"Names: {', '.join(preview['names'])}", *warnings], impacts=impacts)
     if not allow_in_use and (yes or not can_prompt()):
-        reject_lost_names(preview, "Check the files and --name.")
+        reject_lost_names(preview.get("lost_names", ()), preview.get("impact") or {}, "Check the files and --name.")
     if warnings:
         confirm_action(session, action, yes=yes, objects=warnings, impacts=impacts)
     result = _post(client, "/certificate/import", owner, {**body, "accept_warnings": bool(warnings)})

@@ -127,7 +127,7 @@ def _confirm_renewal(client: ApiClient, reference: CertificateRef, *, allow_in_u
         return False
     if not (allow_in_use or can_prompt()):
         edit = format_certificate_command("update", reference.id, "--add-domain", ",".join(report["lost_names"]))
-        reject_lost_names(report, f"To keep the names, run: {edit}")
+        reject_lost_names(report["lost_names"], report["impact"], f"To keep the names, run: {edit}")
     if not report["needs_confirmation"]:
         if not allow_in_use:
             return False  # the CA may have been repaired; otherwise the renewal reports the flaw

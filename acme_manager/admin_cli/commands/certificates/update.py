@@ -44,11 +44,13 @@ from acme_manager.admin_cli.parsing.command import command
 from acme_manager.admin_cli.parsing.options import edit_domains, list_option, omit_unset
 from acme_manager.admin_cli.prompts.confirmation import (
     IRREVERSIBLE,
+    allow_in_use_option,
     confirm_action,
     confirm_update,
     confirmation_options,
     describe_changes,
     end_if_dry_run,
+    reject_lost_names,
     request_impacts,
 )
 from acme_manager.admin_cli.resources.impact import DEFAULT_KEY_TYPE, is_noteworthy
@@ -79,6 +81,7 @@ from acme_manager.common.portable.object_ids import name_after_domain
 @click.option("--clear", multiple=True, type=click.Choice(CLEARABLE_SETTINGS), help="Reset a setting to its default.")
 @click.option("--revoke-old", is_flag=True, help="Revoke the earlier versions once the new certificate is stored.")
 @skip_checks_option
+@allow_in_use_option
 @confirmation_options
 @click.pass_obj
 def update_certificate(
@@ -91,6 +94,9 @@ def update_certificate(
     without a name changes, the new domain becomes its name.
 
     An order gets the same checks as a new request. With --dry-run, the exit code is 4 if a check fails.
+
+    If a host or an endpoint serves a name that would be lost, the command asks for confirmation. With --yes, or without
+    a terminal, the command then needs --allow-in-use.
     """
     reject_dry_run_without_checks(dry_run=session.is_dry_run, skip_checks=options["skip_checks"])
     client = session.client
@@ -159,7 +165,7 @@ def _select_certificate_and_new_issuer(
     client: ApiClient, certificate: str, owner: str | None, issuer: str | None, options: dict[str, Any]
 ) -> tuple[CertificateRef, str | None]:
     """Return the certificate to update, and its new issuer. With other changes, --issuer selects the certificate."""
-    settings = omit_unset(options).keys() - {"yes", "skip_checks", "revoke_old", "clear"}
+    settings = omit_unset(options).keys() - {"yes", "allow_in_use", "skip_checks", "revoke_old", "clear"}
     if not (settings or options["revoke_old"] or options["clear"]):
         return find_certificate(client, certificate, owner, None), issuer
     try:
@@ -322,7 +328,10 @@ def _check_and_confirm_update(
     impacts: list[JsonObject],
     rename_impacts: list[JsonObject],
 ) -> JsonObject:
-    """Return the server's choice of a challenge, if the update may be sent. A dry run ends here. Raises CliError."""
+    """Return the fields to add to the request: the server's choice of a challenge, and the confirmation.
+
+    A dry run ends here. Raises CliError if the update must not be sent.
+    """
     checked = {**body, "choose_challenge": "dns-challenge" not in options["clear"]}
     if rename_impacts:
         checked["moved_from"] = reference.id
@@ -337,10 +346,18 @@ def _check_and_confirm_update(
         warning = IRREVERSIBLE
     end_if_dry_run(session, action, warning=warning, objects=differences, impacts=impacts, findings=findings)
     report_blockers(findings, stop=can_prompt() and not options["skip_checks"])
+    may_ask = can_prompt() and not options["yes"]
+    if not (options["allow_in_use"] or may_ask):
+        for impact in impacts:
+            reject_lost_names(
+                impact.get("lost_names", ()), impact, "Remove the names from their sites and endpoints first."
+            )
     if options["revoke_old"] or rename_losses:
         confirm_action(session, action, yes=options["yes"], warning=warning, objects=differences, impacts=impacts)
     else:
         confirm_update(session, action, yes=options["yes"], objects=differences, impacts=impacts)
+    if options["allow_in_use"] or (may_ask and any(impact["in_use"] for impact in impacts)):
+        return {**choice, "allow_in_use": True}
     return choice
 
 

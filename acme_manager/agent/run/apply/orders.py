@@ -87,6 +87,8 @@ class CertificateOrderer:
         params = await self.build_order_params(configured, key)
         if revoke:
             params = params | {"revoke": True}
+        if configured.allow_in_use:
+            params = params | {"allow_in_use": True}
         try:
             stored = await self.context.server_client.update_certificate(params)
         except OrderInProgress:

@@ -102,6 +102,8 @@ def _list_update_options(
             options += ["--add-domain", name]
         for name in sorted(server_names - installed_names):
             options += ["--remove-domain", name]
+    if server_names - installed_names:  # the restored server takes this host for a user of these names
+        options.append("--allow-in-use")
     has_other_key_type = installed_leaf.encryption != server_leaf.encryption
     if stored.certificate.csr and (options or has_other_key_type):  # the CSR determines the names and the key
         options += ["--csr", "LATEST_CSR_FILE"]

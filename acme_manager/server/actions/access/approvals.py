@@ -102,10 +102,13 @@ async def queue_request_until_approved(
     *,
     purpose: str,
     edited: Certificate | None = None,
+    allow_in_use: bool = False,
 ) -> QueuedRequest | None:
     """Keep a certificate request until it is approved. Return None if the request can't be queued."""
     await current_services().features.approvals.set_purpose(caller.username, pending.ids, purpose)
-    queued = await current_services().features.queued_requests.add(caller, viewer.session, params, pending.ids, edited)
+    queued = await current_services().features.queued_requests.add(
+        caller, viewer.session, params, pending.ids, edited, allow_in_use=allow_in_use
+    )
     current_request().audit_pending_approval(pending, always=True)
     return queued
 

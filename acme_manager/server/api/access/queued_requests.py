@@ -113,6 +113,7 @@ async def queue_or_refuse(
     *,
     purpose: str | None,
     edited: Certificate | None = None,
+    allow_in_use: bool = False,
 ) -> Response:
     """Queue a request that needs approval. Raises `pending` if `purpose` is None, or if the queue is full."""
     if purpose is None:
@@ -120,7 +121,9 @@ async def queue_or_refuse(
     if viewer.admin:  # the queue keeps a login, to verify after the approval that the API key is still valid
         api_key = decode_utf8_header(current_request().headers["X-API-Key"])
         viewer = attrs.evolve(viewer, session=current_services().access.sessions.log_in_with_api_key(api_key))
-    queued = await queue_request_until_approved(viewer, caller, params, pending, purpose=purpose, edited=edited)
+    queued = await queue_request_until_approved(
+        viewer, caller, params, pending, purpose=purpose, edited=edited, allow_in_use=allow_in_use
+    )
     if queued is None:
         raise pending
     return json_response(_convert_queued_request(queued), 202)

@@ -37,6 +37,7 @@ from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.certificates.lifetime import describe_shortened_lifetime
 from acme_manager.domain.hosts.event_stream import LIST_VERSION_HEADER
 from acme_manager.domain.request_bodies import (
+    CertificateEditParams,
     ManualRenewalParams,
     RenewParams,
     RestoreParams,
@@ -142,7 +143,7 @@ async def create_certificate() -> Response:
 @routes.put("")
 @describe_route(
     {200: CertificateResponse, 202: QueuedRequestResponse},
-    body=CertificateParams,
+    body=CertificateEditParams,
     query=QueueQuery,
     security=ANY_CALLER,
     problems=(*WRITE_PROBLEMS, 403, 404, 409, 412, 429, 500),
@@ -156,9 +157,12 @@ async def update_certificate() -> Response:
     revoked after the new certificate is stored. With `If-Match`, the update fails with 412 unless the certificate still
     has that `ETag`. Requires the scope `update`.
 
-    If the update removes names from a certificate in use, the response has an `impact`, and an alert is raised.
+    An update that loses a name in use fails with 400, unless `allow_in_use` is true. A name is in use if a host other
+    than the caller serves the name, or an endpoint that a person has added. If an update removes names that any
+    dependent may need, the response has an `impact`.
     """
-    viewer, caller, params = await authorize_and_read_params(CertificateParams, Scope.UPDATE)
+    viewer, caller, body = await authorize_and_read_params(CertificateEditParams, Scope.UPDATE)
+    params = body.to_certificate_params()
     _check_connection_before_write(viewer, caller.username, is_key_on_server=not params.csr)
     purpose = parse_queue_purpose()
     audit_notes = []
@@ -175,18 +179,23 @@ async def update_certificate() -> Response:
             params,
             versions=current_request().if_match_versions,
             on_changes=lambda summary: current_request().set_audit_detail("; ".join([*audit_notes, summary])),
+            allow_in_use=body.allow_in_use,
         )
     except CsrStillPending:
         current_request().skip_audit_as_unchanged()
         raise
     except ApprovalPending as pending:
         edited = current_services().certificates.actions.get_metadata(certificate_id)
-        return await queue_or_refuse(viewer, caller, params, pending, purpose=purpose, edited=edited)
+        return await queue_or_refuse(
+            viewer, caller, params, pending, purpose=purpose, edited=edited, allow_in_use=body.allow_in_use
+        )
     impact = None
     if previous is not None:
         names = [updated.certificate.domain, updated.certificate.san]
         try:
-            impact = await current_services().update_impact.report_dropped_names(previous, names, caller)
+            impact = await current_services().update_impact.report_dropped_names(
+                previous, names, caller, is_confirmed=body.allow_in_use
+            )
         except OutcomeUnknown:  # a crash would lose the alert about the dropped names
             raise
         except Unavailable:

@@ -11,6 +11,7 @@ from acme_manager.domain.certificates.certificate import (
     CertificateParams,
 )
 from acme_manager.domain.request_bodies import (
+    CertificateEditParams,
     ManualRenewalParams,
     RenewParams,
     RestoreParams,
@@ -42,7 +43,14 @@ class UpdateCheckParams(CertificateParams):
 
 
 P = TypeVar(
-    "P", UpdateCheckParams, CertificateParams, ManualRenewalParams, RenewParams, RestoreParams, RevokeDeletedParams
+    "P",
+    UpdateCheckParams,
+    CertificateEditParams,
+    CertificateParams,
+    ManualRenewalParams,
+    RenewParams,
+    RestoreParams,
+    RevokeDeletedParams,
 )
 
 
@@ -54,7 +62,10 @@ async def authorize_and_read_params(params_class: type[P], scope: Scope) -> tupl
     viewer = authenticate_api_caller()
     params = await read_json_body(params_class)
     set_request_certificate_names(
-        params.issuer, params.domain, params.name, include_empty=params_class is CertificateParams
+        params.issuer,
+        params.domain,
+        params.name,
+        include_empty=params_class in {CertificateParams, CertificateEditParams},
     )
     return viewer, viewer.get_acting_token(authorize_and_set_request_owner(viewer, scope)), params
 

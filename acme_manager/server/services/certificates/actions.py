@@ -114,6 +114,7 @@ class CertificateService(CertificateReader):
         super().__init__(deps, orders, revocation)
         self._issuing = orders.issuing
         self._acceptance = orders.acceptance
+        self._name_uses = orders.name_uses
         self._limits = limits
         self._restore_reviews = restore_reviews
         self._authorization = authorization
@@ -278,16 +279,18 @@ class CertificateService(CertificateReader):
         *,
         versions: Container[str] | None = None,
         on_changes: Callable[[str], None] = _ignore_change_summary,
+        allow_in_use: bool = False,
     ) -> StoredCertificate:
         """Update a certificate: reissue it if the changes require that, else only change its metadata.
 
         `versions` lists the versions that the caller expects (Certificate.version); None accepts any. `on_changes` is
-        called with a readable summary of the changes.
+        called with a readable summary of the changes. Without `allow_in_use`, an update that loses a name in use fails.
 
         Raises CertificateNotFound and Outdated in addition to the errors of `request`.
         """
         id = await self.prepare_request(caller, params)
-        stored = await self.validate_and_run(id, partial(self._build_update_work, caller, params, versions, on_changes))
+        build_work = partial(self._build_update_work, caller, params, versions, on_changes, allow_in_use=allow_in_use)
+        stored = await self.validate_and_run(id, build_work)
         # An order succeeds even if storage refuses the facts of its revocation.
         if params.revoke and stored.certificate.key in self._orders.to_revoke:
             await self._revocations.wait_until_facts_are_stored()
@@ -300,10 +303,12 @@ class CertificateService(CertificateReader):
         *,
         versions: Container[str] | None = None,
         on_changes: Callable[[str], None] = _ignore_change_summary,
+        allow_in_use: bool = False,
     ) -> CertificateId:
         """Start an update; changes of metadata alone are done on return. Raises the immediate errors of `update`."""
         id = await self.prepare_request(caller, params)
-        return await self.validate_and_start(id, partial(self._build_update_work, caller, params, versions, on_changes))
+        build_work = partial(self._build_update_work, caller, params, versions, on_changes, allow_in_use=allow_in_use)
+        return await self.validate_and_start(id, build_work)
 
     def _build_update_work(
         self,
@@ -311,6 +316,8 @@ class CertificateService(CertificateReader):
         params: CertificateParams,
         versions: Container[str] | None,
         on_changes: Callable[[str], None],
+        *,
+        allow_in_use: bool,
     ) -> CertificateJobSpec[StoredCertificate]:
         requested = self.validate_update_params(caller, params)
         current = self.get_for_change(requested.id, caller)
@@ -335,6 +342,8 @@ class CertificateService(CertificateReader):
                 runs_concurrently=revoke_reason is None,
             )
         _reject_acme_client_certificate(current)
+        if not allow_in_use:
+            self._name_uses.reject_lost_names(current, requested, caller.id)
         if changes.is_move(current, params.move_to):
             self._authorization.check_limits(caller, requested, move_to=params.move_to)
             self._authorization.authorize_new_issuer(caller, replace(requested, issuer=params.move_to))

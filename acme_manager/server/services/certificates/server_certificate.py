@@ -162,7 +162,8 @@ class ManagedServerCertificate:
             await self.certificates.request(SERVER_CALLER, params)
         else:
             preserved_fields = {name: getattr(current, name) for name in (*METADATA_ONLY_FIELDS, "profile", "key_type")}
-            await self.certificates.update(SERVER_CALLER, attrs.evolve(params, **preserved_fields))
+            # An endpoint for the server's former address must not keep the configured address without a certificate.
+            await self.certificates.update(SERVER_CALLER, attrs.evolve(params, **preserved_fields), allow_in_use=True)
 
     def _get_current_certificate(self) -> Certificate | None:
         params = self.desired_params()

@@ -161,14 +161,6 @@ class HolderFinder:
         names = collect_certificate_names(certificate.domain, certificate.san)
         return self.reports.serves_other_certificates_for(host, certificate, names)
 
-    async def have_names_moved(self, certificate: Certificate, names: Sequence[str]) -> bool:
-        """Return True if all hosts serve other certificates for these names, and no API client has the certificate."""
-        hosts = self.reports.hosts_with_certificate(certificate.id)
-        async for host, _ in CooperativeIterator(hosts):
-            if not self.reports.serves_other_certificates_for(host, certificate, names):
-                return False
-        return bool(hosts) and all(client.is_manual_copy for client in self.iter_api_clients(certificate))
-
     def list_holdings_of_host(
         self, host: HostReport, certificates: ObservableTable[Certificate], now: datetime
     ) -> list[Holder]:

@@ -1,7 +1,7 @@
 """Remembers what edits have taken away from certificates, so that an alert can precede the outage.
 
-Programs rely on updates that succeed without a confirmation. The server therefore applies a harmful update, returns its
-impact, and records the loss. A loss ends when the edit is undone.
+An edit needs no confirmation if its harm is uncertain, as for a name that only a script may need. The server applies
+such an edit, returns its impact, and records the loss. A loss ends when the edit is undone.
 """
 
 from __future__ import annotations
@@ -65,12 +65,6 @@ CERTIFICATE_LOSSES = Declaration[CertificateLoss](
 )
 
 
-def list_missing_names(certificate: Certificate, loss: CertificateLoss) -> list[str]:
-    """Return the lost names that have not been added to the certificate again."""
-    names = parse_san_leniently(f"{certificate.domain},{certificate.san}")
-    return [name for name in loss.names if not is_name_covered(names, name)]
-
-
 class CertificateLosses:
     """The losses of one kind, by certificate key. Every node reads the losses; only the leader writes."""
 
@@ -86,7 +80,7 @@ class CertificateLosses:
         active = {certificate.key: loss for certificate, loss in await self.list_active()}
         kept = dict(islice({**losses, **active}.items(), _MAX_LOSSES_PER_KIND))
         changed_keys = kept.keys() - active.keys()
-        if self._kind is LossKind.NAMES:  # the earlier names may have moved to another certificate, and have no alert
+        if self._kind is LossKind.NAMES:  # the alert lasts until the earlier names are back too
             for key in losses.keys() & active.keys():
                 names = (*losses[key].names[: _MAX_NAMES_PER_LOSS - 1], *active[key].names)
                 kept[key] = replace(losses[key], names=tuple(dict.fromkeys(names)))
@@ -121,7 +115,8 @@ class CertificateLosses:
     def _lacks_names(self, certificate: Certificate, loss: CertificateLoss) -> bool:
         if abs(self._deps.clock.now() - loss.at) >= _NAME_LOSS_DURATION:
             return False
-        return bool(list_missing_names(certificate, loss))
+        names = parse_san_leniently(f"{certificate.domain},{certificate.san}")
+        return not all(is_name_covered(names, name) for name in loss.names)
 
     def _lacks_credentials(self, certificate: Certificate, loss: CertificateLoss) -> bool:
         if certificate.serial != loss.serial or certificate.http_challenge:  # renewed, or no longer meant for DNS-01

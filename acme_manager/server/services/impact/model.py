@@ -97,6 +97,7 @@ class Impact(msgspec.Struct, frozen=True, kw_only=True):
     - `tokens`: the IDs of the tokens that stop working.
     - `outage_at`: the earliest outage; null if every dependent recovers automatically.
     - `warnings`: sentences about a pinned key that is replaced, and about other records that are affected.
+    - `lost_names`: of a certificate's update, the lost names in use, for which the update needs `allow_in_use`.
     """
 
     kind: str
@@ -113,6 +114,7 @@ class Impact(msgspec.Struct, frozen=True, kw_only=True):
     tokens: Sequence[str] = ()
     outage_at: datetime | None = None
     warnings: Sequence[str] = ()
+    lost_names: Sequence[str] = ()
 
 
 class AffectedRecords(msgspec.Struct, frozen=True):

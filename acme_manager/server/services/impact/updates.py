@@ -34,9 +34,10 @@ from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.domain.versions.model import Candidate, Verdict
 from acme_manager.server.services.collections.batch import write_batch
 from acme_manager.server.services.impact.analysis import ImpactAnalyzer, describe_flaws
-from acme_manager.server.services.impact.holders import Holder
+from acme_manager.server.services.impact.holders import Holder, HolderFinder
 from acme_manager.server.services.impact.losses import CertificateLoss, CertificateLosses, LossKind
 from acme_manager.server.services.impact.model import Dependent, DependentKind, Impact, ImpactAction
+from acme_manager.server.services.impact.name_uses import NameUseFinder
 from acme_manager.server.services.impact.side_effects import SideEffectFinder
 from acme_manager.server.services.impact.token_dependents import TokenDependentFinder
 from acme_manager.server.services.impact.version_check import VersionChecker
@@ -56,6 +57,8 @@ class UpdateAnalyzer:
 
     _deps: NodeDeps
     _analyzer: ImpactAnalyzer
+    _holders: HolderFinder
+    _name_uses: NameUseFinder
     _side_effects: SideEffectFinder
     _token_dependents: TokenDependentFinder
     _version_checker: VersionChecker
@@ -66,6 +69,7 @@ class UpdateAnalyzer:
         certificate: Certificate,
         access: CertificateAccessFilter,
         *,
+        caller_id: str,
         names: Sequence[str],
         issuer: str,
         key_type: str,
@@ -106,7 +110,10 @@ class UpdateAnalyzer:
         warnings += _describe_gained_names(certificate, edited, receiving_hosts)
         records = await self._analyzer.describe_unharmed_holders(certificate, dependents)
         impact = self._analyzer.summarize("certificate", certificate.key, dependents, records=records)
-        return replace(impact, serial=certificate.serial, warnings=warnings)
+        new_names = parse_san_leniently(",".join(names))
+        losses = self._name_uses.list_losses(certificate, new_names, move_to or ordering_issuer, caller_id)
+        lost_names = sorted({name for loss in losses for name in loss.names})
+        return replace(impact, serial=certificate.serial, warnings=warnings, lost_names=lost_names)
 
     async def analyze_issuer_change(self, certificate: Certificate, issuer: str) -> Impact:
         """Return the impact of reissuing an otherwise unchanged certificate from another issuer."""
@@ -118,21 +125,27 @@ class UpdateAnalyzer:
         verdict = self._check_edit(previous, [renewed.domain, renewed.san], renewed.actual_issuer)
         return await self._analyzer.analyze_verdict(previous, verdict) if verdict.flaws else None
 
-    async def report_dropped_names(self, previous: Certificate, names: Sequence[str], caller: Token) -> Impact | None:
-        """Return the impact of an accepted edit that drops names in use, and raise an alert. Otherwise return None.
+    async def report_dropped_names(
+        self, previous: Certificate, names: Sequence[str], caller: Token, *, is_confirmed: bool
+    ) -> Impact | None:
+        """Return the impact of an accepted edit that drops names which a holder may need. Otherwise return None.
 
-        There is no alert if the caller has the key and is the only user, as when an agent follows its configuration, or
-        if the edit only removes names that were just added or have left DNS.
+        An unconfirmed edit raises an alert if a script downloads the certificate, because nothing shows which names a
+        script needs. There is no alert if that script is the caller and has the key, or if the edit only removes names
+        that were just added or have left DNS.
 
         Raises OutcomeUnknown if the alert can't be stored.
         """
         verdict = self._check_edit(previous, names)
         if not verdict.lost_names:
             return None
-        holders = await self._analyzer.list_holders_of_names(previous, set(verdict.lost_names))
-        affects_others = not previous.csr or any(caller.id not in holder.token_ids for holder in holders)
+        affects_script = any(
+            not client.is_manual_copy and not (previous.csr and caller.id in client.token_ids)
+            for client in self._holders.iter_api_clients(previous)
+        )
         if (
-            affects_others
+            affects_script
+            and not is_confirmed
             and not await self._were_names_just_added(previous, verdict.lost_names)
             and not await self._have_names_left_dns(previous, verdict.lost_names)
         ):

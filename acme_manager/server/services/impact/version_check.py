@@ -21,25 +21,17 @@ from acme_manager.domain.certificates.keys import (
     parse_leaf_certificate,
 )
 from acme_manager.domain.certificates.names import parse_san_leniently
-from acme_manager.domain.certificates.wildcards import is_name_covered
-from acme_manager.domain.endpoints.visitor_paths import find_departed_names
 from acme_manager.domain.refs import ObjectKind
 from acme_manager.domain.relations import Relation
 from acme_manager.domain.request_bodies import RevocationReason
-from acme_manager.domain.text.comma_lists import split_comma_list
-from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.domain.versions.check import check_version, read_leaf_names
 from acme_manager.domain.versions.model import TRUST_FLAWS, Candidate, CurrentVersion, FlawKind, IssuingCa, Verdict
 from acme_manager.server.services.certificate_store.versions import RevokedSerials
-from acme_manager.server.services.deployments.collector import MonitoredEndpoints
 from acme_manager.server.services.deployments.downloads import DownloadedCopies
-from acme_manager.server.services.hosts.reports.record import UNVERIFIED_AFTER
-from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
-from acme_manager.server.services.hosts.reports.verified_sites import select_used_names
 from acme_manager.server.services.impact.effects import get_outages
 from acme_manager.server.services.impact.model import ImpactAction
+from acme_manager.server.services.impact.name_uses import NameUseFinder
 from acme_manager.server.services.issuers.ca_identity import derive_ca_id_from_download_url, identify_ca, parse_ca_id
-from acme_manager.server.services.preflight.results import RenewalTestResults
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
 
@@ -49,10 +41,8 @@ class VersionChecker:
 
     deps: NodeDeps
     revoked: RevokedSerials
-    reports: HostReportRegistry
+    name_uses: NameUseFinder
     downloads: DownloadedCopies
-    endpoints: MonitoredEndpoints
-    renewal_tests: RenewalTestResults
 
     def check(
         self,
@@ -164,20 +154,13 @@ class VersionChecker:
         """Return the names that holders may need. Only agents and monitored endpoints say which names they need."""
         certificate = current.certificate
         requested_names = parse_san_leniently(f"{certificate.domain},{certificate.san}")
-        hosts = self.reports.list_holdings(certificate)
-        names = {name for _, installed in hosts for name in split_comma_list(installed.extra_names)}
-        stale_before = to_unix_milliseconds(self.deps.clock.now() - UNVERIFIED_AFTER)
-        departed_names = self._find_departed_names(certificate)
-        for host, installed in hosts:
-            if names.issuperset(requested_names):
-                break
-            used_names = select_used_names(installed, requested_names)
-            # A destination may be the unknown machine to which a name now points.
-            names |= used_names if host.report.delivering_host else used_names - departed_names
+        # Whether the CA adds the same names again shows only in an issued candidate.
+        valid_names = requested_names | read_leaf_names(current.cert) if candidate.chain else requested_names
+        # After a wrong version, only the candidate may be valid for an endpoint's name.
+        valid_names = valid_names | read_leaf_names(candidate.chain or "")
+        names = {name for use in self.name_uses.iter_uses(certificate, valid_names) for name in use.names}
         needs_all_names_by_relation = {
-            Relation.HOST_HAS_CERTIFICATE: any(
-                host.last_reported_at(installed) < stale_before for host, installed in hosts
-            ),
+            Relation.HOST_HAS_CERTIFICATE: False,
             Relation.ACME_CLIENT_HAS_CERTIFICATE: certificate.renewer is Renewer.CLIENT,
             Relation.API_CLIENT_HAS_CERTIFICATE: any(
                 not fetch.is_manual for fetch in self.downloads.list_callers(certificate)
@@ -185,28 +168,10 @@ class VersionChecker:
             Relation.ENDPOINT_SERVES_CERTIFICATE: False,
             Relation.PERSON_HAS_CERTIFICATE: False,
         }
-        # Whether the CA adds the same names again shows only in an issued candidate.
-        valid_names = requested_names | read_leaf_names(current.cert) if candidate.chain else requested_names
-        # After a wrong version, only the candidate may be valid for an endpoint's name.
-        valid_names = valid_names | read_leaf_names(candidate.chain or "")
-        for status in self.endpoints.list_statuses_of_certificate(certificate.key):
-            if not any(served.managed == certificate.key for served in status.state.certificates):
-                continue
-            if is_name_covered(valid_names, status.endpoint.requested_name):
-                names.add(status.endpoint.requested_name)
-            else:
-                needs_all_names_by_relation[Relation.ENDPOINT_SERVES_CERTIFICATE] = True
         for relation in get_outages(ObjectKind.CERTIFICATE, ImpactAction.REVOKE):  # fails for an omitted relation
             if needs_all_names_by_relation[relation]:
                 names |= requested_names
         return names
-
-    def _find_departed_names(self, certificate: Certificate) -> set[str]:
-        """Return the names whose visitors no longer reach a host, even if the host still has a site for the name."""
-        result = self.renewal_tests.get(certificate)
-        if result is None or not result.failures:
-            return set()
-        return find_departed_names(certificate, result, self.endpoints.list_automatic_statuses(certificate.key))
 
 
 def _hash_key(stored: StoredCertificate) -> str:

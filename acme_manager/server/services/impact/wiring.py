@@ -14,6 +14,7 @@ from acme_manager.server.services.hosts.token_users import TokenUsers
 from acme_manager.server.services.impact.analysis import ImpactAnalyzer
 from acme_manager.server.services.impact.holders import HolderFinder
 from acme_manager.server.services.impact.losses import CERTIFICATE_LOSSES
+from acme_manager.server.services.impact.name_uses import NameUseFinder
 from acme_manager.server.services.impact.side_effects import SideEffectFinder
 from acme_manager.server.services.impact.token_dependents import TokenDependentFinder
 from acme_manager.server.services.impact.updates import UpdateAnalyzer
@@ -28,7 +29,6 @@ class ImpactServices:
 
     analyzer: ImpactAnalyzer
     updates: UpdateAnalyzer
-    holders: HolderFinder
     token_dependents: TokenDependentFinder
     side_effects: SideEffectFinder
 
@@ -42,6 +42,7 @@ def build_impact_services(  # noqa: PLR0913 one parameter for each dependency
     side_effects: SideEffectFinder,
     version_checker: VersionChecker,
     *,
+    name_uses: NameUseFinder,
     revocations: RevocationService,
     reports: HostReportRegistry,
     fetches: CertificateFetchLog,
@@ -75,6 +76,8 @@ def build_impact_services(  # noqa: PLR0913 one parameter for each dependency
     updates = UpdateAnalyzer(
         deps=deps,
         analyzer=analyzer,
+        holders=holders,
+        name_uses=name_uses,
         side_effects=side_effects,
         token_dependents=token_dependents,
         version_checker=version_checker,
@@ -83,7 +86,6 @@ def build_impact_services(  # noqa: PLR0913 one parameter for each dependency
     return ImpactServices(
         analyzer=analyzer,
         updates=updates,
-        holders=holders,
         token_dependents=token_dependents,
         side_effects=side_effects,
     )

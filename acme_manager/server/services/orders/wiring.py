@@ -14,6 +14,7 @@ from acme_manager.server.services.certificate_store.store import BeforeCreateHoo
 from acme_manager.server.services.certificate_store.take_over import CertificateTakeOver
 from acme_manager.server.services.hosts.name_lookup import HostNameLookup
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
+from acme_manager.server.services.impact.name_uses import NameUseFinder
 from acme_manager.server.services.impact.version_check import VersionChecker
 from acme_manager.server.services.issuers.dns_status import DnsStatusRecords
 from acme_manager.server.services.limits.ca_budgets import CaRateLimitBudgets
@@ -49,6 +50,7 @@ class OrderServices:
     cancellation: OrderCancellation
     key_reuse: KeyReusePolicy
     version_checker: VersionChecker
+    name_uses: NameUseFinder
     acceptance: OrderAcceptance
     dns_status: DnsStatusRecords
     renewal_tests: RenewalTestResults
@@ -67,6 +69,7 @@ def build_order_services(  # noqa: PLR0913 one parameter for each dependency
     host_names: HostNameLookup,
     before_create: BeforeCreateHook,
     version_checker: VersionChecker,
+    name_uses: NameUseFinder,
     clients: OrderingClients,
 ) -> OrderServices:
     """Create the services that run orders, with their stores."""
@@ -162,6 +165,7 @@ def build_order_services(  # noqa: PLR0913 one parameter for each dependency
         cancellation=cancellation,
         key_reuse=key_reuse,
         version_checker=version_checker,
+        name_uses=name_uses,
         acceptance=acceptance,
         dns_status=dns_status,
     )

@@ -170,9 +170,12 @@ async def queue_for_approval(
     *,
     purpose: str,
     edited: Certificate | None = None,
+    allow_in_use: bool = False,
 ) -> Response:
     """Keep a certificate form's request until it is approved, and go to the page that shows its state."""
-    queued = await queue_request_until_approved(viewer, caller, params, pending, purpose=purpose, edited=edited)
+    queued = await queue_request_until_approved(
+        viewer, caller, params, pending, purpose=purpose, edited=edited, allow_in_use=allow_in_use
+    )
     if queued is None:
         return redirect_to("approvals", flash="approval-requested")
     if edited is not None:

@@ -433,6 +433,7 @@ async def submit_update_certificate(viewer: Viewer, form: Form) -> Response:
         return await _update_and_rename(viewer, form, certificate, params)
     if is_renamed and not params.name:
         raise InvalidRequest("save the changes that need a new certificate first, and then remove the name", "new_name")
+    is_confirmed = False
     if reissue_fields or is_renamed:
         impact = await _analyze_update(viewer, certificate, params)
         if not form.is_checked("skip_checks"):
@@ -440,12 +441,13 @@ async def submit_update_certificate(viewer: Viewer, form: Form) -> Response:
             if faults.blockers:
                 raise OrderBlocked(faults.blockers)
         require_confirmed_impact(form, impact)
+        is_confirmed = impact.in_use
     if not is_renamed:
-        return await _begin_update(viewer, form, certificate, params, reissue_fields)
+        return await _begin_update(viewer, form, certificate, params, reissue_fields, is_confirmed=is_confirmed)
     renamed = await rename_with_audit(certificate.id, replace(certificate.id, name=params.name), {certificate.version})
     try:
         audit_and_require_scope(viewer, renamed.id, Scope.UPDATE)
-        return await _begin_update(viewer, form, renamed, params, reissue_fields)
+        return await _begin_update(viewer, form, renamed, params, reissue_fields, is_confirmed=is_confirmed)
     except AcmeManagerError:
         with suppress(AcmeManagerError):  # the form shows why the update was refused
             await rename_with_audit(renamed.id, certificate.id, {renamed.version})  # noqa: ASYNC120 a cancelled request shows no form
@@ -453,18 +455,32 @@ async def submit_update_certificate(viewer: Viewer, form: Form) -> Response:
 
 
 async def _begin_update(
-    viewer: Viewer, form: Form, certificate: Certificate, params: CertificateParams, reissue_fields: Sequence[str]
+    viewer: Viewer,
+    form: Form,
+    certificate: Certificate,
+    params: CertificateParams,
+    reissue_fields: Sequence[str],
+    *,
+    is_confirmed: bool,
 ) -> Response:
     caller = viewer.get_acting_token(certificate.owner)
     purpose = parse_approval_purpose(form)
     try:
         certificate_id = await current_services().certificates.actions.begin_update(
-            caller, params, versions={certificate.version}, on_changes=current_request().set_audit_detail
+            caller,
+            params,
+            versions={certificate.version},
+            on_changes=current_request().set_audit_detail,
+            allow_in_use=is_confirmed,
         )
     except ApprovalPending as pending:
-        return await queue_for_approval(viewer, caller, params, pending, purpose=purpose, edited=certificate)
+        return await queue_for_approval(
+            viewer, caller, params, pending, purpose=purpose, edited=certificate, allow_in_use=is_confirmed
+        )
     current_request().changes_only_memory = bool(reissue_fields)
-    await current_services().update_impact.report_dropped_names(certificate, [params.domain, params.san], caller)
+    await current_services().update_impact.report_dropped_names(
+        certificate, [params.domain, params.san], caller, is_confirmed=is_confirmed
+    )
     return redirect_to(build_certificate_page_url(certificate_id, flash="changing" if reissue_fields else "changed"))
 
 
@@ -526,6 +542,7 @@ async def _analyze_update(viewer: Viewer, current: Certificate, params: Certific
     impact = await current_services().update_impact.analyze_certificate_update(
         current,
         viewer.read_access,
+        caller_id=viewer.token.id if viewer.token else "",
         names=[params.domain, params.san],
         issuer=params.issuer,
         move_to=params.move_to,

@@ -40,9 +40,7 @@ async def test_change_that_cuts_off_a_host_needs_the_flag(title):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize(
-    ("old", "new"), [("30d", "20d"), ("30d", "30d, domains: [typo.example]"), ("a.example", "typo.example")]
-)
+@pytest.mark.parametrize(("old", "new"), [("30d", "20d"), ("30d", "30d, domains: [typo.example]")])
 async def test_an_update_that_affects_a_host_is_announced_but_needs_no_flag(old, new):
     async with open_site() as site:
         await report_host(site, (await site.apply(FILE))["web/agent"]["token"])
@@ -50,11 +48,26 @@ async def test_an_update_that_affects_a_host_is_announced_but_needs_no_flag(old,
         assert (updated.exit_code, "On hosts: web1" in updated.stdout) == (0, True), updated
 
 
+async def test_update_that_loses_a_name_in_use_needs_the_flag():
+    async with open_site() as site:
+        await report_host(site, (await site.apply(FILE))["web/agent"]["token"])
+        text = FILE.replace("a.example", "typo.example").replace("30d", "20d")
+        exported = await site.run("export")
+
+        refused = await site.run("apply", text, "--yes")
+
+        assert (refused.exit_code, "Loses a.example" in refused.stderr) == (1, True), refused
+        assert await site.run("export") == exported
+        assert (await site.apply(text, "--allow-in-use"))["web/www"]["status"] == "applied"
+
+
 @pytest.mark.exhaustive
 async def test_harmless_changes_of_resources_in_use_need_no_flag():
     async with open_site() as site:
         await report_host(site, (await site.apply(FILE))["web/agent"]["token"])
-        text = FILE.replace("name: agent", "name: new, moved_from: web/agent").replace("a.example", "b.example")
+        text = FILE.replace("name: agent", "name: new, moved_from: web/agent").replace(
+            "a.example", "a.example, san: [b.example]"
+        )
         assert [change["action"] for change in (await site.apply(text, "--prune")).values()] == ["rename", "replace"]
 
 

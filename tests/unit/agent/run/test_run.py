@@ -8,6 +8,7 @@ import shutil
 import stat
 from datetime import timedelta
 from typing import Any
+from unittest.mock import AsyncMock
 
 import attrs
 import pytest
@@ -197,6 +198,17 @@ async def test_nothing_is_deleted_until_its_replacement_exists(host: Host) -> No
     read_installed_pair(host, "ca/other.example.com")
     assert list(host.server.stored) == ["ca/stays.example.com", "ca/other.example.com"]
     assert host.counted("client_deletions_held_back") == 0
+
+
+@pytest.mark.parametrize("is_allowed", [False, True])
+async def test_only_the_entry_confirms_the_loss_of_a_name_in_use(host: Host, monkeypatch, is_allowed: bool) -> None:
+    host.configure({**WWW, "san": "old.example.com"})
+    await host.run()
+    update = AsyncMock(side_effect=host.server.update_certificate)
+    monkeypatch.setattr(Server, "update_certificate", update)
+    host.configure({**WWW, "san": "", "allow_in_use": is_allowed})
+    assert (await host.run()).exit_code == OK
+    assert update.call_args.args[0].get("allow_in_use", False) is is_allowed
 
 
 async def test_certificates_of_other_hosts_and_of_a_lost_state_file_are_kept(host: Host) -> None:

@@ -77,6 +77,7 @@ class QueuedRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     rights: dict[str, Any] = {}  # of a person without a stored token, in the form of a token
     login: dict[str, Any] = {}  # that person's session, without its ID
     edited: dict[str, Any] = {}  # the certificate before the edit; empty for a new certificate
+    allow_in_use: bool = False  # the requester has confirmed that the edit loses names in use
     error: str = ""  # why it was refused after approval
 
     @property
@@ -176,6 +177,8 @@ class ApprovalRequestQueue:
         params: CertificateParams,
         approval_ids: Sequence[str],
         edited: Certificate | None = None,
+        *,
+        allow_in_use: bool = False,
     ) -> QueuedRequest | None:
         """Queue a request in place of an earlier one for the same certificate.
 
@@ -192,6 +195,7 @@ class ApprovalRequestQueue:
             caller_id=caller.id,
             secret_digest=compute_truncated_sha256(caller.token_hash),
             edited=certificate_to_json(edited) if edited is not None else {},
+            allow_in_use=allow_in_use and self._deps.ring.get_data_format() >= formats.RELEASE_0_7,
         )
         if session is not None and not session.token_id:
             queued = replace(queued, rights=token_to_json(caller), login=session_to_json(replace(session, id="-")))
@@ -262,7 +266,9 @@ class ApprovalRequestQueue:
             return
         current = self._get_certificate_to_edit(caller, queued)
         if current is not None:
-            await self._certificates.begin_update(caller, queued.params, versions={current.version})
+            await self._certificates.begin_update(
+                caller, queued.params, versions={current.version}, allow_in_use=queued.allow_in_use
+            )
 
     def _get_certificate_to_edit(self, caller: Token, queued: QueuedRequest) -> Certificate | None:
         """Return the certificate, or None if it has the queued edit already. Raises Conflict after another edit."""

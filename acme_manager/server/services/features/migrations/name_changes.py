@@ -146,10 +146,10 @@ class NameChanges:
     async def _order(
         self, migration: Migration, caller: Token, current: Certificate, params: CertificateParams
     ) -> None:
-        """Edit a certificate. Unlike other edits, this raises no alert for dropped names: no site has these names."""
+        """Edit a certificate. `require_droppable` has shown that only the requesting host can use a dropped name."""
         summaries: list[str] = []
         certificate_id = await self.certificates.begin_update(
-            caller, params, versions={current.version}, on_changes=summaries.append
+            caller, params, versions={current.version}, on_changes=summaries.append, allow_in_use=True
         )
         await finish_or_dismiss(self.deps.jobs, self.deletion, certificate_id)
         confirmer = require_confirmer(migration)

@@ -14,6 +14,7 @@ from acme_manager.domain.access.token import Token, has_token_expired
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.certificates.names import IdentifierType, parse_identifier
+from acme_manager.domain.certificates.wildcards import is_name_covered
 from acme_manager.domain.hosts.sharing import is_shareable
 from acme_manager.domain.hosts.sites import SYNC_COMMAND
 from acme_manager.domain.orders.http_challenge import STORED_BUILTIN
@@ -171,7 +172,8 @@ class SyncRules:
         labels.update(
             f"the monitored endpoint for {status.endpoint.requested_name}"
             for status in self.endpoints.list_statuses_of_certificate(certificate.key)
-            if status.endpoint.requested_name in set(list_certificate_names(certificate)).difference(kept_names)
+            if is_name_covered(list_certificate_names(certificate), status.endpoint.requested_name)
+            and not is_name_covered(kept_names, status.endpoint.requested_name)
         )
         return sorted(labels)
 

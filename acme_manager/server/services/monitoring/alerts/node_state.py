@@ -27,7 +27,6 @@ from acme_manager.server.services.hosts.reports.registry import HostReportRegist
 from acme_manager.server.services.hosts.status.catalogue import HostCatalogue
 from acme_manager.server.services.hosts.status.index import HostGroupKey
 from acme_manager.server.services.hosts.status.row import HostRow
-from acme_manager.server.services.impact.holders import HolderFinder
 from acme_manager.server.services.impact.token_dependents import TokenDependentFinder
 from acme_manager.server.services.monitoring.alerts.grouping import CertificateCase
 from acme_manager.server.services.monitoring.alerts.health.failed_renewal_tests import FailedRenewalTests
@@ -68,7 +67,6 @@ class ProblemSources:
     reports: HostReportRegistry
     downloads: DownloadedCopies
     follow_ups: FollowUps
-    holders: HolderFinder
     token_dependents: TokenDependentFinder
     failed_rules: set[str] = attrs.field(factory=set)  # by name, so that a lasting failure is logged once
     # The problems of each host, with the time at which they were found. A host gets a new row when it changes.

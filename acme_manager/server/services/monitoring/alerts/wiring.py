@@ -120,7 +120,6 @@ def build_alert_services(  # noqa: PLR0913, PLR0917 one parameter for each sourc
         reports=core.host_reports,
         downloads=downloads,
         follow_ups=deps.follow_ups,
-        holders=impact.holders,
         token_dependents=impact.token_dependents,
         fetches=core.activity.fetches,
     )

@@ -1,4 +1,4 @@
-"""Statuses use what the server has already seen: split and merged certificates, and failed first requests."""
+"""Statuses use what the server has already seen: merged certificates, and failed first requests."""
 
 from __future__ import annotations
 
@@ -30,10 +30,6 @@ def report(cli, host, **probes):
     services.hosts.reports.accept_report("shop", AgentHostReport(host=host, certificates=tuple(installed)))
 
 
-async def has_removal_alert(cli):
-    return "Names were removed" in str(await cli.json("alert list"))
-
-
 async def test_status_names_the_removed_name():
     async with open_cli() as cli:
         await request(cli, "blog")
@@ -45,24 +41,6 @@ async def test_status_names_the_removed_name():
 
         report(cli, "web2", blog=ServedCertificateProbe(why="connection refused"))
         assert "is not served by web2." in str(await cli.json("certificate show shop/blog"))
-
-
-@pytest.mark.exhaustive
-async def test_split_ends_the_alert_once_every_host_serves_the_name():
-    async with open_cli() as cli:
-        await request(cli, "blog", "wiki", "docs")
-        report(cli, "web1", blog=SERVED)
-        await cli.run("certificate update shop/blog --remove-domain wiki.shop.example --yes")
-        await request(cli, "wiki")
-        report(cli, "web1", blog=SERVED, wiki=SERVED)
-        report(cli, "web2", blog=SERVED, wiki=None)
-        assert await has_removal_alert(cli)
-
-        report(cli, "web2", blog=SERVED, wiki=SERVED)
-        assert not await has_removal_alert(cli)
-
-        await cli.run("certificate update shop/blog --remove-domain docs.shop.example --yes")
-        assert await has_removal_alert(cli)
 
 
 @pytest.mark.exhaustive

@@ -310,7 +310,8 @@ async def test_prompt_undo_of_an_added_name_raises_no_alert(minutes, san, has_al
     clock = MovableClock()
     async with open_api(clock=clock) as api:
         certificate = await create_certificate(api, {**SHARED, "san": "old.example.com"})
-        await add_host(api, "web1", certificate, only_installs=True)
+        await send(api, await create_token(api), "GET", f"/certificate/{certificate['name']}")  # a script
+        await api.services.activity.fetches.flush()
         for names in ("old.example.com,new.example.com", san):
             clock.at += timedelta(minutes=minutes)
             await send(api, None, "PUT", "/certificate?owner=alice", {**SHARED, "san": names})

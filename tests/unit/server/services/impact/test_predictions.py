@@ -65,6 +65,11 @@ class Fleet:
         await self.send("POST", "/certificate/report", headers, {"host": host, "certificates": report})
         await self.api.services.activity.fetches.flush()
 
+    async def download_as_script(self, name):
+        _, bearer = await self.api.services.access.tokens.create_token(token_params(username="alice", scope=("read",)))
+        await self.send("GET", f"/certificate/{name}", {"Authorization": f"Bearer {bearer}"})
+        await self.api.services.activity.fetches.flush()
+
     async def predict(self, action, **objects):
         (impact,) = (await self.send("POST", "/impact", ADMIN, {"action": action, **objects}))["impacts"]
         assert impact["in_use"] == bool(impact["dependents"])
@@ -215,21 +220,28 @@ async def test_a_token_learns_nothing_about_other_owners_or_about_tokens():
 
 
 @pytest.mark.exhaustive
-async def test_harmful_update_returns_its_impact_and_raises_an_alert():
-    async def update(domain, san=""):
-        body = {"name": "www", "issuer": "test", "domain": domain, "san": san}
+async def test_unconfirmed_update_that_may_harm_a_script_returns_its_impact_and_raises_an_alert():
+    async def update(domain, san="", **fields):
+        body = {"name": "api", "issuer": "test", "domain": domain, "san": san, **fields}
         return await fleet.send("PUT", "/certificate", headers, body)
 
     async def has_alert(viewer):
-        title = get_runbook_entry("lost names").format_title("alice/www")
+        title = get_runbook_entry("lost names").format_title("alice/api")
         return title in repr(await fleet.send("GET", "/alerts", viewer))
 
     async with open_api(clock=MovableClock()) as api:
         fleet = Fleet(api, random.Random(0))
         await fleet.populate()
-        await fleet.install("a", "www")
         token_id, headers = fleet.get_token("a")
-        assert "a" in (await update("new.example.com"))["impact"]["hosts"]
+        await fleet.install("a", "mail")
+        await fleet.send(
+            "POST", "/certificate", headers, {"name": "api", "issuer": "test", "domain": "api.example.com"}
+        )
+        await fleet.download_as_script("api")
+        assert (await update("www.example.com", allow_in_use=True))["impact"]["in_use"]
+        assert not await has_alert(ADMIN)
+        api.services.clock.at += timedelta(hours=1)
+        assert (await update("new.example.com"))["impact"]["in_use"]
         assert await has_alert(headers)
         for stranger in (token_params(username="bob"), token_params(username="alice", domains=("mail.example.com",))):
             _, bearer = await api.services.access.tokens.create_token(stranger)
@@ -264,7 +276,7 @@ async def test_removing_a_name_that_has_left_dns_raises_no_alert(challenge, reco
         fleet = Fleet(api, random.Random(0), [(token.id, headers)])
         body = {"name": "www", "issuer": "test", "domain": "www.example.com", challenge: "kvring"}
         await fleet.send("POST", "/certificate", headers, {**body, "san": "old.example.com"})
-        await fleet.install("a", "www")
+        await fleet.download_as_script("www")
         await fleet.send("PUT", "/certificate", headers, body)
         title = get_runbook_entry("lost names").format_title("alice/www")
         assert (title in repr(await fleet.send("GET", "/alerts", ADMIN))) is has_alert
@@ -274,9 +286,11 @@ async def test_removing_a_name_that_has_left_dns_raises_no_alert(challenge, reco
 async def test_harmful_update_is_not_acknowledged_unless_its_alert_is_stored(monkeypatch):
     async with open_api(clock=MovableClock()) as api:
         fleet = Fleet(api, random.Random(0))
-        await fleet.populate()
-        await fleet.install("a", "www")
-        _, headers = fleet.get_token("a")
+        headers = api.token()
+        await fleet.send(
+            "POST", "/certificate", headers, {"name": "www", "issuer": "test", "domain": "www.example.com"}
+        )
+        await fleet.download_as_script("www")
         losses = api.harness.base.collections.open(CERTIFICATE_LOSSES)
         monkeypatch.setattr(losses.stored, "write", AsyncMock(side_effect=StorageDenied("permission denied")))
         body = {"name": "www", "issuer": "test", "domain": "new.example.com", "san": ""}

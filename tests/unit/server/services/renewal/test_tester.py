@@ -387,7 +387,7 @@ async def test_alert_outlasts_failing_lookups_until_there_is_evidence(world, end
     elif ending == "CA validates":
         await world.api.harness.certificates.renew_for_administrator(world.host.certificate.id)
     else:
-        await world.host.run_cli(f"certificate update {KEY} --remove-domain {WWW} --yes --skip-checks")
+        await world.host.run_cli(f"certificate update {KEY} --remove-domain {WWW} --allow-in-use --skip-checks")
     await world.wait(HOUR)
     assert await world.list_alerts() == []
 
@@ -609,7 +609,7 @@ async def test_name_that_moves_to_another_enrolled_host_alerts_until_it_is_dropp
     for _ in range(2):
         await report_and_wait()
         assert [f"{WWW} now arrive at web2" in detail for detail in await list_details()] == [True] * has_permission
-    await world.host.run_cli(f"certificate update {KEY} --remove-domain {WWW}")
+    await world.host.run_cli(f"certificate update {KEY} --remove-domain {WWW} --allow-in-use")
     assert await list_details() == []
 
 
@@ -675,22 +675,13 @@ async def test_nothing_is_recorded_while_an_older_node_is_in_the_cluster(world):
     assert await world.wait(HOUR) == 1
 
 
-@pytest.mark.parametrize(
-    ("addresses", "has_passed", "is_in_use"),
-    [([STRANGER], True, False), ([], True, False), ([HOST], True, True), ([STRANGER], False, True)],
-    ids=["stranger", "no address", "lost route", "split DNS"],
-)
-async def test_dropping_a_name_that_has_left_the_host_predicts_no_outage(addresses, has_passed, is_in_use):
+@pytest.mark.parametrize("addresses", [[STRANGER], []], ids=["maintenance page", "no address"])
+async def test_name_that_has_left_the_host_stays_in_use_while_the_host_serves_the_name(addresses):
     async with open_world() as world:
         world.clock.at += HOUR
-        if has_passed:
-            await world.host.run_cli(f"certificate renew {KEY} --dry-run")
-        world.dns.records_of[f"{WWW} A"] = addresses
-        if addresses == [HOST]:
-            world.answers[HOST] = NO_ROUTE
         await world.host.run_cli(f"certificate renew {KEY} --dry-run")
-        output = await world.host.run_cli(f"certificate update {KEY} --remove-domain {WWW} --yes --skip-checks")
-        assert "Updated" in output
-        assert ("Possible outage" in output) is is_in_use
-        assert ("names were removed" in output) is is_in_use
-        assert ("Names were removed" in await world.host.run_cli("alert list")) is is_in_use
+        world.dns.records_of[f"{WWW} A"] = addresses
+        await world.host.run_cli(f"certificate renew {KEY} --dry-run")
+        update = f"certificate update {KEY} --remove-domain {WWW} --yes --skip-checks"
+        assert "add --allow-in-use" in await world.host.run_cli(update)
+        assert "Updated" in await world.host.run_cli(f"{update} --allow-in-use")

@@ -13,7 +13,7 @@ from acme_manager.domain.alerts.problem import Fix, Problem
 from acme_manager.domain.alerts.visibility import Subject
 from acme_manager.domain.certificates.titles import build_certificate_page_url
 from acme_manager.domain.text.name_lists import format_truncated_name_list
-from acme_manager.server.services.impact.losses import CertificateLosses, LossKind, list_missing_names
+from acme_manager.server.services.impact.losses import CertificateLosses, LossKind
 from acme_manager.server.services.monitoring.alerts.node_state import NodeState
 
 
@@ -24,7 +24,7 @@ class LostCredentials(msgspec.Struct, ProblemFacts, frozen=True):
 
 
 async def find_lost_names(state: NodeState) -> Iterable[Problem]:
-    """Return the certificates in use that have lost names, unless other certificates have taken over the names."""
+    """Return the certificates that scripts download, and that have lost names without a confirmation."""
     return [
         Problem(
             key=f"lost names {certificate.key}",
@@ -36,7 +36,6 @@ async def find_lost_names(state: NodeState) -> Iterable[Problem]:
             fix=Fix(build_certificate_page_url(certificate.id)),
         )
         for certificate, loss in await CertificateLosses(state.sources.deps, LossKind.NAMES).list_active()
-        if not await state.sources.holders.have_names_moved(certificate, list_missing_names(certificate, loss))
     ]
 
 

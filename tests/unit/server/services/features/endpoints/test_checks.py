@@ -505,6 +505,19 @@ async def test_impact_lists_the_endpoints_that_serve_an_affected_version() -> No
         assert await list_affected("revoke") == []
 
 
+@pytest.mark.parametrize(("san", "status"), [("", 400), (f"*.{SHOP.partition('.')[2]}", 200)])
+async def test_edit_may_not_lose_the_name_of_an_added_endpoint(san, status) -> None:
+    async with open_monitor() as monitor:
+        request = {"name": "shop", "issuer": "test", "domain": "other.example.com", "dns_challenge": "kvring"}
+        issued = await monitor.send(
+            "POST", "certificate", request | {"san": SHOP}, headers=monitor.api.token(), status=201
+        )
+        monitor.network.servers["127.0.0.1"] = issued["cert"] + issued["ca_issuer"]
+        await monitor.add(allow_untrusted=True, certificate="alice/shop")
+        await monitor.run_checks()
+        await monitor.send("PUT", "certificate?owner=alice", request | {"san": san}, status=status)
+
+
 async def test_undoing_a_wrong_import_breaks_no_name_of_an_endpoint() -> None:
     async with open_monitor() as monitor:
         buyer = Buyer(monitor.api, monitor.api.token())

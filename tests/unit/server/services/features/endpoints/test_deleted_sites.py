@@ -134,7 +134,7 @@ async def test_endpoint_follows_its_site_to_another_host(monkeypatch):
         pytest.param([HTTPS], timedelta(days=2), True, marks=pytest.mark.exhaustive),
     ],
 )
-async def test_dropping_a_name_alerts_only_if_a_host_may_serve_the_name(sites, report_age, is_in_use):
+async def test_dropping_a_name_is_refused_only_if_a_host_may_serve_the_name(sites, report_age, is_in_use):
     async with open_shop() as shop:
         await shop.monitor.send("PUT", "certificate?owner=alice", REQUEST | {"san": BLOG})
         shop.services.clock.at += timedelta(hours=1)
@@ -142,6 +142,6 @@ async def test_dropping_a_name_alerts_only_if_a_host_may_serve_the_name(sites, r
         await shop.monitor.send("GET", "certificate/shop", headers=agent)
         await shop.report(*sites)
         shop.services.clock.at += report_age
-        updated = await shop.monitor.send("PUT", "certificate?owner=alice", REQUEST | {"san": ""})
-        assert ("Possible outage" in str(updated)) is is_in_use
-        assert ("Names were removed" in str(await shop.monitor.send("GET", "alerts"))) is is_in_use
+        await shop.monitor.send(
+            "PUT", "certificate?owner=alice", REQUEST | {"san": ""}, status=400 if is_in_use else 200
+        )

@@ -2,13 +2,9 @@
 
 from __future__ import annotations
 
-from datetime import timedelta
-
 import pytest
 
-from acme_manager.domain.access.token import Scope
 from acme_manager.domain.endpoints.state import EndpointEvidence
-from acme_manager.domain.orders.validation_advice import Http01Fault
 from acme_manager.domain.renewal.renewal_tests import HTTP01_CHECK
 from acme_manager.domain.request_bodies import PreflightResult
 from tests.unit.server.services.features.endpoints.monitoring import SHOP
@@ -39,30 +35,6 @@ def record_test(shop, name, *, ok, address="", fault=""):
         runbook_key=str(fault),
     )
     shop.services.orders.renewal_tests.record(certificate, [finding], is_manual=True)
-
-
-@pytest.mark.parametrize("user", ["none", "load balancer", "script", "destination"])
-async def test_name_at_an_unknown_machine_stays_in_use_if_that_machine_may_have_the_certificate(user):
-    async with open_shop() as shop:
-        issued = await shop.monitor.send("PUT", "certificate", REQUEST | {"san": WWW}, headers=shop.token)
-        shop.serve(issued["cert"] + issued["ca_issuer"])
-        await shop.report(HTTPS, f"{WWW}:443")
-        await shop.check()
-        record_test(shop, WWW, ok=True, address=CHECKED_ADDRESS)
-        shop.services.clock.at += timedelta(minutes=30)
-        record_test(shop, WWW, ok=False, fault=Http01Fault.NAME_MOVED)
-        if user == "load balancer":
-            await shop.check(hours=1)
-        elif user == "script":
-            await shop.monitor.send("GET", "certificate/shop", headers=shop.monitor.api.token(Scope.READ))
-        elif user == "destination":
-            (certificate,) = shop.monitor.api.harness.state.certificates.records()
-            installed = {"name": "shop", "fingerprint": certificate.fingerprint, "serial": certificate.serial}
-            report = {"host": "cdn", "version": "0.5.0 on web1", "certificates": [installed]}
-            await shop.monitor.send("POST", "certificate/report", report, headers=shop.token, status=204)
-        await shop.services.activity.fetches.flush()
-        updated = await shop.monitor.send("PUT", "certificate?owner=alice", REQUEST | {"san": ""})
-        assert ("impact" in updated) is (user != "none")
 
 
 @pytest.mark.parametrize(
