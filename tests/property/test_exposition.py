@@ -8,9 +8,8 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from acme_manager.server.services.monitoring.catalogue.certificate_metrics import (
     MetricFamily,
-    format_prometheus_labels,
-    merge_user_labels,
 )
+from acme_manager.server.services.monitoring.catalogue.metric_labels import format_prometheus_labels, merge_user_labels
 
 TEXT = st.text(max_size=40)
 USUAL = st.sampled_from(["issuer", "name", "job", "__name__", "env", "a_1", "label_issuer", "le"])

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import base64
 import re
-import secrets
 import ssl
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -17,8 +16,6 @@ import msgspec
 import structlog
 import trio
 from cryptography import x509
-from cryptography.hazmat.primitives import hashes
-from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from cryptography.hazmat.primitives.serialization import Encoding
 from hypercorn.typing import ASGIFramework
 
@@ -29,7 +26,7 @@ from acme_manager.common.observability.deduplication import DeduplicatingErrorLo
 from acme_manager.common.ports.clock import Clock
 from acme_manager.common.ports.storage import Storage
 from acme_manager.common.storage import keys
-from acme_manager.common.storage.records import limit_storage_wait, read_or_create_shared_key
+from acme_manager.common.storage.records import limit_storage_wait
 from acme_manager.domain.access.token import Scope, Token
 from acme_manager.domain.certificates.certificate import (
     Certificate,
@@ -45,7 +42,7 @@ from acme_manager.domain.certificates.keys import (
 )
 from acme_manager.domain.certificates.names import Identifier
 from acme_manager.domain.request_bodies import RevocationReason
-from acme_manager.domain.text.encoding import decode_base64_or_empty, encode_base64url
+from acme_manager.domain.text.encoding import encode_base64url
 from acme_manager.server.acme_server.ca_metadata import CaMetadataSource
 from acme_manager.server.acme_server.clients import AcmeClientRegistry
 from acme_manager.server.acme_server.eab_key_id import EabKeyId
@@ -69,6 +66,7 @@ from acme_manager.server.services.certificates.actions import CertificateService
 from acme_manager.server.services.certificates.server_certificate import ManagedServerCertificate
 from acme_manager.server.services.preflight.check import PreflightChecker
 from acme_manager.server.services.runtime.dependencies import NodeDeps
+from acme_manager.server.services.runtime.master_secret import derive_key, read_or_create_master_secret
 from acme_manager.server.services.state.state import ClusterState
 from acme_manager.server.services.wiring import Services
 
@@ -76,7 +74,6 @@ _log = structlog.get_logger(__name__)
 
 # Some clients use a colon as a separator, or take a leading `-` for an option.
 _EAB_KEY_ID_PATTERN = re.compile("[A-Za-z0-9_][A-Za-z0-9_-]*")
-_MASTER_SECRET_BYTES = 32
 _STORAGE_RETRY_SECONDS = 5.0
 
 
@@ -138,29 +135,11 @@ class AcmeMasterSecret:
             async with self._lock:
                 if self._cached is None:
                     with limit_storage_wait():
-                        master_secret = await read_or_create_shared_key(
-                            self._storage,
-                            self._storage_key,
-                            self._clock,
-                            parse_key=_decode_master_secret,
-                            generate_key=_generate_master_secret,
+                        master_secret = await read_or_create_master_secret(
+                            self._storage, self._storage_key, self._clock
                         )
                     self._cached = master_secret, ReplayNonceManager(derive_key(master_secret, "nonces"))
         return self._cached
-
-
-def _generate_master_secret() -> bytes:
-    return base64.b64encode(secrets.token_bytes(_MASTER_SECRET_BYTES))
-
-
-def _decode_master_secret(text: str) -> bytes:
-    key = decode_base64_or_empty(text)
-    return key if len(key) == _MASTER_SECRET_BYTES else b""
-
-
-def derive_key(master_secret: bytes, purpose: str) -> bytes:
-    """Derive the key for a purpose from the master secret, with HKDF."""
-    return HKDF(algorithm=hashes.SHA256(), length=32, salt=None, info=purpose.encode()).derive(master_secret)
 
 
 def derive_eab_credentials(master_secret: bytes, token: Token, key_id: str) -> EabCredentials:

@@ -243,7 +243,8 @@ class ApiApplication(QuartTrio):
         refuse_private_keys((request.path, query, unquote_plus(query)), "address")
         if request.has_scope_extension(NEEDS_TLS_EXTENSION) and not request.path.startswith(PATHS_WITHOUT_TLS):
             return redirect_to_https_or_refuse(request)
-        if request.has_scope_extension(OVER_CAPACITY_EXTENSION) and has_bearer_authorization():
+        is_over_capacity = request.has_scope_extension(OVER_CAPACITY_EXTENSION)
+        if is_over_capacity and has_bearer_authorization() and request.path != "/metrics":
             raise NodeBusy("this node has too many open connections: retry in a few seconds, or use another node")
         if self._services.settings.common.test_copy:
             refuse_changes_and_agents(request)

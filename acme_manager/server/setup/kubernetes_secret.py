@@ -66,11 +66,26 @@ def ensure_cluster_secret(client: httpx.Client, secret_name: str, config_map_nam
     return is_new
 
 
-def _generate_secret_data() -> dict[str, str]:
+def ensure_api_key_secret(client: httpx.Client, secret_name: str) -> None:
+    """Create a Secret with only an API key and its hash, unless the Secret exists. Raises Unavailable."""
+    if _read_object(client, f"secrets/{secret_name}") is None:
+        data = _encode_secret_data(_generate_api_key())
+        _write_object(client, "POST", "secrets", _build_object("Secret", secret_name, data))
+
+
+def _generate_api_key() -> dict[str, str]:
     api_key = secrets.token_urlsafe(_SECRET_BYTES)
-    values = {"api-key": api_key, "api-key-hash": hash_secret(api_key)}
+    return {"api-key": api_key, "api-key-hash": hash_secret(api_key)}
+
+
+def _generate_secret_data() -> dict[str, str]:
+    values = _generate_api_key()
     for key in ("ring-keys", "storage-secret", "tls-secret"):
         values[key] = b64encode(secrets.token_bytes(_SECRET_BYTES)).decode()
+    return _encode_secret_data(values)
+
+
+def _encode_secret_data(values: Mapping[str, str]) -> dict[str, str]:
     return {key: b64encode(value.encode()).decode() for key, value in values.items()}
 
 

@@ -187,6 +187,9 @@ monitoring:
   serviceMonitor:
     enabled: false
     interval: 30s
+    # A Secret with the keys api-key and api-key-hash. Prometheus sends this read-only API key to get all labels.
+    # If empty, a Job generates the Secret, except with existingSecret.
+    apiKeySecret: ""
     labels: {}
   prometheusRule:
     enabled: false

@@ -20,6 +20,7 @@ from acme_manager.common.observability.metrics import create_metrics_registry
 from acme_manager.common.util.clock import SystemClock
 from scripts.generators import metrics_reference
 from tests.integration.site import eventually, open_site
+from tests.support.node import AS_ADMINISTRATOR
 
 ROOT = Path(__file__).parents[3]
 
@@ -106,6 +107,7 @@ class Scrape:
 
     text: str
     openmetrics: str
+    redacted: str
     samples: dict[str, set[str]]
     families: dict[str, str]
 
@@ -125,7 +127,7 @@ async def _scrape_node(folder: Path) -> Scrape:
         (await client.post("/api/v1/certificate", json=request)).raise_for_status()
 
         async def scrape(accept: str) -> str:
-            answer = await client.get("/metrics", headers={"Accept": accept})
+            answer = await client.get("/metrics", headers={"Accept": accept, **AS_ADMINISTRATOR})
             assert answer.headers["Content-Encoding"] == "gzip"
             return answer.raise_for_status().text
 
@@ -135,11 +137,13 @@ async def _scrape_node(folder: Path) -> Scrape:
         await eventually(counted)
         text = await scrape("text/plain")
         openmetrics = await scrape("application/openmetrics-text; version=1.0.0")
+        async with site.node.anonymous() as stranger:
+            redacted = (await stranger.get("/metrics")).raise_for_status().text
     samples: dict[str, set[str]] = {}
     for family in parse_text(text):
         for sample in family.samples:
             samples.setdefault(sample.name, set()).update(sample.labels)
-    return Scrape(text, openmetrics, samples, dict(re.findall(r"^# TYPE (\S+) (\S+)$", text, re.MULTILINE)))
+    return Scrape(text, openmetrics, redacted, samples, dict(re.findall(r"^# TYPE (\S+) (\S+)$", text, re.MULTILINE)))
 
 
 @pytest.mark.parametrize("expected", [GUIDE_METRICS, GO_PROGRAM_METRICS], ids=["guide", "go"])
@@ -180,6 +184,17 @@ def test_promtool_warns_only_about_names_from_the_guide(scraped: Scrape) -> None
         command, input=scraped.text, check=False, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
     ).stdout
     assert set(filter(None, output.splitlines())) == PROMTOOL_WARNINGS
+
+
+def test_scrape_without_a_key_hides_only_private_labels(scraped: Scrape) -> None:
+    """A new label fails here until its author decides whether everybody may see its values."""
+    samples = [sample for family in parse_text(scraped.redacted) for sample in family.samples]
+    hidden = {label for sample in samples for label, value in sample.labels.items() if value.startswith("hidden-")}
+    assert hidden == {"domain", "owner", "serial"}
+    assert {f"acme_manager_{name}" for name in GUIDE_METRICS} & set(scraped.samples) <= {
+        sample.name for sample in samples
+    }
+    assert "www.example.test" not in scraped.redacted
 
 
 def test_text_and_openmetrics_formats_have_the_same_samples(scraped: Scrape) -> None:

@@ -59,7 +59,7 @@ class Operator:
             if alert_key in ALERTS_IN_READINESS_PROBE:
                 readiness = (await self.client.get("/ready")).json()["parts"].get(alert_key, "ok")
                 visible["ready"] = runbook.alert_advice in readiness
-                metrics = (await self.client.get("/metrics")).text
+                metrics = (await self.client.get("/metrics", headers=AS_ADMINISTRATOR)).text
                 visible["metric"] = f'acme_manager_dependency_error{{part="{alert_key}"}} 1.0' in metrics
             return visible
 
@@ -196,7 +196,7 @@ async def refuse_login_and_follow_the_advice(operator):
 
 async def check_runbook_url(client):
     """Follow the link that the Prometheus alert rules build from a node's metrics."""
-    metrics = (await client.get("/metrics")).text
+    metrics = (await client.get("/metrics", headers=AS_ADMINISTRATOR)).text
     url = re.search(r'^acme_manager_manual_info\{url="(.+)"\}', metrics, re.MULTILINE)
     await trio.to_thread.run_sync(website.build)
     page = await client.get(f"{url[1]}/operations/alert-runbooks.html")
@@ -229,7 +229,7 @@ async def test_logged_warnings_appear_in_every_interface_until_resolved(tmp_path
                 not title,
             )
             warned = (await client.get("/ui/cluster", headers={"Accept": "application/json"})).json()["warned"]
-            metrics = (await client.get("/metrics")).text
+            metrics = (await client.get("/metrics", headers=AS_ADMINISTRATOR)).text
             return "\n".join(
                 (*(item["detail"] for item in home["troubles"]), *(item["text"] for item in warned["node"]), metrics)
             )

@@ -73,5 +73,5 @@ async def test_orders_stay_within_the_limits_of_a_ca(tmp_path: Path) -> None:
         (admin_view,) = (await client.get("/api/v1/issuers", headers=AS_ADMINISTRATOR)).json()
         assert [pause["about"] for pause in admin_view["paused"]] == ["b.example.test", "example.test"]
         assert {None, "www.example.org", "www.example.test"} <= {budget.get("about") for budget in admin_view["budget"]}
-        metrics = (await client.get("/metrics")).text
+        metrics = (await client.get("/metrics", headers=AS_ADMINISTRATOR)).text
         assert 'acme_manager_issuer_budget_remaining{issuer="ca",limit="certificates_per_set"} 0.0' in metrics

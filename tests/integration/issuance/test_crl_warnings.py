@@ -14,6 +14,7 @@ from acme_manager.common.util.clock import SystemClock
 from tests.integration.site import case, eventually
 from tests.support.go_clock import set_clock
 from tests.support.mutual_tls import CLIENT_ISSUER, mutual_tls
+from tests.support.node import AS_ADMINISTRATOR
 
 pytestmark = pytest.mark.vault
 
@@ -55,7 +56,7 @@ async def test_forecast_names_the_time_from_which_nginx_refuses_clients(tmp_path
                 crl.next_update_utc,
                 CLIENT_ISSUER,
             )
-            metrics = (await site.api.get("/metrics")).text
+            metrics = (await site.api.get("/metrics", headers=AS_ADMINISTRATOR)).text
             assert f'issuer="{CLIENT_ISSUER}"}} {crl.next_update_utc.timestamp()}\n' in metrics
             status = await site.agent.run("status")
             assert (status.returncode, b"the CRL expired on" in status.stdout) == (INCOMPLETE, True)

@@ -12,6 +12,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat,
 
 from acme_manager.domain.certificates.keys import KeyType
 from tests.integration.site import Site, case, csr_for, eventually, leaf, names, nothing_left, open_site
+from tests.support.node import AS_ADMINISTRATOR
 from tests.support.program import LOOPBACK
 
 PASTED_KEYS = Path(__file__).parents[2] / "data" / "pasted-keys.json"
@@ -186,7 +187,10 @@ async def test_data_survives_restart_and_long_polls_do_not_delay_shutdown(tmp_pa
             events.append((await client.get("/api/v1/events", params=query, timeout=310)).json())
 
         async def waits() -> bool:
-            return "acme_manager_http_requests_in_flight 2.0" in (await client.get("/metrics")).text
+            return (
+                "acme_manager_http_requests_in_flight 2.0"
+                in (await client.get("/metrics", headers=AS_ADMINISTRATOR)).text
+            )
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(wait_for_change)

@@ -22,7 +22,7 @@ from acme_manager.server.cli.data.storage_flags import RestoreFlags
 from acme_manager.server.services.runtime.storage import open_storage
 from tests.integration.dev.processes import list_process_tree, until_gone
 from tests.integration.site import RECORDS, ZONES
-from tests.support.node import API_KEY, node_in
+from tests.support.node import API_KEY, AS_ADMINISTRATOR, node_in
 from tests.support.program import free_port, steady_port
 from tests.support.servers.bind import bind
 from tests.support.servers.pebble import pebble
@@ -60,7 +60,7 @@ async def test_a_node_needs_no_vault(tmp_path: Path) -> None:
             async with running.client() as client:
                 request = {"issuer": "pebble", "domain": "www.example.test"}
                 issued = (await client.post("/api/v1/certificate", json=request)).raise_for_status().json()
-                metrics = (await client.get("/metrics")).text
+                metrics = (await client.get("/metrics", headers=AS_ADMINISTRATOR)).text
             processes = list_process_tree(running.program.pid)
             for secret in (SECRET, config.vault.secret_id.encode()):
                 assert not [pid for pid in processes if secret in read_cmdline_and_environ(pid)]

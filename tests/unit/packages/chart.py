@@ -42,7 +42,7 @@ def load_mounted_config(objects, folder):
     (folder / "secrets").mkdir()
     for source in get_pod(objects)["volumes"][0]["projected"]["sources"]:
         for item in source.get("secret", {}).get("items", []):
-            digest = hashlib.sha256(item["key"].encode())
+            digest = hashlib.sha256(item["path"].encode())
             value = digest.hexdigest() if item["key"] == "api-key-hash" else b64encode(digest.digest()).decode()
             (folder / item["path"]).write_text(value)
     for name, text in objects["ConfigMap", "pki-acme-manager-config"]["data"].items():

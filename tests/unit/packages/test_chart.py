@@ -284,6 +284,38 @@ def test_monitoring_objects_contain_the_shipped_rules_and_dashboard() -> None:
     assert endpoint["tlsConfig"]["serverName"] in parse_server_flags(get_pod(objects)).self_signed_names.split(",")
 
 
+@pytest.mark.parametrize(
+    ("values", "secret", "is_generated"),
+    [
+        ((), "pki-acme-manager-metrics", True),
+        (("--set=monitoring.serviceMonitor.apiKeySecret=own",), "own", False),
+        (("--set=monitoring.serviceMonitor.apiKeySecret=own,existingSecret=main",), "own", False),
+        (("--set=existingSecret=main",), None, False),
+    ],
+)
+def test_service_monitor_sends_a_read_only_key_that_the_nodes_accept(values, secret, is_generated) -> None:
+    own_key = {"hash": "a" * 64, "purpose": "Anna"}
+    settings = {"monitoring": {"serviceMonitor": {"enabled": True}}, "config": {"common": {"api_keys": [own_key]}}}
+    objects = render(json.dumps(settings), *values)
+    (endpoint,) = objects["ServiceMonitor", "pki-acme-manager"]["spec"]["endpoints"]
+    config = yaml.safe_load(objects["ConfigMap", "pki-acme-manager-config"]["data"]["config.yml"])
+    if secret is None:
+        assert ("authorization" in endpoint, config["common"]["api_keys"]) == (False, [own_key])
+        return
+    assert endpoint["authorization"]["credentials"] == {"name": secret, "key": "api-key"}
+    sources = get_pod(objects)["volumes"][0]["projected"]["sources"]
+    (item,) = next(source["secret"]["items"] for source in sources if source.get("secret", {}).get("name") == secret)
+    metrics_key = {
+        "hash": {"from_file": f"/etc/acme-manager/{item['path']}"},
+        "purpose": "Prometheus",
+        "read_only": True,
+    }
+    assert (item["key"], config["common"]["api_keys"]) == ("api-key-hash", [own_key, metrics_key])
+    assert (f"--metrics-secret={secret}" in json.dumps(list(objects.values()))) is is_generated
+    if is_generated:
+        assert secret in objects["Role", "pki-acme-manager-setup"]["rules"][1]["resourceNames"]
+
+
 @pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("values", "error"),

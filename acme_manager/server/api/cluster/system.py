@@ -14,16 +14,13 @@ from acme_manager.common.errors import InvalidRequest, StillStarting
 from acme_manager.common.util.gzip_parts import compress_with_gzip
 from acme_manager.domain.alerts.visibility import Reader
 from acme_manager.server.http_server.openapi import Text, describe_route
+from acme_manager.server.http_server.requests.auth import authenticate_metrics_reader
 from acme_manager.server.http_server.requests.query import parse_query
 from acme_manager.server.http_server.requests.request import current_request, current_services
 from acme_manager.server.http_server.responses.json import build_chunked_response, json_response
 from acme_manager.server.http_server.responses.problem_kinds import ALL_PROBLEM_KINDS
 from acme_manager.server.services.monitoring.alerts.health.forecasts import build_forecast
-from acme_manager.server.services.monitoring.catalogue.certificate_metrics import (
-    MetricFamily,
-    Series,
-    build_health_series,
-)
+from acme_manager.server.services.monitoring.catalogue.certificate_metrics import Health
 from acme_manager.server.services.node_checks.rollout import is_rollout_exempt_from_isolation
 from acme_manager.server.services.runtime.readiness import HealthResults
 
@@ -122,9 +119,12 @@ async def answer_http01_challenge(token: str) -> Response:
 
 
 @routes.get("/metrics", endpoint="metrics")
-@describe_route({200: Text}, query=MetricsQuery, security=(), problems=(400,))
+@describe_route({200: Text}, query=MetricsQuery, security=(), problems=(400, 401, 429, 503))
 async def show_metrics() -> Response:
     """Return Prometheus metrics.
+
+    Needs no credential, but then has opaque IDs instead of private names, and no tokens or custom labels. To get
+    everything, send a read-only admin API key in `X-API-Key`, or as `Authorization: Bearer KEY`.
 
     The `Accept` header selects the format. With `certificates=due`, only certificates whose renewal is due or failing
     get their own time series. Totals by issuer and owner always cover all certificates. With `tokens=due`, only tokens
@@ -132,16 +132,16 @@ async def show_metrics() -> Response:
     """
     headers = current_request().headers
     query = parse_query(MetricsQuery)
+    views = current_services().monitoring.catalogue.metrics
+    view = views.complete if await authenticate_metrics_reader() else await views.get_redacted()
     encoder, content_type = exposition.choose_encoder(headers.get("Accept", ""))
-    openmetrics = content_type.startswith("application/openmetrics-text")
-    eof_marker = b"# EOF\n" if openmetrics else b""
-    certificates = await current_services().monitoring.catalogue.certificate_metrics.render_metrics(
-        openmetrics=openmetrics,
+    parts = await view.render(
+        encoder,
+        openmetrics=content_type.startswith("application/openmetrics-text"),
         due_only=query.certificates == "due",
         due_tokens_only=query.tokens == "due",
-        health_series=await _collect_health_series(),
+        health=await _collect_health(),
     )
-    parts = (encoder(current_services().registry).removesuffix(eof_marker), *certificates, eof_marker)
     if "gzip" not in headers.get("Accept-Encoding", ""):
         return build_chunked_response(parts, {}, content_type)
     # With many certificates, the response has megabytes and compresses to a fiftieth.
@@ -149,19 +149,18 @@ async def show_metrics() -> Response:
     return Response(compressed, content_type=content_type, headers={"Content-Encoding": "gzip"})
 
 
-async def _collect_health_series() -> list[tuple[MetricFamily, Series]]:
-    collector = current_services().monitoring.alerts.collector
+async def _collect_health() -> Health | None:
+    monitoring = current_services().monitoring
+    collector = monitoring.alerts.collector
     try:
-        if (
-            current_services().monitoring.catalogue.certificates.is_rebuilding()
-        ):  # waiting could time out the whole scrape
-            return []
+        if monitoring.catalogue.certificates.is_rebuilding():  # waiting could time out the whole scrape
+            return None
         health = await collector.report_health(Reader())
         if not health.is_complete:
-            return []
-        return build_health_series(health.totals, await build_forecast(collector, health))
+            return None
+        return health.totals, await build_forecast(collector, health)
     except StillStarting:  # zeros would claim that all is well
-        return []
+        return None
 
 
 @routes.get("/problems", endpoint="problems")

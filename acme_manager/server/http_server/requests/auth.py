@@ -262,6 +262,37 @@ def require_api_key(*, is_dry_run: bool = False) -> ApiKey:
     return api_key
 
 
+async def authenticate_metrics_reader() -> bool:
+    """Return True if the request has an API key, and False if it has no credential. Raises for a wrong credential.
+
+    Most scrapers can't send `X-API-Key`, so the key may be the bearer value. `Basic` is the password of a proxy.
+    """
+    request = current_request()
+    if "X-API-Key" in request.headers:
+        require_api_key()
+        return True
+    scheme, _, sent_key = request.headers.get("Authorization", "").partition(" ")
+    if scheme.lower() in {"", "basic"}:
+        return False
+    if scheme.lower() != "bearer" or _is_bearer_token(sent_key):
+        raise NotAuthenticated(
+            "/metrics accepts no API token: send a read-only admin API key as 'Authorization: Bearer KEY', or send no "
+            "credential to get the metrics without private names"
+        )
+    await current_services().access.freshness.confirm_user(parse_user_id(decode_utf8_header(sent_key)), strict=False)
+    request.purpose = authenticate_api_key(sent_key).purpose
+    request.actor = API_KEY_ACTOR
+    return True
+
+
+def _is_bearer_token(text: str) -> bool:
+    try:
+        token_id, _ = decode_bearer_token(text)
+    except NotAuthenticated:
+        return False
+    return bool(_TOKEN_ID.fullmatch(token_id))
+
+
 def describe_admin_route(
     responses: Mapping[int, Any], **describe_options: Any
 ) -> Callable[[RouteHandler], RouteHandler]:

@@ -25,6 +25,7 @@ _KIND_BY_HOST = {urlsplit(ca.ca_dir_url).netloc: CaKind.PUBLIC for ca in KNOWN_C
     "acme-staging-v02.api.letsencrypt.org": CaKind.STAGING,
     "dv.acme-v02.test-api.pki.goog": CaKind.STAGING,
 }
+_OTHER_PUBLIC_HOSTS = frozenset({"acme.sectigo.com"})  # their IDs have a hash, because each product has a directory
 
 
 def identify_ca(config: IssuerConfig) -> IssuingCa:
@@ -54,6 +55,11 @@ def parse_ca_id(ca_id: str, issuer: str) -> IssuingCa:
 def get_acme_host(ca: IssuingCa) -> str:
     """Return the host of a CA's ACME server, as `extract_acme_host` does; empty for a PKI engine."""
     return "" if ca.id.startswith(_ENGINE_PREFIX) else ca.id.partition("#")[0]
+
+
+def is_known_public_ca(ca: IssuingCa) -> bool:
+    """Return True for a CA that is known to publish its certificates in Certificate Transparency logs."""
+    return ca.kind in {CaKind.PUBLIC, CaKind.STAGING} or get_acme_host(ca) in _OTHER_PUBLIC_HOSTS
 
 
 def is_leftover_from_staging(certificate: Certificate, find_ca: Callable[[str], IssuingCa | None]) -> bool:

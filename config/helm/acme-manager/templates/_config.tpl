@@ -6,6 +6,10 @@
 {{- $entries := append ($config.common.plugins | default list) (merge $entry (omit $plugin "script")) -}}
 {{- $_ := set $config.common "plugins" $entries -}}
 {{- end -}}
+{{- if include "acme-manager.metricsSecretName" . -}}
+{{- $key := dict "hash" (dict "from_file" "/etc/acme-manager/secrets/metrics-key-hash") "purpose" "Prometheus" "read_only" true -}}
+{{- $_ := set $config.common "api_keys" (append ($config.common.api_keys | default list) $key) -}}
+{{- end -}}
 {{- toYaml $config -}}
 {{- end }}
 

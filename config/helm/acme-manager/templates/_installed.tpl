@@ -25,6 +25,9 @@ in a parent chart. A pre-upgrade hook would wait for these objects forever.
 */}}
 {{- define "acme-manager.pendingObjects" -}}
 {{- $secrets := list (dict "name" .Values.existingSecret) (dict "name" .Values.storage.vault.appRoleSecret) -}}
+{{- if .Values.monitoring.serviceMonitor.enabled -}}
+  {{- $secrets = append $secrets (dict "name" .Values.monitoring.serviceMonitor.apiKeySecret) -}}
+{{- end -}}
 {{- $configMaps := list -}}
 {{- range .Values.mountedSecrets -}}
   {{- $secrets = append $secrets (dict "name" .) -}}

@@ -85,3 +85,18 @@ namespace: {{ $root.Release.Namespace | quote }}
 labels:
   {{- toYaml $labels | nindent 2 }}
 {{- end }}
+
+{{/* The Secret with the ServiceMonitor's read-only API key, if the setup Job generates that Secret. Otherwise empty. */}}
+{{- define "acme-manager.generatedMetricsSecretName" -}}
+{{- $monitor := .Values.monitoring.serviceMonitor -}}
+{{- if and $monitor.enabled (not $monitor.apiKeySecret) (not .Values.existingSecret) -}}
+{{- printf "%s-metrics" (include "acme-manager.fullname" .) -}}
+{{- end -}}
+{{- end }}
+
+{{/* The Secret with the ServiceMonitor's read-only API key. Empty if there is none. */}}
+{{- define "acme-manager.metricsSecretName" -}}
+{{- if .Values.monitoring.serviceMonitor.enabled -}}
+{{- .Values.monitoring.serviceMonitor.apiKeySecret | default (include "acme-manager.generatedMetricsSecretName" .) -}}
+{{- end -}}
+{{- end }}

@@ -147,6 +147,14 @@ Pods get only the hash of the API key. Mode 288 is 0440, and mode 360 is 0550, w
             - {key: role-id, path: secrets/vault-role-id, mode: 288}
             - {key: secret-id, path: secrets/vault-secret-id, mode: 288}
       {{- end }}
+      {{- with include "acme-manager.metricsSecretName" . }}
+      {{- /* Optional, because the trial pod starts before the setup Job. */}}
+      - secret:
+          name: {{ . }}
+          optional: true
+          items:
+            - {key: api-key-hash, path: secrets/metrics-key-hash, mode: 288}
+      {{- end }}
 - {name: tmp, emptyDir: {}}
 {{- range $index, $name := .Values.mountedSecrets }}
 - {name: secret-{{ $index }}, secret: {secretName: {{ quote $name }}, defaultMode: 288}}

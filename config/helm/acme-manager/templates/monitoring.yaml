@@ -13,6 +13,10 @@ spec:
     - port: https
       scheme: https
       interval: {{ $monitoring.serviceMonitor.interval }}
+      {{- with include "acme-manager.metricsSecretName" . }}
+      authorization:
+        credentials: {name: {{ . }}, key: api-key}
+      {{- end }}
       tlsConfig:
         serverName: {{ include "acme-manager.serviceHost" . }}
         ca:

@@ -12,6 +12,7 @@ annotations:
 {{- if not .Values.existingSecret }}
 {{- $name := include "acme-manager.fullname" . }}
 {{- $secret := include "acme-manager.secretName" . }}
+{{- $metricsSecret := include "acme-manager.generatedMetricsSecretName" . }}
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -25,7 +26,7 @@ metadata:
 rules:
   # The Job can't change an existing Secret. Kubernetes can't restrict "create" to a name.
   - {apiGroups: [""], resources: [secrets, configmaps], verbs: [create]}
-  - {apiGroups: [""], resources: [secrets], resourceNames: [{{ $secret }}], verbs: [get]}
+  - {apiGroups: [""], resources: [secrets], resourceNames: [{{ $secret }}{{ with $metricsSecret }}, {{ . }}{{ end }}], verbs: [get]}
   - {apiGroups: [""], resources: [configmaps], resourceNames: [{{ $name }}-ca], verbs: [get, update]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
@@ -55,5 +56,5 @@ spec:
       containers:
         - name: setup
           {{- include "acme-manager.hookContainerSettings" . | nindent 10 }}
-          args: [kubernetes-secret, {{ $secret }}, {{ $name }}-ca]
+          args: [kubernetes-secret, {{ $secret }}, {{ $name }}-ca{{ with $metricsSecret }}, --metrics-secret={{ . }}{{ end }}]
 {{- end }}

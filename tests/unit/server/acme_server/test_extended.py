@@ -20,7 +20,9 @@ SHOP = "shop.example.com"
 async def client_late_metric(server: AcmeTestServer) -> dict[str, str]:
     """Return the value of the `client_late` metric of each certificate, keyed by its names."""
     text = b"".join(
-        await server.harness.services.monitoring.catalogue.certificate_metrics.render_metrics(openmetrics=False)
+        await server.harness.services.monitoring.catalogue.metrics.complete.certificates.render_metrics(
+            openmetrics=False
+        )
     ).decode()
     lines = [line for line in text.splitlines() if line.startswith("acme_manager_certificate_client_late{")]
     names = {

@@ -135,7 +135,9 @@ async def test_a_client_that_is_late_is_reported() -> None:
 async def client_late_metric(server: AcmeTestServer) -> list[int]:
     """Return the value of the `client_late` metric for each certificate of an ACME client."""
     text = b"".join(
-        await server.harness.services.monitoring.catalogue.certificate_metrics.render_metrics(openmetrics=False)
+        await server.harness.services.monitoring.catalogue.metrics.complete.certificates.render_metrics(
+            openmetrics=False
+        )
     ).decode()
     lines = [line for line in text.splitlines() if line.startswith("acme_manager_certificate_client_late{")]
     return [int(line.rpartition(" ")[2]) for line in lines]

@@ -14,7 +14,7 @@ from acme_manager.common.config.embedded import StorageSecret
 from acme_manager.common.errors import Conflict, Unavailable
 from acme_manager.domain.cluster.server_identity import ServerIdentity
 from acme_manager.server.cli.installation import kubernetes_secret
-from acme_manager.server.setup.kubernetes_secret import ensure_cluster_secret
+from acme_manager.server.setup.kubernetes_secret import ensure_api_key_secret, ensure_cluster_secret
 
 SECRET = "/secrets/am-secrets"
 CONFIG_MAP = "/configmaps/am-ca"
@@ -35,7 +35,9 @@ def ensure(objects: dict, *, forbidden: bool = False) -> bool:
         return httpx.Response(201, json=content)
 
     with httpx.Client(base_url="https://api.test", transport=httpx.MockTransport(respond)) as client:
-        return ensure_cluster_secret(client, "am-secrets", "am-ca")
+        is_new = ensure_cluster_secret(client, "am-secrets", "am-ca")
+        ensure_api_key_secret(client, "am-metrics")
+        return is_new
 
 
 def test_secrets_are_generated_once() -> None:
@@ -46,6 +48,12 @@ def test_secrets_are_generated_once() -> None:
     assert values["api-key-hash"].decode() == hashlib.sha256(values["api-key"]).hexdigest()
     assert len(StorageSecret.read(values["storage-secret"]).value) == 32
     assert objects[CONFIG_MAP]["data"]["pin"] == ServerIdentity(b64decode(values["tls-secret"])).pin
+    metrics = {key: b64decode(value) for key, value in objects["/secrets/am-metrics"]["data"].items()}
+    assert (
+        metrics["api-key-hash"].decode()
+        == hashlib.sha256(metrics["api-key"]).hexdigest()
+        != values["api-key-hash"].decode()
+    )
     first_objects = deepcopy(objects)
     assert not ensure(objects)
     assert objects == first_objects

@@ -11,7 +11,6 @@ counter (https://prometheus.io/docs/instrumenting/exposition_formats/).
 from __future__ import annotations
 
 import math
-import re
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
@@ -23,7 +22,6 @@ import msgspec
 import trio
 
 from acme_manager.common.observability.sample_blocks import SampleBlocks
-from acme_manager.common.portable.labels import split_labels
 from acme_manager.common.ports.clock import Clock
 from acme_manager.common.ports.cluster import Cluster
 from acme_manager.common.util.concurrency import CooperativeIterator
@@ -55,10 +53,12 @@ from acme_manager.server.services.hosts.reports.deployment_totals import HostDep
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.server.services.hosts.status.crl_samples import HostCrlSamples
 from acme_manager.server.services.hosts.status.crls import HostCrl
+from acme_manager.server.services.monitoring.catalogue.metric_labels import LabelFormatter
 from acme_manager.server.services.renewal.plans import RenewalPlanner
 from acme_manager.server.services.state.state import ClusterState
 
 Series = Iterable[tuple[str, float | str]]  # (text of the labels, value)
+Health = tuple[HealthTotals, OutageForecast]
 Counts = Mapping[tuple[str, ...], Mapping[str, int] | CertificateEventCounts]  # of events, by labels
 TokenSample = tuple[bytes, float]  # the start of the line, and the Unix time of expiry
 
@@ -66,15 +66,6 @@ _SAMPLES_PER_CHECKPOINT = 500  # samples rendered before other tasks may run: ab
 _ROW_BUILD_COST_SAMPLES = 20  # samples that could be rendered in the time it takes to make a row
 _MAX_EXACT_TOKEN_SAMPLES = 1000
 _MAX_TOKEN_SAMPLE_AGE_SECONDS = 600.0  # with more tokens than that; less than 0.01 of the metric's unit, a day
-
-
-_LABEL_NAME_PATTERN = re.compile(r"[a-zA-Z_][a-zA-Z0-9_]*")
-_RESERVED_LABEL_NAMES = frozenset({"job", "instance", "le", "quantile"})  # have a special meaning in Prometheus
-_ESCAPES = str.maketrans(
-    {"\\": r"\\", '"': r"\"", "\n": r"\n"} | {chr(n): "\ufffd" for n in (*range(10), *range(11, 32))}
-)
-_MAX_LABEL_VALUE_CHARACTERS = 256
-_MAX_USER_LABELS = 32  # per certificate
 
 
 class MetricFamily(msgspec.Struct, frozen=True):
@@ -89,31 +80,6 @@ class MetricFamily(msgspec.Struct, frozen=True):
         type = "untyped" if self.type == "unknown" and not openmetrics else self.type
         name = self.name.removesuffix("_total") if self.type == "counter" and openmetrics else self.name
         return f"# HELP {name} {self.help}\n# TYPE {name} {type}\n"
-
-
-def format_prometheus_labels(labels: Mapping[str, str]) -> str:
-    """Return the text between the braces of a sample: names unchanged, values escaped and truncated."""
-    return ",".join(
-        f'{name}="{value[:_MAX_LABEL_VALUE_CHARACTERS].translate(_ESCAPES)}"' for name, value in labels.items()
-    )
-
-
-def merge_user_labels(builtin_labels: Mapping[str, str], user_labels: str) -> dict[str, str]:
-    """Return the built-in labels plus those in a certificate's `labels` text.
-
-    Names that are built in or reserved by Prometheus get the prefix `label_`, so that they neither hide nor break
-    anything. Invalid names, which records of other programs may have, are left out.
-    """
-    usable = {name: value for name, value in split_labels(user_labels).items() if _LABEL_NAME_PATTERN.fullmatch(name)}
-    free = {name: value for name, value in usable.items() if not _is_reserved_label_name(name, builtin_labels)}
-    prefixed = {
-        f"label_{name}": value for name, value in usable.items() if _is_reserved_label_name(name, builtin_labels)
-    }
-    return {**builtin_labels, **dict(list((prefixed | free).items())[:_MAX_USER_LABELS])}
-
-
-def _is_reserved_label_name(name: str, builtin_labels: Mapping[str, str]) -> bool:
-    return name in builtin_labels or name in _RESERVED_LABEL_NAMES or name.startswith("__")
 
 
 def _define_gauge(name: str, help: str) -> MetricFamily:
@@ -186,11 +152,13 @@ OUTAGE = _define_gauge(
 
 
 class _CertificateMetricsRow(msgspec.Struct, gc=False):
-    """The cached parts of a certificate's samples, derived from the first three fields. Times are Unix seconds."""
+    """The cached parts of a certificate's samples, derived from the first five fields. Times are Unix seconds."""
 
     certificate: Certificate
     renewal: RenewalState
     policy: RenewalPolicy
+    is_public: bool
+    formatter: LabelFormatter
     labels: Labels
     renewals: int
     expires: float | None
@@ -219,9 +187,10 @@ class _CertificateMetricsRow(msgspec.Struct, gc=False):
                 "encryption": certificate.encryption,
                 "serial": certificate.serial,
             }
-            self.identity_labels = _format_identity_labels(self.labels)
-            self.detail_labels = format_prometheus_labels(
-                merge_user_labels(_name_label_values(self.labels) | details, certificate.labels)
+            identity = _name_label_values(self.labels)
+            self.identity_labels = self.formatter.format(identity, is_public=self.is_public)
+            self.detail_labels = self.formatter.format(
+                identity | details, is_public=self.is_public, user_labels=certificate.labels
             )
         return self
 
@@ -236,7 +205,10 @@ class _IssuerOwnerTotal(msgspec.Struct):
 
 
 class CertificateMetrics:
-    """Renders certificate and token metrics in small steps: 10,000 certificates have 100,000 samples."""
+    """Renders certificate and token metrics in small steps: 10,000 certificates have 100,000 samples.
+
+    Every label that is not a constant passes through `formatter`, which knows what the caller may see.
+    """
 
     def __init__(
         self,
@@ -246,7 +218,9 @@ class CertificateMetrics:
         plans: RenewalPlanner,
         reports: HostReportRegistry,
         clock: Clock,
+        formatter: LabelFormatter,
     ) -> None:
+        self._formatter = formatter
         self._cluster = cluster
         self._leader: str | None = None  # the last known leader
         self._state = state
@@ -255,14 +229,16 @@ class CertificateMetrics:
         self._clock = clock
         self._reports = reports
         self._rows: dict[str, _CertificateMetricsRow] = {}
+        self._deleted_public_labels = set[Labels]()  # of certificates whose counts keep their series for a while
         self._crl_samples = {
-            CRL_EXPIRY: HostCrlSamples(reports, state.tokens, clock, _format_crl_expiry_sample),
-            CRL_WARNING: HostCrlSamples(reports, state.tokens, clock, _format_crl_warning_sample),
+            CRL_EXPIRY: HostCrlSamples(reports, state.tokens, clock, partial(_format_crl_expiry_sample, formatter)),
+            CRL_WARNING: HostCrlSamples(reports, state.tokens, clock, partial(_format_crl_warning_sample, formatter)),
         }
         self._token_samples = SampleBlocks[TokenSample]()
-        for token_id in state.tokens.keys():  # noqa: SIM118 not a mapping
-            self._on_token_changed(token_id)
-        state.tokens.add_listener(self._on_token_changed)
+        if formatter.shows_tokens:
+            for token_id in state.tokens.keys():  # noqa: SIM118 not a mapping
+                self._on_token_changed(token_id)
+            state.tokens.add_listener(self._on_token_changed)
 
     async def render_metrics(
         self,
@@ -270,7 +246,7 @@ class CertificateMetrics:
         openmetrics: bool,
         due_only: bool = False,
         due_tokens_only: bool = False,
-        health_series: Iterable[tuple[MetricFamily, Series]] = (),
+        health: Health | None = None,
     ) -> list[bytes]:
         """Return the text of all metric families in chunks, in either format, without OpenMetrics' last line.
 
@@ -282,7 +258,7 @@ class CertificateMetrics:
         unix_now = self._clock.now().timestamp()
         totals: Sequence[_CertificateMetricsRow | _IssuerOwnerTotal]
         if due_only:
-            totals, counts = await _sum_by_issuer_and_owner(rows, self._counters.all_counts())
+            totals, counts = await _sum_by_issuer_and_owner(rows, self._counters.all_counts(), self._formatter)
             rows = await _select_and_label_rows(rows, unix_now)
         else:
             rows = await _select_and_label_rows(rows, None)
@@ -297,14 +273,15 @@ class CertificateMetrics:
             _collect_certificate_series(rows, unix_now),
             [self._collect_disclosed_key_series()],
         )
-        deleted_labels = await _find_labels_of_deleted_certificates(totals, counts)
+        deleted_labels = await self._find_labels_of_deleted_certificates(totals, counts)
         others = chain(
             _collect_event_series(totals, deleted_labels, counts, rows),
             await self._collect_host_series(due_only=due_only),
             self._collect_node_series(unix_now),
+            self._collect_health_series(*health) if health else (),
         )
         parts: list[bytes] = []
-        for family, series in chain(certificates, others, health_series):
+        for family, series in chain(certificates, others):
             parts.append(family.format_header(openmetrics=openmetrics).encode())
             lines = (f"{family.name}{labels and f'{{{labels}}}'} {value}\n" for labels, value in series)
             while batch := "".join(islice(lines, _SAMPLES_PER_CHECKPOINT)):
@@ -326,16 +303,35 @@ class CertificateMetrics:
             key = certificate.key
             row = self._rows.get(key)
             renewal = self._state.renewals.get(key) or EMPTY_RENEWAL_STATE
-            if row is None or not row.is_built_from(certificate, renewal, policy):
-                row = _build_metrics_row(certificate, renewal, policy, now)
+            is_current = row is not None and row.is_built_from(certificate, renewal, policy)
+            if row is not None and not certificate.ca:  # the CA then follows from the issuer's settings
+                is_current = is_current and row.is_public == self._formatter.is_public(certificate)
+            if row is None or not is_current:
+                row = _build_metrics_row(certificate, renewal, policy, now, self._formatter)
                 effort = effort + _ROW_BUILD_COST_SAMPLES
             rows[key] = row
             effort += 1
             if effort >= _SAMPLES_PER_CHECKPOINT:
                 await trio.lowlevel.checkpoint()
                 effort = 0
+        deleted_rows = (self._rows[key] for key in self._rows.keys() - rows.keys())
+        self._deleted_public_labels.update(row.labels for row in deleted_rows if row.is_public)
         self._rows = rows
         return list(rows.values())
+
+    async def _find_labels_of_deleted_certificates(
+        self, totals: Sequence[_CertificateMetricsRow | _IssuerOwnerTotal], counts: Counts
+    ) -> Mapping[str, tuple[str, ...]]:
+        """Return the labels that only event counts have, by their text. Counts outlive their certificates briefly."""
+        remaining = dict.fromkeys(counts)
+        async for total in CooperativeIterator(totals):
+            remaining.pop(total.labels, None)
+        if self._deleted_public_labels:
+            self._deleted_public_labels.intersection_update(count.labels for count in self._counters.all_counts())
+        return {
+            self._formatter.format(_name_label_values(labels), is_public=labels in self._deleted_public_labels): labels
+            for labels in remaining
+        }
 
     def _collect_disclosed_key_series(self) -> tuple[MetricFamily, Series]:
         disclosures = [(self._rows.get(key), disclosure) for key, disclosure in self._state.disclosures.items()]
@@ -348,7 +344,7 @@ class CertificateMetrics:
     async def _collect_host_series(self, *, due_only: bool) -> list[tuple[MetricFamily, Series]]:
         """Return the series from agent reports, for certificates that a host reports. `due_only` omits zeros."""
         hosts = [
-            (format_prometheus_labels({"owner": owner}), count)
+            (self._formatter.format({"owner": owner}), count)
             for owner, count in self._reports.online_host_counts().items()
         ]
         reported_keys = self._reports.reported_certificate_keys()
@@ -369,9 +365,20 @@ class CertificateMetrics:
         yield NODE_TIME, [("", unix_now)]
         yield LOADED, [("", int(self._state.loaded.is_set()))]
 
+    def _collect_health_series(
+        self, totals: HealthTotals, forecast: OutageForecast
+    ) -> list[tuple[MetricFamily, Series]]:
+        counts = [
+            (self._formatter.format({"kind": kind, "level": level}), count)
+            for kind, by_level in totals.by_kind.items()
+            for level, count in by_level.items()
+        ]
+        return [(HEALTH, counts), (OUTAGE, [("", forecast.first.at if forecast.first else "+Inf")])]
+
     def _on_token_changed(self, token_id: str) -> None:
         token = self._state.tokens.get(token_id)
-        self._token_samples.put(token_id, None if token is None else _build_token_sample(token_id, token))
+        sample = None if token is None else _build_token_sample(token_id, token, self._formatter)
+        self._token_samples.put(token_id, sample)
 
     async def _render_token_samples(self, now: datetime, *, due_only: bool) -> list[bytes]:
         """Return the lines of the tokens' expiry in chunks. Large fleets reuse the text, as each host has a token."""
@@ -386,22 +393,12 @@ class CertificateMetrics:
         return self._token_samples.render(format_samples, now.timestamp() / _MAX_TOKEN_SAMPLE_AGE_SECONDS)
 
 
-def build_health_series(totals: HealthTotals, forecast: OutageForecast) -> list[tuple[MetricFamily, Series]]:
-    """Return the series of the health totals and the first outage, for `render_metrics`."""
-    counts = [
-        (format_prometheus_labels({"kind": kind, "level": level}), count)
-        for kind, by_level in totals.by_kind.items()
-        for level, count in by_level.items()
-    ]
-    return [(HEALTH, counts), (OUTAGE, [("", forecast.first.at if forecast.first else "+Inf")])]
-
-
-def _build_token_sample(token_id: str, token: Token) -> TokenSample | None:
+def _build_token_sample(token_id: str, token: Token, formatter: LabelFormatter) -> TokenSample | None:
     expires_at = math.inf if token.expires == NEVER_EXPIRES else _parse_unix_seconds(token.expires)
     if expires_at is None:
         return None
     labels = {"id": token_id, "username": token.username, "scope": ",".join(token.scope), "expires": token.expires}
-    start = f"{TOKEN_EXPIRY.name}{{{format_prometheus_labels(labels)}}} "
+    start = f"{TOKEN_EXPIRY.name}{{{formatter.format(labels)}}} "
     return start.encode(errors="replace"), expires_at
 
 
@@ -413,13 +410,13 @@ def _format_token_samples(unix_now: float, samples: Iterable[TokenSample]) -> by
     return b"".join(lines)
 
 
-def _format_crl_expiry_sample(host_labels: Mapping[str, str], crl: HostCrl) -> str:
-    labels = format_prometheus_labels({**host_labels, "issuer": crl.issuer})
+def _format_crl_expiry_sample(formatter: LabelFormatter, host_labels: Mapping[str, str], crl: HostCrl) -> str:
+    labels = formatter.format({**host_labels, "issuer": crl.issuer})
     return f"{CRL_EXPIRY.name}{{{labels}}} {crl.expires_at.timestamp()}\n"
 
 
-def _format_crl_warning_sample(host_labels: Mapping[str, str], crl: HostCrl) -> str:
-    labels = format_prometheus_labels({**host_labels, "issuer": crl.issuer})
+def _format_crl_warning_sample(formatter: LabelFormatter, host_labels: Mapping[str, str], crl: HostCrl) -> str:
+    labels = formatter.format({**host_labels, "issuer": crl.issuer})
     return f"{CRL_WARNING.name}{{{labels}}} {crl.warning_at.timestamp()}\n"
 
 
@@ -436,7 +433,7 @@ async def _select_and_label_rows(
 
 
 async def _sum_by_issuer_and_owner(
-    rows: Sequence[_CertificateMetricsRow], counts: Collection[CertificateEventCounts]
+    rows: Sequence[_CertificateMetricsRow], counts: Collection[CertificateEventCounts], formatter: LabelFormatter
 ) -> tuple[list[_IssuerOwnerTotal], Counts]:
     """Return the totals of the rows and the sums of the event counts, both by issuer and owner."""
     totals = dict[tuple[str, ...], _IssuerOwnerTotal]()
@@ -444,7 +441,7 @@ async def _sum_by_issuer_and_owner(
     async for row in CooperativeIterator(rows):
         labels = row.labels[:2]
         total = totals.get(labels) or totals.setdefault(
-            labels, _IssuerOwnerTotal(_format_identity_labels(labels), labels)
+            labels, _IssuerOwnerTotal(formatter.format(_name_label_values(labels)), labels)
         )
         total.certificate_count += 1
         total.renewals += row.renewals
@@ -459,16 +456,6 @@ def _collect_total_series(
     yield TOTAL, ((total.identity_labels, leader_factor * total.certificate_count) for total in totals)
     yield MANAGED, ((total.identity_labels, total.certificate_count) for total in totals)
     yield RENEWALS, ((total.identity_labels, total.renewals) for total in totals)
-
-
-async def _find_labels_of_deleted_certificates(
-    totals: Sequence[_CertificateMetricsRow | _IssuerOwnerTotal], counts: Counts
-) -> Mapping[str, tuple[str, ...]]:
-    """Return the labels that only event counts have, by their text. Counts outlive their certificates briefly."""
-    remaining = dict.fromkeys(counts)
-    async for total in CooperativeIterator(totals):
-        remaining.pop(total.labels, None)
-    return {_format_identity_labels(labels): labels for labels in remaining}
 
 
 def _collect_event_series(
@@ -507,13 +494,13 @@ def _collect_certificate_series(
     failing = [row for row in rows if row.failures]
     yield (
         FAILURES,
-        ((f"{row.identity_labels},{format_prometheus_labels({'cause': row.cause})}", row.failures) for row in failing),
+        ((f"{row.identity_labels},{row.formatter.format({'cause': row.cause})}", row.failures) for row in failing),
     )
     yield (
         CLIENT_LATE,
         (
             (
-                f"{row.identity_labels},{format_prometheus_labels({'client': row.certificate.acme_client})}",
+                f"{row.identity_labels},{row.formatter.format({'client': row.certificate.acme_client})}",
                 int(unix_now >= row.overdue_at),
             )
             for row in rows
@@ -535,7 +522,7 @@ def _collect_certificate_series(
 
 
 def _build_metrics_row(
-    certificate: Certificate, renewal: RenewalState, policy: RenewalPolicy, now: datetime
+    certificate: Certificate, renewal: RenewalState, policy: RenewalPolicy, now: datetime, formatter: LabelFormatter
 ) -> _CertificateMetricsRow:
     labels = (certificate.issuer, certificate.owner, certificate.domain, certificate.name)
     current_renewal = renewal.for_fingerprint(certificate.fingerprint)
@@ -547,6 +534,8 @@ def _build_metrics_row(
         certificate=certificate,
         renewal=renewal,
         policy=policy,
+        is_public=formatter.is_public(certificate),
+        formatter=formatter,
         labels=labels,
         renewals=certificate.renewal_count,
         expires=_parse_unix_seconds(certificate.expires),
@@ -571,10 +560,6 @@ def _compute_original_renewal_plan(
 
 def _name_label_values(labels: Sequence[str]) -> dict[str, str]:
     return dict(zip(("issuer", "owner", "domain", "name"), labels, strict=False))
-
-
-def _format_identity_labels(labels: Sequence[str]) -> str:
-    return format_prometheus_labels(_name_label_values(labels))
 
 
 def _parse_unix_seconds(text: str) -> float | None:

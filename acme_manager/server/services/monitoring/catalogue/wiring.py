@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import attrs
 
 from acme_manager.server.services.core import CoreServices
@@ -11,6 +13,7 @@ from acme_manager.server.services.features.discovery.inventory import DiscoveryI
 from acme_manager.server.services.hosts.status.indexes import HostIndexes
 from acme_manager.server.services.monitoring.catalogue.catalogue import CatalogueRowCache, CertificateCatalogue
 from acme_manager.server.services.monitoring.catalogue.certificate_metrics import CertificateMetrics
+from acme_manager.server.services.monitoring.catalogue.metric_views import MetricViews
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
 
@@ -20,7 +23,7 @@ class CatalogueServices:
 
     certificates: CertificateCatalogue
     discovered_expiry: DiscoveredExpiryMonitor
-    certificate_metrics: CertificateMetrics
+    metrics: MetricViews
 
 
 def build_catalogue_services(
@@ -42,5 +45,7 @@ def build_catalogue_services(
     return CatalogueServices(
         certificates=catalogue,
         discovered_expiry=DiscoveredExpiryMonitor(deps, discovery),
-        certificate_metrics=CertificateMetrics(deps.ring, state, core.activity.counters, plans, reports, clock),
+        metrics=MetricViews(
+            deps, partial(CertificateMetrics, deps.ring, state, core.activity.counters, plans, reports, clock)
+        ),
     )

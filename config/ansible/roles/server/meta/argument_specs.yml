@@ -48,6 +48,10 @@ argument_specs:
         elements: str
         required: true
         no_log: true
+      server_metrics_api_key:
+        description: A read-only API key of at least 32 characters, with which Prometheus gets all labels of the metrics.
+        type: str
+        no_log: true
       server_variables:
         description: The content of C(.env), such as DNS provider credentials.
         type: dict

@@ -17,6 +17,8 @@
   ansible.builtin.assert:
     that:
       - acme_manager_api_key | length >= 32
+      - server_metrics_api_key is undefined or server_metrics_api_key | length >= 32
+      - server_metrics_api_key is undefined or server_metrics_api_key | trim != acme_manager_api_key | trim
       - server_tls_secret is match(_server_secret_pattern)
       - server_ring_keys is not string and server_ring_keys | length > 0
       - server_storage_secret is defined or 'storage' in server_config

@@ -24,11 +24,12 @@ _server_managed_paths: >-
      + (_server_files | list + ['.env', 'config.yml']) | map('regex_replace', '^', '/etc/acme-manager/') | list }}
 
 _server_api_key_hash: "{{ acme_manager_api_key | trim | hash('sha256') }}"
+_server_metrics_api_keys: >-
+  {{ [{'hash': server_metrics_api_key | trim | hash('sha256'), 'purpose': 'Prometheus', 'read_only': true}]
+     if server_metrics_api_key is defined else [] }}
 _server_base_config:
   common:
-    api_keys:
-      - hash: "{{ _server_api_key_hash }}"
-        purpose: Ansible
+    api_keys: "{{ [{'hash': _server_api_key_hash, 'purpose': 'Ansible'}] + _server_metrics_api_keys }}"
     ring_keys: "{{ server_ring_keys }}"
     ring_members: "{{ _server_addresses | sort | map('acme_manager.deploy.host_port', 7946) }}"
     rootpath_certificate: /var/lib/acme-manager/certificates

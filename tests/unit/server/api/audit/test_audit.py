@@ -135,7 +135,7 @@ async def test_credential_in_wrong_field_is_rejected_and_not_recorded() -> None:
                 body, headers = BODY | field, {"Authorization": f"Bearer {bearer}"}
                 assert (await api.client.post("/api/v1/certificate", json=body, headers=headers)).status_code == 400
             assert pasted not in str(await (await api.client.get("/api/v1/audit", headers=admin)).get_json())
-            assert pasted not in (await (await api.client.get("/metrics")).get_data(as_text=True))
+            assert pasted not in (await (await api.client.get("/metrics", headers=ADMIN)).get_data(as_text=True))
 
 
 @pytest.mark.exhaustive

@@ -130,7 +130,7 @@ async def test_previously_stored_key_is_redacted_and_flagged() -> None:
             "order.example.com": None,
         }
         assert "PRIVATE" not in base64.b64decode(listed["web.example.com"]["csr"]).decode()
-        metrics = await (await api.client.get("/metrics")).get_data(as_text=True)
+        metrics = await (await api.client.get("/metrics", headers=ADMIN)).get_data(as_text=True)
         assert 'certificate_key_disclosed{issuer="test",owner="alice",domain="web.example.com",name=""} 1\n' in metrics
         alice = await owner(api)
         web = "owner=alice&issuer=test&domain=web.example.com"

@@ -7,7 +7,7 @@ import pytest
 from acme_manager.domain.access.token import Scope
 from acme_manager.server.services.preflight.validation import check_certificate_name
 from tests.support.expected_errors import raises_invalid_field
-from tests.unit.server.api.harness import Api, open_api
+from tests.unit.server.api.harness import ADMIN, Api, open_api
 from tests.unit.server.api.socket_server import Follower
 from tests.unit.server.services.harness import ALICE, certificate_params
 
@@ -64,7 +64,7 @@ async def test_host_list_shows_installed_and_served_certificate() -> None:
                     "listed": False,
                 },
             ]
-        metrics = await (await api.client.get("/metrics")).get_data(as_text=True)
+        metrics = await (await api.client.get("/metrics", headers=ADMIN)).get_data(as_text=True)
     labels = '{issuer="test",owner="alice",domain="example.com",name=""}'
     assert 'acme_manager_hosts_reporting{owner="alice"} 2\n' in metrics
     assert f"acme_manager_certificate_hosts_outdated{labels} 1\n" in metrics
@@ -74,7 +74,7 @@ async def test_host_list_shows_installed_and_served_certificate() -> None:
 async def test_report_of_unknown_certificate_creates_no_metric_series() -> None:
     async with open_api() as api:
         await send_report(api, body(domain="made-up.example"))
-        assert "made-up" not in await (await api.client.get("/metrics")).get_data(as_text=True)
+        assert "made-up" not in await (await api.client.get("/metrics", headers=ADMIN)).get_data(as_text=True)
         response = await api.client.get(f"{HOSTS}?issuer=test&domain=made-up.example", headers=api.token())
         assert response.status_code == 404
 
@@ -128,7 +128,7 @@ async def test_unreachable_service_is_not_reported_as_outdated() -> None:
         (host,) = await (await api.client.get(WHERE, headers=api.token())).get_json()
         assert host["unseen"] == "busy"
         assert "served" not in host
-        metrics = await (await api.client.get("/metrics")).get_data(as_text=True)
+        metrics = await (await api.client.get("/metrics", headers=ADMIN)).get_data(as_text=True)
     assert 'hosts_not_served{issuer="test",owner="alice",domain="example.com",name=""} 0\n' in metrics
 
 

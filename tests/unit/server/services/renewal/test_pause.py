@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from acme_manager.common.errors import InvalidRequest
 from acme_manager.domain.certificates.certificate import API_CERTIFICATE_NAME, SERVER_OWNER
 from acme_manager.domain.renewal.plan import AriRenewalWindow, RenewalState
+from tests.unit.server.api.harness import ADMIN
 from tests.unit.server.services.features.imports.buyer import open_buyer
 from tests.unit.server.services.harness import ALICE, NOW, certificate_params
 from tests.unit.server.services.monitoring.notifications.harness import make_dispatcher, scene
@@ -80,7 +81,7 @@ async def test_bulk_operation_overrides_the_pause():
 async def test_paused_certificate_has_an_expiry_metric_but_is_not_overdue():
     async with open_buyer() as buyer:
         await request_paused(buyer.api.harness)
-        metrics = await (await buyer.api.client.get("/metrics")).get_data(as_text=True)
+        metrics = await (await buyer.api.client.get("/metrics", headers=ADMIN)).get_data(as_text=True)
         assert "certificate_expiry{" in metrics
         assert "overdue_ratio{" not in metrics
 

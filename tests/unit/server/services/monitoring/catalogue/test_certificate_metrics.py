@@ -21,6 +21,7 @@ from acme_manager.server.services.activity.attempts import IssuanceStepPublisher
 from acme_manager.server.services.activity.counters import CertificateEventCounter
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.server.services.monitoring.catalogue.certificate_metrics import CertificateMetrics
+from acme_manager.server.services.monitoring.catalogue.metric_labels import LabelFormatter
 from acme_manager.server.services.renewal.plans import RenewalPlanner
 from acme_manager.server.services.state.state import ClusterState
 from tests.fakes.single_node import SingleNode
@@ -79,7 +80,7 @@ def shelf() -> Iterator[Shelf]:
             cluster,
             state,
             counters,
-            CertificateMetrics(cluster, state, counters, plans, reports, clock),
+            CertificateMetrics(cluster, state, counters, plans, reports, clock, LabelFormatter()),
             reports,
             clock,
         )

@@ -4,9 +4,8 @@ import pytest
 
 from acme_manager.server.services.monitoring.catalogue.certificate_metrics import (
     MetricFamily,
-    format_prometheus_labels,
-    merge_user_labels,
 )
+from acme_manager.server.services.monitoring.catalogue.metric_labels import format_prometheus_labels, merge_user_labels
 
 OWN = {"issuer": "le", "name": ""}
 

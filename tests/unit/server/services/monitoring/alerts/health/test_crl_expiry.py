@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from datetime import timedelta
 
 import pytest
@@ -66,7 +67,9 @@ async def test_stopped_agent_is_in_the_forecast_after_a_day_and_alerts_four_days
     admin = await administrator(api)
     assert "the CRL of test on gate will expire" in (await admin.get("")).text
     assert "CRL expires soon" in (await admin.get("hosts")).text
-    metrics = await (await api.client.get("/metrics")).get_data(as_text=True)
+    redacted = await (await api.client.get("/metrics")).get_data(as_text=True)
+    assert re.search(r'host_crl_expiry_timestamp_seconds\{owner="hidden-\w+",host="hidden-\w+",issuer="test"', redacted)
+    metrics = await (await api.client.get("/metrics", headers=ADMIN)).get_data(as_text=True)
     labels = '{owner="alice",host="gate",issuer="test"}'
     assert f"host_crl_expiry_timestamp_seconds{labels} {(NOW + 14 * DAY).timestamp()}\n" in metrics
     assert f"host_crl_warning_timestamp_seconds{labels} {(NOW + 10 * DAY).timestamp()}\n" in metrics

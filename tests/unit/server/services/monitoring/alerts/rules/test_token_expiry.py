@@ -179,7 +179,9 @@ async def test_trust_only_host_is_refused_without_an_outage_and_continues_after_
             assert (host["refused"], host["status"], host["display_status"]["label"]) == (True, "attention", "Refused")
             assert "token extend" in host["remedy"]
             assert "--duration never" in host["remedy"]
-            assert 'host="gate"' not in await (await site.server.http.get("/metrics")).get_data(as_text=True)
+            assert 'host="gate"' not in await (await site.server.http.get("/metrics", headers=ADMIN)).get_data(
+                as_text=True
+            )
         assert "Refused" in await site.read_page("hosts")
         assert site.harness.services.hosts.catalogue.list_offline_hosts() == []
         assert f"token extend {token.id}" in await site.call(bearer)
