@@ -253,11 +253,11 @@ def test_switch_waits_for_a_node_that_cannot_read_the_key(tmp_path: Path) -> Non
         restricted_storage = AsyncMock(wraps=lab.storage, location="memory", token_path="tokens")
         restricted_storage.explain_why_not_to_start_empty = None
         restricted_storage.read_gossip_key.side_effect = StorageDenied("the policy names each record")
-        await lab.restart(1, fences=restricted_storage)
-        for number in (2, 3):
-            await lab.wait_until_whole(10)
+        for number in (1, 2):
             await lab.restart(number)
-        await lab.wait_until_whole()
+            await lab.wait_until_whole(10)
+        follower = await lab.restart(3, fences=restricted_storage)
+        assert await lab.wait_until_whole() is not follower
         await lab.write_for(30)
         restricted_storage.read_gossip_key.side_effect = None
         await lab.write_for(10)
