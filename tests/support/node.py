@@ -171,7 +171,7 @@ def read_cluster_api(nodes: Sequence[Node], path: str) -> Any:
     return next((member for member in nodes if member.program.alive), nodes[0]).read_api(path)
 
 
-def _vault(bao: OpenBao | None) -> dict[str, str]:
+def _vault(bao: OpenBao | None) -> dict[str, Any]:
     assert bao, "without `bao`, `storage` is needed"
     return {
         "url": bao.url,
@@ -181,6 +181,7 @@ def _vault(bao: OpenBao | None) -> dict[str, str]:
         "certificate_prefix": CERTIFICATES,
         "token_prefix": TOKENS,
         "mount_path": "approle",
+        **({} if bao.url.startswith(("https:", "http://127.")) else {"allow_plain_http": True}),
     }
 
 
