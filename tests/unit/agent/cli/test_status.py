@@ -157,11 +157,11 @@ async def test_failed_command_has_exit_code_5(host: Host, capsys):
 
 
 async def test_configuration_warning_is_printed_as_a_sentence_and_is_no_failure(host: Host, capsys):
-    host.configure(WWW, no_such_key=1)
+    host.configure(WWW | {"format_alias": "unused"})
     assert (await host.run()).exit_code == OK
     capsys.readouterr()
     assert await AgentSubcommands(runner=host.runner()).run("status", ()) == OK
-    assert "warning: configuration warning about common.no_such_key: " in capsys.readouterr().err
+    assert "warning: configuration warning about certificate[0].format_alias: " in capsys.readouterr().err
 
 
 async def test_without_a_server_names_and_dates_come_from_the_files(host: Host, capsys):

@@ -228,7 +228,7 @@ async def test_name_that_was_removed_on_the_server_gets_sync_as_the_fix(web: Web
 
 
 async def test_sync_is_the_only_command_that_is_advised_for_retiring_a_site(web: WebHost) -> None:
-    web.host.configure({"install": "web", "post_cmd_run": "systemctl reload nginx"})
+    web.host.configure({"install": "web", "post_cmd_run": "systemctl reload nginx"}, cmd_enabled=False)
     advice = f"remove its sites from the web server, and run `{SYNC_COMMAND}`"
     with pytest.raises(InputRejected, match=advice):
         await web.host.delete("web")

@@ -118,4 +118,4 @@ def test_commands_in_a_world_writable_config_fail_the_check(folder: Path) -> Non
     config.write_text("common: {cmd_enabled: true}\n")
     for mode, where in ((0o644, []), (0o646, ["common.cmd_enabled"])):
         config.chmod(mode)
-        assert [warning.where for warning in load_agent_config(config, {}).strict_warnings] == where
+        assert [error.where for error in load_agent_config(config, {}).invalid_settings] == where

@@ -74,7 +74,7 @@ GETS: Mapping[str, Get] = {
     "ui_hosts.show_install_commands_page": Get(who=Role.ADMIN),
     "ui_migrations.show_migration_form": Get(who=Role.ADMIN),
     "ui_migrations.show_migration_page": Get(who=Role.ADMIN, query={"id": MIGRATION_ID}),
-    "ui_hosts.show_dismiss_hosts_form": Get(who=Role.ADMIN, query={"owner": "{owner}", "host": "{host}"}),
+    "ui_hosts.show_dismiss_hosts_form": Get(who=Role.SCOPED, query={"owner": "{owner}", "host": "{host}"}),
     "ui_hosts.show_remove_host_form": Get(who=Role.ADMIN, query={"id": "{machine}"}),
     "ui_emergencies.show_lock_out_host_form": Get(who=Role.ADMIN, query={"owner": "{owner}", "host": "{host}"}),
     "ui_imported_certificates.show_import_form": Get(who=Role.SCOPED, query=_NAMED, about_one=True),

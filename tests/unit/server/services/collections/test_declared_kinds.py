@@ -92,6 +92,7 @@ def test_only_listed_modules_read_a_table_without_checking_that_it_is_loaded() -
         "server/services/monitoring/alerts/rules/delivery_alerts.py",
         "server/services/features/approvals/store.py",
         "server/services/hosts/reports/registry.py",
+        "server/services/activity/removed_hosts.py",  # its alert needs minutes of refusals
         "server/services/activity/usage_gap.py",
         "server/services/backup/status.py",  # only imports state.tables
         "server/services/certificate_store/versions.py",
