@@ -18,6 +18,7 @@ from acme_manager.agent.cli.setup_dialogue import (
 )
 from acme_manager.agent.cli.setup_flags import SetupFlags
 from acme_manager.agent.cli.setup_install import run_install_command
+from acme_manager.agent.cli.setup_pending import require_finished_changes
 from acme_manager.agent.config.model import TrustExport
 from acme_manager.agent.config.services import LocalService
 from acme_manager.agent.server.client import HostEnrollment
@@ -59,6 +60,7 @@ from acme_manager.domain.targets.model import Target, TargetGroup
 def change_service(places: AgentInstallation, name: str, flags: ServiceChangeFlags) -> int:
     """Change the answers that the flags give, or ask for each answer. Return the exit code. Raises AcmeManagerError."""
     with lock_setup(places, is_dry_run=flags.dry_run):
+        require_finished_changes(places, is_dry_run=flags.dry_run)
         return _change_service(places, name, flags)
 
 

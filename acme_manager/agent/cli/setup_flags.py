@@ -58,7 +58,7 @@ class SetupFlags:
     )
     yes: bool = flag("yes", False, "Make the changes and reload the service without asking for confirmation.")
     retry: bool = flag(
-        "retry", False, "Continue the most recent setup or migration that is unfinished. Needs no enrollment token."
+        "retry", False, "Continue an unfinished setup, migration, removal or undo. Needs no enrollment token."
     )
     no_wait: bool = flag(
         "no-wait", False, "With --migrate: submit the proposal, and don't wait for its confirmation. --retry continues."
@@ -66,10 +66,16 @@ class SetupFlags:
     force: bool = flag(
         "force",
         False,
-        "With --undo: go back even to a certificate that clients reject, or while a service reads the files.",
+        "With --undo: go back even to a certificate that clients reject or that the server does not restore, or while "
+        "a service reads the files.",
     )
     undo: bool = flag("undo", False, "Undo the changes of the most recent setup, migration, sync or service command.")
     undo_all: bool = flag("all", False, "With --undo: undo every setup on this host, to retire the host.")
+    discard_pending: bool = flag(
+        "discard-pending",
+        False,
+        "Only discard the removals and undos that the server has not confirmed, such as after the loss of the server.",
+    )
     stop_old_client: bool = flag(
         STOP_OLD_CLIENT_FLAG,
         False,

@@ -16,7 +16,8 @@ from acme_manager.agent.cli.setup_install import run_install_command
 from acme_manager.agent.cli.setup_migration import migrate_host
 from acme_manager.agent.cli.setup_old_clients import stop_old_clients
 from acme_manager.agent.cli.setup_option_copies import copy_tls_options
-from acme_manager.agent.cli.setup_undo import undo_setups
+from acme_manager.agent.cli.setup_pending import discard_pending, require_finished_changes
+from acme_manager.agent.cli.setup_undo import finish_undo, has_unfinished_undo, undo_setups
 from acme_manager.agent.setup.enrollment.enroller import HostEnroller
 from acme_manager.agent.setup.install_session import InstallSession
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
@@ -35,6 +36,7 @@ from acme_manager.domain.targets.model import Target, TargetGroup
 # The commands that take only --yes and --dry-run, by their attribute of SetupFlags.
 _SEPARATE_COMMANDS: Mapping[str, Callable[[AgentInstallation, SettingPrompter, SetupFlags], int]] = {
     "copy_tls_options": copy_tls_options,
+    "discard_pending": discard_pending,
     "stop_old_client": stop_old_clients,
 }
 
@@ -118,6 +120,11 @@ def _set_up_host(flags: SetupFlags) -> int:
         for attribute, run_command in _SEPARATE_COMMANDS.items():
             if getattr(flags, attribute):
                 return run_command(places, dialogue, flags)
+        if flags.retry and has_unfinished_undo(places):
+            return finish_undo(places, is_dry_run=flags.dry_run)
+        had_pending_changes = require_finished_changes(places, is_dry_run=flags.dry_run)
+        if flags.retry and had_pending_changes and (flags.dry_run or Journal(places).find_open_request() is None):
+            return 0
         retried = _find_request_to_retry(places) if flags.retry else None
         if isinstance(retried, InstallRequest):
             return _install(places, dialogue, flags, retried)

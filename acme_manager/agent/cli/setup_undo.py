@@ -13,6 +13,7 @@ from acme_manager.agent.cli.setup_dialogue import (
     print_port_80_conflict,
 )
 from acme_manager.agent.cli.setup_flags import SetupFlags
+from acme_manager.agent.cli.setup_pending import finish_pending_changes, report_confirmation
 from acme_manager.agent.config.model import AgentConfig
 from acme_manager.agent.files.layout import get_certificate_paths
 from acme_manager.agent.setup.apply.runner import apply_plan
@@ -24,6 +25,7 @@ from acme_manager.agent.setup.installation.service_lookup import (
     describe_abandoned_destination,
     describe_abandoned_files,
 )
+from acme_manager.agent.setup.journal.store import Journal
 from acme_manager.agent.setup.plan.planner import plan_host
 from acme_manager.agent.setup.targets.trust import describe_abandoned_trust_files
 from acme_manager.common.cli.prompts import SettingPrompter
@@ -32,6 +34,9 @@ from acme_manager.common.cli.prompts import SettingPrompter
 def undo_setups(places: AgentInstallation, prompter: SettingPrompter, flags: SetupFlags) -> int:
     """Undo after the user confirms, and return the exit code. Raises AcmeManagerError."""
     facts = HostFacts(places)
+    is_repeated = has_unfinished_undo(places) and not flags.undo_all
+    if is_repeated or (Journal(places).list_pending_changes() and not facts.changes):
+        return finish_undo(places, is_dry_run=flags.dry_run)
     undo = Undo(facts, undoes_all=flags.undo_all, force=flags.force)
     plan = plan_host(facts, undo.desired_state)
     print_plan(plan)
@@ -45,11 +50,32 @@ def undo_setups(places: AgentInstallation, prompter: SettingPrompter, flags: Set
     if previous_config and config:
         print_lines(f"\n{notice}" for notice in _describe_abandoned_targets(previous_config, config))
     _print_agent_state(places, undo)
-    _print_remaining_commands(undo)
+    if not result.confirmation.failures:
+        _print_remaining_commands(undo)
     print_lines(f"\n{step}" for step in plan.renewals.manual_steps)
+    if result.confirmation.failures:
+        return report_confirmation(result.confirmation)
     if undo.uninstalls_package:
         uninstall_agent_package(places)
     return 0 if result.are_restored_services_verified else EXIT_NOT_SERVED
+
+
+def has_unfinished_undo(places: AgentInstallation) -> bool:
+    """Return True if an undo has changed the host, and still needs the server's confirmation."""
+    return any(change.holds_back_undo for change in Journal(places).list_pending_changes())
+
+
+def finish_undo(places: AgentInstallation, *, is_dry_run: bool) -> int:
+    """Finish an undo that the server has not confirmed, and undo nothing else. Return the exit code."""
+    confirmation = finish_pending_changes(places, is_dry_run=is_dry_run)
+    if is_dry_run or confirmation.failures:
+        return report_confirmation(confirmation)
+    facts = HostFacts(places)
+    if facts.changes:
+        print("Nothing else was undone. Another `setup --undo` would undo the previous command.")
+    elif facts.config_text is None and facts.was_package_installed_by_script:
+        uninstall_agent_package(places)
+    return 0
 
 
 def _describe_abandoned_targets(before: AgentConfig, after: AgentConfig) -> Iterator[str]:

@@ -16,6 +16,7 @@ from acme_manager.agent.cli.setup_dialogue import (
     print_agent_problems,
     print_lines,
 )
+from acme_manager.agent.cli.setup_pending import PENDING_ADVICE, require_finished_changes
 from acme_manager.agent.cli.sync_flags import SyncFlags
 from acme_manager.agent.cli.sync_output import convert_to_json, describe_notices, describe_results, describe_sync_plan
 from acme_manager.agent.setup.enrollment.enroller import HostEnroller
@@ -67,6 +68,7 @@ def _run_command(flags: SyncFlags, options: SyncOptions) -> int:
 
 
 def _sync_host(host: HostEnroller, flags: SyncFlags, options: SyncOptions) -> SyncResult:
+    had_pending_changes = require_finished_changes(host.places, is_dry_run=flags.dry_run)
     if not flags.dry_run:
         close_interrupted_requests(host)
     sync = HostSync(host, options)
@@ -86,6 +88,7 @@ def _sync_host(host: HostEnroller, flags: SyncFlags, options: SyncOptions) -> Sy
         print_agent_problems(result.agent_problems)
         print_lines(describe_results(result.results))
         print_lines(describe_notices(result.notices[len(plan.notices) :]))
+    result.has_changed |= had_pending_changes
     if flags.files_only:
         _update_site_links(host.places, options, result, is_dry_run=flags.dry_run)
     _print_conclusion(result, has_work=sync.has_work, is_dry_run=flags.dry_run)
@@ -112,5 +115,7 @@ def _print_conclusion(result: SyncResult, *, has_work: bool, is_dry_run: bool) -
         print("Nothing to change: the certificates match the sites.")
     elif is_dry_run or not result.has_changed:
         print(f"\n{NOTHING_CHANGED}")
+    elif result.has_pending_changes:
+        print(f"\n{PENDING_ADVICE}")
     elif any(item.state is TaskState.DONE for item in result.results):
         print("\nTo undo these changes, run `sudo acme-manager-client setup --undo`.")

@@ -13,7 +13,7 @@ from acme_manager.agent.host.identity import get_reported_host_name
 from acme_manager.agent.run.runner import AgentRunner
 from acme_manager.agent.server.client import open_server_client
 from acme_manager.agent.server.connection import ServerConnectionSettings
-from acme_manager.agent.server.errors import ServerRejectedRequest
+from acme_manager.agent.server.errors import ServerRejectedRequest, ServerUnavailable
 from acme_manager.agent.state.matching import match_server_certificates
 from acme_manager.agent.state.model import EntriesByIdentity
 from acme_manager.agent.state.state_file import open_state_file
@@ -24,6 +24,7 @@ from acme_manager.domain.text.name_lists import format_truncated_name_list
 
 _TIMEOUT_SECONDS = 30.0
 _UNKNOWN_ROUTE_STATUSES = frozenset({HTTPStatus.NOT_FOUND, HTTPStatus.METHOD_NOT_ALLOWED})
+_TRANSIENT_STATUSES = frozenset({HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.TOO_MANY_REQUESTS})
 _FEW_RETRIES = CommonSection(http_client_retry_max=1)  # an undo must not wait long for a server that is gone
 
 
@@ -53,31 +54,38 @@ class HostAccess:
         async with open_server_client(self.credentials, _FEW_RETRIES) as server_client:
             return identity in self._match([identity], await server_client.list_certificates())
 
-    async def release(self, removed: Collection[str], remaining: Collection[str]) -> str:
-        """Give up the certificates of the `removed` identities, and return the result, also of a failure."""
+    async def release(self, removed: Mapping[str, str], remaining: Collection[str]) -> str:
+        """Give up the certificates of removed entries, and return the server's decision, which may be a refusal.
+
+        `removed` has the UID that each identity has had, or an empty string. Raises AcmeManagerError if the server has
+        not decided.
+        """
         try:
             with trio.fail_after(_TIMEOUT_SECONDS):
                 released = await self._send_release(removed, remaining)
         except trio.TooSlowError:
-            reason = f"the server has not answered within {_TIMEOUT_SECONDS:g} s"
+            raise ServerUnavailable(f"the server has not answered within {_TIMEOUT_SECONDS:g} s") from None
         except ServerRejectedRequest as error:
             if error.status == HTTPStatus.UNAUTHORIZED:  # the undo of a migration revokes a token without certificates
                 return "The server no longer accepts this host's token, so the host can download no certificate."
+            if error.status in _TRANSIENT_STATUSES:
+                raise
             is_unknown_route = error.status in _UNKNOWN_ROUTE_STATUSES
             reason = "the server's release is too old to end a host's access" if is_unknown_route else str(error)
-        except AcmeManagerError as error:
-            reason = str(error)
-        else:
-            return _describe_release(removed, released)
-        return describe_remaining_access(self.token_id, removed, reason)
+            return describe_remaining_access(self.token_id, removed, reason)
+        return _describe_release(removed, released)
 
-    async def _send_release(self, removed: Collection[str], remaining: Collection[str]) -> Collection[str]:
+    async def _send_release(self, removed: Mapping[str, str], remaining: Collection[str]) -> Collection[str]:
         """Return the identities whose certificates no remaining entry installs under another name."""
         async with open_server_client(self.credentials, _FEW_RETRIES) as server_client:
-            matched = self._match([*removed, *remaining], await server_client.list_certificates())
+            readable = await server_client.list_certificates()
+            readable_uids = {certificate.ref.uid for certificate in readable}
+            matched = self._match([*removed, *remaining], readable)
             # The grant of a deleted certificate would pass to its replacement.
-            uids = {identity: entry.uid for identity, entry in self.entries.items()}
-            uids |= {identity: certificate.ref.uid for identity, certificate in matched.items()}
+            uids = {identity: entry.uid for identity, entry in self.entries.items()} | dict(removed)
+            for identity, certificate in matched.items():
+                if removed.get(identity) not in readable_uids:
+                    uids[identity] = certificate.ref.uid
             needed = {uids[identity] for identity in remaining if uids.get(identity)}
             released = [identity for identity in removed if uids.get(identity) not in needed]
             released_uids = {uids[identity] for identity in released if uids.get(identity)}
@@ -85,7 +93,7 @@ class HostAccess:
                 if released_uids:
                     await server_client.release_certificates(released_uids, get_reported_host_name())
             except ServerRejectedRequest:
-                if matched.keys() & released:  # otherwise, a deletion or a migration's undo has ended the access
+                if released_uids & readable_uids:  # otherwise, a deletion or a migration's undo has ended the access
                     raise
         return released
 

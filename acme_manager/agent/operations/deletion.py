@@ -15,7 +15,7 @@ from acme_manager.agent.files.export_folder import list_export_file_names
 from acme_manager.agent.files.install import list_files_to_remove
 from acme_manager.agent.files.layout import get_certificate_paths
 from acme_manager.agent.files.retained_keys import list_retained_key_files
-from acme_manager.agent.operations.access_release import HostAccess
+from acme_manager.agent.operations.access_release import HostAccess, describe_remaining_access
 from acme_manager.agent.operations.selection import (
     KnownCertificates,
     require_certificate_names,
@@ -27,7 +27,7 @@ from acme_manager.agent.run.plan.deletions import format_retirement_advice
 from acme_manager.agent.run.plan.model import PlannedStep, StepAction
 from acme_manager.agent.run.runner import COMMAND_FAILED, INCOMPLETE, OK, AgentRunner
 from acme_manager.agent.state.model import CertificateStateEntry
-from acme_manager.common.errors import InputRejected
+from acme_manager.common.errors import AcmeManagerError, InputRejected
 from acme_manager.domain.certificates.certificate import Certificate
 
 ListPossibleUses = Callable[[Collection[Path]], Sequence[str]]
@@ -165,15 +165,18 @@ class CertificateDeletion:
     async def release_access(self) -> str:
         """After `delete`, end the access that a former `install` entry needed. Return the result, if there is any."""
         assert self._access is not None
+        entry = self._access.entries.get(self.identity)
         if self._configured is not None:
             was_installed = bool(self._configured.install) and self.removes_entry
         else:
-            entry = self._access.entries.get(self.identity)
             was_installed = entry is not None and entry.from_install_entry
         if not was_installed:
             return ""
         remaining = self._context.config.certificates_by_identity.keys() - {self.identity}
-        return await self._access.release([self.identity], remaining)
+        try:
+            return await self._access.release({self.identity: entry.uid if entry else ""}, remaining)
+        except AcmeManagerError as error:
+            return describe_remaining_access(self._access.token_id, [self.identity], error)
 
     def describe_remaining_entry(self) -> str:
         """Return what the next run does about an entry that stays in the configuration; empty if no entry stays."""

@@ -68,11 +68,6 @@ class HostFacts:
         return Journal(self.places).index_migrations()
 
     @cached_property
-    def pending_releases(self) -> Collection[str]:
-        """The removed entries whose access a killed command has not given up."""
-        return Journal(self.places).list_pending_releases()
-
-    @cached_property
     def was_package_installed_by_script(self) -> bool:
         """Whether the install command has also installed the agent's package."""
         return (self.places.journal / _INSTALLED_MARKER_FILE).exists()

@@ -15,7 +15,10 @@ from acme_manager.agent.server.client import ServerClient
 from acme_manager.agent.server.errors import ServerRejectedRequest, ServerUnavailable
 from acme_manager.agent.setup.enrollment.enroller import ClusterNodes, HostEnroller
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
+from acme_manager.agent.setup.journal.pending import SavedConnection
 from acme_manager.agent.setup.journal.requests import MigrationRequest
+from acme_manager.common.errors import AcmeManagerError, NotAuthenticated
+from acme_manager.common.portable.server_url import API_PATH
 from acme_manager.domain.hosts.migration import (
     MAX_MIGRATION_TEXT_CHARACTERS,
     MAX_MIGRATION_WAIT_SECONDS,
@@ -31,12 +34,19 @@ from acme_manager.domain.hosts.migration import (
     SwitchOutcome,
     SwitchResult,
 )
-from acme_manager.domain.hosts.sync import REMOVAL_KEY_PREFIX
+from acme_manager.domain.hosts.sync import REMOVAL_KEY_PREFIX, SyncParams
 
 DECISION_TIMEOUT_SECONDS = 3600.0
 ORDER_TIMEOUT_SECONDS = 1200.0
 _MIN_POLL_INTERVAL_SECONDS = 1.0
 _RETRY_DELAYS_SECONDS = (1, 2, 4, 8, 15)  # outlast a restart of the server
+
+
+def has_request_ended(error: AcmeManagerError) -> bool:
+    """Return True if repeating a request can't help: the server has no such migration, or has removed the host."""
+    if isinstance(error, ServerRejectedRequest):
+        return error.status in {HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN, HTTPStatus.NOT_FOUND}
+    return isinstance(error, NotAuthenticated)
 
 
 @attrs.frozen(eq=False, repr=False)
@@ -47,8 +57,14 @@ class MigrationClient:
     migration: MigrationRequest
 
     @classmethod
-    def create(cls, places: AgentInstallation, migration: MigrationRequest) -> MigrationClient:
-        """Return the client for a migration's server."""
+    def create(
+        cls, places: AgentInstallation, migration: MigrationRequest, connection: SavedConnection | None = None
+    ) -> MigrationClient:
+        """Return the client for a migration's server. `connection` is that of an agent whose files are undone."""
+        if migration.is_sync and connection:
+            url = connection.urls[0].removesuffix(API_PATH)
+            nodes = ClusterNodes(connection.urls)
+            return cls(HostEnroller(places=places, url=url, tls=connection.tls, nodes=nodes), migration)
         if migration.is_sync and places.config.exists():  # the agent may have further TLS settings
             return cls(HostEnroller.for_enrolled_host(places), migration)
         tls = AgentFlags(
@@ -75,6 +91,19 @@ class MigrationClient:
             proposal=proposal,
         )
         return self.host.send_with_api_token(partial(self._send_with_client, "", params))
+
+    def submit_sync(self, proposal: HostProposal) -> MigrationStatus:
+        """Submit the request of a `sync`, with the host's API token."""
+        params = SyncParams(
+            id=self.migration.id,
+            secret=self.migration.secret,
+            host=get_reported_host_name(),
+            machine_id=read_machine_id(),
+            proposal=proposal,
+            removed_uids=tuple(self.migration.removed_uids.values()),
+            uses_permission=not self.migration.needs_confirmation,
+        )
+        return self.host.send_sync_request("", params, MigrationStatus)
 
     def find_status(self) -> MigrationStatus | None:
         """Return the status; None if the proposal has not reached the server, or has expired."""

@@ -181,6 +181,7 @@ class SelectedCertificate(msgspec.Struct, frozen=True, kw_only=True):
     - `error`: why the order has failed or waits for approval, with the fix.
     - `needs_route`: true if the certificate is issued, and the built-in HTTP-01 responder validates its names. Unlike
       `route_names`, this also applies to names whose challenges already reach the server.
+    - `previous_names`: the names from before a sync has changed the certificate; empty once an undo has restored them.
     - `uid`, `key_type`, `reuse_key` and `entry` (for `client-config.yml`) are set once the certificate is issued.
     """
 
@@ -195,6 +196,7 @@ class SelectedCertificate(msgspec.Struct, frozen=True, kw_only=True):
     reuse_key: bool = False
     entry: dict[str, str | int | bool] = {}
     needs_route: bool = False
+    previous_names: tuple[str, ...] = ()
 
 
 class MigrationStatus(msgspec.Struct, frozen=True, kw_only=True):

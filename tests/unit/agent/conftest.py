@@ -7,7 +7,7 @@ import pytest
 
 from acme_manager.agent.cli import certificate_delete
 from acme_manager.agent.operations import access_release
-from acme_manager.agent.server.errors import ServerUnavailable
+from acme_manager.agent.server.errors import ServerRejectedRequest
 from acme_manager.agent.setup.inventory import survey
 from acme_manager.agent.verification import services
 from acme_manager.domain.certificates import chain
@@ -26,7 +26,8 @@ def no_services(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture(autouse=True)
 def no_server_for_removals(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep an undo or a removal from connecting to the made-up server of a test. `host` has an in-memory server."""
-    monkeypatch.setattr(access_release, "open_server_client", Mock(side_effect=ServerUnavailable("no server")))
+    refusal = ServerRejectedRequest("other hosts may use the token", 409)
+    monkeypatch.setattr(access_release, "open_server_client", Mock(side_effect=refusal))
 
 
 @pytest.fixture(autouse=True)

@@ -2,63 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 
-import attrs
 import trio
 
 from acme_manager.agent.config.model import AgentConfig, CommonSection
 from acme_manager.agent.config.services import list_local_services
 from acme_manager.agent.files.layout import get_certificate_paths
-from acme_manager.agent.operations.access_release import HostAccess, describe_remaining_access
 from acme_manager.agent.setup.desired.model import DesiredState
 from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.installation.agent_files import AGENT_SERVICE, AgentInstallation
 from acme_manager.agent.setup.installation.service_permissions import ServicePermissions, restore_service_permissions
 from acme_manager.agent.setup.journal.store import Journal
 from acme_manager.agent.setup.plan.planner import HostPlan
-from acme_manager.agent.setup.plan.retirement import Retirement
 from acme_manager.agent.setup.targets.remote.existing import list_delivered_entries
 from acme_manager.agent.setup.targets.remote.moves import follow_moved_destinations
 from acme_manager.agent.setup.web_servers.change import ConfigFileEdit
 from acme_manager.agent.state.state_file import open_state_file
 from acme_manager.agent.verification.evidence_store import forget_web_sites
-from acme_manager.common.errors import AcmeManagerError
 from acme_manager.common.installation.host_commands import run_host_command
-
-
-@attrs.frozen(kw_only=True, eq=False, repr=False)
-class AccessRelease:
-    """The end of the host's access to the certificates of the removed entries."""
-
-    journal: Journal
-    identities: Collection[str]
-    access: HostAccess | None = None
-    obstacle: str = ""
-
-    @classmethod
-    def prepare(cls, facts: HostFacts, retirement: Retirement) -> AccessRelease:
-        """Read the credentials that the release needs, and note the release in the journal. Raises OSError."""
-        release = cls(journal=Journal(facts.places), identities=retirement.released)
-        if not retirement.released:
-            return release
-        release.journal.save_pending_releases(retirement.released)
-        try:
-            return attrs.evolve(release, access=facts.load_access(), obstacle=retirement.access_obstacle)
-        except AcmeManagerError as error:
-            return attrs.evolve(release, obstacle=str(error))
-
-    def release(self, remaining: Collection[str]) -> Sequence[str]:
-        """End the access, except for the `remaining` entries. Return the lines to print, also for a failure."""
-        identities = set(self.identities).difference(remaining)
-        lines = []
-        if identities and self.access and not self.obstacle:
-            lines = ["", trio.run(self.access.release, identities, remaining)]
-        elif identities:
-            token_id = self.access.token_id if self.access else "TOKEN"
-            lines = ["", describe_remaining_access(token_id, identities, self.obstacle)]
-        self.journal.save_pending_releases(())
-        return lines
 
 
 def write_agent_files(facts: HostFacts, plan: HostPlan) -> Sequence[str]:

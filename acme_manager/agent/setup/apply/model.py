@@ -10,6 +10,7 @@ from acme_manager.agent.setup.desired.model import Binding
 from acme_manager.agent.setup.enrollment.enroller import HostEnroller
 from acme_manager.agent.setup.inventory.model import ClientCertificate
 from acme_manager.agent.setup.journal.changes import RecordedBinding
+from acme_manager.agent.setup.journal.requests import MigrationRequest
 from acme_manager.agent.setup.plan.bindings import BindingPlan
 from acme_manager.agent.setup.plan.routes import RouteAddition
 from acme_manager.agent.setup.targets.model import TargetResult
@@ -23,8 +24,9 @@ Output = Callable[[Iterable[str]], None]
 class ServerSession:
     """The requests with which a command gets its certificates. Methods raise AcmeManagerError and OSError."""
 
-    def __init__(self, host: HostEnroller) -> None:
+    def __init__(self, host: HostEnroller, removal: MigrationRequest | None = None) -> None:
         self.host = host
+        self.removal = removal  # has the server delete the certificates of the removed entries
 
     def order(self, bindings: Sequence[Binding]) -> Sequence[Binding]:
         """Order the certificates, and return the bindings with the state of their orders."""
@@ -33,10 +35,6 @@ class ServerSession:
     def enroll(self, bindings: Sequence[Binding]) -> Sequence[Binding]:
         """Get access to the certificates. Return the bindings with what the host has learned."""
         return bindings
-
-    def release(self) -> Sequence[str]:
-        """Tell the server of the entries that are removed, before the host's access ends. Return lines to print."""
-        return []
 
     def save_service_key(self, key: str) -> None:
         """Remember the service that the command has saved, so that a retry changes that service."""
@@ -66,6 +64,14 @@ class BindingResult:
 
 
 @attrs.define(kw_only=True, eq=False, repr=False)
+class Confirmation:
+    """What the server has answered to the pending removals and undos."""
+
+    failures: list[str] = attrs.field(factory=list)  # one sentence for each change that stays pending
+    deleted_uids: set[str] = attrs.field(factory=set)
+
+
+@attrs.define(kw_only=True, eq=False, repr=False)
 class HostResult:
     """The result of applying a plan."""
 
@@ -75,6 +81,7 @@ class HostResult:
     agent_problems: Sequence[str] = ()  # from the agent's last run
     port_80_competitors: Sequence[ClientCertificate] = ()  # for which the relay has given up port 80
     are_restored_services_verified: bool = True  # those whose change an undo has reverted
+    confirmation: Confirmation = attrs.field(factory=Confirmation)
 
     @property
     def failure(self) -> str:

@@ -1,7 +1,8 @@
 """The one sequence of all setup commands.
 
-The stages are fixed: routes, orders, files, sites and services, restorations, the agent's files, and then whatever
-follows from the new state. A stage without work does nothing, and each stage can be repeated after a kill.
+The stages are fixed: routes, orders, files, sites and services, restorations, the agent's files, whatever follows from
+the new state, and the server's confirmation. A stage without work does nothing, and each stage can be repeated after a
+kill.
 """
 
 from __future__ import annotations
@@ -12,9 +13,14 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from acme_manager.agent.setup.apply.agent_files import AccessRelease, write_agent_files
+from acme_manager.agent.setup.apply.agent_files import write_agent_files
+from acme_manager.agent.setup.apply.confirmation import (
+    complete_pending_change,
+    confirm_pending_changes,
+    record_pending_change,
+)
 from acme_manager.agent.setup.apply.deployment import Deployment
-from acme_manager.agent.setup.apply.migration_undo import restore_removed_certificates, undo_migrations
+from acme_manager.agent.setup.apply.migration_undo import restore_removed_certificates
 from acme_manager.agent.setup.apply.model import HostResult, Output, ServerSession
 from acme_manager.agent.setup.apply.routes import add_missing_routes, remove_routes
 from acme_manager.agent.setup.apply.services import verify_restored_services
@@ -86,14 +92,14 @@ class _PlanRunner:
                 self._output(restore_removed_certificates(self._facts, self._plan))
                 self._output(restore_sites(self._facts, self._plan, self._recorder, interruption))
                 self._change_renewals(self._plan.renewals)
-                access = AccessRelease.prepare(self._facts, self._plan.retirement)  # before the token is deleted
+                removal = self._session.removal if self._session else None
+                pending = record_pending_change(self._facts, self._plan, removal, self._output)
                 self._output(write_agent_files(self._facts, self._plan))
-                remaining = self._apply_consequences(interruption).retirement.remaining
-                self._output(undo_migrations(self._facts, self._desired.undone))
-                self._output(self._session.release() if self._session else ())
-                # Last, because the server finds a migration's certificates by their grants.
-                self._output(access.release(remaining or ()))
+                self._apply_consequences(interruption)
+                complete_pending_change(self._facts, self._plan, pending)
                 self._journal.delete_changes(self._desired.undone)
+        if self._desired.undone or self._desired.agent_files:
+            self._result.confirmation = confirm_pending_changes(self._places, self._output)
         facts = HostFacts(self._places)
         record_site_history(facts, list_left_out_names(facts))
         self._verify()
@@ -126,8 +132,8 @@ class _PlanRunner:
             if RelaySocket.PUBLIC in plan_host(facts, DesiredState()).routes.closed_sockets:
                 disable_relay(self._places, RelaySocket.PUBLIC)
 
-    def _apply_consequences(self, interruption: Interruption) -> HostPlan:
-        """Observe the host again, make the changes that follow from what is in use now, and return their plan."""
+    def _apply_consequences(self, interruption: Interruption) -> None:
+        """Observe the host again, and make the changes that follow from what is in use now."""
         facts = HostFacts(self._places, self._session.host.tls if self._session else None)
         replaced = [*self._plan.renewals.reclaimed, *self._list_migrated_renewals()]
         desired = DesiredState(
@@ -140,13 +146,12 @@ class _PlanRunner:
         self._result.port_80_competitors = plan.routes.port_80_competitors
         self._output(plan.renewals.stops.describe())
         if plan.is_empty:
-            return plan
+            return
         self._change_renewals(plan.renewals)
         announced = set(summarize_routes(self._plan.routes))
         self._output(line for line in summarize_routes(plan.routes) if line not in announced)
         self._output(remove_routes(facts, plan.routes, interruption))
         self._output(add_missing_routes(self._places, plan.routes, interruption))
-        return plan
 
     def _list_migrated_renewals(self) -> Sequence[ClientCertificate]:
         orders = (result.binding.order for result in self._result.bindings if result.is_complete)

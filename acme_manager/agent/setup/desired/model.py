@@ -60,6 +60,7 @@ class DesiredState:
     identity_without_sites: str = ""  # of the entry whose web server is removed as a service
     restored: Sequence[ChangeRecord] = ()  # whose sites get their original state, the most recent first
     undone: Sequence[ChangeRecord] = ()  # that leave the journal, the most recent first
+    undo_description: str = ""  # a phrase for the undo of `undone`
     renewals_to_stop: Sequence[ClientCertificate] = ()
     renewals_to_stop_for_port_80: Sequence[ClientCertificate] = ()  # only if they compete for that port
     keeps_site_files: bool = False  # a lost route comes back only to sites that have its include line

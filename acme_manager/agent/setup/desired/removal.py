@@ -39,6 +39,11 @@ class _Removal:
     restored: Sequence[ChangeRecord] = ()
 
 
+def describe_service_removal(name: str) -> str:
+    """Return the journal's phrase for the removal of a service."""
+    return f"the removal of {name}"
+
+
 def build_state_without_service(facts: HostFacts, name: str, *, force: bool) -> DesiredState:
     """Return the state without a service or destination. Raises AcmeManagerError."""
     places = facts.places
@@ -57,7 +62,7 @@ def build_state_without_service(facts: HostFacts, name: str, *, force: bool) -> 
     return DesiredState(
         command=ChangeMetadata(
             name=name,
-            description=f"the removal of {name}",
+            description=describe_service_removal(name),
             removed_identity=service.identity if isinstance(service, LocalService) else "",
         ),
         summary=[f"This removes {name} from {places.config}.", *removal.summary],

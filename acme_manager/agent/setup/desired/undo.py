@@ -54,6 +54,7 @@ class Undo:
             agent_files=self._agent_files,
             restored=self._undone,
             undone=self._undone,
+            undo_description=f"the undo of {self.describe(self._undone[0]) if self.remaining else 'all setups'}",
             force=self._force,
         )
 

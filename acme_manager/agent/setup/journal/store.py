@@ -9,7 +9,7 @@ from __future__ import annotations
 import fcntl
 import os
 import shutil
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TypeVar
@@ -21,6 +21,7 @@ from msgspec.structs import replace
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.journal.changes import AFTER_FOLDER, JOURNAL_VERSION, ChangeMetadata, ChangeRecord
 from acme_manager.agent.setup.journal.legacy import LegacyRecords
+from acme_manager.agent.setup.journal.pending import PendingChange
 from acme_manager.agent.setup.journal.requests import InstallRequest, MigrationRequest, Request
 from acme_manager.common.errors import Conflict
 from acme_manager.common.util.files import write_text_atomically
@@ -37,14 +38,23 @@ class _StoredRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     version: int
     install: InstallRequest | None = None
     migration: MigrationRequest | None = None
-    released_identities: tuple[str, ...] = ()  # of the removed entries whose certificates the host may still download
+    pending: PendingChange | None = None
+    released_identities: tuple[str, ...] = ()  # what release 0.6.0 has written in place of `pending`
+
+    @property
+    def pending_change(self) -> PendingChange | None:
+        """The change that the server has yet to confirm, if the request is of that kind."""
+        if self.released_identities:
+            return PendingChange(id=_RELEASE_KEY, released_uids=dict.fromkeys(self.released_identities, ""))
+        return self.pending
 
     @property
     def key(self) -> str:
-        """What identifies the request. The journal has only one install command, and one release of access."""
+        """What identifies the request. The journal has only one install command."""
         if self.migration:
             return self.migration.id
-        return _INSTALL_KEY if self.install else _RELEASE_KEY
+        change = self.pending_change
+        return change.id if change else _INSTALL_KEY
 
 
 _Stored = TypeVar("_Stored", ChangeMetadata, _StoredRequest)
@@ -144,14 +154,18 @@ class Journal:
         self._legacy.delete_migration(migration_id)
         self._replace_request(migration_id, None)
 
-    def list_pending_releases(self) -> Sequence[str]:
-        """Return the removed entries whose access a killed command has not given up."""
-        return [identity for _, stored in self._list_stored_requests() for identity in stored.released_identities]
+    def list_pending_changes(self) -> Sequence[PendingChange]:
+        """Return the removals and undos that the server has not confirmed, the oldest first."""
+        return list(filter(None, (stored.pending_change for _, stored in reversed(self._list_stored_requests()))))
 
-    def save_pending_releases(self, identities: Collection[str]) -> None:
-        """Store the entries whose access the host has yet to give up."""
-        stored = _StoredRequest(version=JOURNAL_VERSION, released_identities=tuple(sorted(identities)))
-        self._replace_request(_RELEASE_KEY, stored if identities else None)
+    def save_pending_change(self, change: PendingChange) -> None:
+        """Store a pending change, which keeps its place among the others. Delete a change that is empty."""
+        if change.is_empty:
+            self._replace_request(change.id, None)
+            return
+        folder = next((folder for folder, stored in self._list_stored_requests() if stored.key == change.id), None)
+        stored = _StoredRequest(version=JOURNAL_VERSION, pending=change)
+        _encode((folder or self.create_folder()) / _REQUEST_FILE, stored)
 
     @property
     def _legacy(self) -> LegacyRecords:

@@ -105,10 +105,10 @@ def _describe_restoration(restoration: Restoration) -> Iterator[str]:
 
 
 def _describe_retirement(retirement: Retirement) -> Iterator[str]:
-    identities = format_truncated_name_list(sorted(retirement.released))
+    identities = format_truncated_name_list(sorted(retirement.removed))
     if retirement.access_obstacle:
         yield f"\nThe host can still read the key of {identities} afterwards: {retirement.access_obstacle}."
-    elif retirement.released:
+    elif retirement.removed:
         yield f"\nThe agent will ask the server to end this host's access to {identities}."
     yield from retirement.warnings
 

@@ -46,7 +46,7 @@ class HostPlan:
         """Whether the host already has the desired state. A binding or a service is always deployed and verified."""
         desired = self.desired
         has_changes = desired.bindings or desired.service or desired.agent_files or self.restoration.changes
-        return not (has_changes or self.retirement.released) and self.routes.is_empty and self.renewals.is_empty
+        return not has_changes and self.routes.is_empty and self.renewals.is_empty
 
     def without_consequences(self) -> HostPlan:
         """Return the plan to show for a later step of a command, whose first step restores routes and renewals."""

@@ -21,8 +21,7 @@ class Retirement:
     """The identities of the entries after a change, and the files and folders that the agent stops updating."""
 
     remaining: Collection[str] | None  # None: unknown, because the configuration is invalid
-    removed: Collection[str] = ()
-    released: Collection[str] = ()  # the host gives up its access to these, also for a killed command
+    removed: Collection[str] = ()  # the host gives up its access to these
     paths: Collection[Path] = ()
     problems: Sequence[str] = ()  # why the `paths` may be incomplete
     access_obstacle: str = ""  # why the host keeps its access
@@ -68,16 +67,15 @@ def plan_retirement(facts: HostFacts, agent_files: Mapping[Path, str | None]) ->
         problems = [f"{config_file} is invalid: see `acme-manager-client status`"] if config_file in agent_files else []
         return Retirement(remaining=set() if planned_text is None else None, problems=problems)
     removed = existing - remaining
-    released = removed.union(facts.pending_releases) - remaining
     obstacle = ""
     if planned_text is None and facts.config_text is not None:
         paths.update(facts.certificate_files)
-    elif released and _keeps_installing_all(facts, agent_files):
+    elif removed and _keeps_installing_all(facts, agent_files):
         obstacle = "with --client.pull-only, the agent installs every certificate that its token can read"
     elif removed and facts.common.certificate_dir:
         for identity in removed:
             paths.update(get_certificate_paths(facts.common, identity).list_public_paths())
-    return Retirement(remaining=remaining, removed=removed, released=released, paths=paths, access_obstacle=obstacle)
+    return Retirement(remaining=remaining, removed=removed, paths=paths, access_obstacle=obstacle)
 
 
 def _keeps_installing_all(facts: HostFacts, agent_files: Mapping[Path, str | None]) -> bool:

@@ -14,12 +14,12 @@ from acme_manager.agent.setup.challenges.routes import edits_site_files, format_
 from acme_manager.agent.setup.enrollment.enroller import HostEnroller
 from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.left_out import list_left_out_names
+from acme_manager.agent.setup.name_verification import verify_names
 from acme_manager.agent.setup.site_observation import compare_host_sites
 from acme_manager.agent.setup.sites.switching import is_web_server_stopped
 from acme_manager.agent.setup.sync.candidates import CandidateBuilder, build_sync_proposal
 from acme_manager.agent.setup.sync.decisions import NameChecks, TaskReview
 from acme_manager.agent.setup.sync.model import SyncAction, SyncNotice, SyncOptions, SyncPlan, SyncTask
-from acme_manager.agent.setup.sync.name_verification import verify_names
 from acme_manager.agent.setup.sync.open_requests import list_requested_names
 from acme_manager.agent.setup.sync.tasks import describe_unchanged_sites, list_retired_names, list_tasks
 from acme_manager.agent.site_changes.blocks import HAPROXY

@@ -13,7 +13,7 @@ from functools import cached_property
 import attrs
 
 from acme_manager.agent.files.layout import get_certificate_paths
-from acme_manager.agent.setup.apply.model import HostResult, Output, ServerSession
+from acme_manager.agent.setup.apply.model import Confirmation, HostResult, Output, ServerSession
 from acme_manager.agent.setup.apply.runner import apply_plan
 from acme_manager.agent.setup.desired.model import DesiredState
 from acme_manager.agent.setup.desired.sync import build_state_with_certificates, build_state_without_certificates
@@ -28,7 +28,6 @@ from acme_manager.agent.setup.sync.model import SyncNotice, SyncOptions, SyncPla
 from acme_manager.agent.setup.sync.open_requests import find_open_proposal
 from acme_manager.agent.setup.sync.planning import plan_sync
 from acme_manager.agent.setup.sync.session import SyncSession, create_sync_request, submit_sync_request
-from acme_manager.common.errors import AcmeManagerError
 from acme_manager.domain.hosts.migration import MigrationState, MigrationStatus
 from acme_manager.domain.hosts.sites import SYNC_COMMAND
 
@@ -40,6 +39,7 @@ class SyncResult:
     results: list[TaskResult] = attrs.field(factory=list)
     notices: list[SyncNotice] = attrs.field(factory=list)
     has_changed: bool = False
+    has_pending_changes: bool = False  # the server has not confirmed a removal
     proposal: MigrationStatus | None = None
     agent_problems: Sequence[str] = ()
     linked_sites: Sequence[LinkedSite] = ()  # only with --files-only
@@ -49,34 +49,6 @@ class SyncResult:
         """Whether nothing has failed, and nothing waits for a person."""
         is_open = any(result.state in {TaskState.FAILED, TaskState.WAITING} for result in self.results)
         return not (is_open or any(notice.is_failure for notice in self.notices))
-
-
-class _RemovalSession(ServerSession):
-    """Has the server delete the removed certificates, while the host's token still shows that the host has had them."""
-
-    def __init__(self, host: HostEnroller, request: MigrationRequest) -> None:
-        super().__init__(host)
-        self._request = request
-        self.deleted_uids: Collection[str] = ()
-
-    def release(self) -> Sequence[str]:
-        """Submit the removals, and return the server's warnings."""
-        if not self._request.removed_uids:
-            return []
-        try:
-            status = submit_sync_request(self.host, self._request)
-        except AcmeManagerError as error:
-            return [f"Warning: the server has not confirmed the removals: {error}"]
-        self.deleted_uids = status.deleted_uids
-        return [f"Warning: {warning}" for warning in status.warnings]
-
-    def describe_result(self, task: SyncTask) -> Sequence[str]:
-        """Return what the server has done with a removed certificate, which may differ from the plan."""
-        if task.installed and task.installed.uid in self.deleted_uids:
-            return ["The server has deleted the certificate, which can be restored."]
-        if task.expects_deletion:
-            return ["The server has not deleted the certificate. If nothing uses it, delete it on the server."]
-        return task.notes
 
 
 class HostSync:
@@ -205,13 +177,15 @@ class HostSync:
         request = create_sync_request(self._host)
         request.removed_uids = {task.identity: task.installed.uid for task in removals if task.installed}
         plan = self._plan_removals(facts, removals, dropped_names, request.id)
-        state = TaskState.FAILED if plan.refusals else TaskState.DONE
-        session = _RemovalSession(self._host, request)
+        confirmation = Confirmation()
         if not (plan.refusals or plan.is_empty):
-            self._apply(facts, plan, output, session)
+            confirmation = self._apply(facts, plan, output, ServerSession(self._host, request)).confirmation
             self._result.has_changed = True
+        failures = [*map(str, plan.refusals), *confirmation.failures]
+        self._result.has_pending_changes |= bool(confirmation.failures)
         for task in removals:
-            detail = "\n".join(map(str, plan.refusals or session.describe_result(task)))
+            state = TaskState.FAILED if failures else TaskState.DONE
+            detail = "\n".join(failures or _describe_removal(task, confirmation))
             self._result.results.append(TaskResult(task=task, state=state, detail=detail))
         return still_read
 
@@ -253,6 +227,15 @@ class HostSync:
         if not request.is_declined:
             facts = self._observe()
             self._deploy(facts, self._plan_session(facts, session), session, output)
+
+
+def _describe_removal(task: SyncTask, confirmation: Confirmation) -> Sequence[str]:
+    """Return what the server has done with a removed certificate, which may differ from the plan."""
+    if task.installed and task.installed.uid in confirmation.deleted_uids:
+        return ["The server has deleted the certificate, which can be restored."]
+    if task.expects_deletion:
+        return ["The server has not deleted the certificate. If nothing uses it, delete it on the server."]
+    return task.notes
 
 
 def _is_read(facts: HostFacts, identity: str) -> bool:

@@ -8,7 +8,6 @@ from collections.abc import Sequence
 import attrs
 from msgspec.structs import replace
 
-from acme_manager.agent.host.identity import get_reported_host_name, read_machine_id
 from acme_manager.agent.server.client import HostEnrollment
 from acme_manager.agent.setup.apply.model import HostResult, ServerSession
 from acme_manager.agent.setup.desired.model import Binding, CertificateOrder
@@ -17,14 +16,13 @@ from acme_manager.agent.setup.journal.requests import MigrationRequest
 from acme_manager.agent.setup.journal.store import Journal
 from acme_manager.agent.setup.migration.results import build_switch_result
 from acme_manager.agent.setup.migration_client import MigrationClient
+from acme_manager.agent.setup.name_verification import verify_names
 from acme_manager.agent.setup.sync.candidates import CandidateBuilder, build_sync_proposal
 from acme_manager.agent.setup.sync.decisions import NameChecks, TaskReview
 from acme_manager.agent.setup.sync.model import SyncNotice, SyncOptions, SyncPlan, SyncTask, TaskResult, TaskState
-from acme_manager.agent.setup.sync.name_verification import verify_names
 from acme_manager.agent.setup.web_servers.detection import WEB_SERVERS
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.hosts.migration import MigrationStatus, OrderState, SelectedCertificate, SwitchOutcome
-from acme_manager.domain.hosts.sync import SyncParams
 
 _ID_BYTES = 16
 _SECRET_BYTES = 32
@@ -43,17 +41,8 @@ def create_sync_request(host: HostEnroller) -> MigrationRequest:
 
 def submit_sync_request(host: HostEnroller, request: MigrationRequest) -> MigrationStatus:
     """Record a request in the journal, and submit the request. Raises AcmeManagerError and OSError."""
-    params = SyncParams(
-        id=request.id,
-        secret=request.secret,
-        host=get_reported_host_name(),
-        machine_id=read_machine_id(),
-        proposal=build_sync_proposal(request.candidates),
-        removed_uids=tuple(request.removed_uids.values()),
-        uses_permission=not request.needs_confirmation,
-    )
     Journal(host.places).save_migration(request)
-    return host.send_sync_request("", params, MigrationStatus)
+    return MigrationClient(host, request).submit_sync(build_sync_proposal(request.candidates))
 
 
 class SyncSession(ServerSession):

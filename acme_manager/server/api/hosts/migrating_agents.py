@@ -23,6 +23,8 @@ from acme_manager.domain.hosts.migration import (
     OrderState,
     ProposalParams,
     SelectedCertificate,
+    SwitchOutcome,
+    SwitchResult,
 )
 from acme_manager.domain.hosts.service_snippets import build_agent_config_entry
 from acme_manager.server.actions.hosts.enrollment import (
@@ -159,18 +161,27 @@ async def report_host_migration() -> Response:
 
     After a sync, `undone` gives a changed certificate its previous names, and the selection is `ordering` meanwhile.
     With the key `removed:UID`, `undone` restores a removed certificate. `warnings` has what could not be undone.
+    Repeat the request while the selection has `previous_names`.
     """
     params = await read_json_body(MigrationResultParams)
     migration = await _authenticate_host(params)
-    current_request().audit_detail = ", ".join(
-        f"{_describe_key(migration, result.key)}: {result.outcome}" for result in params.results
-    )
+    current_request().audit_detail = ", ".join(_describe_result(migration, result) for result in params.results)
     return json_response(build_migration_status(await record_host_results(params.id, params.results)))
 
 
-def _describe_key(migration: Migration, key: str) -> str:
-    """Return the key of a removal, or the primary name of a selection. Raises InvalidRequest."""
-    return key if any(removal.key == key for removal in migration.removals) else migration.get_selection(key).names[0]
+def _describe_result(migration: Migration, result: SwitchResult) -> str:
+    """Return a result for the audit log. Raises InvalidRequest.
+
+    The restoration of a certificate or of its names can still fail, and has an entry of its own.
+    """
+    name = result.key
+    needs_restoration = any(removal.key == result.key for removal in migration.removals)
+    if not needs_restoration:
+        selection = migration.get_selection(result.key)
+        name = selection.names[0]
+        needs_restoration = selection.has_changed_names
+    is_request = needs_restoration and result.outcome == SwitchOutcome.UNDONE
+    return f"{name}: {'undo requested' if is_request else result.outcome}"
 
 
 async def _authenticate_host(credentials: MigrationCredentials) -> Migration:
@@ -221,6 +232,7 @@ def _convert_selection(migration: Migration, selection: Selection) -> SelectedCe
         reused=bool(selection.reused_uid),
         order=selection.order,
         error=selection.error,
+        previous_names=migration.get_changed(selection.changed_uid).names if selection.has_changed_names else (),
     )
     if selection.order is not OrderState.ISSUED:
         return selected

@@ -445,7 +445,8 @@ def test_undo_needs_force_after_an_incomplete_search(host, monkeypatch):
 
 
 @pytest.mark.exhaustive
-def test_undo_without_the_server_names_the_remaining_certificates(host):
+@pytest.mark.parametrize("is_server_gone", [False, True])
+def test_undo_without_the_server_restores_the_host_and_stays_pending(host, is_server_gone):
     def refuse_requests():
         if host.events[-1].startswith("POST"):
             raise ServerUnavailable("no answer")
@@ -453,9 +454,16 @@ def test_undo_without_the_server_names_the_remaining_certificates(host):
     files = host.read_files()
     assert host.migrate() == 0
     host.on_event = refuse_requests
-    expect_undo(host, files)
-    assert "The server keeps the certificates for a.test, b.test, new.test" in host.output
-    assert "run `acme-manager token update id`" in host.output
+    assert (host.setup("--undo", "--yes"), host.read_files()) == (3, files)
+    if is_server_gone:
+        assert host.setup("--discard-pending", "--yes") == 0
+        assert "may keep the certificates for a.test, b.test, new.test" in host.output
+        assert "run `acme-manager token update id`" in host.output
+        assert not list(host.places.journal.rglob("*.json"))
+    else:
+        host.on_event = lambda: None
+        expect_undo(host, files)
+        assert set(host.server.results.values()) == {"undone"}
 
 
 @pytest.mark.exhaustive

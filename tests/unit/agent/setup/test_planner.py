@@ -19,7 +19,6 @@ from acme_manager.agent.setup.inventory.readers import FileReaders
 from acme_manager.agent.setup.inventory.references import PathReference
 from acme_manager.agent.setup.journal.changes import PUBLIC_RELAY, ChangeMetadata, ChangeRecord, RecordedBinding
 from acme_manager.agent.setup.old_clients import RenewalStop, StopPlan
-from acme_manager.agent.setup.plan.description import describe_plan
 from acme_manager.agent.setup.plan.planner import plan_host
 from acme_manager.agent.setup.plan.route_needs import RouteNeeds, decide_route_needs
 from acme_manager.agent.setup.sites.switching import SiteSwitch
@@ -101,7 +100,6 @@ class Facts:
     relay_sockets: tuple = ()
     installs_all_certificates: bool = False
     is_search_complete: bool = True
-    pending_releases: tuple = ()
     web_servers: WebServers = attrs.field(factory=WebServers)
     places = PLACES
     config = AgentConfig()
@@ -340,13 +338,6 @@ def test_undo_of_a_removal_stops_the_competing_client_again():
     facts = Facts(entries=(), changes=(removal, migration), client_certificates=(STANDALONE,))
     plan = plan_host(facts, DesiredState(agent_files={PLACES.config: config("mail")}, undone=[removal]))
     assert plan.renewals.reclaimed == [STANDALONE]
-
-
-@pytest.mark.parametrize(("pending", "released"), [((), set()), (("b",), {"b"}), (("a",), set())])
-def test_access_that_a_killed_command_has_kept_ends_unless_the_entry_is_back(pending, released):
-    plan = plan_host(Facts(pending_releases=pending), DesiredState())
-    assert (plan.retirement.released, plan.is_empty) == (released, not released)
-    assert ("end this host's access to b" in "".join(describe_plan(plan))) == bool(released)
 
 
 def install(label, *, needs_route=True, is_ordered=False):

@@ -164,7 +164,7 @@ class MigrationOrders:
             await self.store.save(current.with_selections([result]))
 
     async def _undo_and_save(self, migration: Migration, selection: Selection, _job: Job[None]) -> None:
-        warning = ""
+        result = replace(selection, order=OrderState.NOT_ORDERED, has_changed_names=False)
         try:
             await self.name_changes.undo(migration, selection)
         except OutcomeUnknown:  # the host repeats the undo
@@ -172,11 +172,11 @@ class MigrationOrders:
         except AcmeManagerError as error:
             reason = _explain_failure(error, migration, selection)
             warning = f"the certificate keeps the names {format_truncated_name_list(selection.names)}: {reason}"
+            result = replace(selection, order=OrderState.FAILED, error=warning)
+            self._audit_failure(migration, result)
         async with self.store.lock(migration.id) as stored:
-            current = stored.with_selections(
-                [replace(selection, order=OrderState.NOT_ORDERED, has_changed_names=bool(warning))]
-            )
-            await self.store.save(current.with_warning(warning) if warning else current)
+            current = stored.with_selections([result])
+            await self.store.save(current.with_warning(result.error) if result.error else current)
 
     async def _order(self, migration: Migration, selection: Selection) -> Selection:
         if selection.is_used_up:

@@ -113,6 +113,7 @@ class SyncRemovals:
             except OutcomeUnknown:
                 raise
             except AcmeManagerError as error:
+                self._audit_failed_undo(migration, removal, error)
                 migration = migration.with_warning(
                     f"the host doesn't get {_get_title(removal)} back: {error}. For a new certificate, run "
                     f"'{SYNC_COMMAND}'"
@@ -142,6 +143,18 @@ class SyncRemovals:
         restored_binding = replace(binding, uid=certificate.ref.uid)
         await self.tokens.change_keeping_secret(
             migration.token_id, lambda token: token.with_bindings((*token.bindings, restored_binding))
+        )
+
+    def _audit_failed_undo(self, migration: Migration, removal: Removal, error: AcmeManagerError) -> None:
+        self.audit.record_action(
+            actor=migration.creator.actor,
+            purpose=migration.creator.actor_purpose,
+            action=RESTORE_ACTION,
+            owner=migration.owner,
+            subject=CertificateId.from_key(removal.binding.key) if removal.binding else migration.audit_subject,
+            status=HTTPStatus.CONFLICT.value,
+            error=str(error),
+            detail=f"for the sites of {migration.host}",
         )
 
     def _audit(self, migration: Migration, action: str, certificate: Certificate, detail: str) -> None:

@@ -21,7 +21,7 @@ from acme_manager.agent.server.connection import ServerConnectionSettings
 from acme_manager.agent.server.errors import ServerRejectedRequest
 from acme_manager.agent.setup.challenges.relay_service import RelaySocket, get_relay_folder
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
-from acme_manager.agent.setup.sync.name_verification import verify_names
+from acme_manager.agent.setup.name_verification import verify_names
 from acme_manager.common.errors import IssuerUnavailable
 from acme_manager.common.net.http01 import ACME_CHALLENGE_PATH
 from acme_manager.domain.access.origin import CreatorRole, CredentialOrigin

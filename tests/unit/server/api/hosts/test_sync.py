@@ -255,15 +255,25 @@ async def test_failed_change_leaves_the_certificate_as_it_was(names, monkeypatch
 
 
 async def test_change_keeps_its_names_after_a_failed_switch_or_a_failed_undo(monkeypatch):
-    async with open_sync_api() as api:
+    async with open_sync_api() as api, audited(api):
         host = await SyncingHost.enroll(api, "web", SHOP)
         host.answered_names.add(WWW)
         sync, _ = await host.sync(SHOP, WWW, changed_uid=host.uid(SHOP))
         await sync.report("not_migrated", SHOP)
         fail_orders(api, monkeypatch)
+        earlier_ids = {entry["id"] for entry in await entries(api)}
         (warning,) = await sync.undo(SHOP)
         assert warning.startswith(f"the certificate keeps the names {SHOP}")
         assert host.list_names() == [[SHOP, WWW]]
+        logged = {entry["action"]: entry for entry in await entries(api) if entry["id"] not in earlier_ids}
+        assert logged["host.migrate"]["detail"] == f"{SHOP}: undo requested"
+        assert logged["certificate.update"]["error"].startswith("the certificate keeps the names")
+        assert (await sync.review())["certificates"][0]["status"] == "Order failed"
+        assert (await sync.send("status"))["certificates"][0]["previous_names"] == [SHOP]
+
+        monkeypatch.undo()
+        assert (await sync.undo(SHOP), host.list_names()) == ([], [[SHOP]])
+        assert (await sync.send("status"))["certificates"][0]["previous_names"] == []
 
 
 async def test_late_undo_needs_a_verification_of_the_names_that_return():
@@ -304,7 +314,7 @@ async def test_removal_deletes_the_last_certificate_and_its_undo_restores_the_ac
 
 
 async def test_host_without_permission_gives_up_its_access_and_gets_back_no_newer_key():
-    async with open_sync_api() as api:
+    async with open_sync_api() as api, audited(api):
         host = await SyncingHost.enroll(api, "web", SHOP, permission=None)
         certificate = host.certificates[SHOP]
         uid = certificate.ref.uid
@@ -317,6 +327,9 @@ async def test_host_without_permission_gives_up_its_access_and_gets_back_no_newe
         await api.harness.certificates.renew(certificate.id, "test")
         (warning,) = await second.undo(f"removed:{uid}")
         assert ("new version" in warning, host.certificates) == (True, {})
+        logged = await entries(api)
+        assert any(entry["action"] == "certificate.restore" and "new version" in entry["error"] for entry in logged)
+        assert f"removed:{uid}: undone" not in {entry.get("detail") for entry in logged}
 
 
 async def test_site_moves_with_its_existing_certificate_after_a_confirmation():
