@@ -66,6 +66,7 @@ async def test_key_read_is_audited_once_per_credential_and_version() -> None:
 
 
 async def download(api: Api, headers: dict[str, str], source: str, forwarded_for: str = "") -> None:
+    headers = headers | {"X-Forwarded-Proto": "https"}
     if forwarded_for:
         headers = headers | {"X-Forwarded-For": forwarded_for}
     response = await api.client.get(PATH, headers=headers, scope_base={"client": (source, 4711)})
