@@ -28,15 +28,17 @@ def _restriction_field(default: Any, *mistaken_names: str) -> Any:
 
 @attrs.frozen(kw_only=True)
 class CertificateEditParams(CertificateParams):
-    """The body of PUT `/api/v1/certificate`: the fields of a new certificate, and one more field.
+    """The body of PUT `/api/v1/certificate`: the fields of a new certificate, and two more fields.
 
     - `allow_in_use`: apply the update even if it loses names in use.
+    - `moved_from`: the current ID of the certificate, if the other fields give it another ID, such as `OWNER/NAME`.
     """
 
     allow_in_use: bool = False
+    moved_from: str = ""
 
     def to_certificate_params(self) -> CertificateParams:
-        """Return the settings of the certificate, without the confirmation."""
+        """Return the settings of the certificate, without the fields that only an edit has."""
         return CertificateParams(**{name: getattr(self, name) for name in attrs.fields_dict(CertificateParams)})
 
 

@@ -61,6 +61,7 @@ class PlanExecutor:
         self._failed_teams: set[str] = set()
         self._failed_renames: set[tuple[str, str]] = set()  # by kind and new name
         self._version_after_rename: dict[str, str] = {}  # by the certificate's new name
+        self._renames_with_order: dict[str, Change] = {}  # by the certificate's new name
         self._deletions: dict[tuple[str, str], Change] = {}  # not yet tried, by kind and name
         self._has_failures = False
         self._has_lost_access = False
@@ -74,7 +75,9 @@ class PlanExecutor:
         self._deletions = {(change.kind.noun, change.name): change for change in changes if change.action == "delete"}
         self._apply_in_order(sort_by_dependency([change for change in changes if change.action != "delete"]))
         self._apply_in_order(select(TEAM))
-        self._apply_in_order([change for change in changes if change.action == "rename"])
+        renames = [change for change in changes if change.action == "rename"]
+        self._renames_with_order = _select_renames_with_order(renames, select(CERTIFICATE))
+        self._apply_in_order([change for change in renames if change not in self._renames_with_order.values()])
         self._apply_concurrently([change for change in select(CERTIFICATE) if not change.required_deletions])
         self._apply_in_order([change for change in select(CERTIFICATE) if change.required_deletions])
         self._apply_in_order(select(TOKEN))
@@ -140,6 +143,11 @@ class PlanExecutor:
             self._record(outcome)
 
     def _record(self, outcome: Outcome) -> None:
+        rename = self._get_rename_with_order(outcome.change)
+        if rename is not None and outcome.status == "applied":
+            self._record(Outcome(rename, "applied"))
+        elif rename is not None:
+            self._record(Outcome(rename, "skipped", "the name changes only together with the new version"))
         if outcome.status != "applied":
             self._has_failures = True
             if outcome.change.kind is ISSUER:
@@ -149,6 +157,10 @@ class PlanExecutor:
             if outcome.change.action == "rename":
                 self._failed_renames.add((outcome.change.kind.noun, outcome.change.name))
         self._report(outcome)
+
+    def _get_rename_with_order(self, change: Change) -> Change | None:
+        is_order = change.kind is CERTIFICATE and change.action == "replace"
+        return self._renames_with_order.get(change.name) if is_order else None
 
     def _try_change(self, client: ApiClient, change: Change) -> Outcome:
         reason = self._find_reason_to_skip(change)
@@ -192,8 +204,22 @@ class PlanExecutor:
         elif change.action == "rename":
             self._version_after_rename[change.name] = _rename_certificate(client, change)
         else:
-            _change_certificate(client, change, self._version_after_rename.get(change.name, ""))
+            rename = self._get_rename_with_order(change)
+            version = self._version_after_rename.get(change.name, "")
+            _change_certificate(client, change, version, moved_from=rename.old_name if rename else "")
         return Outcome(change, "applied")
+
+
+def _select_renames_with_order(renames: Sequence[Change], certificate_changes: Sequence[Change]) -> dict[str, Change]:
+    """Return the renames that the server applies with a new version, by the new name. Transfers are separate."""
+    reissued_names = {change.name for change in certificate_changes if change.action == "replace"}
+    return {
+        rename.name: rename
+        for rename in renames
+        if rename.kind is CERTIFICATE
+        and rename.name in reissued_names
+        and rename.old_name.partition("/")[0] == rename.settings["owner"]
+    }
 
 
 def _undo_deletion(client: ApiClient, deletion: Change) -> Outcome:
@@ -285,7 +311,7 @@ def _rename_certificate(client: ApiClient, change: Change) -> str:
     return str(response.json()["version"])
 
 
-def _change_certificate(client: ApiClient, change: Change, version_after_rename: str) -> None:
+def _change_certificate(client: ApiClient, change: Change, version_after_rename: str, *, moved_from: str) -> None:
     """Create, update or delete a certificate, unless it has changed since the plan: an agent may have taken it over."""
     body = build_request_body(CERTIFICATE, change.settings)
     query = {"owner": body.pop("owner")}
@@ -302,6 +328,8 @@ def _change_certificate(client: ApiClient, change: Change, version_after_rename:
         client.request("DELETE", path, query=query, headers=headers, timeout_seconds=ORDER_TIMEOUT_SECONDS)
         return
     body["revoke"] = False
+    if moved_from:
+        body["moved_from"] = moved_from
     if list_lost_names(change):  # as the plan has shown
         body["allow_in_use"] = True
     client.request(

@@ -179,6 +179,7 @@ ENDPOINTS = RecordKind("endpoints/{owner}", OnRestore.KEEP)  # all monitored end
 FENCE = RecordKind("fence", OnRestore.OMIT)  # the leader, its term, and the voters
 GOSSIP_KEY = RecordKind("gossip-key", OnRestore.OMIT)  # generated for nodes without configured keys
 HOST = RecordKind("hosts/{owner}/{host}", OnRestore.REVERT)  # a host's last report
+FORMER_IDS = RecordKind("former-ids/{shard}", OnRestore.REVERT)  # of renamed certificates
 PENDING_MOVE = RecordKind("moves/{digest}", OnRestore.REVERT)  # a rename, transfer or restoration in progress
 PENDING_OFFBOARDING = RecordKind("pending-offboardings/{digest}", OnRestore.ERASE)
 PENDING_TEAM_DELETION = RecordKind("pending-team-deletions/{owner}", OnRestore.ERASE)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from contextlib import suppress
+from typing import Any
 
 from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
@@ -14,6 +15,7 @@ from acme_manager.domain.audit.actions import (
     ORDER_ACTIONS,
     RESTORE_ACTION,
     REVOKE_ACTION,
+    TRANSFER_SOURCE_PREFIX,
     TRANSFER_TARGET_PREFIX,
 )
 from acme_manager.domain.audit.entries import MAX_NAMES_CHARACTERS, AuditRecord, with_typed_fields
@@ -81,6 +83,13 @@ def describe_departure(moved: Certificate, previous: CertificateId) -> tuple[Ref
     """Return the subject and the fields of the entry which says that a certificate has left its previous ID."""
     fields = {"moved_to": moved.key, "detail": TRANSFER_TARGET_PREFIX + moved.key, **build_version_fields(moved)}
     return replace(moved.ref, name=previous.key, owner=previous.owner), fields
+
+
+def describe_move(moved: Certificate, previous: CertificateId) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return the fields, with the subject, of the entries for a certificate's previous ID and for its new ID."""
+    subject, departure = describe_departure(moved, previous)
+    arrival = {"moved_from": previous.key, "detail": TRANSFER_SOURCE_PREFIX + previous.key}
+    return {"subject": subject, **departure}, {"subject": moved, **arrival}
 
 
 def get_id_change(entry: AuditRecord) -> tuple[str, str] | None:

@@ -169,6 +169,8 @@ class Certificate(
     primary_ca: str = ""  # if a fallback issued this version: the ID of the CA to which renewals may return
     uid: str = ""  # empty before the first version, and in records from before format 28: compare `ref.uid`
     renewal_paused: bool = False  # no request sets this field: each version inherits it from the previous version
+    # Only in the request of an edit that changes the ID: the current key, which identifies the request and its order.
+    edited_key: str = ""
 
     def __hash__(self) -> int:
         return hash((self.owner, self.domain, self.name, self.fingerprint, self.updated_at))
@@ -176,12 +178,19 @@ class Certificate(
     @property
     def id(self) -> CertificateId:
         """The ID under which the certificate is stored."""
+        if self.edited_key:
+            return CertificateId.from_key(self.edited_key)
         return CertificateId(self.owner, self.issuer, self.domain, self.name)
 
     @property
     def key(self) -> str:
         """The same as `id.key`."""
-        return _format_certificate_key(self)
+        return self.edited_key or _format_certificate_key(self)
+
+    @property
+    def after_edit(self) -> Certificate:
+        """A request or a new version with the ID that it gets in storage."""
+        return replace(self, edited_key="")
 
     @property
     def ref(self) -> Ref:

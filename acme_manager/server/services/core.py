@@ -22,6 +22,8 @@ from acme_manager.server.services.audit.log import AuditLog
 from acme_manager.server.services.audit.subjects import AuditSubjects
 from acme_manager.server.services.audit.wiring import build_audit_log
 from acme_manager.server.services.certificates.actions import ManualOrderBuilder
+from acme_manager.server.services.certificates.edit_renames import EditRenames
+from acme_manager.server.services.certificates.moves import CertificateMoves
 from acme_manager.server.services.certificates.wiring import CertificateServices, build_certificate_services
 from acme_manager.server.services.deployments.collector import MonitoredEndpoints
 from acme_manager.server.services.deployments.downloads import DownloadedCopies
@@ -61,6 +63,7 @@ class CoreServices:
     """The services of the main job, and the records and checks that the main job can't do without."""
 
     certificates: CertificateServices
+    moves: CertificateMoves
     orders: OrderServices
     renewal: RenewalServices
     revocation: RevocationServices
@@ -121,6 +124,7 @@ def build_core(deps: NodeDeps, owners: OwnerDirectory, ports: CorePorts) -> Core
         version_checker=version_checker,
         name_uses=name_uses,
         clients=ports.clients,
+        get_renames=lambda: edit_renames,
     )
     certificates = build_certificate_services(
         deps,
@@ -136,6 +140,35 @@ def build_core(deps: NodeDeps, owners: OwnerDirectory, ports: CorePorts) -> Core
         approvals=ports.approvals,
         build_manual_order=ports.build_manual_order,
     )
+    moves = CertificateMoves(
+        deps=deps,
+        archive=revocation.archive,
+        certificates=certificates.actions,
+        owners=owners,
+        reports=host_reports,
+        fetches=activity.fetches,
+        restore_reviews=restore_reviews,
+        pending_moves=certificates.pending_moves,
+        former_ids=certificates.former_ids,
+        authorization=certificates.authorization,
+        store=orders.store,
+        pending_csrs=orders.pending_csrs,
+        open_orders=orders.open_orders,
+        attempts=orders.attempts,
+        revocations=revocation.actions,
+        revoked=revocation.revoked,
+    )
+    edit_renames: EditRenames = EditRenames(
+        deps=deps,
+        moves=moves,
+        pending_moves=certificates.pending_moves,
+        store=orders.store,
+        open_orders=orders.open_orders,
+        attempts=orders.attempts,
+        revocations=revocation.actions,
+        audit=certificate_audit,
+        audit_log=audit,
+    )
     renewal = build_renewal_services(
         deps, certificates.actions, orders.store, revocation.revoked, limits.budgets, ports.read_revocation_time
     )
@@ -145,6 +178,7 @@ def build_core(deps: NodeDeps, owners: OwnerDirectory, ports: CorePorts) -> Core
     )
     return CoreServices(
         certificates=certificates,
+        moves=moves,
         orders=orders,
         renewal=renewal,
         revocation=revocation,

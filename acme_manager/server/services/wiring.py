@@ -235,7 +235,6 @@ class _AdministrationServices:
     downloads: DownloadedCopies
     impact: ImpactServices
     preflight: PreflightChecker
-    moves: CertificateMoves
     renewal_previewer: RenewalPreviewer
     renewal_tester: RenewalTester
     issuer_settings: IssuerSettingsServices
@@ -345,7 +344,7 @@ def make_services(
     tlsa = build_tlsa_monitor(deps, core.host_reports, core.orders.store, core.orders.key_reuse)
     features = FeatureServices(
         approvals=approvals,
-        bulk=build_bulk_services(deps, directives, core, administration.impact, administration.moves),
+        bulk=build_bulk_services(deps, directives, core, administration.impact, core.moves),
         queued_requests=_build_approval_queue(deps, core, administration.access, approvals),
         imports=build_import_services(deps, core, administration.impact.analyzer),
         private_cas=private_cas,
@@ -364,7 +363,6 @@ def make_services(
             administration.preflight,
             administration.impact.analyzer,
             tlsa,
-            moves=administration.moves,
             endpoints=endpoints,
             permissions=administration.sync_permissions,
             name_verifier=administration.name_verifier,
@@ -418,8 +416,7 @@ def _build_administration(
         core.host_names,
         core.orders.renewal_tests,
     )
-    moves = _build_certificate_moves(deps, core, owners)
-    schedule_interrupted_requests(deps, core.orders, core.certificates, moves, access)
+    schedule_interrupted_requests(deps, core.orders, core.certificates, core.moves, access)
 
     renewal_previewer = RenewalPreviewer(
         certificates=core.certificates.actions,
@@ -453,7 +450,6 @@ def _build_administration(
         downloads=downloads,
         impact=impact,
         preflight=preflight,
-        moves=moves,
         renewal_previewer=renewal_previewer,
         renewal_tester=renewal_tester,
         issuer_settings=issuer_settings,
@@ -587,14 +583,14 @@ def _collect_services(
             administration.access,
             features.approvals,
             core.certificates,
-            administration.moves,
+            core.moves,
             core.limits.rate_limits,
         ),
         deployments=administration.deployments,
         downloads=administration.downloads,
         impact=administration.impact.analyzer,
         update_impact=administration.impact.updates,
-        certificate_moves=administration.moves,
+        certificate_moves=core.moves,
         cleanup=administration.cleanup,
         dismissed_checklist_steps=status.dismissed_steps,
         installation_size=status.installation_size,
@@ -666,26 +662,6 @@ def _build_impact_analysis(
         deployments=deployments,
     )
     return impact, host_access
-
-
-def _build_certificate_moves(deps: NodeDeps, core: CoreServices, owners: OwnerDirectory) -> CertificateMoves:
-    return CertificateMoves(
-        deps=deps,
-        archive=core.revocation.archive,
-        certificates=core.certificates.actions,
-        owners=owners,
-        reports=core.host_reports,
-        fetches=core.activity.fetches,
-        restore_reviews=core.restore_reviews,
-        pending_moves=core.certificates.pending_moves,
-        authorization=core.certificates.authorization,
-        store=core.orders.store,
-        pending_csrs=core.orders.pending_csrs,
-        open_orders=core.orders.open_orders,
-        attempts=core.orders.attempts,
-        revocations=core.revocation.actions,
-        revoked=core.revocation.revoked,
-    )
 
 
 def _build_approval_queue(

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
 from typing import Any
 
 import click
@@ -16,8 +14,7 @@ from acme_manager.admin_cli.commands.certificates.lookup import (
     find_certificate,
     format_certificate_command,
 )
-from acme_manager.admin_cli.local_io.output import print_note
-from acme_manager.admin_cli.messages.errors import ApiError, CliError, InvalidInput
+from acme_manager.admin_cli.messages.errors import CliError, InvalidInput
 from acme_manager.admin_cli.parsing.command import command
 from acme_manager.admin_cli.prompts.confirmation import confirm_action, confirmation_options
 from acme_manager.admin_cli.resources.impact import is_noteworthy
@@ -45,7 +42,7 @@ def rename_certificate(session: Session, /, new_name: str | None, no_name: bool,
     if not stored:
         raise CliError(f"the certificate {current.label} does not exist")
     renamed = CertificateRef.from_json({**stored[0], "name": name})
-    impact = preview_rename(client, current, renamed)
+    impact = _preview_rename(client, current, renamed)
     is_harmless = not (is_noteworthy(impact) or impact.get("usage_unknown"))
     confirm_action(session, f"Rename {current.label} to {renamed.label}", yes=yes or is_harmless, impacts=[impact])
     result = _send_rename(client, current, renamed, str(stored[0].get("updated_at", 0)))
@@ -53,29 +50,10 @@ def rename_certificate(session: Session, /, new_name: str | None, no_name: bool,
     session.print_result(result, f"Renamed {current.label} to {renamed.label}. To undo, run: {undo}")
 
 
-def preview_rename(client: ApiClient, current: CertificateRef, renamed: CertificateRef) -> JsonObject:
+def _preview_rename(client: ApiClient, current: CertificateRef, renamed: CertificateRef) -> JsonObject:
     """Return the impact of a rename. Raises ApiError if the server would refuse the rename."""
     body = {"id": current.id, "new_id": renamed.id, "preview": True}
     return dict(client.request("POST", "/certificate/rename", body=body).json()["impact"])
-
-
-@contextmanager
-def rename_for_update(
-    client: ApiClient, current: CertificateRef, target: CertificateRef, version: str
-) -> Iterator[str]:
-    """Give a certificate the ID that an update needs, and yield its version. A failed update undoes the rename."""
-    if target == current:
-        yield version
-        return
-    version = _send_rename(client, current, target, version)["version"]
-    try:
-        yield version
-    except ApiError:
-        try:
-            _send_rename(client, target, current, version)
-        except CliError:
-            print_note(f"Warning: {current.label} keeps its new name {target.label}.", "yellow")
-        raise
 
 
 def _send_rename(client: ApiClient, current: CertificateRef, renamed: CertificateRef, version: str) -> JsonObject:

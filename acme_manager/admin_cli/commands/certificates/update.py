@@ -23,7 +23,6 @@ from acme_manager.admin_cli.commands.certificates.preflight import (
     check_update,
     report_blockers,
 )
-from acme_manager.admin_cli.commands.certificates.rename import preview_rename, rename_for_update
 from acme_manager.admin_cli.commands.certificates.settings import (
     CLEARABLE_SETTINGS,
     SETTING_FIELDS,
@@ -91,7 +90,7 @@ def update_certificate(
 
     Settings that you omit stay as they are. The server orders a new certificate, unless only labels or renewal
     settings change. --domain and --label replace the whole current list. If the primary domain of a certificate
-    without a name changes, the new domain becomes its name.
+    without a name changes, the new domain becomes its name once the new certificate is issued.
 
     An order gets the same checks as a new request. With --dry-run, the exit code is 4 if a check fails.
 
@@ -114,9 +113,11 @@ def update_certificate(
     may_ask = can_prompt() and not (options["yes"] or session.is_dry_run)
     target = _choose_id_after_update(client, reference, stored[0], changes, may_ask=may_ask)
     rename_impacts = []
+    move = {}
     if target != reference:
+        move["moved_from"] = reference.id
         changes["name"] = target.name
-        rename_impacts.append(preview_rename(client, reference, target))
+        rename_impacts = request_impacts(session, client, "rename", certificates=[reference.id])
     if "dns_challenge" in changes or "http_challenge" in changes:
         cleared |= {"dns_challenge", "http_challenge"}
     if "csr" in changes:
@@ -133,20 +134,17 @@ def update_certificate(
         impacts = request_impacts(session, client, "update", certificate_updates=[update])
     if not stored[0].get("imported"):
         warn_about_zero_renewal_days(changes)
-    body = {**current_settings, **changes, "revoke": options["revoke_old"]}
+    body = {**current_settings, **changes, **move, "revoke": options["revoke_old"]}
     body |= _check_and_confirm_update(
         session, reference, body, options, differences=differences, impacts=impacts, rename_impacts=rename_impacts
     )
-    with (
-        rename_for_update(client, reference, target, str(stored[0].get("updated_at", 0))) as version,
-        follow_order(session, client, target),
-    ):
+    with follow_order(session, client, reference):
         response = client.request(
             "PUT",
             "/certificate",
             query={"owner": reference.owner, "queue": True, "purpose": purpose},
             body=body,
-            headers={"If-Match": f'"{version}"'},
+            headers={"If-Match": f'"{stored[0].get("updated_at", 0)}"'},
             timeout_seconds=ORDER_TIMEOUT_SECONDS,
         )
     if "move_to" in body and response.status == HTTPStatus.OK and _get_next_issuer(response.json()) != body["move_to"]:
@@ -225,8 +223,8 @@ def _choose_id_after_update(
         advice = "Import a certificate for the new domain."
     elif stored.get("csr"):
         advice = "Change the domain in the configuration of the agent or script that has the key."
-    elif not client.is_admin:
-        advice = "Use an admin API key, or request a new certificate."
+    elif reference.name and not client.is_admin:
+        return reference
     else:
         renamed = CertificateRef(reference.owner, name=name_after_domain(domain))
         return _offer_rename(reference, renamed, may_ask=may_ask) if reference.name else renamed
@@ -333,9 +331,7 @@ def _check_and_confirm_update(
     A dry run ends here. Raises CliError if the update must not be sent.
     """
     checked = {**body, "choose_challenge": "dns-challenge" not in options["clear"]}
-    if rename_impacts:
-        checked["moved_from"] = reference.id
-    findings, choice = check_update(session, reference, checked, must_be_valid=bool(rename_impacts))
+    findings, choice = check_update(session, reference, checked, must_be_valid="moved_from" in body)
     differences = [*differences, *describe_changes({}, choice)]
     rename_losses = list(filter(is_noteworthy, rename_impacts))
     impacts = [*impacts, *rename_losses]

@@ -31,7 +31,7 @@ _CLIENT_CERTIFICATE_AUDIT_NOTE = "revoked by default as a client certificate"
 _EXEMPT_USER_AGENTS = ("acme-manager", "acme-manager-client")
 
 
-async def update_revokes_by_default(caller: Token, params: CertificateParams) -> bool:
+async def update_revokes_by_default(caller: Token, params: CertificateParams, moved_from: CertificateId | None) -> bool:
     """Return True if the current request omits `revoke`, and reissues a certificate that the setting applies to.
 
     Raises the validation errors of the update.
@@ -43,7 +43,7 @@ async def update_revokes_by_default(caller: Token, params: CertificateParams) ->
         return False
     certificates = current_services().certificates.actions
     await certificates.prepare_request(caller, params)
-    requested = certificates.validate_update_params(caller, params)
+    requested = certificates.validate_update_params(caller, params, moved_from)
     current = certificates.get_for_change(requested.id, caller)
     waits_for_import = current_services().issuers.is_manual(requested.next_issuer)
     if waits_for_import or not _applies_to_certificate(current):

@@ -24,7 +24,7 @@ from acme_manager.common.errors import (
     Unavailable,
 )
 from acme_manager.domain.access.filter import CertificateAccessFilter
-from acme_manager.domain.access.token import Scope
+from acme_manager.domain.access.token import Scope, Token
 from acme_manager.domain.audit.actions import WITH_DELETION_DETAIL
 from acme_manager.domain.certificates.certificate import (
     Certificate,
@@ -58,6 +58,7 @@ from acme_manager.server.actions.certificates.listing import (
     encode_certificate_metadata,
 )
 from acme_manager.server.actions.certificates.private_keys import confirm_private_key_access, gets_key_with_certificate
+from acme_manager.server.actions.certificates.rename import authorize_new_id
 from acme_manager.server.api.access.queued_requests import (
     QueuedRequestResponse,
     QueueQuery,
@@ -101,6 +102,7 @@ from acme_manager.server.http_server.responses.json import (
     stream_encoded_json_list,
 )
 from acme_manager.server.services.certificate_store.versions import CertificateVersion
+from acme_manager.server.services.certificates.actions import certificate_id_from_params
 from acme_manager.server.services.features.imports.orders import CsrStillPending
 from acme_manager.server.services.impact.model import Impact
 
@@ -160,16 +162,20 @@ async def update_certificate() -> Response:
     An update that loses a name in use fails with 400, unless `allow_in_use` is true. A name is in use if a host other
     than the caller serves the name, or an endpoint that a person has added. If an update removes names that any
     dependent may need, the response has an `impact`.
+
+    With `moved_from`, the certificate gets its new ID together with its new version, and keeps its ID if the order
+    fails. A token can only name a certificate without a name after a new primary domain, with `wildcard` for `*`.
     """
     viewer, caller, body = await authorize_and_read_params(CertificateEditParams, Scope.UPDATE)
     params = body.to_certificate_params()
     _check_connection_before_write(viewer, caller.username, is_key_on_server=not params.csr)
     purpose = parse_queue_purpose()
+    moved_from = await _authorize_moved_from(viewer, caller, body)
     audit_notes = []
-    if await default_revocation.update_revokes_by_default(caller, params):
+    if await default_revocation.update_revokes_by_default(caller, params, moved_from):
         params = attrs.evolve(params, revoke=True)
         audit_notes.append(default_revocation.AUDIT_NOTE)
-    certificate_id = CertificateId(caller.username, params.issuer, params.domain, params.name)
+    certificate_id = moved_from or certificate_id_from_params(caller, params)
     previous = None
     with suppress(CertificateNotFound, InvalidRequest, Unavailable):  # the update reports the error, or waits
         previous = current_services().certificates.actions.get_metadata(certificate_id)
@@ -180,6 +186,7 @@ async def update_certificate() -> Response:
             versions=current_request().if_match_versions,
             on_changes=lambda summary: current_request().set_audit_detail("; ".join([*audit_notes, summary])),
             allow_in_use=body.allow_in_use,
+            moved_from=moved_from,
         )
     except CsrStillPending:
         current_request().skip_audit_as_unchanged()
@@ -194,7 +201,7 @@ async def update_certificate() -> Response:
         names = [updated.certificate.domain, updated.certificate.san]
         try:
             impact = await current_services().update_impact.report_dropped_names(
-                previous, names, caller, is_confirmed=body.allow_in_use
+                previous, names, caller, is_confirmed=body.allow_in_use, new_key=updated.certificate.key
             )
         except OutcomeUnknown:  # a crash would lose the alert about the dropped names
             raise
@@ -204,6 +211,32 @@ async def update_certificate() -> Response:
     return await _build_write_response(
         updated, viewer, 200, _format_still_valid_notice(earlier_versions, "earlier version", '"revoke": true'), impact
     )
+
+
+async def _authorize_moved_from(viewer: Viewer, caller: Token, body: CertificateEditParams) -> CertificateId | None:
+    """Return the ID that an update replaces. Return None if the ID stays, or if an earlier request has changed it."""
+    if not body.moved_from:
+        return None
+    services = current_services().certificates
+    old_id = services.actions.resolve_id(CertificateId.from_key(body.moved_from))
+    new_id = services.actions.resolve_id(certificate_id_from_params(caller, body))
+    if old_id.owner != caller.username:
+        raise InvalidRequest(
+            f"'moved_from' must be an ID of the owner '{caller.username}': write OWNER/NAME or OWNER/ISSUER/DOMAIN",
+            "moved_from",
+        )
+    if old_id.key == new_id.key:
+        return None
+    await services.actions.wait_until_current(old_id)
+    if services.former_ids.is_former_id(old_id):
+        renamed = await services.former_ids.find_renamed(old_id)
+        if renamed is not None and renamed.key == new_id.key:
+            return None
+    set_request_certificate_names(old_id.issuer, old_id.domain, old_id.name)
+    current = services.actions.get_for_change(old_id, caller)
+    current_request().set_audit_subject(current)
+    authorize_new_id(viewer, current, body)
+    return current.id
 
 
 @routes.post("/renew")

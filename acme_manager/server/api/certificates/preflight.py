@@ -14,11 +14,13 @@ from acme_manager.domain.certificates.certificate import (
     CertificateParams,
 )
 from acme_manager.domain.certificates.confusables import format_did_you_mean
+from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.request_bodies import (
     PreflightResult,
 )
 from acme_manager.server.actions.certificates.duplicates import list_duplicate_warnings
 from acme_manager.server.actions.certificates.lifetime_offer import build_lifetime_offer
+from acme_manager.server.actions.certificates.rename import authorize_new_id
 from acme_manager.server.actions.certificates.request_defaults import (
     complete_request,
     complete_update,
@@ -118,6 +120,10 @@ async def check_certificate_update() -> Response:
     current = None
     if params.moved_from:
         current = actions.get_for_change(CertificateId.from_key(params.moved_from), caller)
+        requested = actions.validate_changes(caller, params, current)
+        if requested.key != current.key and current.renewer is not Renewer.PERSON:  # automation keeps the ID
+            authorize_new_id(viewer, current, params)
+            actions.check_new_id(caller, current, requested)
     update: CertificateParams = params
     notes: list[PreflightResult] = []
     if params.choose_challenge:

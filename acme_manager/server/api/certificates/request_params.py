@@ -34,7 +34,7 @@ class UpdateCheckParams(CertificateParams):
 
     - `choose_challenge`: choose the challenge as the web UI and the CLI do, and check the update with that choice.
     - `blockers_only`: report only the DNS faults that would make the CA refuse the order, which is faster.
-    - `moved_from`: the current ID of a certificate that will be renamed to `name` before the update.
+    - `moved_from`: the current ID of a certificate that gets another ID with the update.
     """
 
     choose_challenge: bool = False

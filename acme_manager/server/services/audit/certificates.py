@@ -16,11 +16,12 @@ from msgspec.structs import replace
 
 from acme_manager.common.errors import InputRejected, InvalidRequest, IssuanceFailed, Unavailable
 from acme_manager.common.util.cache import ExpiringCache
-from acme_manager.domain.audit.actions import ISSUE_ACTION, KEY_READ_ACTION, REVOKE_ACTION
+from acme_manager.domain.audit.actions import ISSUE_ACTION, KEY_READ_ACTION, RENAME_ACTION, REVOKE_ACTION
 from acme_manager.domain.audit.certificates import (
     build_fingerprint_fields,
     build_key_download_fields,
     build_version_fields,
+    describe_move,
 )
 from acme_manager.domain.audit.changes import describe_field_changes
 from acme_manager.domain.audit.entries import (
@@ -33,7 +34,7 @@ from acme_manager.domain.audit.entries import (
     derive_key_read_id,
 )
 from acme_manager.domain.audit.throttle import MANY_SOURCES, KeyReadAddressLimit
-from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
+from acme_manager.domain.certificates.certificate import Certificate, CertificateId, StoredCertificate
 from acme_manager.domain.certificates.keys import parse_leaf_certificate
 from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.times import to_unix_milliseconds
@@ -78,6 +79,23 @@ class CertificateAudit:
         """Record the stored certificate of an interrupted order, unless the log has the certificate already."""
         entry = self._build_leaf_entry(ISSUE_ACTION, stored, origin, reason)
         self.log.adopt_entries([attrs.evolve(entry, at=stored.certificate.issued_at or entry.at)])
+
+    def record_rename(
+        self, renamed: Certificate, previous: CertificateId, origin: AuditOrigin, *, is_recovered: bool
+    ) -> None:
+        """Record that a new version has got another ID. With `is_recovered`, the log may have the entries already."""
+        for number, fields in enumerate(describe_move(renamed, previous)):
+            fields.update(origin.to_entry_fields())
+            entry = self.log.build_entry(
+                id=derive_entry_id(RENAME_ACTION, str(number), *_identify_version(renamed)),
+                action=RENAME_ACTION,
+                status=HTTPStatus.OK.value,
+                **fields,
+            )
+            if is_recovered:
+                self.log.adopt_entries([attrs.evolve(entry, at=renamed.issued_at or entry.at)])
+            else:
+                self.log.record_once(entry)
 
     @asynccontextmanager
     async def record_revocation(

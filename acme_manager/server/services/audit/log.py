@@ -30,8 +30,8 @@ from acme_manager.common.util.backoff import Backoff
 from acme_manager.common.util.coalesced_call import CoalescedCall
 from acme_manager.common.util.concurrency import CooperativeIterator, WakeupEvent, run_in_background
 from acme_manager.domain.audit.access_events import extract_access_events
-from acme_manager.domain.audit.actions import GAP_ACTION, KEY_READ_ACTION, TRANSFER_SOURCE_PREFIX
-from acme_manager.domain.audit.certificates import describe_departure
+from acme_manager.domain.audit.actions import GAP_ACTION, KEY_READ_ACTION
+from acme_manager.domain.audit.certificates import describe_move
 from acme_manager.domain.audit.chain import AuditChainHead, take_entries_fitting_segment
 from acme_manager.domain.audit.entries import (
     SYSTEM_ACTOR,
@@ -204,10 +204,8 @@ class AuditLog:
 
     def record_move(self, action: str, moved: Certificate, previous: CertificateId, **fields: Any) -> None:
         """Record a rename or transfer under both IDs, so that both owners see an entry."""
-        subject, departure = describe_departure(moved, previous)
-        self.record_action(action=action, subject=subject, **departure, **fields)
-        detail = TRANSFER_SOURCE_PREFIX + previous.key
-        self.record_action(action=action, subject=moved, moved_from=previous.key, detail=detail, **fields)
+        for entry_fields in describe_move(moved, previous):
+            self.record_action(action=action, **entry_fields, **fields)
 
     def record_action(self, *, action: str, subject: AuditSubject | None, **fields: Any) -> None:
         """Record an action that has just happened. `fields` are those of `build_entry`."""

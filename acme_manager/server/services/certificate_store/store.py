@@ -160,20 +160,35 @@ class CertificateStore:
         `on_conflict` is awaited if another version was written meanwhile: it returns the record to store and the new
         expected version. `on_failure` is called with each storage error. Return the stored record.
         """
-        delays = iter(_STORE_BACKOFF)
-        while True:
-            try:
+
+        async def write_until_current() -> StoredCertificate:
+            nonlocal stored, expected
+            while True:
                 try:
                     return await self.write(stored, expected=expected)
                 except StaleVersion:
                     stored, expected = await on_conflict()
+
+        return await self.retry_while_unavailable(stored.certificate.id, write_until_current, on_failure)
+
+    async def retry_while_unavailable(
+        self,
+        id: CertificateId,
+        write: Callable[[], Awaitable[StoredCertificate]],
+        on_failure: Callable[[Exception], None],
+    ) -> StoredCertificate:
+        """Repeat the write of an issued certificate until storage accepts it. `on_failure` gets each storage error."""
+        delays = iter(_STORE_BACKOFF)
+        while True:
+            try:
+                return await write()
             except Unavailable as error:
                 on_failure(error)
                 delay = next(delays)
                 _log.error(
                     "certificate was issued but could not be saved to storage; saving will be retried without a new "
                     "order. Check that storage is reachable and unsealed",
-                    key=stored.certificate.id.key,
+                    key=id.key,
                     error=error,
                     retry_in=delay,
                 )

@@ -113,6 +113,7 @@ class CertificateService(CertificateReader):
     ) -> None:
         super().__init__(deps, orders, revocation)
         self._issuing = orders.issuing
+        self._get_renames = orders.get_renames
         self._acceptance = orders.acceptance
         self._name_uses = orders.name_uses
         self._limits = limits
@@ -280,17 +281,27 @@ class CertificateService(CertificateReader):
         versions: Container[str] | None = None,
         on_changes: Callable[[str], None] = _ignore_change_summary,
         allow_in_use: bool = False,
+        moved_from: CertificateId | None = None,
     ) -> StoredCertificate:
         """Update a certificate: reissue it if the changes require that, else only change its metadata.
 
         `versions` lists the versions that the caller expects (Certificate.version); None accepts any. `on_changes` is
         called with a readable summary of the changes. Without `allow_in_use`, an update that loses a name in use fails.
+        With `moved_from`, that certificate is updated, and gets the ID in `params` together with its new version.
 
         Raises CertificateNotFound and Outdated in addition to the errors of `request`.
         """
         id = await self.prepare_request(caller, params)
-        build_work = partial(self._build_update_work, caller, params, versions, on_changes, allow_in_use=allow_in_use)
-        stored = await self.validate_and_run(id, build_work)
+        build_work = partial(
+            self._build_update_work,
+            caller,
+            params,
+            versions,
+            on_changes,
+            allow_in_use=allow_in_use,
+            moved_from=moved_from,
+        )
+        stored = await self.validate_and_run(moved_from or id, build_work)
         # An order succeeds even if storage refuses the facts of its revocation.
         if params.revoke and stored.certificate.key in self._orders.to_revoke:
             await self._revocations.wait_until_facts_are_stored()
@@ -304,11 +315,20 @@ class CertificateService(CertificateReader):
         versions: Container[str] | None = None,
         on_changes: Callable[[str], None] = _ignore_change_summary,
         allow_in_use: bool = False,
+        moved_from: CertificateId | None = None,
     ) -> CertificateId:
         """Start an update; changes of metadata alone are done on return. Raises the immediate errors of `update`."""
         id = await self.prepare_request(caller, params)
-        build_work = partial(self._build_update_work, caller, params, versions, on_changes, allow_in_use=allow_in_use)
-        return await self.validate_and_start(id, build_work)
+        build_work = partial(
+            self._build_update_work,
+            caller,
+            params,
+            versions,
+            on_changes,
+            allow_in_use=allow_in_use,
+            moved_from=moved_from,
+        )
+        return await self.validate_and_start(moved_from or id, build_work)
 
     def _build_update_work(
         self,
@@ -318,8 +338,9 @@ class CertificateService(CertificateReader):
         on_changes: Callable[[str], None],
         *,
         allow_in_use: bool,
+        moved_from: CertificateId | None,
     ) -> CertificateJobSpec[StoredCertificate]:
-        requested = self.validate_update_params(caller, params)
+        requested = self.validate_update_params(caller, params, moved_from)
         current = self.get_for_change(requested.id, caller)
         reason = parse_revocation_reason(params.reason)
         on_changes(changes.describe_update(current, requested))
@@ -373,10 +394,34 @@ class CertificateService(CertificateReader):
             check_token_may_modify(caller, current)
         return changes.fields_requiring_reissue(current, requested, params.move_to)
 
-    def validate_update_params(self, caller: Token, params: CertificateParams) -> Certificate:
-        """Validate an update, and return the certificate that it requests."""
+    def check_new_id(self, caller: Token, current: Certificate, requested: Certificate) -> None:
+        """Raise InvalidRequest or NameOnHold unless an edit can give a certificate the ID of `requested`."""
+        self._get_renames().check(caller, current, requested)
+
+    def _validate_edit_with_new_id(self, caller: Token, params: CertificateParams, current: Certificate) -> Certificate:
+        requested = self.validate_changes(caller, params, current)
+        if not changes.fields_requiring_reissue(current, requested, params.move_to):
+            raise InvalidRequest(
+                f"the update of {shorten_id(current.key)} needs no new version, so it can't change the ID: rename the "
+                "certificate instead ('acme-manager certificate rename')",
+                "name",
+            )
+        if self._deps.ring.get_data_format() < formats.RELEASE_0_7:
+            raise InvalidRequest(
+                f"an edit can't change the ID of {shorten_id(current.key)} while some nodes run an older release: "
+                "upgrade all nodes first"
+            )
+        self.check_new_id(caller, current, requested)
+        return replace(requested, edited_key=current.key, uid=current.ref.uid)
+
+    def validate_update_params(
+        self, caller: Token, params: CertificateParams, moved_from: CertificateId | None = None
+    ) -> Certificate:
+        """Validate an update, and return the certificate that it requests. `moved_from` is as for `update`."""
         self._state.require_loaded()
         id = self.resolve_id(certificate_id_from_params(caller, params))
+        if moved_from is not None and self.resolve_id(moved_from).key != id.key:
+            return self._validate_edit_with_new_id(caller, params, self.get_for_change(moved_from, caller))
         stored = self._state.certificates.get(id.key)
         if stored is not None and not caller.read_access.covers(stored):
             stored = None  # so that errors don't reveal that a hidden certificate exists

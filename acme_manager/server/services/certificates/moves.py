@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from acme_manager.common.errors import CertificateNotFound, Conflict, EditConflict, InvalidRequest, OperationInProgress
 from acme_manager.domain.access.restrictions import build_administrator_token
-from acme_manager.domain.access.token import Scope, has_token_expired
+from acme_manager.domain.access.token import Scope, Token, has_token_expired
 from acme_manager.domain.certificates.certificate import (
     RESERVED_OWNER_MESSAGE,
     SERVER_OWNER,
@@ -35,6 +35,7 @@ from acme_manager.server.services.certificate_store.pending_csrs import PendingC
 from acme_manager.server.services.certificate_store.store import CertificateStore
 from acme_manager.server.services.certificate_store.versions import LoadedVersion, RevokedSerials
 from acme_manager.server.services.certificates.actions import CertificateService
+from acme_manager.server.services.certificates.former_ids import FormerIds
 from acme_manager.server.services.certificates.pending_moves import PendingMove, PendingMoves
 from acme_manager.server.services.hosts.reports.record import HostReport
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
@@ -56,6 +57,7 @@ class CertificateMoves:
     fetches: CertificateFetchLog
     restore_reviews: RestoreReviews
     pending_moves: PendingMoves
+    former_ids: FormerIds
     authorization: CertificateAuthorizer
     store: CertificateStore
     pending_csrs: PendingCsrStore
@@ -103,6 +105,12 @@ class CertificateMoves:
             )
         if moved.key == current.key:
             raise InvalidRequest(f"the certificate already has the ID {moved.key}: choose another name or owner")
+        self.check_new_id(build_administrator_token(moved.owner), current, moved)
+        self._check_movable(current, moved)
+        return moved
+
+    def check_new_id(self, caller: Token, current: Certificate, moved: Certificate) -> None:
+        """Raise InvalidRequest or Conflict unless a certificate can have the ID of `moved`."""
         _reject_server_certificate(current, moved)
         if not current.permits(CertificateAction.RENAME):
             raise InvalidRequest(
@@ -113,13 +121,9 @@ class CertificateMoves:
         check_new_certificate_id(moved.id)
         existing = self.deps.state.certificates.get(moved.key)
         if existing is None:
-            self.certificates.reject_confusable_name(
-                build_administrator_token(moved.owner), moved, ignored_key=current.key
-            )
+            self.certificates.reject_confusable_name(caller, moved, ignored_key=current.key)
         else:
             _check_is_same_certificate(current, existing)
-        self._check_movable(current, moved)
-        return moved
 
     async def move(
         self, current: Certificate, moved: Certificate, *, versions: Container[str] | None = None, preview: bool
@@ -149,10 +153,20 @@ class CertificateMoves:
         if source and target and is_same_certificate(source.certificate, target.certificate):
             await self._move_record(source.certificate.id, target.certificate.id, None)
 
+    async def finish_move(self, old_id: CertificateId, new_id: CertificateId) -> None:
+        """Remove the old ID of a certificate that is stored under its new ID. Call this in the job of the old ID."""
+        await self._move_record(old_id, new_id, None)
+
     def _check_movable(self, current: Certificate, moved: Certificate) -> None:
         _reject_server_certificate(current, moved)
         if moved.owner != current.owner:
             self._check_no_client_blocks_transfer(current, moved.owner)
+        self.check_can_leave_id(current, moved)
+        self.deps.issuers.solver_for(replace(moved, issuer=moved.next_issuer))
+        self._check_stays_renewable(current, moved)
+
+    def check_can_leave_id(self, current: Certificate, moved: Certificate) -> None:
+        """Raise InvalidRequest or NameOnHold if a certificate must keep its ID until a person or an operation acts."""
         self.restore_reviews.reject_held_names(None, current, current)
         if self.revoked.get_key_status(derive_key_identifier(current), current) is KeyStatus.COMPROMISED:
             raise InvalidRequest(
@@ -160,8 +174,6 @@ class CertificateMoves:
                 "certificate"
             )
         self._check_stays_selected(current, moved)
-        self.deps.issuers.solver_for(replace(moved, issuer=moved.next_issuer))
-        self._check_stays_renewable(current, moved)
 
     def _check_stays_selected(self, current: Certificate, moved: Certificate) -> None:
         """Raise InvalidRequest if the certificate would escape a pending revocation or key replacement."""
@@ -245,7 +257,7 @@ class CertificateMoves:
             if existing is not None:
                 _check_is_same_certificate(current, existing.certificate)
             await self.archive.discard(current)  # from an interrupted deletion
-            own_versions = await self._read_own_versions(old_id)
+            own_versions = await self.read_own_versions(old_id)
             async with self.pending_moves.record(PendingMove(source=old_id.key, target=new_id.key)):
                 if existing is None or existing.certificate.issued_at < current.issued_at:
                     moved = replace(current, owner=new_id.owner, name=new_id.name, updated_at=now)
@@ -262,10 +274,12 @@ class CertificateMoves:
                 if new_id.owner == old_id.owner:
                     await self.revocations.copy_predecessors(old_id, own_versions, moved)
                     await self.fetches.copy_downloads(old_id, moved)
+                    await self.former_ids.record(old_id, moved)
                     await self.reports.follow_rename(old_id.key, moved, partial(self._can_host_read, moved))
                 self.fetches.places.follow_move(old_id.key, moved)
                 await self.open_orders.withdraw(old_id)
                 await store.purge(old_id)
+                self.attempts.delete_attempts(old_id)
         return moved
 
     def _can_host_read(self, certificate: Certificate, host: HostReport) -> bool:
@@ -276,7 +290,7 @@ class CertificateMoves:
             for token in filter(None, map(self.deps.state.tokens.get, host.senders))
         )
 
-    async def _read_own_versions(self, old_id: CertificateId) -> Sequence[LoadedVersion]:
+    async def read_own_versions(self, old_id: CertificateId) -> Sequence[LoadedVersion]:
         """Return the versions that must stay revocable under the new ID.
 
         Deleted certificates that had the old ID stay there, with their owner.

@@ -52,14 +52,19 @@ class PendingMoves:
         self._jobs = deps.jobs
         self._moves = deps.collections.open(PENDING_MOVES)
 
-    @asynccontextmanager
-    async def record(self, move: PendingMove) -> AsyncIterator[None]:
-        """Keep a move in storage until the block has succeeded. Raises Unavailable."""
+    async def add(self, move: PendingMove) -> str:
+        """Keep a move in storage until it is finished, and return the key of its entry. Raises Unavailable."""
         # Opposite moves share their key, so that the later request replaces the earlier request.
         identity = [*sorted((move.source, move.target)), move.deletion_id]
         key = hashlib.sha256(msgspec.json.encode(identity)).hexdigest()[:32]
         if self._moves.is_supported:
             await self._moves.edit(key, lambda _: move)
+        return key
+
+    @asynccontextmanager
+    async def record(self, move: PendingMove) -> AsyncIterator[None]:
+        """Keep a move in storage until the block has succeeded. Raises Unavailable."""
+        key = await self.add(move)
         yield
         with suppress(Unavailable):  # left to `finish_all`
             await self._moves.delete(key)

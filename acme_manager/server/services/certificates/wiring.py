@@ -20,6 +20,7 @@ from acme_manager.server.services.certificates.deleted_counts import DeletedCert
 from acme_manager.server.services.certificates.deleted_list import DeletedCertificateList
 from acme_manager.server.services.certificates.deletion import PENDING_DELETIONS, PENDING_REVOCATIONS, DeletionService
 from acme_manager.server.services.certificates.disclosures import KeyDisclosures
+from acme_manager.server.services.certificates.former_ids import FormerIds
 from acme_manager.server.services.certificates.identity_scan import schedule_identity_scan
 from acme_manager.server.services.certificates.leaked_keys import LeakedKeyTracker
 from acme_manager.server.services.certificates.leaked_versions import LeakedVersionFinder
@@ -59,6 +60,7 @@ class CertificateServices:
     pasted_keys: PastedKeyRemover
     shared_names: SharedNameMonitor
     pending_moves: PendingMoves
+    former_ids: FormerIds
 
 
 def build_certificate_services(  # noqa: PLR0913 one parameter for each dependency
@@ -162,6 +164,7 @@ def build_certificate_services(  # noqa: PLR0913 one parameter for each dependen
         leaked_versions=leaked_versions,
         pasted_keys=pasted_keys,
         pending_moves=pending_moves,
+        former_ids=FormerIds(deps),
         shared_names=shared_names,
     )
 

@@ -126,13 +126,13 @@ class UpdateAnalyzer:
         return await self._analyzer.analyze_verdict(previous, verdict) if verdict.flaws else None
 
     async def report_dropped_names(
-        self, previous: Certificate, names: Sequence[str], caller: Token, *, is_confirmed: bool
+        self, previous: Certificate, names: Sequence[str], caller: Token, *, is_confirmed: bool, new_key: str
     ) -> Impact | None:
         """Return the impact of an accepted edit that drops names which a holder may need. Otherwise return None.
 
         An unconfirmed edit raises an alert if a script downloads the certificate, because nothing shows which names a
         script needs. There is no alert if that script is the caller and has the key, or if the edit only removes names
-        that were just added or have left DNS.
+        that were just added or have left DNS. `new_key` is the certificate's key after the edit.
 
         Raises OutcomeUnknown if the alert can't be stored.
         """
@@ -151,7 +151,7 @@ class UpdateAnalyzer:
         ):
             loss = CertificateLoss(at=self._deps.clock.now(), serial=previous.serial, names=tuple(verdict.lost_names))
             async with write_batch() as batch:
-                await CertificateLosses(self._deps, LossKind.NAMES).record(batch, {previous.key: loss})
+                await CertificateLosses(self._deps, LossKind.NAMES).record(batch, {new_key: loss})
         return await self._analyzer.analyze_verdict(previous, verdict)
 
     async def analyze_new_rights(self, token: Token, narrowed: Token) -> Impact:

@@ -30,9 +30,11 @@ from acme_manager.server.services.audit.context import (
     acting_for,
     get_current_change,
 )
+from acme_manager.server.services.orders import changes
 from acme_manager.server.services.orders.acceptance import AcceptedChain
 from acme_manager.server.services.orders.open_orders import OpenOrders
 from acme_manager.server.services.orders.preparation import OrderPreparer
+from acme_manager.server.services.orders.renames import GetOrderRenames
 from acme_manager.server.services.orders.request import IssuanceRequest
 from acme_manager.server.services.orders.runner import OrderRunner
 from acme_manager.server.services.orders.writer import IssuedCertificateWriter
@@ -53,6 +55,7 @@ class IssuanceService:
     open_orders: OpenOrders
     audit: CertificateAudit
     attempts: IssuanceAttemptLog
+    get_renames: GetOrderRenames
 
     async def issue(self, request: IssuanceRequest, job: Job[StoredCertificate]) -> StoredCertificate:
         """Obtain and store a certificate. Then revoke the certificate that it replaces, if requested.
@@ -63,17 +66,43 @@ class IssuanceService:
         change = get_current_change()
         origin = self.audit.find_order_origin(requested)
         # The order's record names the origin, so the writes of an order need no intent in the audit log.
-        with acting_for(origin), self._recording_attempt(requested, request.reason):
-            started_at = trio.current_time()
-            current, version = await self.preparer.read_current_certificate(requested.id)
-            prepared = await self.preparer.prepare(request, current, version)
-            if isinstance(prepared, StoredCertificate):
-                return prepared
-            order, accepted = await self.runner.run(prepared, current, job)
-            stored = await self.writer.write(order, accepted, change)
-            await self.open_orders.finish_stored_order(order.record)
+        with acting_for(origin):
+            renamed = await self._finish_interrupted_rename(requested)
+            if renamed is not None:
+                return renamed
+            with self._recording_attempt(requested, request.reason):
+                started_at = trio.current_time()
+                current, version = await self.preparer.read_current_certificate(requested.id)
+                if requested.edited_key:
+                    await self.get_renames().check_storage(requested)
+                prepared = await self.preparer.prepare(request, current, version)
+                if isinstance(prepared, StoredCertificate):
+                    return prepared
+                order, accepted = await self.runner.run(prepared, current, job)
+                stored = await self.writer.write(order, accepted, change)
+                if not requested.edited_key:
+                    await self.open_orders.finish_stored_order(order.record)
+            if requested.edited_key:  # the new ID takes over the attempt with its result
+                await self.get_renames().finish(order.record, stored, is_recovered=False)
             _log_issuance(request, order.issuer, accepted, stored, trio.current_time() - started_at)
             return stored
+
+    async def _finish_interrupted_rename(self, requested: Certificate) -> StoredCertificate | None:
+        """Finish an earlier edit that has stored its version under a new ID, and return that version.
+
+        Return None if there is no such edit. Raises CertificateNotFound for any other request for the old ID.
+        """
+        record = self.open_orders.get_record(requested.id)
+        if record is None or not record.certificate.edited_key:
+            return None
+        stored = await self.get_renames().find_stored_version(record)
+        if stored is None:
+            return None
+        self.audit.recover_issuance(stored, record.origin, record.reason)
+        await self.get_renames().finish(record, stored, is_recovered=True)
+        if not changes.differs_only_in_metadata(record.certificate, requested):
+            raise CertificateNotFound(requested.key)
+        return stored
 
     @contextmanager
     def _recording_attempt(self, requested: Certificate, reason: str) -> Iterator[None]:
@@ -91,7 +120,7 @@ class IssuanceService:
 def _log_issuance(
     request: IssuanceRequest, issuer: str, accepted: AcceptedChain, stored: StoredCertificate, seconds: float
 ) -> None:
-    key = request.certificate.id.key
+    key = stored.certificate.key
     _log.info(
         "certificate issued",
         key=key,

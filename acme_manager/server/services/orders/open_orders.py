@@ -27,6 +27,7 @@ from acme_manager.common.util.backoff import Backoff
 from acme_manager.common.util.concurrency import map_concurrently
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.domain.certificates.custody import Renewer
+from acme_manager.domain.certificates.issued import NO_STORAGE_VERSION
 from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.times import format_rfc3339
 from acme_manager.server.dns.challenge import TxtRecord, parse_txt_challenge_record
@@ -119,10 +120,15 @@ class OpenOrders:
                 record = await self.order_records.read(id)
         if record is None:
             return
-        if id.key in self.to_revoke:
+        if id.key in self.to_revoke or self._is_stored_under_new_id(record):
             await self._revoke_replaced_certificates(record)
         await self.try_remove_challenge_responses(record)
         await self.discard(record)
+
+    def _is_stored_under_new_id(self, record: OrderRecord) -> bool:
+        requested = record.certificate
+        renamed = self.deps.state.certificates.get(requested.after_edit.key) if requested.edited_key else None
+        return renamed is not None and renamed.uid == requested.uid
 
     async def discard(self, record: OrderRecord) -> None:
         """Delete the record of an order, so that no leader resumes it. Raises StorageUnavailable, StorageDenied."""
@@ -234,9 +240,13 @@ class OpenOrders:
             old is not None and state.directives.get_requirements(old).is_scheduled_for_revocation
         )
         leaked_serial = old.serial if old is not None and reason is RevocationReason.keyCompromise else ""
+        max_version = record.expected
+        if record.certificate.edited_key:  # the earlier versions have moved to the new ID
+            id = record.certificate.after_edit.id
+            max_version = NO_STORAGE_VERSION
         with acting_for(origin):
             skipped_serials = await self.revocations.revoke_replaced(
-                id, reason, max_version=record.expected, spare_clients=not revoke_all, leaked_serial=leaked_serial
+                id, reason, max_version=max_version, spare_clients=not revoke_all, leaked_serial=leaked_serial
             )
         if skipped_serials:
             _log.warning(

@@ -27,6 +27,7 @@ from acme_manager.server.services.orders.key_reuse import KeyReusePolicy
 from acme_manager.server.services.orders.open_orders import OpenOrders, OrphanedTxtRecords
 from acme_manager.server.services.orders.preparation import OrderPreparer
 from acme_manager.server.services.orders.records import CertificateSpool, OrderRecordStore
+from acme_manager.server.services.orders.renames import GetOrderRenames
 from acme_manager.server.services.orders.runner import OrderRunner
 from acme_manager.server.services.orders.writer import IssuedCertificateWriter
 from acme_manager.server.services.preflight.responders import ChallengeResponders
@@ -55,6 +56,7 @@ class OrderServices:
     dns_status: DnsStatusRecords
     renewal_tests: RenewalTestResults
     responders: ChallengeResponders
+    get_renames: GetOrderRenames
 
 
 def build_order_services(  # noqa: PLR0913 one parameter for each dependency
@@ -71,6 +73,7 @@ def build_order_services(  # noqa: PLR0913 one parameter for each dependency
     version_checker: VersionChecker,
     name_uses: NameUseFinder,
     clients: OrderingClients,
+    get_renames: GetOrderRenames,
 ) -> OrderServices:
     """Create the services that run orders, with their stores."""
     storage = deps.storage
@@ -142,7 +145,13 @@ def build_order_services(  # noqa: PLR0913 one parameter for each dependency
         revocations=revocation.actions,
     )
     writer = IssuedCertificateWriter(
-        deps=deps, store=store, spool=spool, audit=certificate_audit, acceptance=acceptance, progress=activity.progress
+        deps=deps,
+        store=store,
+        spool=spool,
+        audit=certificate_audit,
+        acceptance=acceptance,
+        progress=activity.progress,
+        get_renames=get_renames,
     )
     issuing = IssuanceService(
         deps=deps,
@@ -152,8 +161,10 @@ def build_order_services(  # noqa: PLR0913 one parameter for each dependency
         open_orders=open_orders,
         audit=certificate_audit,
         attempts=activity.attempts,
+        get_renames=get_renames,
     )
     return OrderServices(
+        get_renames=get_renames,
         renewal_tests=renewal_tests,
         responders=responders,
         issuing=issuing,

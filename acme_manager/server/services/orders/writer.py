@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from functools import partial
 
 import attrs
 
 from acme_manager.common.errors import (
     RecordTooLarge,
+    StaleVersion,
     StorageUnavailable,
 )
 from acme_manager.common.ports.issuance import IssuanceStep
@@ -25,6 +27,7 @@ from acme_manager.server.services.orders.driver import ActiveOrder
 from acme_manager.server.services.orders.new_version import build_stored_certificate
 from acme_manager.server.services.orders.preparation import merge_metadata_edits
 from acme_manager.server.services.orders.records import CertificateSpool
+from acme_manager.server.services.orders.renames import GetOrderRenames
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 from acme_manager.server.services.runtime.jobs import InterimJobResponse
 
@@ -39,6 +42,7 @@ class IssuedCertificateWriter:
     audit: CertificateAudit
     acceptance: OrderAcceptance
     progress: IssuanceStepPublisher
+    get_renames: GetOrderRenames
 
     async def write(
         self, order: ActiveOrder, accepted: AcceptedChain, change: ChangeInProgress | None
@@ -63,7 +67,8 @@ class IssuedCertificateWriter:
         )
         stored = build_version(record, current=order.current)
         with acting_for(change or record.origin):
-            self.audit.record_issuance(stored, record.origin, record.reason)
+            audited = attrs.evolve(stored, certificate=stored.certificate.after_edit)
+            self.audit.record_issuance(audited, record.origin, record.reason)
         chain = stored.cert if stored.certificate.bundle else stored.cert + stored.ca_issuer
 
         async def rebuild_after_conflict() -> tuple[StoredCertificate, int]:
@@ -79,13 +84,24 @@ class IssuedCertificateWriter:
             message = f"the certificate has been issued, and will be stored once storage is available: {error}"
             order.job.set_interim_response(InterimJobResponse(StorageUnavailable(message, 10.0)))
 
+        async def write_under_new_id() -> StoredCertificate:
+            while True:
+                with suppress(StaleVersion):
+                    return await self.get_renames().store_version(
+                        record, lambda edited, current: build_version(edited, current=current)
+                    )
+                await self.deps.ring.confirm_leadership()  # or a later leader has written
+
         try:
-            stored = await self.store.write_with_retries(
-                stored,
-                expected=record.expected,
-                on_conflict=rebuild_after_conflict,
-                on_failure=spool_and_notify_callers,
-            )
+            if record.certificate.edited_key:
+                stored = await self.store.retry_while_unavailable(id, write_under_new_id, spool_and_notify_callers)
+            else:
+                stored = await self.store.write_with_retries(
+                    stored,
+                    expected=record.expected,
+                    on_conflict=rebuild_after_conflict,
+                    on_failure=spool_and_notify_callers,
+                )
         except RecordTooLarge:  # the order's record stays: the next request tries again, without a new order
             self.spool.save(id, url, chain)
             raise

@@ -134,7 +134,8 @@ async def show_certificate_page() -> Response:
         )
     await wait_for_replication(
         lambda: (
-            service.get_attempts(certificate_id, viewer.read_access)
+            current_services().certificates.former_ids.is_former_id(certificate_id)
+            or service.get_attempts(certificate_id, viewer.read_access)
             or service.get_metadata(certificate_id, viewer.read_access)
         )
     )
@@ -335,6 +336,11 @@ async def _render_requested_or_deleted_certificate(
     except StorageUnavailable as error:
         storage_error = error
     if not attempts and deleted is None:
+        renamed = await _find_renamed_certificate(viewer, certificate_id)
+        if renamed is not None:
+            page = parse_query(CertificatePageQuery)
+            flash = parse_query(CommonPageQuery).flash
+            return redirect_to(build_certificate_page_url(renamed, tab=page.tab, usage=page.usage, flash=flash))
         raise storage_error or CertificateNotFound(
             current_services().certificates.actions.resolve_id(certificate_id).key
         )
@@ -376,6 +382,12 @@ async def _render_requested_or_deleted_certificate(
         if attempts and viewer.can_change_certificate(Scope.CREATE, certificate_id)
         else "",
     )
+
+
+async def _find_renamed_certificate(viewer: Viewer, former_id: CertificateId) -> Certificate | None:
+    certificates = current_services().certificates
+    renamed = await certificates.former_ids.find_renamed(certificates.actions.resolve_id(former_id))
+    return find_visible_certificate(viewer, renamed.id) if renamed else None
 
 
 def _build_action_result_context(attempts: Sequence[Mapping[str, Any]]) -> Mapping[str, Any]:

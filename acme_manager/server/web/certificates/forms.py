@@ -46,7 +46,7 @@ from acme_manager.server.actions.certificates.details import (
 )
 from acme_manager.server.actions.certificates.duplicates import find_covering_certificates
 from acme_manager.server.actions.certificates.lifetime_offer import build_lifetime_offer
-from acme_manager.server.actions.certificates.rename import preview_rename, rename_with_audit
+from acme_manager.server.actions.certificates.rename import authorize_new_id, preview_rename, rename_with_audit
 from acme_manager.server.actions.certificates.request_defaults import (
     IssuersByPurpose,
     can_choose_issuer_by_name,
@@ -60,6 +60,7 @@ from acme_manager.server.http_server.requests.request import current_request, cu
 from acme_manager.server.services.certificate_store.archive import (
     compute_deletion_id,
 )
+from acme_manager.server.services.certificates.actions import certificate_id_from_params
 from acme_manager.server.services.certificates.choices import RequestFormChoices
 from acme_manager.server.services.features.private_ca.purposes import CertificatePurpose
 from acme_manager.server.services.hosts.access.inspector import HostToken
@@ -429,12 +430,10 @@ async def submit_update_certificate(viewer: Viewer, form: Form) -> Response:
     await preparse_large_san_and_csr(params)
     reissue_fields = current_services().certificates.actions.find_changes_requiring_reissue(caller, params, certificate)
     is_renamed = params.name != certificate.name
-    if is_renamed and not (reissue_fields or params.revoke):
+    if is_renamed and not reissue_fields:
         return await _update_and_rename(viewer, form, certificate, params)
-    if is_renamed and not params.name:
-        raise InvalidRequest("save the changes that need a new certificate first, and then remove the name", "new_name")
     is_confirmed = False
-    if reissue_fields or is_renamed:
+    if reissue_fields:
         impact = await _analyze_update(viewer, certificate, params)
         if not form.is_checked("skip_checks"):
             faults = await find_update_faults(caller, params, certificate)
@@ -442,16 +441,7 @@ async def submit_update_certificate(viewer: Viewer, form: Form) -> Response:
                 raise OrderBlocked(faults.blockers)
         require_confirmed_impact(form, impact)
         is_confirmed = impact.in_use
-    if not is_renamed:
-        return await _begin_update(viewer, form, certificate, params, reissue_fields, is_confirmed=is_confirmed)
-    renamed = await rename_with_audit(certificate.id, replace(certificate.id, name=params.name), {certificate.version})
-    try:
-        audit_and_require_scope(viewer, renamed.id, Scope.UPDATE)
-        return await _begin_update(viewer, form, renamed, params, reissue_fields, is_confirmed=is_confirmed)
-    except AcmeManagerError:
-        with suppress(AcmeManagerError):  # the form shows why the update was refused
-            await rename_with_audit(renamed.id, certificate.id, {renamed.version})  # noqa: ASYNC120 a cancelled request shows no form
-        raise
+    return await _begin_update(viewer, form, certificate, params, reissue_fields, is_confirmed=is_confirmed)
 
 
 async def _begin_update(
@@ -472,6 +462,7 @@ async def _begin_update(
             versions={certificate.version},
             on_changes=current_request().set_audit_detail,
             allow_in_use=is_confirmed,
+            moved_from=certificate.id,
         )
     except ApprovalPending as pending:
         return await queue_for_approval(
@@ -479,14 +470,21 @@ async def _begin_update(
         )
     current_request().changes_only_memory = bool(reissue_fields)
     await current_services().update_impact.report_dropped_names(
-        certificate, [params.domain, params.san], caller, is_confirmed=is_confirmed
+        certificate,
+        [params.domain, params.san],
+        caller,
+        is_confirmed=is_confirmed,
+        new_key=certificate_id_from_params(caller, params).key,
     )
     return redirect_to(build_certificate_page_url(certificate_id, flash="changing" if reissue_fields else "changed"))
 
 
 async def _update_and_rename(viewer: Viewer, form: Form, current: Certificate, params: CertificateParams) -> Response:
     """Save the settings that need no order, and then the new name. An invalid name changes nothing."""
-    require_confirmed_impact(form, await _analyze_rename(viewer, current, params.name))
+    impact = await _analyze_rename(viewer, current, params.name)
+    if params.revoke:
+        impact = _add_rename_losses(await _analyze_new_settings(viewer, current, params), impact, params.name)
+    require_confirmed_impact(form, impact)
     new_id = replace(current.id, name=params.name)
     params = attrs.evolve(params, name=current.name)
     has_other_changes = params != _parse_update_form(certificate_to_form(current), current)
@@ -539,7 +537,21 @@ async def _analyze_rename(viewer: Viewer, current: Certificate, name: str) -> Im
 
 
 async def _analyze_update(viewer: Viewer, current: Certificate, params: CertificateParams) -> Impact:
-    impact = await current_services().update_impact.analyze_certificate_update(
+    """Return the impact of an edit that orders a new version. Raises AccessDenied or InvalidRequest for its new ID."""
+    impact = await _analyze_new_settings(viewer, current, params)
+    if params.name == current.name:
+        return impact
+    services = current_services()
+    caller = viewer.get_acting_token(current.owner)
+    authorize_new_id(viewer, current, params)
+    actions = services.certificates.actions
+    actions.check_new_id(caller, current, actions.validate_changes(caller, params, current))
+    rename = await services.impact.analyze_certificate(current, ImpactAction.RENAME, viewer.read_access)
+    return _add_rename_losses(impact, rename, params.name)
+
+
+async def _analyze_new_settings(viewer: Viewer, current: Certificate, params: CertificateParams) -> Impact:
+    return await current_services().update_impact.analyze_certificate_update(
         current,
         viewer.read_access,
         caller_id=viewer.token.id if viewer.token else "",
@@ -551,12 +563,10 @@ async def _analyze_update(viewer: Viewer, current: Certificate, params: Certific
         reuse_key=params.reuse_key,
         revoke=parse_revocation_reason(params.reason or "superseded") if params.revoke else None,
     )
-    if params.name == current.name:
-        return impact
-    rename = await _analyze_rename(viewer, current, params.name)
-    losses = [
-        f"The name '{params.name}' affects {dependent.label}: {dependent.effect}" for dependent in rename.dependents
-    ]
+
+
+def _add_rename_losses(impact: Impact, rename: Impact, name: str) -> Impact:
+    losses = [f"The name '{name}' affects {dependent.label}: {dependent.effect}" for dependent in rename.dependents]
     return replace(impact, warnings=[*impact.warnings, *rename.warnings, *losses])
 
 
@@ -611,12 +621,14 @@ async def _build_update_form_context(
         else [_REISSUE_FIELD_LABELS.get(field, FIELD_LABELS.get(field, field)).lower() for field in reissue_fields]
     )
     condition = (await current_services().monitoring.catalogue.certificates.get_entry(current.id)).condition
+    can_change_id = current.permits(CertificateAction.RENAME) and not is_server_certificate(current)
     return build_form_fields_context(
         form.with_values(move_to=form["move_to"] or current.next_issuer),
         choices,
         certificate=current,
         can_move=_changes_issuer_by_move(current),
-        can_rename=viewer.admin and current.permits(CertificateAction.RENAME) and not is_server_certificate(current),
+        can_rename=viewer.admin and can_change_id,
+        can_change_id=can_change_id,
         reissue_reasons=reissue_labels,
         impact=impact,
         unconfirmed=None,

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from unittest import mock
+
 import pytest
 from msgspec.structs import replace
 
-from acme_manager.common.errors import StorageDenied
+from acme_manager.common.errors import IssuanceFailed, StorageDenied
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
 from tests.unit.admin_cli.declarative.site import open_site
@@ -72,6 +74,23 @@ async def test_interrupted_rename_loses_nothing_and_is_completed(failing_operati
 
         assert site.list_certificates() == ["web/new"]
         assert await read_key_and_serial(site, "web/new") == before
+        assert await site.apply(text, "--prune") == {}
+
+
+@pytest.mark.exhaustive
+async def test_name_changes_only_with_the_new_version(monkeypatch):
+    async with open_site() as site:
+        await site.apply(describe("owner: web, name: old"))
+        text = describe("owner: web, name: new, moved_from: web/old, key_type: ec384")
+        with monkeypatch.context() as patch:
+            patch.setattr(site.server.api.harness.ca, "place_order", mock.AsyncMock(side_effect=IssuanceFailed("no")))
+            result = await site.run("apply", text, "--yes", "--prune", "--json")
+        assert [change["status"] for change in result.json()["changes"]] == ["skipped", "failed"]
+        assert site.list_certificates() == ["web/old"]
+
+        await site.apply(text, "--prune")
+
+        assert site.list_certificates() == ["web/new"]
         assert await site.apply(text, "--prune") == {}
 
 

@@ -82,16 +82,20 @@ class QueuedRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
 
     @property
     def certificate_id(self) -> CertificateId:
-        """The certificate that the request is for."""
+        """The certificate that the request is for. An edit may give that certificate another ID."""
+        if self.edited:
+            return certificate_from_json(self.edited).id
         return CertificateId(self.owner, self.params.issuer, self.params.domain, self.params.name)
 
     @property
     def certificate(self) -> Certificate:
         """The owner, issuer and names of that certificate."""
         params = self.params
-        return Certificate(
+        requested = Certificate(
             owner=self.owner, issuer=params.issuer, domain=params.domain, san=params.san, name=params.name
         )
+        current_key = self.certificate_id.key
+        return requested if requested.key == current_key else replace(requested, edited_key=current_key)
 
     @property
     def scope(self) -> Scope:
@@ -267,7 +271,11 @@ class ApprovalRequestQueue:
         current = self._get_certificate_to_edit(caller, queued)
         if current is not None:
             await self._certificates.begin_update(
-                caller, queued.params, versions={current.version}, allow_in_use=queued.allow_in_use
+                caller,
+                queued.params,
+                versions={current.version},
+                allow_in_use=queued.allow_in_use,
+                moved_from=current.id,
             )
 
     def _get_certificate_to_edit(self, caller: Token, queued: QueuedRequest) -> Certificate | None:
@@ -283,7 +291,7 @@ class ApprovalRequestQueue:
         )
 
     def _is_edit_applied(self, caller: Token, queued: QueuedRequest, current: Certificate) -> bool:
-        requested = self._certificates.validate_update_params(caller, queued.params)
+        requested = self._certificates.validate_update_params(caller, queued.params, current.id)
         return not (
             any(changes.iter_changed_fields(current, requested)) or changes.is_move(current, queued.params.move_to)
         )

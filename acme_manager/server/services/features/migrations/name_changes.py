@@ -16,20 +16,18 @@ from acme_manager.common.errors import (
     ApprovalRequired,
     Conflict,
     MissingScope,
-    OutcomeUnknown,
 )
 from acme_manager.common.portable.object_ids import shorten_id
 from acme_manager.domain.access.token import Scope, Token
-from acme_manager.domain.audit.actions import RENAME_ACTION
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId, CertificateParams
 from acme_manager.domain.certificates.names import domain_to_file_name
+from acme_manager.domain.cluster import formats
 from acme_manager.domain.hosts.migration import OrderState
 from acme_manager.domain.text.comma_lists import split_comma_list
 from acme_manager.server.services.access.issuance_policy import CertificateAuthorizer
 from acme_manager.server.services.audit.log import AuditLog
-from acme_manager.server.services.certificates.actions import CertificateService
+from acme_manager.server.services.certificates.actions import CertificateService, certificate_id_from_params
 from acme_manager.server.services.certificates.deletion import DeletionService
-from acme_manager.server.services.certificates.moves import CertificateMoves
 from acme_manager.server.services.features.migrations.attempts import finish_or_dismiss, require_no_dns_fault
 from acme_manager.server.services.features.migrations.planner import MigrationPlanner
 from acme_manager.server.services.features.migrations.record import (
@@ -57,7 +55,6 @@ class NameChanges:
     planner: MigrationPlanner
     certificates: CertificateService
     authorization: CertificateAuthorizer
-    moves: CertificateMoves
     deletion: DeletionService
     preflight: PreflightChecker
     audit: AuditLog
@@ -70,7 +67,6 @@ class NameChanges:
             params = migration.build_update(selection, current)
             await self._change(migration, current, changed.names, params, selection.names)
             selection = replace(selection, has_changed_names=True)
-        await self._rename_after_primary_name(migration, selection)
         return replace(selection, order=OrderState.ISSUED, issued_uid=changed.uid)
 
     async def undo(self, migration: Migration, selection: Selection) -> None:
@@ -82,8 +78,14 @@ class NameChanges:
             names_to_verify = [name for name in changed.names if name not in selection.names]
         if not _has_names(current, changed.names):
             params = migration.build_undo(selection, current)
-            await self._change(migration, current, selection.names, params, names_to_verify)
-        await self._rename_after_primary_name(migration, selection)
+            await self._change(
+                migration,
+                current,
+                selection.names,
+                params,
+                names_to_verify,
+                original_name=CertificateId.from_key(changed.key).name,
+            )
 
     def _get_certificate(self, migration: Migration, selection: Selection) -> Certificate:
         return self.rules.get_changeable(self.rights.get_host(migration), selection.changed_uid)
@@ -95,6 +97,8 @@ class NameChanges:
         expected_names: Sequence[str],
         params: CertificateParams,
         names_to_verify: Sequence[str],
+        *,
+        original_name: str = "",
     ) -> None:
         if not _has_names(current, expected_names):
             raise Conflict(f"{shorten_id(current.key)} has got other names in the meantime: {migration.restart_advice}")
@@ -104,7 +108,8 @@ class NameChanges:
             self.authorization.authorize_certificate(caller, with_further_names(current, names))
             await require_no_dns_fault(self.preflight, caller, attrs.evolve(params, move_to=current.moved_to))
         caller = await self._authorize(migration, current, names, names_to_verify)  # the DNS checks take a while
-        await self._update(migration, caller, current, params)
+        name = self._choose_name(migration, caller, current, params.domain, original_name)
+        await self._order(migration, caller, current, attrs.evolve(params, name=name))
 
     async def _authorize(
         self, migration: Migration, current: Certificate, names: Sequence[str], names_to_verify: Sequence[str]
@@ -122,26 +127,32 @@ class NameChanges:
             raise MissingScope(Scope.UPDATE)
         return caller
 
-    async def _update(
-        self, migration: Migration, caller: Token, current: Certificate, params: CertificateParams
-    ) -> None:
-        if current.name or params.domain == list_certificate_names(current)[0]:
-            await self._order(migration, caller, current, params)
-            return
-        # Without a name, the primary name is part of the ID, and can't be edited.
-        named_id = self.planner.find_unused_name(migration, params.domain)
-        named = await self._rename(migration, current, named_id)
+    def _choose_name(
+        self, migration: Migration, caller: Token, current: Certificate, primary_name: str, original_name: str
+    ) -> str:
+        """Return the name of a new certificate for a primary name, unless a person has chosen the current name.
+
+        An undo prefers `original_name`. Without a name, the issuer and the primary name are the ID.
+        """
+        current_primary_name = list_certificate_names(current)[0]
+        if primary_name == current_primary_name:
+            return current.name
+        stem, _, number = current.name.rpartition("-")
+        if current.name and not (number.isdigit() and stem == domain_to_file_name(current_primary_name)):
+            return current.name
+        renamed = replace(current, domain=primary_name, name=original_name)
+        if not self.planner.is_id_unused(migration, renamed.id, own_uid=current.ref.uid):
+            renamed = replace(renamed, name=self.planner.find_unused_name(migration, primary_name).name)
+        if current.name and not self._can_get_id(caller, current, renamed):
+            return current.name  # a certificate with a name works with any primary name
+        return renamed.name
+
+    def _can_get_id(self, caller: Token, current: Certificate, renamed: Certificate) -> bool:
         try:
-            await self._order(migration, caller, named, attrs.evolve(params, name=named.name))
-        except OutcomeUnknown:
-            raise
-        except AcmeManagerError as error:
-            failure = error
-        else:
-            return
-        with suppress(AcmeManagerError):  # the certificate also works under its new name
-            await self._rename(migration, self.certificates.get_for_change(named.id, None), current.id)
-        raise failure
+            self.certificates.check_new_id(caller, current, renamed)
+        except AcmeManagerError:
+            return False
+        return self.deps.ring.get_data_format() >= formats.RELEASE_0_7
 
     async def _order(
         self, migration: Migration, caller: Token, current: Certificate, params: CertificateParams
@@ -149,7 +160,12 @@ class NameChanges:
         """Edit a certificate. `require_droppable` has shown that only the requesting host can use a dropped name."""
         summaries: list[str] = []
         certificate_id = await self.certificates.begin_update(
-            caller, params, versions={current.version}, on_changes=summaries.append, allow_in_use=True
+            caller,
+            params,
+            versions={current.version},
+            on_changes=summaries.append,
+            allow_in_use=True,
+            moved_from=current.id,
         )
         await finish_or_dismiss(self.deps.jobs, self.deletion, certificate_id)
         confirmer = require_confirmer(migration)
@@ -157,42 +173,10 @@ class NameChanges:
             actor=confirmer.actor,
             purpose=confirmer.actor_purpose,
             action="certificate.update",
-            subject=certificate_id,
+            subject=certificate_id_from_params(caller, params),
             status=HTTPStatus.OK.value,
             detail="; ".join([*summaries, f"for the sites of {migration.host}"]),
         )
-
-    async def _rename_after_primary_name(self, migration: Migration, selection: Selection) -> None:
-        """Give a certificate the ID of a new certificate for its names, unless a person has chosen its name."""
-        changed = migration.get_changed(selection.changed_uid)
-        if changed.names[0] == selection.names[0]:
-            return
-        original_id = CertificateId.from_key(changed.key)
-        stem, _, number = original_id.name.rpartition("-")
-        if original_id.name and not (number.isdigit() and stem == domain_to_file_name(changed.names[0])):
-            return
-        current = self._get_certificate(migration, selection)
-        new_id = CertificateId(current.owner, current.issuer, current.domain)
-        if current.domain == changed.names[0]:  # after an undo
-            new_id = original_id
-        elif current.name == original_id.name and not self.planner.is_id_unused(migration, new_id):
-            new_id = self.planner.find_unused_name(migration, current.domain)
-        if self.planner.is_id_unused(migration, new_id, own_uid=changed.uid):
-            with suppress(AcmeManagerError):  # the names are changed, and the certificate works under any ID
-                await self._rename(migration, current, new_id)
-
-    async def _rename(self, migration: Migration, current: Certificate, new_id: CertificateId) -> Certificate:
-        renamed = await self.moves.rename(current.id, new_id, versions={current.version}, preview=False)
-        confirmer = require_confirmer(migration)
-        self.audit.record_move(
-            RENAME_ACTION,
-            renamed,
-            current.id,
-            actor=confirmer.actor,
-            purpose=confirmer.actor_purpose,
-            status=HTTPStatus.OK.value,
-        )
-        return renamed
 
 
 def _has_names(certificate: Certificate, names: Sequence[str]) -> bool:

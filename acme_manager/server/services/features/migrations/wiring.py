@@ -5,7 +5,6 @@ from __future__ import annotations
 import attrs
 
 from acme_manager.server.services.access.wiring import AccessServices
-from acme_manager.server.services.certificates.moves import CertificateMoves
 from acme_manager.server.services.core import CoreServices
 from acme_manager.server.services.deployments.collector import MonitoredEndpoints
 from acme_manager.server.services.features.dane.tlsa_monitor import TlsaMonitor
@@ -50,7 +49,6 @@ def build_migration_services(  # noqa: PLR0913 one parameter for each dependency
     impact: ImpactAnalyzer,
     tlsa: TlsaMonitor,
     *,
-    moves: CertificateMoves,
     endpoints: MonitoredEndpoints,
     permissions: SyncPermissions,
     name_verifier: NameVerifier,
@@ -82,7 +80,6 @@ def build_migration_services(  # noqa: PLR0913 one parameter for each dependency
         planner=planner,
         certificates=core.certificates.actions,
         authorization=authorization,
-        moves=moves,
         deletion=core.certificates.deletion,
         preflight=preflight,
         audit=core.audit,

@@ -7,22 +7,25 @@ import attrs
 import pytest
 from structlog.testing import capture_logs
 
+from acme_manager.admin_cli.messages.errors import ExitCode
 from acme_manager.common.config.model import DnsCredentials
-from acme_manager.common.errors import InvalidRequest, NameNotAllowed
+from acme_manager.common.errors import InvalidRequest, IssuanceFailed, NameNotAllowed
+from acme_manager.domain.access.token import Scope
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
 from acme_manager.domain.request_bodies import PreflightResult
 from acme_manager.server.http01.reachability import ReachabilityResult
 from tests.fakes.dns import MemoryLookup
 from tests.fakes.offline_ca import CA_BUNDLE, sign_csr
+from tests.support.admin_cli import run_cli
 from tests.support.expected_errors import raises_invalid_field
 from tests.unit.admin_cli.small_site import DOMAIN, EDIT_PAGE, Site, in_both_interfaces
 from tests.unit.server.api.harness import open_api
 from tests.unit.server.api.socket_server import serving
 from tests.unit.server.services.features.imports.buyer import OWN_CSR, OWN_KEY
-from tests.unit.server.services.harness import ALICE, certificate_params, open_harness
+from tests.unit.server.services.harness import ALICE, certificate_params, open_harness, token_params
 from tests.unit.server.services.orders.fallback_ca import second_ca
-from tests.unit.server.web.browser import administrator
+from tests.unit.server.web.browser import Browser, administrator, owner
 
 NEW_DOMAIN = "shop.example.org"
 ROOT_WARNING = "may use another root"
@@ -107,18 +110,92 @@ async def test_primary_domain_and_issuer_change_in_one_step(interface):
 
 @pytest.mark.exhaustive
 @in_both_interfaces
-async def test_refused_update_undoes_the_rename(interface, monkeypatch):
-    def refuse(*_, **__):
-        raise InvalidRequest("refused late")
-
+async def test_order_that_the_ca_refuses_keeps_the_id(interface, monkeypatch):
     async with open_site() as site:
-        monkeypatch.setattr(site.api.services.certificates.actions, "build_order_work", refuse)
+        before = site.find()
+        monkeypatch.setattr(site.api.harness.ca, "finalize_order", mock.AsyncMock(side_effect=IssuanceFailed("no")))
         if interface == "cli":
-            assert "refused late" in await site.run(f"certificate update {DOMAIN} --domain {NEW_DOMAIN}", expect=1)
+            await site.run(f"certificate update {DOMAIN} --domain {NEW_DOMAIN}", expect=1)
         else:
-            assert "efused late" in (await edit(site, new_domain=NEW_DOMAIN)).text
-        assert site.find()
+            await edit(site, new_domain=NEW_DOMAIN)
+        assert site.find() == before
         assert not site.find(NEW_DOMAIN)
+        assert site.api.services.activity.attempts.has_failed_request(before.id)
+        assert "certificate.rename" not in await site.run("audit list --json")
+
+
+async def change_domain_with_token(site, interface, exit_code=ExitCode.SUCCESS):
+    """Change the primary domain with a token that can only read and edit. Return a browser with that token."""
+    _, secret = await site.api.harness.tokens.create_token(token_params(username="default", scope=("read", "update")))
+    browser = await Browser(site.api).log_in(secret)
+    if interface == "cli":
+        environ = {"ACME_MANAGER_URL": site.url, "ACME_MANAGER_TOKEN": secret}
+        result = await run_cli("certificate", "update", DOMAIN, "--domain", NEW_DOMAIN, environ=environ)
+        assert result.exit_code == exit_code, result
+    else:
+        form = (await browser.get(EDIT_PAGE)).form("certificate-update")
+        assert (await browser.submit(form, new_domain=NEW_DOMAIN)).goes_to
+        await site.api.settle()
+    return browser
+
+
+@pytest.mark.exhaustive
+@in_both_interfaces
+async def test_token_changes_the_primary_domain_and_the_old_address_leads_to_the_certificate(interface):
+    async with open_site() as site:
+        before = site.find()
+        browser = await change_domain_with_token(site, interface)
+        assert (site.find(NEW_DOMAIN).uid, site.find()) == (before.uid, None)
+        old_address = f"certificate?owner=default&issuer=test&domain={DOMAIN}&said=changing"
+        page = await browser.follow(await browser.get(old_address))
+        assert NEW_DOMAIN in page.text
+        assert "The new certificate has been issued" in page.text
+
+        await site.run(f"certificate rename {NEW_DOMAIN} web")
+        assert "name=web" in (await browser.get(old_address)).goes_to
+        restricted = await owner(site.api, Scope.READ, username="default", domains=(DOMAIN,), limits_reading=True)
+        assert (await restricted.get(old_address.removesuffix("&said=changing"))).status == 404
+
+
+async def test_api_changes_the_id_only_as_the_caller_may():
+    async with open_site() as site:
+        before = site.find()
+        _, secret = await site.api.harness.tokens.create_token(
+            token_params(username="default", scope=("read", "update"))
+        )
+
+        async def put(**fields):
+            body = {"issuer": "test", "domain": NEW_DOMAIN, "name": NEW_DOMAIN, "moved_from": before.key, **fields}
+            headers = {"Authorization": f"Bearer {secret}"}
+            return (await site.api.client.put("/api/v1/certificate", json=body, headers=headers)).status_code
+
+        assert await put(name="chosen") == 403
+        assert await put(domain=DOMAIN, name=DOMAIN, key_type="ec384") == 403
+        assert await put(moved_from=f"bob/test/{DOMAIN}") == 400
+        assert await put(moved_from="default/missing") == 404
+        assert site.find() == before
+        assert await put() == await put() == 200
+        assert site.find(NEW_DOMAIN).uid == before.uid
+        assert len(site.api.harness.ca.placed) == 2
+
+
+@pytest.mark.exhaustive
+@in_both_interfaces
+async def test_id_stays_until_the_edit_is_approved(interface):
+    async with open_site() as site:
+        before = site.find()
+        await site.run(f"team create security --protect-name {NEW_DOMAIN}")
+        await change_domain_with_token(site, interface, ExitCode.APPROVAL_PENDING)
+        queue = site.api.services.features.queued_requests
+        await queue.run_once()
+        assert (site.find(), site.find(NEW_DOMAIN)) == (before, None)
+        queued = queue.get(before.id)
+        assert not queue.explain_failure(queued)
+
+        await site.run(f"approval approve {queued.approval_ids[0]}")
+        await queue.run_once()
+        await site.api.settle()
+        assert (site.find(), site.find(NEW_DOMAIN).uid) == (None, before.uid)
 
 
 @pytest.mark.exhaustive

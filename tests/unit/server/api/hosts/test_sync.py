@@ -8,7 +8,7 @@ from unittest.mock import AsyncMock
 import pytest
 from msgspec.structs import replace
 
-from acme_manager.common.errors import DomainValidationFailed, OperationInProgress
+from acme_manager.common.errors import DomainValidationFailed, IssuanceFailed, OperationInProgress
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.cluster import formats
 from acme_manager.server.services.certificates.deletion import DeletionService
@@ -228,6 +228,22 @@ async def test_change_keeps_the_uid_and_renames_after_a_dropped_primary_name():
             assert await addition.undo(WWW) == []
         assert (host.list_names(), host.uid(SHOP), host.certificates[SHOP].http_challenge) == ([[SHOP]], uid, "")
         assert (await addition.order(WWW))[WWW]["order"] == "failed"
+
+
+async def test_refused_change_of_the_primary_name_never_changes_the_id(monkeypatch):
+    async with open_sync_api() as api:
+        host = await SyncingHost.enroll(api, "web", SHOP)
+        host.answered_names.add(WWW)
+        keys_during_order = []
+
+        async def refuse(*_):
+            keys_during_order.extend(list_keys(api))
+            raise IssuanceFailed("refused")
+
+        monkeypatch.setattr(api.harness.ca, "finalize_order", refuse)
+        _, result = await host.sync(WWW, changed_uid=host.uid(SHOP))
+        assert result["order"] == "failed"
+        assert keys_during_order == list_keys(api) == [f"alice/test/{SHOP}"]
 
 
 async def test_new_certificate_does_not_get_the_id_of_the_hosts_files_for_a_renamed_certificate():

@@ -14,7 +14,7 @@ from acme_manager.server.services.certificate_store.pending_csrs import PENDING_
 from tests.fakes.offline_ca import CA_BUNDLE, sign_csr
 from tests.fakes.storage import MemoryStorage
 from tests.unit.server.services.certificates.helpers import read_page
-from tests.unit.server.services.certificates.interrupted_requests import finish_requests
+from tests.unit.server.services.certificates.interrupted_requests import WriteLimit, finish_requests
 from tests.unit.server.services.features.imports.buyer import NAMES, OWN_CSR, OWN_KEY, open_buyer
 from tests.unit.server.services.harness import (
     ALICE,
@@ -29,24 +29,6 @@ pytestmark = pytest.mark.exhaustive
 
 WWW = CertificateId("alice", name="www")
 MAIL = CertificateId("alice", name="mail")
-
-
-class WriteLimit:
-    """Fails all writes to storage after the first `allowed` writes."""
-
-    def __init__(self, patch: pytest.MonkeyPatch, storage: MemoryStorage, allowed: int) -> None:
-        self.left = allowed
-        for name in ("put", "delete", "undelete", "purge", "destroy_versions"):
-            patch.setattr(storage, name, self._limit(getattr(storage, name)))
-
-    def _limit(self, write):
-        async def limited(*args, **options):
-            self.left -= 1
-            if self.left < 0:
-                raise StorageUnavailable("interrupted")
-            return await write(*args, **options)
-
-        return limited
 
 
 async def refuse(_path: str) -> None:

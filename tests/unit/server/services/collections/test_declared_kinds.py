@@ -97,6 +97,7 @@ def test_only_listed_modules_read_a_table_without_checking_that_it_is_loaded() -
         "server/services/backup/status.py",  # only imports state.tables
         "server/services/certificate_store/versions.py",
         "server/services/certificates/disclosures.py",
+        "server/services/certificates/former_ids.py",  # without an entry, an old ID is not found, which is true
         "server/services/certificates/pending_moves.py",
         "server/services/features/approvals/queued_requests.py",
         "server/services/get_started.py",

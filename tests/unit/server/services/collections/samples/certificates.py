@@ -1,4 +1,5 @@
 from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
+from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.server.services.certificate_store.archive import DELETED_CERTIFICATES, ArchivedCertificate
 from acme_manager.server.services.certificate_store.pending_csrs import PENDING_CSRS, PendingCsr
 from acme_manager.server.services.certificates.deletion import (
@@ -7,6 +8,7 @@ from acme_manager.server.services.certificates.deletion import (
     PendingDeletion,
     PendingSerialRevocation,
 )
+from acme_manager.server.services.certificates.former_ids import FORMER_IDS, FormerId
 from acme_manager.server.services.certificates.pending_moves import PENDING_MOVES, PendingMove
 from acme_manager.server.services.revocation.copies import REVOCATION_COPIES, RevocationCopy
 from tests.fakes.hierarchy import to_pem
@@ -26,5 +28,6 @@ SAMPLES = [
         PENDING_REVOCATIONS,
         lambda key, number: PendingSerialRevocation(certificate=key, serial="1", at=number, key_compromised=True),
     ),
+    Sample(FORMER_IDS, lambda _, number: FormerId(uid=str(number), renamed_at=to_unix_milliseconds(NOW))),
     Sample(PENDING_MOVES, lambda key, number: PendingMove(source=key, target=f"alice/{number}")),
 ]
