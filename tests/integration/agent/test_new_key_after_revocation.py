@@ -82,7 +82,7 @@ async def test_revocation_key_replacement_and_lockout_take_effect(tmp_path):
             clients.append(new)
 
         with case("a deletion without revocation keeps the key"):
-            (await site.api.delete(path)).raise_for_status()
+            (await site.api.delete(f"{path}?revoke=false")).raise_for_status()
             await run(worker)
             assert site.copy_from(worker, "worker").leaf.public_key() == clients[0].leaf.public_key()
 

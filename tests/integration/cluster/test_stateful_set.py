@@ -92,7 +92,7 @@ async def restart_with_stale_dns(pods: Pods, pause_seconds: float) -> None:
 async def test_backup_over_the_network_restores_into_new_pods(tmp_path: Path) -> None:
     key = pyrage.x25519.Identity.generate()
     (tmp_path / "key").write_text(str(key))
-    (backups := tmp_path / "backups").mkdir()
+    (backups := tmp_path / "job-backups").mkdir()  # the pods write their daily backups to "backups"
     for year in (2001, 2002):
         (backups / f"acme-manager-{year}0101T000000Z.age").write_text("old")
     backup = ("backup", f"--backup.recipient={key.to_public()}")
