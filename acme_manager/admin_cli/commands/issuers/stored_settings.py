@@ -16,7 +16,7 @@ from acme_manager.admin_cli.prompts.confirmation import IRREVERSIBLE, confirm_ac
 _TEST_TIMEOUT_SECONDS = 120.0
 
 no_test_option = click.option("--no-test", is_flag=True, help="Save the settings without testing them.")
-force_option = click.option("--force", is_flag=True, help="Delete even if certificates can then no longer be renewed.")
+force_option = click.option("--force", is_flag=True, help="Delete even if certificates or hosts still need it.")
 
 
 def request_test(session: Session, name: str, path: str, body: JsonObject | None = None) -> JsonObject:

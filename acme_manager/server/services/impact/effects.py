@@ -223,7 +223,9 @@ EFFECTS: Mapping[ObjectKind, Mapping[Relation, Mapping[ImpactAction, Effect]]] =
         Relation.CERTIFICATE_SIGNED_BY_ISSUER: {
             _DELETE: Notice("These certificates can't be revoked without the issuer:", counts_as_use=True)
         },
-        Relation.HOST_INSTALLS_CRLS_OF_ISSUER: {_DELETE: Notice("These hosts get no new CRLs:")},
+        Relation.HOST_INSTALLS_CRLS_OF_ISSUER: {
+            _DELETE: Notice("These hosts get no new CRLs, and then refuse all clients:", counts_as_use=True)
+        },
         Relation.OPERATION_MOVES_TO_ISSUER: {_DELETE: Notice("These bulk operations move certificates to the issuer:")},
         Relation.REQUEST_FOR_ISSUER: {_DELETE: Notice("These requests wait for approval, and will fail:")},
         Relation.APPROVAL_FOR_ISSUER: {_DELETE: Notice("These approvals apply to no other issuer:")},

@@ -154,5 +154,5 @@ def _remove_entry(
             raise Conflict(describe_references(name, references))
         if impact.in_use and not force:
             details = " ".join((impact.summary, *impact.warnings))
-            raise Conflict(f"'{name}' was not deleted. {details} Change these certificates first, or set force=true")
+            raise Conflict(f"'{name}' was not deleted. {details} Change what depends on it first, or set force=true")
     return {other_name: entry for other_name, entry in stored.items() if other_name != name}

@@ -15,6 +15,8 @@ from acme_manager.common.storage import keys
 from acme_manager.domain.alerts.runbook import get_runbook_entry
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.cluster import formats
+from acme_manager.domain.hosts.host_report import AgentHostReport
+from acme_manager.domain.hosts.installed_crl import InstalledCrl
 from tests.unit.server.api.audit.helpers import audited, entries
 from tests.unit.server.api.harness import open_api
 from tests.unit.server.api.issuers.issuer_settings import CA, DNS, FIELDS, SECRET, send
@@ -303,3 +305,15 @@ async def test_without_lego_existing_credentials_can_be_edited_but_none_added():
         browser = await administrator(api)
         assert "Account token" in (await browser.get("dns-credentials-edit?edited=old")).text
         assert "lego.lock" in (await browser.get("dns-credentials-edit?provider=dnsimple")).text
+
+
+async def test_issuer_whose_crls_a_host_installs_is_deleted_only_by_force():
+    async with open_api() as api:
+        await send(api, "PUT /issuers/ca", 201, CA)
+        report = AgentHostReport(
+            host="vpn",
+            crls=(InstalledCrl(issuer="ca", this_update="2026-11-24T11:00:00Z", next_update="2026-12-08T11:00:00Z"),),
+        )
+        api.services.hosts.reports.accept_report("alice", report)
+        assert "vpn" in await send(api, "DELETE /issuers/ca", 409)
+        await send(api, "DELETE /issuers/ca?force=true", 204)
