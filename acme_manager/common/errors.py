@@ -470,6 +470,16 @@ class OrderInProgress(IssuerUnavailable):
     """The CA is still processing an order. The order continues in the background, and the same request joins it."""
 
 
+class RevocationPending(IssuerUnavailable):
+    """The CA has not confirmed a revocation. The request is stored, and the leader repeats it."""
+
+    PREFIX = "the revocation is pending"
+
+    def __init__(self, cause: AcmeManagerError) -> None:
+        super().__init__(f"{self.PREFIX}, and the server keeps retrying it: {cause}", 60.0)
+        self.cause = cause
+
+
 class OrderStalled(IssuerUnavailable):
     """The CA responds, but has not finished an order in time."""
 

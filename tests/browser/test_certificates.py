@@ -222,7 +222,9 @@ def revoke(person: BrowserUser) -> None:
     expect(page.get_by_label("No longer in use")).to_be_checked()
     name.fill("shop.example.test")
     page.get_by_role("button", name="Revoke and delete").click()
-    expect(page.get_by_text(FLASH_MESSAGES["deleting"])).to_be_visible()
+    expect(
+        page.get_by_text(FLASH_MESSAGES["revoked"]).or_(page.get_by_text(FLASH_MESSAGES["deleting"]))
+    ).to_be_visible()
 
 
 def test_selection_and_focus_survive_live_update(

@@ -186,7 +186,7 @@ async def live(scenario: Scenario, fatal: int, *, others: bool, only_after_chang
         open_test_issuer(ca, storage=account) as issuer,
         open_harness(storage, ca=issuer, cluster=cluster) as harness,
     ):  # type: ignore[arg-type]
-        await harness.removal.finish_pending_revocations()
+        await harness.removal.revocations.run_once()
         await trio.sleep(HOUR)
         present = harness.state.certificates.get(EXAMPLE.key)
         if scenario.ends and present is not None:

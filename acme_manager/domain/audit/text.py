@@ -6,6 +6,7 @@ import re
 from collections.abc import Mapping
 from http import HTTPStatus
 
+from acme_manager.common.errors import RevocationPending
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.audit.actions import AUDIT_ACTIONS, RESTORE_ACTION, WITH_DELETION_DETAIL
 from acme_manager.domain.audit.changes import CREATED_DETAIL_PREFIX, EDITED_DETAIL_PREFIX
@@ -120,6 +121,8 @@ def format_audit_title(entry: AuditRecord) -> str:
         return entry.action
     if entry.action == "certificate.renew" and entry.status == HTTPStatus.ACCEPTED:
         return "Requested a renewal"  # the order can still fail
+    if entry.action == "certificate.revoke" and entry.status == HTTPStatus.ACCEPTED and not entry.serial:
+        return "Requested a revocation"  # the CA's confirmation has its own entry
     prefix = _find_detail_prefix(entry)
     label = _LABELS_BY_DETAIL_PREFIX[entry.action][prefix] if prefix else AUDIT_ACTIONS[entry.action].label
     if not entry.refused:
@@ -142,6 +145,8 @@ def get_audit_result(entry: AuditRecord) -> tuple[Severity, str]:
         return Severity.BAD, "Denied"
     if entry.has_unknown_outcome or entry.status == CLIENT_DISCONNECTED_STATUS:
         return Severity.WARN, "Unknown"
+    if entry.error.startswith(RevocationPending.PREFIX):
+        return Severity.WARN, "Pending"
     if entry.refused:
         return Severity.BAD, "Rejected" if entry.status < HTTPStatus.INTERNAL_SERVER_ERROR else "Failed"
     if entry.action in _ALERT_RESULTS:

@@ -83,6 +83,8 @@ def evaluate_failed_request(
     failed_at = attempt.failed_at
     if failed_at is None or not failed_at <= now < failed_at + FAILED_REQUEST_RETENTION:
         return None
+    if attempt.reason == REVOKE_AND_DELETE_REASON:  # of an earlier release; a pending revocation has its own alert
+        return None
     if attempt.outcome == "removed":
         return CertificateCondition(
             code=ConditionCode.REMOVED,
@@ -98,9 +100,6 @@ def evaluate_failed_request(
         if attempt.error:
             sentence = _describe_failure("The last request failed.", runbook_key, attempt.issuer, attempt.error)
         steps = _get_failed_request_steps(runbook_key, defining_files)
-    elif attempt.reason == REVOKE_AND_DELETE_REASON:
-        sentence = "The last request failed: the revocation was interrupted because a node stopped"
-        steps = build_text_steps("Revoke and delete the certificate again.")
     else:
         sentence = "The last request failed: it was interrupted because a node stopped"
         steps = build_text_steps("Request the certificate again.")

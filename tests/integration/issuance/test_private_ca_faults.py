@@ -184,9 +184,9 @@ async def test_certificate_without_a_requested_name_is_revoked_and_the_old_one_s
                 await harness.certificates.renew(SHOP_ID, "due")
             assert any(line["event"].startswith("certificate not revoked yet") for line in logs)
             await set_policy(site.bao, "pki", POLICY)
-            unrevoked = harness.removal.revocations.unrevoked
-            await unrevoked.load()
-            assert (await unrevoked.run_once())["revoked"] == 1
+            pending = harness.removal.pending
+            await pending.load()
+            assert (await pending.run_once())["revoked"] == 1
 
         assert (await harness.certificates.get(SHOP_ID)).cert == good["cert"]
         assert len(harness.state.certificates) == 1

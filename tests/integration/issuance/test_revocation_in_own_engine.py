@@ -90,7 +90,7 @@ async def test_revocations_are_published_by_every_node_or_fail_with_advice(tmp_p
 async def unpublished_revocation_fails(bao: OpenBao, leader: CaNode, other: CaNode) -> None:
     leaf = (await leader.issue("first"))[0]
     for _ in range(2):  # the second time, the engine reports that it has revoked the certificate
-        assert_refused(await leader.revoke_and_delete("first"), 500, """Allow 'read' on "pki/crl/rotate\"""")
+        assert_refused(await leader.revoke_and_delete("first"), 503, """Allow 'read' on "pki/crl/rotate\"""")
     await set_policy(bao, "pki", SIGN_AND_REVOKE + ROTATE)
     assert (await leader.revoke_and_delete("first")).is_success
     assert await other.listed_serials() == {leaf.serial_number}
@@ -102,7 +102,7 @@ async def failed_rebuild_is_an_alert(proxy, leader: CaNode) -> None:
     proxy.plan(
         Answer(status=500, body=json.dumps({"errors": [TOO_LARGE]}).encode()), on="GET /v1/pki/crl/rotate", times=2
     )
-    assert_refused(await leader.revoke_and_delete("second"), 500, "value being too large")
+    assert_refused(await leader.revoke_and_delete("second"), 503, "value being too large")
     await leader.api.services.health.dependencies.run_probe(private_cas.check_crl_readiness)
     assert leader.api.served("acme_manager_dependency_error", part="crl pki") == 1
     home = await (await administrator(leader.api)).get()

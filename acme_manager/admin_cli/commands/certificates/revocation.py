@@ -265,8 +265,17 @@ def revoke_certificate(
     response = client.request("DELETE", reference.path, query=query, timeout_seconds=ORDER_TIMEOUT_SECONDS)
     still_valid = response.headers.get("still-valid", "")
     session.print_result({"id": reference.id, "still_valid": still_valid}, f"Revoked and deleted {reference.label}.")
+    _require_all_revoked(reference, still_valid)
+
+
+def _require_all_revoked(reference: CertificateRef, still_valid: str) -> None:
+    """Raise CliError if the response to a deletion with revocation has the header `Still-Valid`."""
     if still_valid:
-        print_note(f"Warning: {still_valid}.", "yellow")
+        raise CliError(
+            f"not all versions of {reference.label} were revoked: {still_valid}",
+            f"To see the reason, run: {format_command('alert', 'list')}",
+            exit_code=ExitCode.NEEDS_ATTENTION,
+        )
 
 
 @command("delete", examples="acme-manager certificate delete old.example.com")
@@ -304,8 +313,8 @@ def delete_certificate(session: Session, /, no_revoke: bool, yes: bool, **select
     if revoke:
         message = f"Revoked and deleted {reference.label}. To issue a new version, run: {restore_command}"
     session.print_result({"id": reference.id, "still_valid": still_valid}, message)
-    if revoke and still_valid:
-        print_note(f"Warning: {still_valid}.", "yellow")
+    if revoke:
+        _require_all_revoked(reference, still_valid)
 
 
 @command(

@@ -38,7 +38,7 @@ from acme_manager.admin_cli.local_io.output import (
     can_prompt,
     print_note,
 )
-from acme_manager.admin_cli.messages.errors import CliError, InvalidInput
+from acme_manager.admin_cli.messages.errors import CliError, ExitCode, InvalidInput
 from acme_manager.admin_cli.parsing.command import command
 from acme_manager.admin_cli.parsing.options import edit_domains, list_option, omit_unset
 from acme_manager.admin_cli.prompts.confirmation import (
@@ -153,10 +153,21 @@ def update_certificate(
             "Upgrade all nodes, or use 'acme-manager operation move --name NAME --new-issuer ISSUER'.",
         )
     exit_code = print_order_result(session, response, "Updated")
-    if "impact" in response.json():
+    _report_side_effects(target, response.json(), revoke_old=options["revoke_old"])
+    return exit_code
+
+
+def _report_side_effects(target: CertificateRef, updated: JsonObject, *, revoke_old: bool) -> None:
+    """Warn about removed names, and raise CliError if versions that were to be revoked are still valid."""
+    if "impact" in updated:
         undo = format_certificate_command("update", target.id, "--add-domain", "DOMAIN")
         print_note(f"Warning: names were removed from a certificate in use. To add a name again: {undo}", "yellow")
-    return exit_code
+    if revoke_old and "still_valid" in updated:
+        raise CliError(
+            f"{target.label} is updated, but not all earlier versions are revoked: {updated['still_valid']}",
+            f"To see the versions and any errors, run: {format_certificate_command('show', target.id)}",
+            exit_code=ExitCode.NEEDS_ATTENTION,
+        )
 
 
 def _select_certificate_and_new_issuer(

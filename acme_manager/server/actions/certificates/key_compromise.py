@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
-from contextlib import suppress
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Literal
 
-from acme_manager.common.errors import CertificateNotFound, Conflict, InvalidRequest
+from acme_manager.common.errors import CertificateNotFound, Conflict, InvalidRequest, RevocationPending
 from acme_manager.domain.bulk_operations.operation import BulkOperation
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.custody import KeyHolder
@@ -71,14 +71,36 @@ async def wait_for_lock_out_data() -> None:
     await current_services().hosts.changes.load_reports()
 
 
+async def _start_bulk_operations(plan: LockOutPlan, reason: RevocationReason) -> Sequence[BulkOperation]:
+    key_compromise = current_services().features.bulk.key_compromise
+    revoked = [used.certificate for used in plan.certificates if not (used.needs_key_replacement or used.is_deleted)]
+    replaced = [used.certificate for used in plan.certificates if used.needs_key_replacement]
+    operations = []
+    if revoked:
+        operations.append(await key_compromise.revoke_certificates(revoked, reason, describe_operation_creator()))
+    if replaced:
+        operations.append(await key_compromise.replace_keys(replaced, reason, describe_operation_creator()))
+    return operations
+
+
+@contextmanager
+def _continuing_after_revocation(pending: list[RevocationPending]) -> Iterator[None]:
+    """Add a pending revocation to `pending`: one CA's outage must not keep the other certificates valid."""
+    try:
+        with suppress(CertificateNotFound):  # revoked by another request
+            yield
+    except RevocationPending as error:
+        pending.append(error)
+
+
 async def execute_host_lock_out(plan: LockOutPlan, reason: RevocationReason) -> Sequence[BulkOperation]:
     """Revoke a host's tokens and certificates, record that for the audit log, and return the started operations.
 
     The tokens are revoked first: otherwise the agent would obtain a new certificate. The host's report is removed last,
-    so that the same request can be repeated after a failure. Raises Conflict, NotLeader, StorageUnavailable.
+    so that the same request can be repeated after a failure. Raises Conflict, NotLeader, StorageUnavailable, and
+    RevocationPending for a deleted certificate.
     """
     request = current_request()
-    key_compromise = current_services().features.bulk.key_compromise
     if not plan.report.senders and not plan.tokens:
         raise Conflict(
             f"the server does not know which token the host '{plan.report.report.host}' uses, because the host has "
@@ -88,24 +110,21 @@ async def execute_host_lock_out(plan: LockOutPlan, reason: RevocationReason) -> 
         )
     await current_services().features.migrations.store.decline_without_token(plan.report.owner, plan.report.report.host)
     await revoke_tokens_with_audit([used.token for used in plan.tokens])
+    deletion = current_services().certificates.deletion
+    pending: list[RevocationPending] = []
     for used in plan.certificates:
         if used.deletion_id:  # before a bulk operation occupies the ID
-            with suppress(CertificateNotFound):  # revoked by another request
-                deletion = current_services().certificates.deletion
+            with _continuing_after_revocation(pending):
                 await deletion.revoke_deleted(used.certificate.id, used.deletion_id, None, reason)
-    revoked = [used.certificate for used in plan.certificates if not (used.needs_key_replacement or used.is_deleted)]
-    replaced = [used.certificate for used in plan.certificates if used.needs_key_replacement]
-    operations = []
-    if revoked:
-        operations.append(await key_compromise.revoke_certificates(revoked, reason, describe_operation_creator()))
-    if replaced:
-        operations.append(await key_compromise.replace_keys(replaced, reason, describe_operation_creator()))
+    operations = await _start_bulk_operations(plan, reason)
     for used in plan.certificates:
         if used.is_deleted and not used.deletion_id:  # bulk operations select only existing certificates
-            with suppress(CertificateNotFound):  # revoked by another request
-                await current_services().certificates.deletion.delete(used.certificate.id, revoke=True, reason=reason)
+            with _continuing_after_revocation(pending):
+                await deletion.delete(used.certificate.id, revoke=True, reason=reason)
     for id in plan.pending_csrs:  # otherwise, a person would buy a certificate for the host's key
         await current_services().orders.pending_csrs.delete_host_csr(id)
+    if pending:
+        raise pending[0]
     await current_services().hosts.changes.remove_hosts([plan.report])
     tokens = format_truncated_name_list(used.token.id for used in plan.tokens) or "none"
     certificates = format_truncated_name_list(used.certificate.key for used in plan.certificates) or "none"

@@ -159,6 +159,8 @@ async def update_certificate() -> Response:
     revoked after the new certificate is stored. With `If-Match`, the update fails with 412 unless the certificate still
     has that `ETag`. Requires the scope `update`.
 
+    If the CA has not confirmed a revocation, the update still succeeds, and `still_valid` and `warnings` say so.
+
     An update that loses a name in use fails with 400, unless `allow_in_use` is true. A name is in use if a host other
     than the caller serves the name, or an endpoint that a person has added. If an update removes names that any
     dependent may need, the response has an `impact`.
@@ -208,9 +210,9 @@ async def update_certificate() -> Response:
         except Unavailable:
             pass  # the update has succeeded
     earlier_versions = await _list_valid_earlier_versions(updated.certificate)
-    return await _build_write_response(
-        updated, viewer, 200, _format_still_valid_notice(earlier_versions, "earlier version", '"revoke": true'), impact
-    )
+    notice = _format_still_valid_notice(updated.certificate.id, earlier_versions, "earlier version", '"revoke": true')
+    is_unrevoked = params.revoke and any(version.unrevoked for version in earlier_versions)
+    return await _build_write_response(updated, viewer, 200, notice, impact, [notice] if is_unrevoked else [])
 
 
 async def _authorize_moved_from(viewer: Viewer, caller: Token, body: CertificateEditParams) -> CertificateId | None:
@@ -398,8 +400,9 @@ async def revoke_earlier_versions() -> Response:
     """Revoke the earlier versions of a certificate.
 
     Revokes the still-valid certificates that renewals and updates have replaced, with the reason `superseded`. The
-    current certificate stays valid. The response header `Still-Valid`, if present, counts the versions that the CA has
-    not revoked yet. The status is 409 if the issuer of such a version was deleted. Requires the scope `update`.
+    current certificate stays valid. The response header `Still-Valid`, if present, counts the imported versions, which
+    the server can't revoke. The status is 503 while a revocation is pending, and 409 if the issuer of a version was
+    deleted. Requires the scope `update`.
     """
     viewer, caller, params = await authorize_and_read_params(RenewParams, Scope.UPDATE)
     certificate_id = params.to_certificate_id(caller.username)
@@ -408,9 +411,9 @@ async def revoke_earlier_versions() -> Response:
     remaining_versions = await _list_valid_earlier_versions(
         current_services().certificates.actions.get_metadata(certificate_id)
     )
-    failed_versions = [version for version in remaining_versions if version.unrevoked or _is_imported(version)]
-    if failed_versions:
-        notice = _format_still_valid_notice(failed_versions, "earlier version", "")
+    imported_versions = list(filter(_is_imported, remaining_versions))
+    if imported_versions:
+        notice = _format_still_valid_notice(certificate_id, imported_versions, "earlier version", "")
         response.headers["Still-Valid"] = notice
     return response
 
@@ -565,6 +568,9 @@ async def delete_certificate(issuer: str, domain: str) -> Response:
     certificate and its still-valid predecessors (from earlier renewals) are revoked first, with the optional revocation
     `reason`. The response header `Still-Valid`, if present, counts the certificates among these that were not revoked
     and have not expired. Requires the scope `delete`.
+
+    The status is 503 while the revocation of the current version is pending. The server then deletes the certificate
+    as soon as the CA confirms.
     """
     return await _handle_certificate_deletion(issuer, domain, parse_query(CertificateNameQuery).name)
 
@@ -584,6 +590,9 @@ async def delete_named_certificate(name: str) -> Response:
     With `revoke=true`, the certificate and its still-valid predecessors (from earlier renewals) are revoked first, with
     the optional revocation `reason`. The response header `Still-Valid`, if present, counts the certificates among these
     that were not revoked and have not expired. Requires the scope `delete`.
+
+    The status is 503 while the revocation of the current version is pending. The server then deletes the certificate
+    as soon as the CA confirms.
     """
     return await _handle_certificate_deletion("", "", name)
 
@@ -639,7 +648,7 @@ async def _handle_certificate_deletion(issuer: str, domain: str, name: str) -> R
     )
     response = Response(b"", 204)
     remaining_versions = versions_before or await certificates.list_valid_versions(id)
-    notice = _format_still_valid_notice(remaining_versions, "version", "revoke=true")
+    notice = _format_still_valid_notice(certificates.resolve_id(id), remaining_versions, "version", "revoke=true")
     if notice:
         response.headers["Still-Valid"] = notice
     return response
@@ -666,7 +675,9 @@ def _is_imported(version: CertificateVersion) -> bool:
     return current_services().issuers.is_manual(version.issuer)
 
 
-def _format_still_valid_notice(versions: Sequence[CertificateVersion], noun: str, revoke_option: str) -> str:
+def _format_still_valid_notice(
+    id: CertificateId, versions: Sequence[CertificateVersion], noun: str, revoke_option: str
+) -> str:
     """Return a sentence about versions that are still valid, and how to revoke them; empty if there are none."""
     if not versions:
         return ""
@@ -675,8 +686,10 @@ def _format_still_valid_notice(versions: Sequence[CertificateVersion], noun: str
     revocable = [version for version in versions if not _is_imported(version)]
     if not all(version.unrevoked for version in revocable):
         clauses.append(f"the same request with {revoke_option} revokes them")
+    elif any(current_services().revocation.pending.is_open(id, version.serial) for version in revocable):
+        clauses.append("the revocation is pending, and the server keeps retrying it")
     elif revocable:
-        clauses.append("the server keeps retrying the revocation")
+        clauses.append("the CA has refused the revocation")
     if len(revocable) < len(versions):
         clauses.append("this server can't revoke imported versions, so revoke those versions at their CA")
     return "; ".join(clauses)
@@ -701,7 +714,12 @@ async def _authorize_private_key(stored: StoredCertificate, viewer: Viewer) -> S
 
 
 async def _build_write_response(
-    stored: StoredCertificate, viewer: Viewer, status: int, still_valid: str = "", impact: Impact | None = None
+    stored: StoredCertificate,
+    viewer: Viewer,
+    status: int,
+    still_valid: str = "",
+    impact: Impact | None = None,
+    warnings: Sequence[str] = (),
 ) -> Response:
     """Return the result of a write. A token that has lost its rights during the write gets no private key."""
     try:
@@ -713,7 +731,7 @@ async def _build_write_response(
             f"the certificate was stored, but its private key can't be returned: {error}. Download the certificate "
             "instead of repeating the request"
         ) from error
-    warnings = list_version_warnings(stored, current_services().clock.now())
+    warnings = [*list_version_warnings(stored, current_services().clock.now()), *warnings]
     return _build_json_response(stored, status, still_valid, impact, warnings)
 
 

@@ -249,6 +249,14 @@ PROBLEM_KINDS: Mapping[type[Exception], HttpProblemKind] = {
     errors.IssuerUnavailable: _build_problem_kind_from_runbook(
         503, "issuer-unavailable", "ca_unavailable", title="The CA is unavailable"
     ),
+    errors.RevocationPending: HttpProblemKind(
+        503,
+        "revocation-pending",
+        "The certificate is not revoked yet",
+        "Treat the certificate as valid. The server repeats the revocation until the CA confirms it, and shows an "
+        "alert until then.",
+        "Repeating the request is safe, and asks the CA at once.",
+    ),
     errors.OrderInProgress: HttpProblemKind(
         503,
         "order-under-way",

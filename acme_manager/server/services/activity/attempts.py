@@ -31,7 +31,12 @@ from acme_manager.domain.certificates.certificate import (
     certificate_to_json,
     strip_pasted_private_keys,
 )
-from acme_manager.domain.health.condition import REQUEST_REASON, IssuanceAttempt, attempt_from_json
+from acme_manager.domain.health.condition import (
+    REQUEST_REASON,
+    REVOKE_AND_DELETE_REASON,
+    IssuanceAttempt,
+    attempt_from_json,
+)
 from acme_manager.domain.limits.sizes import truncate_keeping_final_link, truncate_text
 from acme_manager.domain.orders.causes import classify_issuance_error
 from acme_manager.domain.renewal.plan import get_validity_period
@@ -267,15 +272,11 @@ class IssuanceAttemptLog:
             self._entries.put(id.key, attempts)
 
     def mark_as_issued(self, certificate: Certificate) -> None:
-        """As the leader, record the issuance of a certificate whose attempt did not report its success."""
-        self._record_lost_success(certificate.id, ISSUED, IssuanceStep.STORED)
+        """As the leader, record the issuance of a certificate whose attempt did not report its success.
 
-    def mark_as_deleted(self, id: CertificateId) -> None:
-        """As the leader, record a revocation and deletion whose attempt did not report its success."""
-        self._record_lost_success(id, DELETED, IssuanceStep.REVOKED)
-
-    def _record_lost_success(self, id: CertificateId, outcome: str, last_step: IssuanceStep) -> None:
-        """Complete the latest attempt if it has no result. Otherwise add the later attempt that was lost entirely."""
+        Complete the latest attempt if it has no result. Otherwise add the later attempt that was lost entirely.
+        """
+        id = certificate.id
         latest, *earlier = self._entries.get(id.key) or [{}]
         if latest.get("outcome") in {RUNNING, INTERRUPTED}:
             attempt = _ActiveAttempt(latest, earlier, trio.current_time())
@@ -283,10 +284,17 @@ class IssuanceAttemptLog:
             attempt = self._start_attempt(id, "completed by an earlier leader", None)
         record = attempt.record
         now = self.now_rfc3339()
-        if all(step.get("step") != last_step for step in record.setdefault("steps", [])):
-            record["steps"].append({"step": last_step.value, "at": now})
+        if all(step.get("step") != IssuanceStep.STORED for step in record.setdefault("steps", [])):
+            record["steps"].append({"step": IssuanceStep.STORED.value, "at": now})
         record.pop("request", None)
-        record |= {"ended": record.get("ended") or now, "outcome": outcome}
+        record |= {"ended": record.get("ended") or now, "outcome": ISSUED}
+        self._publish_attempt(id.key, attempt)
+
+    def record_deletion(self, id: CertificateId) -> None:
+        """As the leader, record that a certificate was revoked and deleted, which ends its failed attempts."""
+        attempt = self._start_attempt(id, REVOKE_AND_DELETE_REASON, None)
+        now = self.now_rfc3339()
+        attempt.record |= {"steps": [{"step": IssuanceStep.REVOKED.value, "at": now}], "ended": now, "outcome": DELETED}
         self._publish_attempt(id.key, attempt)
 
     async def find_interrupted_after_step(self, reason: str, step: IssuanceStep) -> Sequence[CertificateId]:
@@ -379,11 +387,8 @@ class IssuanceAttemptLog:
         if (attempt := self._active.get(id.key)) is None:
             return
         attempt.record["steps"].append({"step": step.value, "at": self.now_rfc3339()})
-        if step is IssuanceStep.REVOKED:
-            self._publish_attempt(id.key, attempt)  # now: the next leader needs it (`find_interrupted_after_step`)
-        else:
-            self._unpublished_step_counts[id.key] = len(attempt.record["steps"])
-            self._wakeup.notify()
+        self._unpublished_step_counts[id.key] = len(attempt.record["steps"])
+        self._wakeup.notify()
 
     def _publish_attempt(self, key: str, attempt: _ActiveAttempt) -> None:
         record = attempt.record

@@ -270,7 +270,7 @@ class CertificateVersion(msgspec.Struct, frozen=True, kw_only=True):
     - `valid`: true until the version expires or this server revokes it.
     - `revoked`: true if this server is known to have revoked the version. That may be unknown for a destroyed version.
     - `revocation_unknown`: for a `valid` version, why the server would not notice a revocation by the CA.
-    - `unrevoked`: why a requested revocation has not succeeded yet. The server keeps retrying.
+    - `unrevoked`: why a requested revocation has not succeeded. The server retries, unless the CA has refused.
     """
 
     version: int
@@ -317,7 +317,7 @@ class LoadedVersion:
     """A certificate version together with its stored content.
 
     `has_foreign_fields` means that another program also keeps data in the secret. `has_copy` means that a copy is kept
-    for revocation (see revocation.py), and `reason` is the revocation reason of that copy.
+    for revocation (see revocation/unrevoked.py).
     """
 
     info: CertificateVersion
@@ -325,7 +325,6 @@ class LoadedVersion:
     has_foreign_fields: bool = False
     has_copy: bool = False
     is_predecessor: bool = False  # belongs to a deleted certificate whose ID another certificate has taken
-    reason: int | None = None
 
 
 def serials_in_use_by_acme_clients(versions: Sequence[LoadedVersion]) -> set[str]:

@@ -20,11 +20,10 @@ from acme_manager.domain.certificates.certificate import Certificate, Certificat
 from acme_manager.domain.health.condition import MAX_ATTEMPT_DURATION, REVOKE_AND_DELETE_REASON
 from acme_manager.domain.times import from_unix_milliseconds, parse_timestamp
 from acme_manager.server.services.activity.attempts import PREVIOUS_SERIAL, RUNNING, IssuanceAttemptLog
-from acme_manager.server.services.revocation.revocation import RevocationService
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 from acme_manager.server.services.runtime.queues import KeyBacklog
 
-_RECHECK_SECONDS = 5.0  # while a job is running for the certificate, or storage fails
+_RECHECK_SECONDS = 5.0  # while a job is running for the certificate
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
@@ -33,7 +32,6 @@ class AbandonedAttemptResolver:
 
     deps: NodeDeps
     attempts: IssuanceAttemptLog
-    revocations: RevocationService
 
     async def resolve_forever(self) -> None:
         """Check all attempts, and check an attempt again whenever it or its certificate changes. Never returns."""
@@ -46,13 +44,13 @@ class AbandonedAttemptResolver:
 
         with self.attempts.watch_entries(schedule_check), self.deps.state.certificates.watch_changes(schedule_check):
             while True:
-                postponed = [key async for key in CooperativeIterator(backlog.drain()) if not await self._check(key)]
+                postponed = [key async for key in CooperativeIterator(backlog.drain()) if not self._check(key)]
                 with trio.move_on_after(_RECHECK_SECONDS if postponed else math.inf):
                     await wakeup.wait()
                 for key in postponed:
                     backlog.add(key)
 
-    async def _check(self, key: str) -> bool:
+    def _check(self, key: str) -> bool:
         """Correct the latest attempt at a certificate if necessary. Return False if that has to wait."""
         attempt = self.attempts.get_unsuccessful_attempt(key)
         if attempt is None:
@@ -60,20 +58,14 @@ class AbandonedAttemptResolver:
         if self.deps.jobs.is_running(key):
             return False
         try:
-            return await self._resolve(CertificateId.from_key(key), attempt)
-        except AcmeManagerError:  # storage failures and the end of the term are reported elsewhere
+            self._resolve(CertificateId.from_key(key), attempt)
+        except AcmeManagerError:  # the end of the term is reported elsewhere
             return False
+        return True
 
-    async def _resolve(self, id: CertificateId, attempt: Mapping[str, Any]) -> bool:
-        is_deletion = attempt.get("reason") == REVOKE_AND_DELETE_REASON
+    def _resolve(self, id: CertificateId, attempt: Mapping[str, Any]) -> None:
+        is_deletion = attempt.get("reason") == REVOKE_AND_DELETE_REASON  # of a leader of an earlier release
         certificate = self.deps.state.certificates.get(id.key)
-        if is_deletion and certificate is None:
-            is_revoked = await self._is_revocation_complete(id)
-            if self.deps.jobs.is_running(id.key) or self.attempts.get_unsuccessful_attempt(id.key) != attempt:
-                return False
-            if is_revoked:
-                self.attempts.mark_as_deleted(id)
-                return True
         if not is_deletion and certificate is not None and _was_issued_since(certificate, attempt):
             self.attempts.mark_as_issued(certificate)
         elif attempt["outcome"] == RUNNING:
@@ -81,12 +73,6 @@ class AbandonedAttemptResolver:
                 self.attempts.delete_attempts(id)  # a deletion has ended the order
             else:
                 self.attempts.mark_as_interrupted(id)
-        return True
-
-    async def _is_revocation_complete(self, id: CertificateId) -> bool:
-        """Return whether each version is revoked, or queued for revocation. Raises the errors of storage."""
-        versions = await self.revocations.read_own_versions(id)
-        return not any(version.info.valid and not version.info.unrevoked for version in versions)
 
 
 def _was_issued_since(certificate: Certificate, attempt: Mapping[str, Any]) -> bool:

@@ -138,7 +138,7 @@ class CertificateService(CertificateReader):
         if is_new_job:
             work.check_limits()  # the counts for this certificate can't change before its job checks them again
         self._start_job(work)
-        if is_new_job:
+        if is_new_job and work.reason:
             self._attempts.announce_attempt(work.id, work.reason, previous=self._state.certificates.get(work.id.key))
         return work.id
 
@@ -500,7 +500,14 @@ class CertificateService(CertificateReader):
         Raises CertificateNotFound, InvalidRequest if the issuer is no longer configured or a directive forbids
         reusing the caller's CSR, OperationInProgress and the errors of IssuanceService.issue.
         """
-        return await self.validate_and_run(id, partial(self._build_renewal_work, id, reason, quiet=quiet))
+
+        def build_work() -> CertificateJobSpec[StoredCertificate]:
+            current = self._state.certificates.get(self.resolve_id(id).key)
+            if current is not None and self._revocations.pending.is_awaiting_deletion(current):
+                raise OperationInProgress("the certificate is deleted as soon as its CA confirms the revocation")
+            return self._build_renewal_work(id, reason, quiet=quiet)
+
+        return await self.validate_and_run(id, build_work)
 
     def max_concurrent_orders(self, issuer: str) -> int:
         """Return how many orders an issuer processes concurrently. Raises InvalidRequest."""

@@ -64,7 +64,7 @@ from acme_manager.server.services.certificate_store.archive import (
 from acme_manager.server.services.collections.stored import StoredCollection
 from acme_manager.server.services.impact.model import VersionUsage
 from acme_manager.server.services.revocation.copies import read_expiries_from_copies
-from acme_manager.server.services.revocation.revocation import Revoker
+from acme_manager.server.services.revocation.revoker import Revoker
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 from acme_manager.server.services.runtime.jobs import Job
 

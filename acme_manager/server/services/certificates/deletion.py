@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import enum
-from collections.abc import AsyncIterator, Container, Sequence
+from collections.abc import Container, Sequence
 from collections.abc import Set as AbstractSet
-from contextlib import asynccontextmanager, suppress
+from contextlib import suppress
 from functools import partial
-from typing import Any
 
 import attrs
-import msgspec
 import structlog
 import trio
 from msgspec.structs import replace
@@ -22,32 +20,26 @@ from acme_manager.common.errors import (
     Conflict,
     EditConflict,
     InvalidRequest,
-    IssuerUnavailable,
     OperationInProgress,
     StorageDenied,
-    StorageUnavailable,
-    Unavailable,
 )
 from acme_manager.common.portable.object_ids import shorten_id
 from acme_manager.common.ports.issuance import IssuanceStep
 from acme_manager.common.storage import keys
 from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAccessFilter
 from acme_manager.domain.access.token import Token
-from acme_manager.domain.audit.entries import SYSTEM_ORIGIN, AuditOrigin
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId, StoredCertificate
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.health.condition import REVOKE_AND_DELETE_REASON
-from acme_manager.domain.relations import UNFINISHED_WORK
 from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.times import to_unix_milliseconds
-from acme_manager.server.services.activity.attempts import DELETED, RUNNING, IssuanceAttemptLog
-from acme_manager.server.services.audit.context import acting_for, get_current_origin
+from acme_manager.server.services.activity.attempts import RUNNING, IssuanceAttemptLog
+from acme_manager.server.services.audit.context import get_current_origin
 from acme_manager.server.services.certificate_store.archive import (
     Deletion,
 )
 from acme_manager.server.services.certificate_store.archiver import CertificateArchiver
 from acme_manager.server.services.certificate_store.predecessors import select_archived_versions
-from acme_manager.server.services.certificate_store.revocation_facts import RevocationNotStored
 from acme_manager.server.services.certificate_store.store import CertificateStore
 from acme_manager.server.services.certificate_store.versions import (
     CertificateVersion,
@@ -56,29 +48,21 @@ from acme_manager.server.services.certificate_store.versions import (
     serials_in_use_by_acme_clients,
 )
 from acme_manager.server.services.certificates.actions import CertificateService
-from acme_manager.server.services.collections.collection import Collection
-from acme_manager.server.services.collections.declaration import Declaration, Retention
-from acme_manager.server.services.collections.layouts import RecordPerKey
 from acme_manager.server.services.hosts.access.enrollment import HostTokenBinder
 from acme_manager.server.services.hosts.takeover import TakeoverGuard
 from acme_manager.server.services.orders import changes
 from acme_manager.server.services.orders.open_orders import OpenOrders
 from acme_manager.server.services.preflight.validation import check_token_may_modify
-from acme_manager.server.services.revocation.revocation import RevocationService, Revoker
-from acme_manager.server.services.revocation.unrevoked import (
-    REVOCATION_ERRORS,
-    UnrevokedCertificates,
-    is_revocation_refused,
-)
+from acme_manager.server.services.revocation.pending import OpenRevocation, PendingRevocations
+from acme_manager.server.services.revocation.requests import RevocationEffect
+from acme_manager.server.services.revocation.revocation import RevocationService
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 from acme_manager.server.services.runtime.jobs import CertificateJobSpec, Job
 
 _log = structlog.get_logger(__name__)
 
 _RENEWAL_PERIOD_FRACTION = 0.4  # the last part of a certificate's lifetime
-_CA_RETRY_SECONDS = 60.0
 _RUNNING_JOB_TIMEOUT_SECONDS = 5.0  # wait for another job on a revoked certificate
-_MAX_PENDING_AGE_MS = 86_400_000  # one day
 
 
 class RemovalKind(enum.Enum):
@@ -89,51 +73,6 @@ class RemovalKind(enum.Enum):
     MANUAL = enum.auto()  # not through this server
 
 
-class PendingDeletion(msgspec.Struct, frozen=True, kw_only=True):
-    """A pending deletion with revocation, of the certificate with this serial number and of no later version.
-
-    It is stored before the CA is contacted, so that the next leader can finish it. Otherwise a revoked certificate
-    could still be served as valid.
-    """
-
-    certificate: str  # CertificateId.key
-    serial: str
-    reason: RevocationReason | None = None
-    at: int  # when it began, in Unix milliseconds
-    origin: AuditOrigin = SYSTEM_ORIGIN
-
-    @property
-    def id(self) -> CertificateId:
-        """The identity of the certificate."""
-        return CertificateId.from_key(self.certificate)
-
-
-class PendingSerialRevocation(PendingDeletion, frozen=True, kw_only=True):
-    """A pending revocation of one serial number, stored for the same reason. See `DeletionService.revoke_version`."""
-
-    key_compromised: bool = msgspec.field(name="key_known")  # whether the private key may be compromised
-
-
-PENDING_DELETIONS = Declaration[PendingDeletion](
-    kind=keys.DELETION,
-    title="Deletions in progress",
-    entry_type=PendingDeletion,
-    layout=RecordPerKey(field=None),
-    sharing=None,
-    retention=Retention("Until finished; a new leader resumes them within a day"),
-    references=UNFINISHED_WORK,
-)
-PENDING_REVOCATIONS = Declaration[PendingSerialRevocation](
-    kind=keys.REVOCATION,
-    title="Revocations in progress",
-    entry_type=PendingSerialRevocation,
-    layout=RecordPerKey(field=None),
-    sharing=None,
-    retention=Retention("Until finished; a new leader resumes them within a day"),
-    references=UNFINISHED_WORK,
-)
-
-
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class DeletionService:
     """Deletes and revokes certificates and their earlier versions."""
@@ -141,23 +80,20 @@ class DeletionService:
     certificates: CertificateService
     deps: NodeDeps
     token_binder: HostTokenBinder
-    pending_deletions: Collection[PendingDeletion]
-    pending_serial_revocations: Collection[PendingSerialRevocation]
     store: CertificateStore
     open_orders: OpenOrders
     attempts: IssuanceAttemptLog
     takeover: TakeoverGuard
     revocations: RevocationService
-    revoker: Revoker
-    unrevoked: UnrevokedCertificates
+    pending: PendingRevocations
     versions: CertificateVersionStore
     archiver: CertificateArchiver
 
     async def revoke_replaced_versions(self, id: CertificateId, caller: Token | None = None) -> None:
         """Revoke the versions that a certificate has replaced, for its owner or (None) for an administrator.
 
-        Raises CertificateNotFound, NameNotAllowed, OperationInProgress, StorageUnavailable, and Conflict if a version
-        stays valid because its issuer is missing.
+        Raises CertificateNotFound, NameNotAllowed, OperationInProgress, StorageUnavailable, RevocationPending,
+        RevocationFailed, and Conflict if a version stays valid because its issuer is missing.
         """
         await self.certificates.wait_until_current(id)
         id = self.certificates.get_for_change(id, caller).id
@@ -169,15 +105,16 @@ class DeletionService:
             raise Conflict(
                 f"earlier versions of {shorten_id(id.key)} are still valid, because their issuer "
                 f"'{min(missing_issuers)}' is no longer configured. Add that issuer again "
-                "(needs administrator rights). The revocation is retried hourly"
+                "(needs administrator rights). The server keeps retrying the revocation"
             )
+        self.revocations.require_revoked([copy for copy in copies if copy.info.serial != copies[0].info.serial])
 
     async def revoke_other_serials(
         self, id: CertificateId, serials: AbstractSet[str], reason: RevocationReason | None
     ) -> bool:
         """As the leader, revoke the given serial numbers among a record's non-current certificates.
 
-        Return True if any was revoked. Revocations that fail at the CA are queued for a retry. Raises
+        Return True if any was revoked. Revocations that fail at the CA stay pending. Raises
         OperationInProgress, StorageUnavailable, StorageDenied.
         """
 
@@ -217,7 +154,7 @@ class DeletionService:
 
         Without `wait`, return once the job has started: by then the certificate is deleted, unless it has to be
         revoked. `versions` is as for `CertificateService.update`. Raises CertificateNotFound (without `wait`, also if
-        only deleted versions are left), NameNotAllowed, Outdated.
+        only deleted versions are left), NameNotAllowed, Outdated, and the errors of RevocationService.revoke_versions.
 
         `actor` and `purpose` name the caller in the list of deleted certificates.
         """
@@ -235,7 +172,8 @@ class DeletionService:
     ) -> Certificate:
         """Revoke and return one deleted certificate, also if another certificate has its ID.
 
-        Raises CertificateNotFound, NameNotAllowed, OperationInProgress, and the errors of Revoker.revoke.
+        Raises CertificateNotFound, NameNotAllowed, OperationInProgress, and the errors of
+        RevocationService.revoke_versions.
         """
         await self.certificates.wait_until_current(id)
         id = self.certificates.resolve_id(id)
@@ -251,14 +189,17 @@ class DeletionService:
             all_versions = await self.revocations.read_all_versions(id)
             versions = select_archived_versions(archived, all_versions, is_id_taken=current is not None)
             last = self.versions.wrap_stored_version(archived.version, archived.stored)
-            # The last version goes last: its revocation can end the deletion ID, which a retry needs.
-            for version in {version.info.serial: version for version in versions if version.info.valid}.values():
-                if version.info.serial != last.info.serial and not self.deps.issuers.is_manual(version.info.issuer):
-                    with suppress(RevocationNotStored):  # must not prevent the other revocations
-                        await self.revocations.revoke_versions(id, [version], reason)
-            await self.revocations.revoke_versions(id, [attrs.evolve(last, has_copy=True)], reason)
+            revocable = [version for version in versions if not self.deps.issuers.is_manual(version.info.issuer)]
+            revocation = await self.revocations.revoke_versions(
+                id, [last, *revocable], self.pending.build_request(reason)
+            )
             await self.revocations.wait_until_facts_are_stored()
             await self.versions.destroy_versions(id, versions)
+            if revocation is not None:
+                await self.pending.close(revocation)
+            serials = {version.info.serial for version in revocable}
+            remaining = await self.revocations.read_all_versions(id)
+            self.revocations.require_revoked(version for version in remaining if version.info.serial in serials)
             return archived.stored.certificate
 
         signature = ("revoke deleted", deletion_id, caller.id if caller else "", reason)
@@ -271,46 +212,25 @@ class DeletionService:
 
         If it is the current certificate, the next version in use takes its place; if there is none, the certificate is
         deleted. With `key_compromised`, it is kept and marked as revoked instead, so that its owner is notified. Raises
-        the errors of Revoker.revoke.
+        the errors of PendingRevocations.ask_ca.
         """
         assert version.stored is not None, "what has a serial number can be read"
         id = version.stored.certificate.id
-        serial = version.info.serial
-        at = to_unix_milliseconds(self.deps.clock.now())
-        pending = PendingSerialRevocation(
-            certificate=id.key,
-            serial=serial,
-            reason=reason,
-            at=at,
-            key_compromised=key_compromised,
-            origin=get_current_origin(),
-        )
+        request = self.pending.build_request(reason, RevocationEffect.WITHDRAW, key_compromised=key_compromised)
+
+        async def revoke_and_withdraw(_job: Job[bool]) -> bool:
+            revocation = await self.pending.open(version, request)
+            was_valid = await self.pending.ask_ca(revocation)
+            await self.withdraw_revoked_version(revocation)
+            await self.pending.close(revocation, done=RevocationEffect.WITHDRAW)
+            return was_valid
+
         # The job has a separate key, so it can run during an order.
-        job_key = keys.REVOCATION.build_path(self.deps.certificate_prefix, id, serial)
+        job_key = keys.UNREVOKED.build_path(self.deps.certificate_prefix, id, version.info.serial)
         await self.deps.jobs.wait_until_admitted(id.key)
         return await self.deps.jobs.start_or_join(
-            job_key, (reason, key_compromised), lambda _: self._run_serial_revocation(version, pending)
+            job_key, (reason, key_compromised), revoke_and_withdraw
         ).wait_for_result()
-
-    async def finish_pending_revocations(self) -> None:
-        """Finish the revocations of single versions that a leader's death or a storage failure interrupted.
-
-        Raises StorageUnavailable, StorageDenied, NotLeader, NoQuorum.
-        """
-        for key, pending in (await self.pending_serial_revocations.stored.read_all_or_skip()).items():
-            if self.deps.jobs.is_running(self.pending_serial_revocations.stored.locate_path(key)):
-                continue
-            matches = (
-                await self.revocations.find_by_serial(pending.serial, [pending.id]) if self._is_recent(pending) else ()
-            )
-            version = next(
-                (match for match in matches if match.stored and match.stored.certificate.id == pending.id), None
-            )
-            if version is None:
-                await self.pending_serial_revocations.delete(key)
-            else:
-                with acting_for(pending.origin), suppress(*REVOCATION_ERRORS, RevocationNotStored):
-                    await self._run_serial_revocation(version, pending, is_retry=True)
 
     def _build_deletion_work(
         self,
@@ -333,21 +253,22 @@ class DeletionService:
             if not may_revoke_deleted or self.store.exists(id) or self.deps.jobs.is_running(id.key):
                 raise
             work = partial(self._revoke_deleted_certificate, id, caller, reason=reason)
-            return CertificateJobSpec(id=id, signature=signature, run=work, reason=REVOKE_AND_DELETE_REASON, quiet=True)
+            return CertificateJobSpec(id=id, signature=signature, run=work, quiet=True)
         if versions is not None and current.version not in versions:
             raise EditConflict(current.version)
         if caller is not None:
             self.takeover.check_deletion(
                 caller, current, is_key_compromised=revoke and reason is RevocationReason.keyCompromise
             )
+        if revoke:
+            self.revocations.require_revocable(current)
         id = current.id
         return CertificateJobSpec(
             id=id,
             signature=signature,
-            run=partial(self._record_and_run_deletion, current, reason=reason)
+            run=partial(self._revoke_and_delete, id, reason=reason)
             if revoke
             else partial(self._delete_without_revoking, id, deletion),
-            reason=REVOKE_AND_DELETE_REASON,
             quick=not revoke,
             supersedes=True,
         )
@@ -357,25 +278,14 @@ class DeletionService:
         if self.store.exists(id) or not self.deps.jobs.is_running(id.key):
             return
         attempts = self.certificates.get_visible_attempts(id, caller.read_access if caller else ALL_CERTIFICATES)
-        if attempts and attempts[0].get("outcome") == RUNNING and attempts[0].get("reason") != REVOKE_AND_DELETE_REASON:
+        if attempts and attempts[0].get("outcome") == RUNNING:
             raise OperationInProgress(
                 f"nothing was deleted, because the first order of {shorten_id(id.key)} is still in progress: delete "
                 "the certificate once it has been issued"
             )
 
-    async def finish_pending_deletions(self) -> None:
-        """Start background jobs for the unfinished deletions with revocation.
-
-        Raises StorageUnavailable, StorageDenied.
-        """
-        for pending in (await self.pending_deletions.stored.read_all_or_skip()).values():
-            if not self.deps.jobs.is_running(pending.id.key):
-                work = partial(self._finish_deletion, pending)
-                self.deps.jobs.start_or_join(pending.id.key, ("delete", True, pending.reason), work)
-
     async def resume_deletions(self) -> None:
-        """As a new leader, restart unfinished deletions with revocation. Raises StorageUnavailable, StorageDenied."""
-        await self.finish_pending_deletions()
+        """As a new leader, finish the deletions that only an attempt records. Raises the errors of storage."""
         # These attempts were recorded before format 11.
         for id in await self.attempts.find_interrupted_after_step(REVOKE_AND_DELETE_REASON, IssuanceStep.REVOKED):
             newest = await self.versions.read_newest(id)  # perhaps a later certificate
@@ -429,55 +339,6 @@ class DeletionService:
             await self.archiver.archive_before_deletion(id, deletion)
             await self.store.delete(id)
 
-    async def _record_and_run_deletion(
-        self, current: Certificate, job: Job[None], *, reason: RevocationReason | None
-    ) -> None:
-        """Revoke and delete a certificate. If this leader dies meanwhile, the next one finishes that."""
-        at = to_unix_milliseconds(self.deps.clock.now())
-        pending = PendingDeletion(
-            certificate=current.id.key, serial=current.serial, reason=reason, at=at, origin=get_current_origin()
-        )
-        if self.deps.ring.get_data_format() >= formats.REVOCATIONS:
-            await self.pending_deletions.edit(pending.certificate, lambda _: pending)
-        async with self._removing_record_afterwards(self.pending_deletions, pending.certificate):
-            await self._revoke_and_delete(pending.id, job, reason=reason)
-
-    async def _finish_deletion(self, pending: PendingDeletion, job: Job[None]) -> None:
-        """Finish a deletion that an earlier leader started, or remove its record if that is obsolete."""
-        current, _ = await self.store.read_version(pending.id)
-        if current is None and self.store.exists(pending.id):  # only the publication is missing
-            self.deps.state.unpublish_certificate(pending.id.key, revoked=True)
-        if current is None or current.certificate.serial != pending.serial or not self._is_recent(pending):
-            return await self.pending_deletions.delete(pending.certificate)
-        while True:
-            with acting_for(pending.origin), suppress(IssuerUnavailable):
-                async with self._removing_record_afterwards(self.pending_deletions, pending.certificate, is_retry=True):
-                    return await self._revoke_and_delete(pending.id, job, reason=pending.reason)
-            await trio.sleep(_CA_RETRY_SECONDS)
-
-    def _is_recent(self, pending: PendingDeletion) -> bool:
-        return to_unix_milliseconds(self.deps.clock.now()) < pending.at + _MAX_PENDING_AGE_MS
-
-    @asynccontextmanager
-    async def _removing_record_afterwards(
-        self, records: Collection[Any], key: str, *, is_retry: bool = False
-    ) -> AsyncIterator[None]:
-        """Remove a pending record when the block ends, unless the action has to be retried.
-
-        A retry is needed if storage fails, or if the CA does not respond to a retry: it may have revoked already.
-        """
-        failure = None
-        try:
-            yield
-        except AcmeManagerError as error:
-            if isinstance(error, StorageUnavailable) or (is_retry and not is_revocation_refused(error)):
-                raise
-            failure = error
-        with suppress(Unavailable):  # a later run removes it
-            await records.delete(key)
-        if failure is not None:
-            raise failure
-
     async def _revoke_and_delete(
         self,
         id: CertificateId,
@@ -486,47 +347,72 @@ class DeletionService:
         reason: RevocationReason | None,
         versions: Sequence[LoadedVersion] = (),
     ) -> None:
-        with self.attempts.record_attempt(id, REVOKE_AND_DELETE_REASON, DELETED):
-            is_current = not versions
-            if is_current:
-                versions = await self.revocations.read_own_versions(id)
-                versions = [*versions, *await self.revocations.find_compromised_predecessors(id, versions, reason)]
-            await self.revocations.revoke_versions(id, versions, reason)
-            await self.open_orders.withdraw(id)
-            await self.token_binder.prepare_for_replacement(id)
-            async with self.deps.jobs.record_locks.hold(id.key):
-                if is_current and versions:
-                    await self.archiver.archive_after_revocation(versions[0], self._describe_current_deletion())
-                await self.versions.destroy_versions(id, versions)
-                # If the newest version was already destroyed, an earlier leader has revoked it.
-                is_revoked = any(version.stored is not None or version.info.destroyed for version in versions[:1])
-                await self.store.delete(id, revoked=is_revoked)
+        """Revoke and delete a certificate, or only revoke the `versions` of a deleted certificate."""
+        is_current = not versions
+        if is_current:
+            versions = await self._read_versions_to_revoke(id, reason)
+        effect = RevocationEffect.DELETE if is_current else RevocationEffect.NONE
+        revocation = await self.revocations.revoke_versions(id, versions, self.pending.build_request(reason, effect))
+        await self._delete_revoked(id, versions, is_current=is_current)
+        if revocation is not None:
+            await self.pending.close(revocation, done=RevocationEffect.DELETE)
+
+    async def finish_deletion(self, revocation: OpenRevocation) -> None:
+        """Delete the certificate whose current version a retry has revoked. A later version is not deleted.
+
+        Raises OperationInProgress, and the errors of storage.
+        """
+        reason = revocation.request.reason
+        serial = revocation.version.info.serial
+        id = await self._find_current_id(revocation)
+
+        async def delete_if_current(_job: Job[None]) -> None:
+            current, _ = await self.store.read_version(id)
+            if current is not None and current.certificate.serial_number != serial:
+                return
+            if current is None and not self.store.exists(id):  # an earlier leader has done everything else
+                return
+            versions = await self._read_versions_to_revoke(id, reason)
+            others = [version for version in versions if version.info.serial != serial and not version.info.unrevoked]
+            await self.revocations.revoke_or_queue(others, reason)
+            await self._delete_revoked(id, versions, is_current=True)
+
+        await self.deps.jobs.run_or_join(id.key, ("delete", True, reason), delete_if_current, supersedes=True)
+
+    async def _find_current_id(self, revocation: OpenRevocation) -> CertificateId:
+        """Return the ID of a version's certificate, which may have been renamed since the request."""
+        await self.certificates.wait_until_current(revocation.certificate.id)
+        renamed = await self.deps.state.uid_index.get_all(revocation.certificate.ref.uid)
+        return next(iter(renamed), revocation.certificate).id
+
+    async def _read_versions_to_revoke(
+        self, id: CertificateId, reason: RevocationReason | None
+    ) -> Sequence[LoadedVersion]:
+        versions = await self.revocations.read_own_versions(id)
+        return [*versions, *await self.revocations.find_compromised_predecessors(id, versions, reason)]
+
+    async def _delete_revoked(self, id: CertificateId, versions: Sequence[LoadedVersion], *, is_current: bool) -> None:
+        await self.open_orders.withdraw(id)
+        await self.token_binder.prepare_for_replacement(id)
+        async with self.deps.jobs.record_locks.hold(id.key):
+            if is_current and versions:
+                await self.archiver.archive_after_revocation(versions[0], self._describe_current_deletion())
+            await self.versions.destroy_versions(id, versions)
+            # If the newest version was already destroyed, an earlier leader has revoked it.
+            is_revoked = any(version.stored is not None or version.info.destroyed for version in versions[:1])
+            await self.store.delete(id, revoked=is_revoked)
+        self.attempts.record_deletion(id)
 
     def _describe_current_deletion(self) -> Deletion:
         origin = get_current_origin()
         return Deletion(at=to_unix_milliseconds(self.deps.clock.now()), actor=origin.actor, purpose=origin.purpose)
 
-    async def _run_serial_revocation(
-        self, version: LoadedVersion, pending: PendingSerialRevocation, *, is_retry: bool = False
-    ) -> bool:
-        assert version.stored is not None, "see revoke_one"
-        key = keys.REVOCATION.build_key(pending.id, pending.serial)
-        if not is_retry:
-            await self.pending_serial_revocations.edit(key, lambda _: pending)
-        async with self._removing_record_afterwards(self.pending_serial_revocations, key, is_retry=is_retry):
-            was_valid = await self.revoker.revoke(
-                version.stored, pending.reason, key_compromised=pending.key_compromised
-            )
-            await self._update_record_after_revocation(version, pending.id, key_compromised=pending.key_compromised)
-        return was_valid
-
-    async def _update_record_after_revocation(
-        self, version: LoadedVersion, id: CertificateId, *, key_compromised: bool
-    ) -> None:
-        """Mark, replace or delete a revoked version, if it is the current certificate."""
+    async def withdraw_revoked_version(self, revocation: OpenRevocation) -> None:
+        """Mark, replace or delete a version that an ACME client has revoked, if it is the current certificate."""
+        version = revocation.version
         serial = version.info.serial
-        if version.has_copy:
-            await self.unrevoked.remove_copy(id, serial)
+        key_compromised = revocation.request.key_compromised
+        id = await self._find_current_id(revocation)
         with trio.move_on_after(_RUNNING_JOB_TIMEOUT_SECONDS), suppress(AcmeManagerError):
             await self.certificates.wait_for_order(id)  # it may be storing this version, or its successor
         successor = None if key_compromised else await self._find_successor_in_use(id, version.info)

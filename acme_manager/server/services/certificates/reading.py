@@ -32,6 +32,7 @@ from acme_manager.server.services.certificate_store.versions import (
     distinct_valid_versions,
 )
 from acme_manager.server.services.orders.wiring import OrderServices
+from acme_manager.server.services.revocation.pending import IN_PROGRESS
 from acme_manager.server.services.revocation.wiring import RevocationServices
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
@@ -226,7 +227,7 @@ class CertificateReader:
         ]
         being_revoked = await self._orders.find_versions_about_to_be_revoked(id, replaced)
         versions = [
-            replace(version, unrevoked="revocation is in progress") if version.version in being_revoked else version
+            replace(version, unrevoked=IN_PROGRESS) if version.version in being_revoked else version
             for version in versions
         ]
         return [version for index, version in enumerate(versions) if index < _RECENT_VERSION_COUNT or version.valid]

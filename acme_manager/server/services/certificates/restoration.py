@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from acme_manager.common.errors import (
     CertificateExists,
     CertificateNotFound,
+    Conflict,
     InputRejected,
     InvalidRequest,
     MissingScope,
@@ -123,6 +124,8 @@ class RestorationService:
         check_token_may_modify(caller, original)
         is_revoked = self.deps.state.serials.look_up(original).is_revoked
         if not is_revoked:
+            if await self.revocations.pending.read_record(original.id, original.serial_number) is not None:
+                raise Conflict("the certificate can't be restored, because its revocation is pending")
             self._check_version(archived.stored)
         elif not can_reissue_after_revocation(archived.stored, self.deps.issuers):
             raise InputRejected("the certificate was revoked, so it can't be restored: request a new certificate")
@@ -146,8 +149,6 @@ class RestorationService:
         with self.authorization.reserve_quota(restored) if stored is None else nullcontext():
             async with self.pending_moves.record(move):
                 if stored is None:
-                    # A leftover record would make the next leader revoke the certificate.
-                    await self.removal.pending_deletions.delete(restored.key)
                     if is_at_former_path and not is_renamed:
                         stored = await self.store.undelete(id, archived.version)
                     else:

@@ -18,7 +18,7 @@ from acme_manager.server.services.certificates.cleanup import CleanupScanner, St
 from acme_manager.server.services.certificates.deleted_clients import DeletedClientCertificates
 from acme_manager.server.services.certificates.deleted_counts import DeletedCertificateCounter
 from acme_manager.server.services.certificates.deleted_list import DeletedCertificateList
-from acme_manager.server.services.certificates.deletion import PENDING_DELETIONS, PENDING_REVOCATIONS, DeletionService
+from acme_manager.server.services.certificates.deletion import DeletionService
 from acme_manager.server.services.certificates.disclosures import KeyDisclosures
 from acme_manager.server.services.certificates.former_ids import FormerIds
 from acme_manager.server.services.certificates.identity_scan import schedule_identity_scan
@@ -34,7 +34,8 @@ from acme_manager.server.services.hosts.token_users import TokenUsers
 from acme_manager.server.services.impact.analysis import ImpactAnalyzer
 from acme_manager.server.services.limits.wiring import LimitServices
 from acme_manager.server.services.orders.wiring import OrderServices
-from acme_manager.server.services.revocation.revocation import Revoker
+from acme_manager.server.services.revocation.requests import RevocationEffect
+from acme_manager.server.services.revocation.revoker import Revoker
 from acme_manager.server.services.revocation.wiring import RevocationServices
 from acme_manager.server.services.runtime.background_tasks import wrap_loop_in_context
 from acme_manager.server.services.runtime.dependencies import NodeDeps
@@ -122,17 +123,14 @@ def build_certificate_services(  # noqa: PLR0913 one parameter for each dependen
         attempts=orders.attempts,
         takeover=takeover,
         revocations=revocation.actions,
-        revoker=revocation.revoker,
-        unrevoked=revocation.unrevoked,
+        pending=revocation.pending,
         versions=revocation.versions,
         archiver=revocation.archiver,
         token_binder=token_binder,
-        pending_deletions=deps.collections.open(PENDING_DELETIONS),
-        pending_serial_revocations=deps.collections.open(PENDING_REVOCATIONS),
     )
-    leader_tasks.add_periodic_worker(_TASK_INTERVAL_SECONDS, "deletions", removal.finish_pending_deletions)
-    leader_tasks.add_periodic_worker(_TASK_INTERVAL_SECONDS, "cut-off revocations", removal.finish_pending_revocations)
-    abandoned_attempts = AbandonedAttemptResolver(deps=deps, attempts=orders.attempts, revocations=revocation.actions)
+    revocation.pending.effect_handlers[RevocationEffect.DELETE] = removal.finish_deletion
+    revocation.pending.effect_handlers[RevocationEffect.WITHDRAW] = removal.withdraw_revoked_version
+    abandoned_attempts = AbandonedAttemptResolver(deps=deps, attempts=orders.attempts)
     leader_tasks.add_loops(abandoned_attempts.resolve_forever)
     pending_moves = PendingMoves(deps)
     return CertificateServices(

@@ -40,7 +40,6 @@ from acme_manager.server.services.certificate_store.store import CertificateStor
 from acme_manager.server.services.certificate_store.versions import LoadedVersion
 from acme_manager.server.services.orders.records import OrderRecord, OrderRecordStore
 from acme_manager.server.services.revocation.revocation import RevocationService
-from acme_manager.server.services.revocation.unrevoked import UnrevokedCertificates
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 from acme_manager.server.services.runtime.follow_ups import FollowUpKind, FollowUps
 
@@ -57,7 +56,6 @@ class OpenOrders:
     revocations: RevocationService
     audit: AuditLog
     orphaned_txt_records: OrphanedTxtRecords
-    unrevoked: UnrevokedCertificates
     clients: OrderingClients
     records: dict[str, OrderRecord] = attrs.field(factory=dict)  # by the certificate's key
     # Keys whose new certificate is stored, but the old one not yet revoked.
@@ -68,7 +66,7 @@ class OpenOrders:
     @property
     def pending_revocation_count(self) -> int:
         """The number of certificates that are still to be revoked, and that no CA has refused to revoke."""
-        return len(self.to_revoke) + self.unrevoked.unanswered_count
+        return len(self.to_revoke) + self.revocations.pending.count_unanswered(self.to_revoke)
 
     def add_skipped_revocation_listener(self, listener: Callable[[Certificate], None]) -> None:
         """Call `listener` with each replaced certificate whose predecessors could not all be revoked."""
@@ -81,7 +79,7 @@ class OpenOrders:
         self.latest_client_requests.clear()  # the clients may have sent other CSRs to other leaders since
         for record in await self.order_records.read_all():
             self.records[record.certificate.id.key] = record
-        await self.unrevoked.load()
+        await self.revocations.load()
         return list(self.records.values())
 
     async def write(self, record: OrderRecord) -> None:

@@ -19,6 +19,7 @@ from acme_manager.domain.certificates.certificate import (
 )
 from acme_manager.domain.certificates.keys import parse_leaf_certificate
 from acme_manager.domain.relations import NotIndexed
+from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.server.services.certificate_store.versions import (
     CertificateVersion,
     LoadedVersion,
@@ -27,23 +28,30 @@ from acme_manager.server.services.certificate_store.versions import (
 from acme_manager.server.services.collections.declaration import Codec, Declaration, Retention
 from acme_manager.server.services.collections.layouts import RecordPerKey
 from acme_manager.server.services.collections.stored import StoredCollection
+from acme_manager.server.services.revocation.requests import RevocationRequest
 
 
 @attrs.frozen(kw_only=True)
 class RevocationCopy:
-    """A version of a certificate. `error` says why its revocation failed, and is empty if none was requested."""
+    """A version of a certificate, and the record of its revocation.
+
+    `error` says why the version is not revoked, and is empty if nobody has asked for that. `request` and `is_refused`
+    are stored from format 38.
+    """
 
     stored: StoredCertificate
     version: int
     created: datetime
-    reason: int | None = None
+    reason: RevocationReason | None = None
     error: str = ""
+    request: RevocationRequest | None = None
+    is_refused: bool = False
 
     def to_version(self, now: datetime) -> LoadedVersion:
         """Return the copy as a destroyed version of its certificate."""
         version = CertificateVersion(version=self.version, created=self.created, deleted=False, destroyed=True)
         info = msgspec.structs.replace(with_certificate_details(version, self.stored, now), unrevoked=self.error)
-        return LoadedVersion(info=info, stored=self.stored, reason=self.reason)
+        return LoadedVersion(info=info, stored=self.stored)
 
 
 def _decode(_key: str, encoded: bytes) -> RevocationCopy:
@@ -54,18 +62,22 @@ def _decode(_key: str, encoded: bytes) -> RevocationCopy:
         stored=stored,
         version=int(value["unrevoked_version"]),
         created=datetime.fromisoformat(value["unrevoked_created"]),
-        reason=value.get("unrevoked_reason"),
+        reason=msgspec.convert(value.get("unrevoked_reason"), RevocationReason | None),
         error=str(value.get("unrevoked_error") or ""),
+        request=msgspec.convert(value.get("unrevoked_request"), RevocationRequest | None),
+        is_refused=bool(value.get("unrevoked_refused")),
     )
 
 
 def _encode(copy: RevocationCopy) -> bytes:
-    details = {
+    details: dict[str, object] = {
         "unrevoked_version": copy.version,
         "unrevoked_created": copy.created.isoformat(),
         "unrevoked_reason": copy.reason,
         "unrevoked_error": copy.error,
     }
+    if copy.request is not None:
+        details |= {"unrevoked_request": copy.request, "unrevoked_refused": copy.is_refused}
     return msgspec.json.encode(stored_certificate_to_json(copy.stored) | details)
 
 

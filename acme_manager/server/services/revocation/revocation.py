@@ -1,4 +1,4 @@
-"""Revokes certificates at their CAs: one version or all of them. unrevoked.py retries failed revocations."""
+"""Selects the versions that a request revokes, and keeps them revocable. pending.py carries out each revocation."""
 
 from __future__ import annotations
 
@@ -8,19 +8,18 @@ from contextlib import suppress
 
 import attrs
 import structlog
-import trio
 from msgspec.structs import replace
 
 from acme_manager.common.errors import (
     AcmeManagerError,
     InvalidRequest,
+    IssuanceFailed,
     IssuerUnavailable,
+    RevocationFailed,
+    RevocationPending,
     StorageDenied,
     StorageUnavailable,
-    Unavailable,
 )
-from acme_manager.common.ports.issuance import IssuanceStep
-from acme_manager.common.util.concurrency import raise_on_timeout
 from acme_manager.domain.certificates.certificate import (
     Certificate,
     CertificateId,
@@ -33,11 +32,10 @@ from acme_manager.domain.cluster import formats
 from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.times import to_unix_milliseconds
-from acme_manager.server.services.activity.attempts import IssuanceStepPublisher
+from acme_manager.server.issuance.manual import MANUAL_REVOCATION_MESSAGE
 from acme_manager.server.services.audit.certificates import CertificateAudit
 from acme_manager.server.services.certificate_store.archive import (
     CertificateArchive,
-    can_reissue_after_revocation,
     compute_deletion_id,
 )
 from acme_manager.server.services.certificate_store.predecessors import PathHistory
@@ -50,11 +48,10 @@ from acme_manager.server.services.certificate_store.versions import (
     serials_in_use_by_acme_clients,
     with_certificate_details,
 )
-from acme_manager.server.services.collections.batch import write_batch
-from acme_manager.server.services.revocation.revoked_keys import prevent_key_reuse
-from acme_manager.server.services.revocation.signing import RevocationSigner
+from acme_manager.server.services.revocation.pending import OpenRevocation, PendingRevocations
+from acme_manager.server.services.revocation.requests import RevocationEffect, RevocationRequest
+from acme_manager.server.services.revocation.revoker import Revoker
 from acme_manager.server.services.revocation.unrevoked import (
-    REVOCATION_ERRORS,
     UnrevokedCertificates,
     select_from_former_ids,
 )
@@ -63,90 +60,20 @@ from acme_manager.server.services.runtime.follow_ups import FollowUpKind, Follow
 
 _log = structlog.get_logger(__name__)
 
-_KEY_STORAGE_TIMEOUT_SECONDS = 5.0  # the longest that storing a key's status delays the request to the CA
-
-
-@attrs.frozen(kw_only=True, eq=False, repr=False)
-class Revoker:
-    """Revokes certificates at their CAs."""
-
-    deps: NodeDeps
-    progress: IssuanceStepPublisher
-    revoked: RevokedSerials
-    signer: RevocationSigner
-    archive: CertificateArchive
-    audit: CertificateAudit
-
-    async def revoke(
-        self, stored: StoredCertificate, reason: int | None = None, *, key_compromised: bool = False
-    ) -> bool:
-        """Revoke a certificate at the CA that issued it, and return whether it was valid until then.
-
-        `key_compromised` marks the private key as leaked, whatever `reason` says. Raises the errors of Issuer.revoke
-        and Cluster.confirm, StorageUnavailable, and IssuerUnavailable if the CA takes too long. RevocationNotStored
-        means that the CA has revoked the certificate.
-        """
-        if not stored.cert:
-            _log.warning(
-                "revocation skipped because the record in storage contains no certificate. If the certificate was "
-                "issued, revoke it directly at the CA",
-                key=stored.certificate.id.key,
-            )
-            return False
-        await self.deps.ring.confirm_leadership()
-        leaked = key_compromised or reason == RevocationReason.keyCompromise
-        is_key_status_stored = False
-        # The key goes first, because a revoked serial number makes the work look finished.
-        with trio.move_on_after(_KEY_STORAGE_TIMEOUT_SECONDS), suppress(RevocationNotStored):
-            await self.store_key_status(stored, leaked=leaked)
-            is_key_status_stored = True
-        issuer = self.deps.issuers.get(stored.certificate.actual_issuer)
-        timeout = self.deps.settings.common.cert_timeout
-        timeout_error = IssuerUnavailable(
-            f"the CA did not revoke the certificate within {timeout:g} s (common.cert_timeout): try again later"
-        )
-        is_repeated = self.deps.state.serials.look_up(stored.certificate).is_revoked
-        async with write_batch(is_best_effort=True) as batch:  # `store_revoked_serial` reports a failed write
-            async with self.audit.record_revocation(stored, reason, is_repeated=is_repeated):
-                with raise_on_timeout(timeout, timeout_error) as scope:
-                    was_valid = await self.signer.send_revocation(issuer, stored, reason, scope.deadline)
-                with suppress(Unavailable, InvalidRequest):  # nodes must know, even if the following writes fail
-                    self.revoked.record_revocation(batch, stored)
-            if not is_key_status_stored:
-                await self.store_key_status(stored, leaked=leaked)
-            await self.store_revoked_serial(stored)
-        with suppress(StorageDenied):  # restoring also checks the revoked serial numbers
-            if can_reissue_after_revocation(stored, self.deps.issuers):
-                await self.archive.mark_revoked(stored.certificate, to_unix_milliseconds(self.deps.clock.now()))
-            else:
-                await self.archive.discard(stored.certificate)
-        self.progress.publish_step(stored.certificate.id, IssuanceStep.REVOKED)
-        return was_valid
-
-    async def store_key_status(self, stored: StoredCertificate, *, leaked: bool) -> None:
-        """Store what a revocation means for the certificate's key. Raises RevocationNotStored."""
-        async with self.revoked.store_facts() as batch:
-            with suppress(InvalidRequest):
-                prevent_key_reuse(batch, self.deps, self.revoked, stored, leaked=leaked)
-
-    async def store_revoked_serial(self, stored: StoredCertificate) -> None:
-        """Store that the CA has revoked a certificate. Raises RevocationNotStored."""
-        async with self.revoked.store_facts() as batch:
-            with suppress(InvalidRequest):
-                self.revoked.record_revocation(batch, stored)
+_MAX_OLD_REQUEST_AGE_MS = 86_400_000  # earlier releases give up after a day
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class RevocationService:
     """Revokes all valid versions of a certificate, whichever CA issued them.
 
-    Failed revocations are queued in `unrevoked`. Versions are destroyed only once each is revoked or queued, and
-    storage has the resulting facts: a leader that dies earlier leaves the versions to the next leader, and CAs accept a
-    second revocation. RevocationNotStored is raised only after the CAs were asked to revoke all versions.
+    Versions are destroyed only once each is revoked or has a record in `pending`, and storage has the resulting
+    facts. RevocationNotStored is raised only after the CAs were asked to revoke all versions.
     """
 
     deps: NodeDeps
     revoker: Revoker
+    pending: PendingRevocations
     versions: CertificateVersionStore
     unrevoked: UnrevokedCertificates
     archive: CertificateArchive
@@ -154,11 +81,36 @@ class RevocationService:
     audit: CertificateAudit
 
     async def run_once(self) -> Mapping[str, int]:
-        """Remove expired entries and retry pending revocations. Raises the errors of UnrevokedCertificates.run_once."""
+        """Remove expired entries and retry pending revocations. Raises the errors of PendingRevocations."""
         self.audit.recover_confirmed_revocations()
         self.revoked.remove_expired_entries()
         self.audit.report_unconfirmed_revocations()
-        return await self.unrevoked.run_once()
+        return await self.pending.run_once()
+
+    async def load(self) -> None:
+        """As a new leader, take over the open revocations. Raises StorageUnavailable, StorageDenied."""
+        await self.pending.load()
+        oldest = to_unix_milliseconds(self.deps.clock.now()) - _MAX_OLD_REQUEST_AGE_MS
+        for id, serial, request in await self.pending.old_records.read_all():
+            version = await self._find_version_of_old_request(id, serial, request.effect)
+            if version is not None and (request.at > oldest or version.info.unrevoked):
+                revocation = await self.pending.open(version, request, has_old_record=True)
+                self.pending.retry_now(revocation)
+            else:
+                await self.pending.old_records.remove(id, serial)
+
+    async def _find_version_of_old_request(
+        self, id: CertificateId, serial: str, effect: RevocationEffect
+    ) -> LoadedVersion | None:
+        versions: Sequence[LoadedVersion]
+        if effect is RevocationEffect.DELETE:  # applies to no later version
+            versions = [version for version in (await self.read_own_versions(id))[:1] if not version.info.deleted]
+        else:
+            versions = await self.find_by_serial(serial, [id])
+        for version in versions:
+            if version.stored is not None and (version.stored.certificate.id, version.info.serial) == (id, serial):
+                return version
+        return None
 
     async def read_all_versions(self, id: CertificateId) -> Sequence[LoadedVersion]:
         """Return all versions, newest first, followed by the record's other certificates that are still valid.
@@ -179,7 +131,7 @@ class RevocationService:
         listed_serials = {version.info.serial for version in versions}
         unlisted = [version for serial, version in existing.items() if serial not in listed_serials]
         versions += sorted(unlisted, key=lambda version: (version.info.version, version.info.created), reverse=True)
-        versions = [attrs.evolve(version, has_copy=version.info.serial in copies) for version in versions]
+        versions = [_add_copy_status(version, copies.get(version.info.serial)) for version in versions]
         history = PathHistory(id=id, in_storage=stored_versions, copies=copies, versions=versions)
         return await history.mark_predecessors(self.deps.state.certificates.get(id.key), self.archive)
 
@@ -203,19 +155,19 @@ class RevocationService:
         await self.revoked.wait_until_stored()
 
     async def revoke_unstored(self, stored: StoredCertificate) -> None:
-        """Revoke a certificate that was never stored, or queue its revocation if the CA fails."""
-        try:
-            await self.revoker.revoke(stored)
-        except (*REVOCATION_ERRORS, StorageUnavailable) as error:
-            now = self.deps.clock.now()
-            never_stored = CertificateVersion(version=0, created=now, destroyed=True)
-            version = LoadedVersion(info=with_certificate_details(never_stored, stored, now), stored=stored)
-            await self.unrevoked.queue_for_retry(version, None, error)
+        """Request the revocation of a certificate that was never stored. Raises StorageUnavailable."""
+        now = self.deps.clock.now()
+        never_stored = CertificateVersion(version=0, created=now, destroyed=True)
+        version = LoadedVersion(info=with_certificate_details(never_stored, stored, now), stored=stored)
+        revocation = await self.pending.open(version, self.pending.build_request(None))
+        with suppress(RevocationPending, IssuanceFailed, StorageUnavailable):  # the record has the outcome
+            await self.pending.ask_ca(revocation)
+            await self.pending.close(revocation)
 
     async def revoke_replaced(
         self,
         id: CertificateId,
-        reason: int | None,
+        reason: RevocationReason | None,
         *,
         max_version: int | None = None,
         spare_clients: bool = False,
@@ -238,11 +190,13 @@ class RevocationService:
         )
         to_revoke = [version for version in versions if version.info.serial in old_serials - skipped_serials]
         to_revoke += await self.find_compromised_predecessors(id, to_revoke, reason)
-        await self._revoke_or_queue(id, to_revoke, reason)
+        await self.revoke_or_queue(to_revoke, reason)
         await self.versions.destroy_versions(id, to_revoke)
         return skipped_serials
 
-    async def revoke_other_serials(self, id: CertificateId, serials: AbstractSet[str], reason: int | None) -> bool:
+    async def revoke_other_serials(
+        self, id: CertificateId, serials: AbstractSet[str], reason: RevocationReason | None
+    ) -> bool:
         """Revoke the given serial numbers, except the current certificate. Return True if any is no longer valid.
 
         Raises StorageUnavailable, NotLeader, NoQuorum.
@@ -250,13 +204,13 @@ class RevocationService:
         versions = await self.read_own_versions(id)
         current_serial = versions[0].info.serial if versions else ""
         selected = [version for version in versions if version.info.serial in serials - {current_serial}]
-        await self._revoke_or_queue(id, [version for version in selected if not version.info.unrevoked], reason)
+        await self.revoke_or_queue([version for version in selected if not version.info.unrevoked], reason)
         await self.versions.destroy_versions(id, selected)
         still_valid = {version.info.serial for version in await self.read_own_versions(id) if version.info.valid}
         return not serials <= still_valid
 
     async def find_compromised_predecessors(
-        self, id: CertificateId, revoked: Sequence[LoadedVersion], reason: int | None
+        self, id: CertificateId, revoked: Sequence[LoadedVersion], reason: RevocationReason | None
     ) -> Sequence[LoadedVersion]:
         """Return the versions of deleted certificates that a key compromise of the `revoked` versions includes.
 
@@ -276,29 +230,60 @@ class RevocationService:
                     included.append(version)
         return included
 
-    async def revoke_versions(self, id: CertificateId, versions: Sequence[LoadedVersion], reason: int | None) -> None:
-        """Revoke versions, which the caller then destroys.
+    async def revoke_versions(
+        self, id: CertificateId, versions: Sequence[LoadedVersion], request: RevocationRequest
+    ) -> OpenRevocation | None:
+        """Revoke the first version with `request`, and the others without its effect. The caller then destroys them.
 
-        If the first version can't be revoked, this raises the error of Revoker.revoke and does nothing else.
+        Return the first version's record, which the caller closes after the effect. Raises InvalidRequest if no CA can
+        be asked, and the errors of PendingRevocations.ask_ca for the first version.
         """
         if not versions:
-            return
+            return None
         current, *others = versions
         others = [version for version in others if version.info.serial != current.info.serial]
-        if current.stored is not None:
-            try:
-                await self.revoker.revoke(current.stored, reason)
-            except RevocationNotStored:
-                await self._revoke_or_queue(id, others, reason)  # noqa: ASYNC120 a cancellation keeps the versions too
-                raise
-            if current.has_copy:
-                await self.unrevoked.remove_copy(id, current.info.serial)
-        elif current.info.error:
+        if current.stored is None and current.info.error:
             raise StorageUnavailable(
                 f"the storage record of certificate '{id.key}' {current.info.error}. Restore the record from an "
                 "earlier version or a backup, then retry"
             )
-        await self._revoke_or_queue(id, others, reason)
+        if current.stored is None or not current.info.serial:
+            await self.revoke_or_queue(others, request.reason)
+            return None
+        self.require_revocable(current.stored.certificate)
+        # If storage fails in between, no retry may end the first version alone. A deletion includes the others.
+        if request.effect is RevocationEffect.DELETE:
+            first = await self.pending.open(current, request)
+            revocations = await self._open_all(others, request.reason)
+        else:
+            revocations = await self._open_all(others, request.reason)
+            first = await self.pending.open(current, request)
+        try:
+            await self.pending.ask_ca(first)
+        except (RevocationPending, IssuanceFailed, RevocationNotStored) as error:
+            outages = _find_outage(current.info.issuer, error)
+            with suppress(RevocationNotStored):
+                await self._ask_for_all(revocations, outages)  # noqa: ASYNC120 a cancellation keeps the records too
+            raise
+        await self._ask_for_all(revocations, {})
+        return first
+
+    def require_revocable(self, version: Certificate) -> None:
+        """Raise InvalidRequest if a version is imported, or if its issuer is no longer configured."""
+        if self.deps.issuers.is_manual(version.actual_issuer):
+            raise InvalidRequest(MANUAL_REVOCATION_MESSAGE, "revoke")
+        self.deps.issuers.get(version.actual_issuer)
+
+    def require_revoked(self, versions: Iterable[LoadedVersion]) -> None:
+        """Raise RevocationPending or RevocationFailed if a requested revocation of these versions has not succeeded."""
+        unrevoked = [version for version in versions if version.info.valid and version.info.unrevoked]
+        for version in unrevoked:
+            if version.stored and not self.pending.is_open(version.stored.certificate.id, version.info.serial):
+                raise RevocationFailed(
+                    f"the CA has refused to revoke the version {version.info.serial}: {version.info.unrevoked}"
+                )
+        if unrevoked:
+            raise RevocationPending(IssuerUnavailable(unrevoked[0].info.unrevoked))
 
     async def save_copies_for_revocation(self, id: CertificateId, *, include_current: bool) -> None:
         """Save copies of a certificate's valid versions, so that they can still be revoked after their removal.
@@ -404,55 +389,62 @@ class RevocationService:
             )
             return await self.versions.read_newest(id)
 
-    async def _revoke_or_queue(self, id: CertificateId, versions: Sequence[LoadedVersion], reason: int | None) -> None:
-        unavailable_issuers: dict[str, IssuerUnavailable] = {}  # not contacted again
-        storage_error = None
+    async def revoke_or_queue(self, versions: Sequence[LoadedVersion], reason: RevocationReason | None) -> None:
+        """Request the revocation of these versions. If a CA fails, the version's record says why."""
+        await self._ask_for_all(await self._open_all(versions, reason), {})
+
+    async def _open_all(
+        self, versions: Sequence[LoadedVersion], reason: RevocationReason | None
+    ) -> Sequence[OpenRevocation]:
+        """Store all requests before any CA is asked, so that the next leader can finish them."""
+        request = self.pending.build_request(reason)
+        revocations = []
         # Changing labels adds a version with the same serial number.
         by_serial = {version.info.serial: version for version in versions if version.info.revoked}
         by_serial |= {version.info.serial: version for version in versions if version.info.valid}
         for version in by_serial.values():
+            assert version.stored is not None, "a valid or revoked version is readable"
+            if not version.info.valid:  # an earlier attempt may have revoked the version without storing the facts
+                revocations.append(OpenRevocation(version=version, request=request))
+            elif self.deps.issuers.is_manual(version.info.issuer):  # no retry could succeed
+                await self._save_copy_if_needed(version)
+                await report_unrevoked_import(self.deps.follow_ups, version.stored.certificate)
+            else:
+                revocations.append(await self.pending.open(version, request))
+        return revocations
+
+    async def _ask_for_all(self, revocations: Sequence[OpenRevocation], outages: dict[str, AcmeManagerError]) -> None:
+        """Ask the CAs, except those of the issuers in `outages`. Raises RevocationNotStored only at the end."""
+        storage_error = None
+        for revocation in revocations:
             try:
-                await self._revoke_or_queue_version(id, version, reason, unavailable_issuers)
+                await self._ask_or_postpone(revocation, outages)
             except RevocationNotStored as error:
                 storage_error = error
         if storage_error is not None:
             raise storage_error
 
-    async def _revoke_or_queue_version(
-        self,
-        id: CertificateId,
-        version: LoadedVersion,
-        reason: int | None,
-        unavailable_issuers: dict[str, IssuerUnavailable],
-    ) -> None:
-        assert version.stored is not None, "a valid or revoked version is readable"
-        leaked = reason == RevocationReason.keyCompromise
-        if not version.info.valid:  # an earlier attempt may have revoked the version without storing the facts
-            await self.revoker.store_key_status(version.stored, leaked=leaked)
-            await self.revoker.store_revoked_serial(version.stored)
+    async def _ask_or_postpone(self, revocation: OpenRevocation, outages: dict[str, AcmeManagerError]) -> None:
+        stored = revocation.version.stored
+        assert stored is not None, "see _open_all"
+        leaked = revocation.request.is_key_leaked
+        issuer = revocation.version.info.issuer
+        if not revocation.version.info.valid:
+            await self.revoker.store_key_status(stored, leaked=leaked)
+            await self.revoker.store_revoked_serial(stored)
             return
-        issuer = version.info.issuer
-        if self.deps.issuers.is_manual(issuer):  # no retry could succeed
-            await self._save_copy_if_needed(version)
-            await report_unrevoked_import(self.deps.follow_ups, version.stored.certificate)
-            return
-        error = unavailable_issuers.get(issuer) or await self._try_revoke(version.stored, reason)
-        if isinstance(error, IssuerUnavailable):
-            unavailable_issuers[issuer] = error
-        if error is not None:
-            await self.unrevoked.queue_for_retry(version, reason, error)
-            await self.revoker.store_key_status(version.stored, leaked=leaked)
-            await self.archive.discard(version.stored.certificate)
-        elif version.has_copy:
-            await self.unrevoked.remove_copy(id, version.info.serial)
-
-    async def _try_revoke(self, stored: StoredCertificate, reason: int | None) -> AcmeManagerError | None:
-        """Revoke a certificate. Return the error if the CA did not revoke it, otherwise None."""
-        try:
-            await self.revoker.revoke(stored, reason)
-        except REVOCATION_ERRORS as error:
-            return error
-        return None
+        if issuer in outages:
+            await self.pending.postpone(revocation, outages[issuer])
+        else:
+            try:
+                await self.pending.ask_ca(revocation)
+            except (RevocationPending, IssuanceFailed) as error:
+                outages |= _find_outage(issuer, error)
+            else:
+                await self.pending.close(revocation)
+                return
+        await self.revoker.store_key_status(stored, leaked=leaked)
+        await self.archive.discard(stored.certificate)
 
 
 async def report_unrevoked_import(follow_ups: FollowUps, version: Certificate) -> None:
@@ -468,6 +460,13 @@ async def report_unrevoked_import(follow_ups: FollowUps, version: Certificate) -
     await follow_ups.record(
         FollowUpKind.MANUAL_REVOCATION, version, reason, expires_at=validity.end if validity else None
     )
+
+
+def _find_outage(issuer: str, error: AcmeManagerError) -> dict[str, AcmeManagerError]:
+    """Return the issuer with the cause of an error, if its CA is down. Further requests would only wait as long."""
+    if isinstance(error, RevocationPending) and isinstance(error.cause, IssuerUnavailable):
+        return {issuer: error.cause}
+    return {}
 
 
 def _relocate(version: LoadedVersion, new_id: CertificateId, uid: str) -> LoadedVersion:
@@ -507,6 +506,12 @@ def _clear_foreign_numbers(
         )
         checked.append(_clear_number(copy) if is_foreign else copy)
     return checked
+
+
+def _add_copy_status(version: LoadedVersion, copy: LoadedVersion | None) -> LoadedVersion:
+    """Return the version with what its copy says about its revocation."""
+    unrevoked = copy.info.unrevoked if copy is not None and version.info.valid else ""
+    return attrs.evolve(version, has_copy=copy is not None, info=replace(version.info, unrevoked=unrevoked))
 
 
 def _fill_in_from_copy(version: LoadedVersion, copy: LoadedVersion | None) -> LoadedVersion:

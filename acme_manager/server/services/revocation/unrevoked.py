@@ -1,149 +1,75 @@
-"""Keeps copies of certificates that may still need revocation, and retries failed revocations."""
+"""Keeps copies of certificates that may still need revocation. pending.py carries out the revocations."""
 
 from __future__ import annotations
 
-import enum
-from collections.abc import Awaitable, Callable, Container, Mapping, Sequence
-from functools import partial
+from collections.abc import Container, Sequence
 
 import attrs
-import msgspec
-import structlog
 import trio
-from msgspec.structs import replace
-from prometheus_client import Gauge
 
-from acme_manager.common.errors import (
-    AcmeManagerError,
-    InputRejected,
-    IssuanceFailed,
-    IssuerRateLimited,
-    IssuerUnavailable,
-)
 from acme_manager.common.storage import keys
 from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.certificates.certificate import (
     Certificate,
     CertificateId,
-    StoredCertificate,
 )
 from acme_manager.domain.certificates.identity import is_same_certificate
 from acme_manager.domain.certificates.issued import NO_STORAGE_VERSION
-from acme_manager.server.services.certificate_store.revocation_facts import RevocationNotStored
+from acme_manager.domain.cluster import formats
 from acme_manager.server.services.certificate_store.versions import (
     CertificateVersion,
     LoadedVersion,
 )
 from acme_manager.server.services.collections.collection import Collection
 from acme_manager.server.services.revocation.copies import RevocationCopy
+from acme_manager.server.services.revocation.requests import RevocationRequest
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
-_log = structlog.get_logger(__name__)
-
-
-_RETRY_UNANSWERED_SECONDS = 600.0
-_RETRY_REFUSED_SECONDS = 3600.0
-REVOCATION_ERRORS = (IssuanceFailed, IssuerUnavailable, InputRejected)
-"""The errors raised if a CA does not revoke. Rejected means that the issuer is no longer configured."""
-
-
-class _RevocationState(enum.Enum):
-    """Why a copy is kept. After a refusal, only a person can help."""
-
-    UNANSWERED = enum.auto()
-    REFUSED = enum.auto()
-    UNASKED = enum.auto()
-
-
-class _ScheduledCheck(msgspec.Struct, frozen=True):
-    """When to check a copy again, on Trio's clock."""
-
-    at: float
-    state: _RevocationState = _RevocationState.UNANSWERED  # or not known yet
+_CLOCK_RECHECK_SECONDS = 3600.0  # for a copy that has expired only by this node's clock
 
 
 @attrs.define(kw_only=True, eq=False)
 class UnrevokedCertificates:
-    """Copies of certificates that are still valid at their CA, although their version in storage is unreadable.
+    """Copies of certificates that are still valid at their CA, even if their version in storage is unreadable.
 
-    Either a revocation failed, and the leader retries it until the certificate expires. Or the version was deleted
-    without revocation, or pushed out of the history by later versions, and a user may still want to revoke it.
-    `list_valid_copies` works on every node. All methods raise StorageUnavailable and StorageDenied.
+    Either a revocation was requested, and the copy is its record. Or the version was deleted without revocation, or
+    pushed out of the history by later versions, and a user may still want to revoke it. `list_valid_copies` works on
+    every node. All methods raise StorageUnavailable and StorageDenied.
     """
 
     deps: NodeDeps
-    revoke: Callable[[StoredCertificate, int | None], Awaitable[object]]
     copies: Collection[RevocationCopy]
-    _schedule: dict[str, _ScheduledCheck] = attrs.field(factory=dict, init=False)  # by key
-
-    def register_metrics(self) -> None:
-        """Register the metric, which is 0 on all nodes but the leader."""
-        gauge = Gauge(
-            "acme_manager_certificates_unrevoked",
-            "Number of certificates whose revocation is still pending because the CA did not answer or refused; "
-            "reported by the leader only",
-            ["state"],
-            registry=self.deps.context.registry,
-        )
-        for state in (_RevocationState.UNANSWERED, _RevocationState.REFUSED):
-            gauge.labels(state.name.lower()).set_function(partial(self._gauge_value, state))
-
-    def _gauge_value(self, state: _RevocationState) -> int:
-        return self._count_in_state(state) if self.deps.ring.is_leader() else 0
-
-    @property
-    def unanswered_count(self) -> int:
-        """The number of pending revocations to which the CA has not responded yet."""
-        return self._count_in_state(_RevocationState.UNANSWERED)
-
-    def _count_in_state(self, state: _RevocationState) -> int:
-        return sum(check.state is state for check in self._schedule.values())
+    unread_keys: set[str] = attrs.field(factory=set, init=False)  # of the copies that an earlier leader has left
+    _schedule: dict[str, float] = attrs.field(factory=dict, init=False)  # by key: the next review, on Trio's clock
 
     async def load(self) -> None:
-        """Load the copies that an earlier leader left, and schedule each for an immediate check."""
-        copy_keys = await self.copies.stored.list_names()
-        self._schedule = {key: _ScheduledCheck(trio.current_time()) for key in copy_keys}
+        """List the copies that an earlier leader left, and schedule each for an immediate review."""
+        self.unread_keys = set(await self.copies.stored.list_names())
+        self._schedule = dict.fromkeys(self.unread_keys, trio.current_time())
 
-    async def queue_for_retry(self, version: LoadedVersion, reason: int | None, error: AcmeManagerError) -> None:
-        """Save a certificate whose revocation failed, and schedule a retry.
+    def has_copy(self, key: str) -> bool:
+        """As the leader, return whether a copy exists."""
+        return key in self._schedule
 
-        Its private key is saved only if the CA did not respond: after a refusal, the key can't or must not help.
-        """
-        refused = is_revocation_refused(error)
-        info = replace(version.info, unrevoked=str(error))
-        key = await self._write_copy(attrs.evolve(version, info=info, reason=reason), with_key=not refused)
-        self._schedule_retry(key, refused=refused)
-        _log.warning(
-            "certificate not revoked yet and still valid; the revocation will be retried until it expires. If this "
-            "persists, revoke the certificate directly at the CA",
-            path=self.copies.stored.locate_path(key),
-            error=str(error),
-            alerted_as="revocation",
-        )
+    async def save_request(
+        self, version: LoadedVersion, request: RevocationRequest, error: str, *, is_refused: bool = False
+    ) -> None:
+        """As the leader, save the record of a revocation. After a refusal, the private key can't or must not help."""
+        copy = attrs.evolve(_build_copy(version, with_key=not is_refused), reason=request.reason, error=error)
+        if self.deps.ring.get_data_format() >= formats.RELEASE_0_7:
+            copy = attrs.evolve(copy, request=request, is_refused=is_refused)
+        await self._write_copy(version, copy)
 
     async def save_copy(self, version: LoadedVersion, *, overwrite: bool = False) -> None:
         """As the leader, save a copy of a certificate whose version is about to be removed without revocation."""
-        if overwrite or self._copy_key(version) not in self._schedule:
-            key = await self._write_copy(version)
-            self._schedule[key] = self._check_at_expiry(version.info)
+        if overwrite or not self.has_copy(build_copy_key(version)):
+            await self._write_copy(version, _build_copy(version, with_key=False))
 
-    async def _write_copy(self, version: LoadedVersion, *, with_key: bool = False) -> str:
-        key = self._copy_key(version)
-        stored = version.stored
-        assert stored is not None, "see _copy_key"
-        copy = RevocationCopy(
-            stored=attrs.evolve(stored, ca_issuer="", private_key=stored.private_key if with_key else ""),
-            version=version.info.version,
-            created=version.info.created,
-            reason=version.reason,
-            error=version.info.unrevoked,
-        )
+    async def _write_copy(self, version: LoadedVersion, copy: RevocationCopy) -> None:
+        key = build_copy_key(version)
         await self.copies.edit(key, lambda _: copy)
-        return key
-
-    def _copy_key(self, version: LoadedVersion) -> str:
-        assert version.stored is not None, "a version that can't be read has no certificate"
-        return keys.UNREVOKED.build_key(version.stored.certificate.id, version.info.serial)
+        self.unread_keys.discard(key)
+        self._schedule_review(key, version.info)
 
     async def find_by_serial(self, serial: str) -> Sequence[LoadedVersion]:
         """As the leader, return the valid copies with a serial number, which two CAs may have assigned."""
@@ -164,7 +90,7 @@ class UnrevokedCertificates:
 
     async def has_current_record(self, version: LoadedVersion) -> bool:
         """Return True if a version belongs to a certificate that exists, for example after a restoration."""
-        assert version.stored is not None, "see _copy_key"
+        assert version.stored is not None, "see build_copy_key"
         deleted = version.stored.certificate
         async for record in CooperativeIterator(tuple(self.deps.state.certificates.records_of_owner(deleted.owner))):
             if is_same_certificate(record, deleted):
@@ -199,88 +125,38 @@ class UnrevokedCertificates:
         """Remove the copy of a certificate that has been revoked."""
         key = keys.UNREVOKED.build_key(id, serial)
         await self.copies.delete(key)
-        self._schedule.pop(key, None)
+        self._forget(key)
 
-    async def run_once(self) -> Mapping[str, int]:
-        """Retry the revocations that are due, and remove expired copies. Also raises NotLeader, NoQuorum."""
-        revoked = 0
-        unavailable_issuers = set[str]()
-        due_keys = [key for key, check in self._schedule.items() if check.at <= trio.current_time()]
-        for key in due_keys:
-            if await self._process_due_copy(key, unavailable_issuers):
-                revoked += 1
-        return {
-            "revoked": revoked,
-            "left": self._count_in_state(_RevocationState.UNANSWERED) + self._count_in_state(_RevocationState.REFUSED),
-        }
+    def list_due_keys(self) -> list[str]:
+        """Return the keys of the copies that are unread, or may have expired."""
+        return [key for key, review_at in self._schedule.items() if review_at <= trio.current_time()]
 
-    async def _process_due_copy(self, key: str, unavailable_issuers: set[str]) -> bool:
-        """Retry, reschedule or remove one copy. Return True if its CA revoked the certificate."""
-        version = await self._read_copy(key)
-        if version is None:  # already removed elsewhere
-            self._schedule.pop(key, None)
-            return False
-        info = version.info
-        if info.valid and not info.unrevoked:
-            self._schedule[key] = self._check_at_expiry(info)
-            return False
-        if not info.valid and info.not_after is not None and info.not_after > self.deps.clock.certainly_passed_time():
-            # If the clock is right, no CA revokes it any more, so it does not count as pending.
-            self._schedule[key] = _ScheduledCheck(
-                trio.current_time() + _RETRY_REFUSED_SECONDS, _RevocationState.UNASKED
-            )
-            return False
-        if info.valid and not await self._retry_revocation(key, version, unavailable_issuers):
-            return False
-        await self.copies.delete(key)
-        self._schedule.pop(key, None)
-        if info.unrevoked:
-            _log.info(
-                "certificate revoked on retry"
-                if info.valid
-                else "certificate expired before its revocation succeeded; retries have stopped. No action is needed",
-                path=self.copies.stored.locate_path(key),
-            )
-        return info.valid
+    async def review(self, key: str) -> RevocationCopy | None:
+        """Return a copy, or remove it if it has expired. An open revocation ends its own record."""
+        copy = await self.copies.stored.read_or_skip(key)
+        if copy is None:
+            self._forget(key)
+            return None
+        info = copy.to_version(self.deps.clock.now()).info
+        is_expired = info.not_after is None or info.not_after <= self.deps.clock.certainly_passed_time()
+        if is_expired and (copy.is_refused or not copy.error):
+            await self.copies.delete(key)
+            self._forget(key)
+            return None
+        self.unread_keys.discard(key)
+        if self.has_copy(key):
+            self._schedule_review(key, info)
+        return copy
 
-    async def _retry_revocation(self, key: str, version: LoadedVersion, unavailable_issuers: set[str]) -> bool:
-        """Ask the CA again to revoke a certificate, and return True if its copy is no longer needed."""
-        assert version.stored is not None, "a copy always has its certificate"
-        if version.info.issuer in unavailable_issuers:
-            return False
-        try:
-            await self.revoke(version.stored, version.reason)
-        except RevocationNotStored:  # the collections report errors that last
-            self._schedule_retry(key, refused=False)
-            return False
-        except REVOCATION_ERRORS as error:
-            refused = is_revocation_refused(error)
-            self._schedule_retry(key, refused=refused)
-            if isinstance(error, IssuerUnavailable):
-                unavailable_issuers.add(version.info.issuer)
-            _log.info(
-                "certificate still not revoked; the revocation will be retried. If this persists, revoke the "
-                "certificate directly at the CA",
-                path=self.copies.stored.locate_path(key),
-                error=str(error),
-            )
-            if refused and version.stored.private_key:
-                await self._write_copy(attrs.evolve(version, info=replace(version.info, unrevoked=str(error))))
-            return False
-        return True
-
-    def _check_at_expiry(self, info: CertificateVersion) -> _ScheduledCheck:
+    def _schedule_review(self, key: str, info: CertificateVersion) -> None:
         remaining_seconds = (info.not_after - self.deps.clock.now()).total_seconds() if info.not_after else 0.0
-        return _ScheduledCheck(trio.current_time() + remaining_seconds, _RevocationState.UNASKED)
+        self._schedule[key] = trio.current_time() + (
+            remaining_seconds if remaining_seconds > 0 else _CLOCK_RECHECK_SECONDS
+        )
 
-    def _schedule_retry(self, key: str, *, refused: bool) -> None:
-        if refused:
-            delay = _RETRY_REFUSED_SECONDS
-            state = _RevocationState.REFUSED
-        else:
-            delay = _RETRY_UNANSWERED_SECONDS
-            state = _RevocationState.UNANSWERED
-        self._schedule[key] = _ScheduledCheck(trio.current_time() + delay, state)
+    def _forget(self, key: str) -> None:
+        self._schedule.pop(key, None)
+        self.unread_keys.discard(key)
 
     async def _read_copy(self, key: str) -> LoadedVersion | None:
         copy = await self.copies.stored.read_or_skip(key)
@@ -300,6 +176,17 @@ def select_from_former_ids(copies: Sequence[LoadedVersion]) -> Sequence[LoadedVe
     return [copy for copy in copies if copy.stored and copy.stored.certificate.uid not in local_uids]
 
 
-def is_revocation_refused(error: AcmeManagerError) -> bool:
-    """Return True if the error is a refusal to revoke, rather than an outage or a rate limit."""
-    return not isinstance(error, IssuerUnavailable | IssuerRateLimited)
+def build_copy_key(version: LoadedVersion) -> str:
+    """Return the key of a readable version's copy."""
+    assert version.stored is not None, "a version that can't be read has no certificate"
+    return keys.UNREVOKED.build_key(version.stored.certificate.id, version.info.serial)
+
+
+def _build_copy(version: LoadedVersion, *, with_key: bool) -> RevocationCopy:
+    stored = version.stored
+    assert stored is not None, "see build_copy_key"
+    return RevocationCopy(
+        stored=attrs.evolve(stored, ca_issuer="", private_key=stored.private_key if with_key else ""),
+        version=version.info.version,
+        created=version.info.created,
+    )

@@ -12,13 +12,17 @@ from acme_manager.server.services.certificate_store.archive import (
 from acme_manager.server.services.certificate_store.archiver import CertificateArchiver
 from acme_manager.server.services.certificate_store.versions import CertificateVersionStore, RevokedSerials
 from acme_manager.server.services.revocation.copies import REVOCATION_COPIES
-from acme_manager.server.services.revocation.revocation import RevocationService, Revoker
+from acme_manager.server.services.revocation.pending import PendingRevocations
+from acme_manager.server.services.revocation.requests import OldRequestRecords
+from acme_manager.server.services.revocation.revocation import RevocationService
+from acme_manager.server.services.revocation.revoker import Revoker
 from acme_manager.server.services.revocation.shared_keys import SharedKeyFinder
 from acme_manager.server.services.revocation.signing import RevocationSigner
+from acme_manager.server.services.revocation.status import RevocationStatuses
 from acme_manager.server.services.revocation.unrevoked import UnrevokedCertificates
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
-_RETRY_INTERVAL_SECONDS = 60.0  # a run with nothing to do reads one record or folder
+_RETRY_INTERVAL_SECONDS = 60.0  # a run with nothing to do reads nothing
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
@@ -27,6 +31,7 @@ class RevocationServices:
 
     actions: RevocationService
     revoker: Revoker
+    pending: PendingRevocations
     revoked: RevokedSerials
     unrevoked: UnrevokedCertificates
     versions: CertificateVersionStore
@@ -46,21 +51,32 @@ def build_revocation_services(
     archive = CertificateArchive(deps.collections)
     archiver = CertificateArchiver(deps=deps, archive=archive, versions=versions)
     revoker = Revoker(deps=deps, progress=progress, revoked=revoked, signer=signer, audit=audit, archive=archive)
-    unrevoked = UnrevokedCertificates(deps=deps, revoke=revoker.revoke, copies=deps.collections.open(REVOCATION_COPIES))
-    unrevoked.register_metrics()
+    unrevoked = UnrevokedCertificates(deps=deps, copies=deps.collections.open(REVOCATION_COPIES))
+    pending = PendingRevocations(
+        deps=deps,
+        revoker=revoker,
+        copies=unrevoked,
+        old_records=OldRequestRecords(deps.collections),
+        statuses=RevocationStatuses(deps),
+    )
+    pending.register_metrics()
     revocations = RevocationService(
         deps=deps,
         revoker=revoker,
+        pending=pending,
         versions=versions,
         unrevoked=unrevoked,
         archive=archive,
         revoked=revoked,
         audit=audit,
     )
-    deps.tasks.on_leader.add_periodic_worker(_RETRY_INTERVAL_SECONDS, "revocations", revocations.run_once)
+    deps.tasks.on_leader.add_periodic_worker(
+        _RETRY_INTERVAL_SECONDS, "revocations", revocations.run_once, pending.wakeup
+    )
     return RevocationServices(
         actions=revocations,
         revoker=revoker,
+        pending=pending,
         revoked=revoked,
         unrevoked=unrevoked,
         versions=versions,

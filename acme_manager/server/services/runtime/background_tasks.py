@@ -57,7 +57,6 @@ WorkerStats = Mapping[str, int]
 _WORKER_TITLES = {
     "audit upkeep": "audit log maintenance",
     "challenges ahead": "preflight checks before renewals",
-    "cut-off revocations": "interrupted revocations",
     "house CA": "private CA",
     "last backup": "backup age check",
     "left TXT records": "TXT record cleanup",
@@ -77,7 +76,10 @@ _WORKER_TITLES = {
 }
 # A worker also reports its metrics under the names of the workers that it has replaced, so that queries keep working.
 # List every removed worker of the leader here, or its last run is reported as overdue after a rolling upgrade.
-_REPLACED_WORKERS = {"record storage": ("limits", "sightings", "silences")}
+_REPLACED_WORKERS = {
+    "record storage": ("limits", "sightings", "silences"),
+    "revocations": ("cut-off revocations", "deletions"),
+}
 
 
 @attrs.frozen(kw_only=True)

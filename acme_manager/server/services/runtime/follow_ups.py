@@ -95,7 +95,7 @@ class FollowUps:
             name = subject.key
             serial = subject.serial
             uid = subject.uid
-        id = compute_truncated_sha256(f"{kind} {name} {serial}")
+        id = _build_id(kind, name, serial)
         follow_up = self._collection.table.get(id) or FollowUp(
             kind=kind,
             name=name,
@@ -108,7 +108,18 @@ class FollowUps:
             async with write_batch() as batch:
                 batch.put(self._collection, id, follow_up)
 
+    async def resolve(self, kind: FollowUpKind, version: Certificate) -> None:
+        """End the follow-up about a version, if there is one, because the server has done the work itself."""
+        id = _build_id(kind, version.key, version.serial)
+        if self._collection.table.get(id) is not None:
+            with suppress(Unavailable):  # a failed write is retried
+                await self.dismiss(id)
+
     async def dismiss(self, id: str) -> None:
         """End a follow-up. Raises Unavailable."""
         async with write_batch() as batch:
             batch.remove(self._collection, id)
+
+
+def _build_id(kind: FollowUpKind, name: str, serial: str) -> str:
+    return compute_truncated_sha256(f"{kind} {name} {serial}")

@@ -98,7 +98,7 @@ class CertificateJobSpec(Generic[T]):
     id: CertificateId
     signature: Hashable
     run: Callable[[Job[T]], Awaitable[T]]
-    reason: str = ""  # shown with the attempt
+    reason: str = ""  # shown with the attempt; work that orders nothing has none
     quick: bool = False  # involves only storage
     quiet: bool = False
     runs_concurrently: bool = False  # can be done while an order is in progress

@@ -10,6 +10,7 @@ from contextlib import suppress
 from typing import Any
 
 import attrs
+import trio
 from msgspec.structs import replace
 from quart import Blueprint, Response
 
@@ -18,6 +19,7 @@ from acme_manager.common.errors import (
     ApprovalPending,
     Conflict,
     InvalidRequest,
+    RevocationPending,
 )
 from acme_manager.common.portable.object_ids import name_after_domain
 from acme_manager.common.util.concurrency import CooperativeIterator
@@ -100,6 +102,7 @@ _REQUEST_FIELD_ALIASES = {**CHALLENGE_FIELD_ALIASES, "san": "domain"}  # one fie
 _CLIENT_FIELD_ALIASES = {**_REQUEST_FIELD_ALIASES, "issuer": "client_issuer"}
 _UPDATE_FIELD_ALIASES = {**CHALLENGE_FIELD_ALIASES, "name": "new_name"}
 _UNNAMED_FIELD_ALIASES = {**_UPDATE_FIELD_ALIASES, "domain": "new_domain", "issuer": "move_to"}
+_REVOCATION_WAIT_SECONDS = 3.0  # after that, the certificate's page shows the progress
 _MAX_LISTED_HOSTS = 50  # on the page that confirms a revocation or deletion
 
 
@@ -321,6 +324,8 @@ async def _confirm_and_delete_certificate(viewer: Viewer, form: Form, *, revokin
     if not revoking and not form.is_checked("no_revoke") and await deletion.revokes_by_default(certificate):
         revoking = True
         _set_removal_audit_action(revoking=True)
+    if revoking:
+        current_services().revocation.actions.require_revocable(certificate)
     await _revoke_host_tokens(viewer, form, certificate)
     await deletion.delete(
         certificate.id,
@@ -332,8 +337,12 @@ async def _confirm_and_delete_certificate(viewer: Viewer, form: Form, *, revokin
         actor=current_request().actor,
         purpose=current_request().purpose,
     )
-    flash = "deleting" if revoking else f"deleted {compute_deletion_id(certificate)} {certificate.key}"
-    return redirect_to("certificates", flash=flash)
+    if not revoking:
+        return redirect_to("certificates", flash=f"deleted {compute_deletion_id(certificate)} {certificate.key}")
+    with trio.move_on_after(_REVOCATION_WAIT_SECONDS), suppress(RevocationPending):
+        await current_services().certificates.actions.wait_for_order(certificate.id)
+        return redirect_to("certificates", flash="revoked")
+    return redirect_to(build_certificate_page_url(certificate.id, flash="deleting"))
 
 
 def _set_removal_audit_action(*, revoking: bool) -> None:
@@ -366,6 +375,8 @@ async def _render_certificate_removal_form(
     viewer: Viewer, form: Form, error: BaseException | None, *, revoking: bool
 ) -> Response:
     certificate = await get_authorized_certificate(viewer, form, Scope.DELETE)
+    if revoking:
+        current_services().revocation.actions.require_revocable(certificate)
     deployments = await current_services().hosts.catalogue.query_deployments(certificate.id, limit=_MAX_LISTED_HOSTS)
     tokens = _group_tokens_by_host(deployments)
     revokes_by_default = not revoking and await current_services().certificates.deletion.revokes_by_default(certificate)

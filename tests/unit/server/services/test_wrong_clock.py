@@ -34,7 +34,7 @@ from tests.unit.server.services.harness import (
 )
 from tests.unit.server.services.monitoring.notifications.harness import make_dispatcher, scene
 from tests.unit.server.services.orders.leftover_records import LeftoverRecordSite, leave_records
-from tests.unit.server.services.revocation.samples import EXAMPLE, UNREVOKED_PATH, unrevoked
+from tests.unit.server.services.revocation.samples import EXAMPLE, UNREVOKED_PATH, pending_revocations
 
 YEAR = timedelta(days=365)
 
@@ -127,11 +127,11 @@ async def test_a_certificate_that_its_ca_has_yet_to_revoke_is_not_taken_for_expi
         await harness.certificates.update(ALICE, certificate_params(san="shop.example.com", revoke=True))
         clock.ahead = YEAR
         await trio.sleep(3600)
-        await unrevoked(harness).run_once()
+        await pending_revocations(harness).run_once()
         assert len(await harness.storage.list(UNREVOKED_PATH)) == 1
         clock.ahead, down = timedelta(), False
         await trio.sleep(3600)
-        assert await unrevoked(harness).run_once() == {"revoked": 1, "left": 0}
+        assert await pending_revocations(harness).run_once() == {"revoked": 1, "left": 0}
         assert len(harness.ca.revoked) == 1
 
 

@@ -27,6 +27,7 @@ from acme_manager.common.errors import (
     NotLeader,
     OperationInProgress,
     OutcomeUnknown,
+    RevocationPending,
     StorageDenied,
     Unavailable,
 )
@@ -319,8 +320,14 @@ class BulkRevocationQueue:
         key = certificate.id.key
         retry_at = self._deps.state.get_renewal_state(certificate).retry_at
         is_cooling_down = self._earlier_version_retry_at.get(key, 0.0) > trio.current_time()
-        if not is_cooling_down and (retry_at is None or retry_at <= self._deps.clock.now()):
+        is_due = retry_at is None or retry_at <= self._deps.clock.now()
+        if is_due and not is_cooling_down and not self._must_wait(certificate):
             self._queue.add(certificate.actual_issuer, key)
+
+    def _must_wait(self, certificate: Certificate) -> bool:
+        """Return True if the revocation is pending, or would be: cancelling the operation could not stop it then."""
+        pending = self._lifecycle.deletion.pending
+        return pending.is_ca_down(certificate.actual_issuer) or pending.is_awaiting_deletion(certificate)
 
     def start_queued_revocations(self, nursery: trio.Nursery, on_drained: Callable[[], None]) -> None:
         """Start queued revocations, up to each CA's concurrency. `on_drained` is called when the queue is empty."""
@@ -330,7 +337,9 @@ class BulkRevocationQueue:
         certificate = self._deps.state.certificates.get(key)
         try:
             operation = None if certificate is None else self._find_revoking_operation(certificate)
-            if certificate is not None and operation is not None:
+            if certificate is not None and self._must_wait(certificate):
+                pass  # a later scan queues the certificate again
+            elif certificate is not None and operation is not None:
                 with acting_for(operation.origin):
                     await self._lifecycle.deletion.delete(certificate.id, revoke=True, reason=operation.reason)
             elif certificate is not None:
@@ -338,7 +347,7 @@ class BulkRevocationQueue:
         except (OperationInProgress, NotLeader, OutcomeUnknown, CertificateNotFound):
             pass  # other work is in progress: the next scan sees the result
         except AcmeManagerError as error:
-            self._record_revocation_failure(key, error)
+            self._record_revocation_failure(key, error.cause if isinstance(error, RevocationPending) else error)
         except Exception as error:  # noqa: BLE001 a bug, which jobs.py has logged; it must not stop the others
             self._record_revocation_failure(
                 key, AcmeManagerError(f"unexpected {type(error).__name__}; {LEADER_LOG_HINT}")

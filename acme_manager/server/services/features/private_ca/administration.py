@@ -16,7 +16,7 @@ from acme_manager.common.portable.existing_root import OFFLINE_REVOCATION_ADVICE
 from acme_manager.common.ports.issuance import TrustBundle
 from acme_manager.common.storage.pki import PkiEngine
 from acme_manager.common.util.concurrency import CooperativeIterator, WakeupEvent
-from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
+from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.custody import KeyHolder
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.discovery.pem_files import iter_certificates_in_text
@@ -62,7 +62,7 @@ from acme_manager.server.services.impact.model import (
     ImpactAction,
     build_missing_impact,
 )
-from acme_manager.server.services.revocation.revocation import RevocationService, Revoker
+from acme_manager.server.services.revocation.revocation import RevocationService
 from acme_manager.server.services.revocation.revoked_keys import require_new_key
 from acme_manager.server.services.revocation.unrevoked import UnrevokedCertificates
 from acme_manager.server.services.runtime.background_tasks import WorkerStats
@@ -114,7 +114,6 @@ class PrivateCaService:
     _store: CertificateStore
     _take_over: CertificateTakeOver
     _revocations: RevocationService
-    _revoker: Revoker
     _unrevoked: UnrevokedCertificates
     _restore_reviews: RestoreReviews
     _impact: ImpactAnalyzer
@@ -342,9 +341,7 @@ class PrivateCaService:
             was_valid = await self._revoke_managed_version(managed)
         return Revoked(serial=serial, subject=certificate.subject.rfc4514_string(), already_revoked=not was_valid)
 
-    async def _find_managed_version(
-        self, ca: EnginePrivateCa, certificate: x509.Certificate
-    ) -> StoredCertificate | None:
+    async def _find_managed_version(self, ca: EnginePrivateCa, certificate: x509.Certificate) -> LoadedVersion | None:
         """Return the current, earlier or deleted version that is this certificate, if its issuer still uses the CA."""
         serial = f"{certificate.serial_number:x}"
         await self._take_over.wait_until_loaded()
@@ -357,12 +354,17 @@ class PrivateCaService:
             if version.stored is None or cas.get(version.info.issuer) is not ca:
                 continue
             if next(iter_certificates_in_text(version.stored.cert), None) == certificate:
-                return version.stored
+                return version
         return None
 
-    async def _revoke_managed_version(self, stored: StoredCertificate) -> bool:
+    async def _revoke_managed_version(self, version: LoadedVersion) -> bool:
         """Revoke a version, and have it replaced if it is current. Return whether it was valid until now."""
-        was_valid = await self._revoker.revoke(stored)
+        stored = version.stored
+        assert stored is not None, "see _find_managed_version"
+        pending = self._revocations.pending
+        revocation = await pending.open(version, pending.build_request(None))
+        was_valid = await pending.ask_ca(revocation)
+        await pending.close(revocation)
         serial = stored.certificate.serial_number
         current = self._deps.state.certificates.get(stored.certificate.key)
         if current is not None and current.serial_number == serial:
@@ -370,7 +372,8 @@ class PrivateCaService:
                 require_new_key(self._deps, current, "an administrator has revoked the certificate")
             self._revalidator.replace_revoked_now()
         for copy in await self._unrevoked.find_by_serial(serial):
-            if copy.stored is not None and copy.info.issuer == stored.certificate.actual_issuer:
+            is_same_version = copy.info.issuer == stored.certificate.actual_issuer
+            if is_same_version and copy.stored is not None and not pending.is_open(copy.stored.certificate.id, serial):
                 await self._unrevoked.remove_copy(copy.stored.certificate.id, serial)
         return was_valid
 

@@ -37,6 +37,7 @@ from acme_manager.server.services.monitoring.alerts.system import (
 from acme_manager.server.services.monitoring.catalogue.catalogue import CertificateCatalogue
 from acme_manager.server.services.monitoring.catalogue.row import CatalogueRow
 from acme_manager.server.services.preflight.results import RenewalTestResults
+from acme_manager.server.services.revocation.status import RevocationStatuses
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 from acme_manager.server.services.runtime.follow_ups import FollowUps
 from acme_manager.server.services.state.state import ClusterState
@@ -53,6 +54,7 @@ class ProblemSources:
     hosts: HostCatalogue
     shared_names: SharedNameMonitor
     deleted_clients: DeletedClientCertificates
+    revocations: RevocationStatuses
     tlsa: TlsaMonitor
     renewal_tests: RenewalTestResults
     failed_renewal_tests: FailedRenewalTests

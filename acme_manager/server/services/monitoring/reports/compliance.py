@@ -20,7 +20,7 @@ from acme_manager.common.config.model import ACME, IssuerConfig
 from acme_manager.common.errors import InvalidRequest
 from acme_manager.common.util.concurrency import CooperativeIterator, map_concurrently, unwrap_single_exception
 from acme_manager.domain.access.filter import ALL_CERTIFICATES
-from acme_manager.domain.audit.actions import AUDIT_ACTIONS
+from acme_manager.domain.audit.actions import AUDIT_ACTIONS, REVOKE_ACTION
 from acme_manager.domain.audit.entries import SYSTEM_ACTOR
 from acme_manager.domain.audit.search import AuditSearchCriteria
 from acme_manager.domain.certificates.certificate import Certificate
@@ -255,7 +255,7 @@ class ComplianceReporter:
                     entry.action
                     for entry in page.entries
                     if entry.action in _MANUAL_ACTIONS
-                    and (entry.status or not entry.serial)  # a request counts once, however many versions it revokes
+                    and (entry.action != REVOKE_ACTION or entry.serial)  # only what a CA has confirmed
                     and not (entry.refused or self._is_automatic_actor(entry.actor))
                 )
                 cursor = page.cursor

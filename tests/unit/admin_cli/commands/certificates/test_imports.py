@@ -40,7 +40,7 @@ async def test_purchase_from_a_pkcs12_file_to_automatic_renewal(tmp_path):
         assert "stays valid until you revoke it" in await cli.text("certificate replace-key web/shop --yes --no-wait")
         advice = "can't revoke imported versions"
         assert advice in await cli.text("certificate revoke web/shop --earlier-versions --yes", expect=4)
-        assert advice in await cli.text("certificate revoke web/shop --yes")
+        assert advice in await cli.text("certificate revoke web/shop --yes", expect=4)
 
 
 async def test_import_that_breaks_a_host_needs_allow_in_use_and_can_be_undone(tmp_path):

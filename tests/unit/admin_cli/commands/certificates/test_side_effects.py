@@ -7,7 +7,7 @@ from unittest import mock
 import pytest
 
 from acme_manager.admin_cli.resources import impact
-from acme_manager.common.errors import InvalidRequest
+from acme_manager.common.errors import InvalidRequest, IssuerUnavailable
 from acme_manager.domain.bulk_operations.operation import BulkOperationKind
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.certificates.keys import DEFAULT_KEY_TYPE, read_private_key
@@ -85,7 +85,7 @@ async def test_upgrade_step_revokes_the_deleted_certificate_that_a_rename_has_le
             await cli.run("certificate rename shop/mx mail --yes")
         [deleted] = await cli.json("certificate list-deleted")
         await cli.run(f"certificate revoke shop/mx --deletion-id {deleted['deletion_id']} --reason keyCompromise --yes")
-        assert [cert for cert, _ in cli.scene.harness.ca.revoked] == [version.cert for version in versions]
+        assert [cert for cert, _ in cli.scene.harness.ca.revoked] == [version.cert for version in reversed(versions)]
         for version in versions:
             csr = csr_for("example.com", key=read_private_key(version.private_key))
             with pytest.raises(InvalidRequest, match="the key is compromised"):
@@ -131,3 +131,15 @@ async def test_output_omits_the_default_owner():
         assert "pinned key of blog " in await cli.text("certificate replace-key blog --dry-run")
         operation = await cli.json("operation replace --owner default --yes --no-wait")
         assert "owners=" not in await cli.text(f"operation show {operation['id']}")
+
+
+async def test_commands_fail_and_say_so_while_a_revocation_is_pending():
+    async with open_cli() as cli:
+        await cli.run(REQUEST)
+        with mock.patch.object(cli.scene.harness.ca, "revoke_certificate", side_effect=IssuerUnavailable("away")):
+            for command, exit_code in {
+                "certificate update shop/mx --key-type ec384 --revoke-old": 4,
+                "certificate revoke shop/mx --earlier-versions": 1,
+                "certificate revoke shop/mx": 1,
+            }.items():
+                assert "revocation is pending" in await cli.text(f"{command} --yes", expect=exit_code), command

@@ -170,7 +170,7 @@ async def test_interrupted_revocation_is_reported_until_it_has_its_entry() -> No
     async with open_api(storage=remains, ca=api.harness.ca, load=False) as waiting:
         assert (await waiting.harness.audit.verify_hash_chain()).unconfirmed_revocations == (issued["serial"],)
     async with open_api(storage=remains, ca=api.harness.ca) as successor, audited(successor):
-        await successor.settle()
+        await successor.services.revocation.actions.run_once()
         (entry,) = await entries(successor, f"?action=certificate.revoke&q={issued['serial']}")
         result = await (await successor.client.get("/api/v1/audit/verify", headers=ADMIN)).get_json()
         assert (entry["actor"], result["unconfirmed_revocations"]) == ("token t-alice-", [])

@@ -18,6 +18,7 @@ from structlog.testing import capture_logs
 
 from acme_manager.common.config.model import CommonConfig
 from acme_manager.common.errors import (
+    AccountRefused,
     AcmeProblemDocument,
     CertificateExists,
     CertificateNotFound,
@@ -435,7 +436,7 @@ async def test_failed_revocation_is_retried_regardless_of_later_orders(
         down = False
         await harness.certificates.update(ALICE, certificate_params(san="www2.example.com"))
         await trio.sleep(600)
-        await harness.issuing.open_orders.revocations.unrevoked.run_once()
+        await harness.issuing.open_orders.revocations.run_once()
         assert harness.ca.revoked == [(first.cert, 4)]
         assert await harness.storage.list(ORDERS) == []
 
@@ -571,7 +572,7 @@ async def test_deletion_removes_a_leftover_order_record(
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("error", [IssuerUnavailable("away"), IssuanceFailed("it is not ours")])
+@pytest.mark.parametrize("error", [IssuerUnavailable("away"), AccountRefused("it is not ours")])
 async def test_pending_revocation_from_an_update_survives_deletion(
     error: Exception, autojump_clock: trio.testing.MockClock
 ) -> None:
@@ -587,7 +588,7 @@ async def test_pending_revocation_from_an_update_survives_deletion(
         await harness.removal.delete(EXAMPLE, revoke=False)
         failing = False
         await trio.sleep(3600)
-        await harness.issuing.open_orders.revocations.unrevoked.run_once()
+        await harness.issuing.open_orders.revocations.run_once()
         assert harness.ca.revoked == [(first.cert, 4)]
     assert await _after_a_change_of_leader(harness) == []
 

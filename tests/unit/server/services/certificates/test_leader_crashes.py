@@ -24,13 +24,14 @@ from acme_manager.domain.access.filter import ALL_CERTIFICATES
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.times import to_unix_milliseconds
-from acme_manager.server.services.certificates.deletion import PendingSerialRevocation
 from acme_manager.server.services.leader.reconciler import StorageReconciler
+from acme_manager.server.services.revocation.requests import PendingSerialRevocation
 from tests.fakes.ca import MemoryCa
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
 from tests.unit.server.services.certificates.helpers import csr_for
 from tests.unit.server.services.harness import ALICE, NOW, FixedClock, Harness, certificate_params, open_harness
+from tests.unit.server.services.revocation.samples import UNREVOKED_PATH
 
 EXAMPLE = CertificateId("alice", "test", "example.com")
 ORDERS, DELETIONS = "certificates/.acme-manager/orders", "certificates/.acme-manager/deletions"
@@ -278,13 +279,13 @@ async def test_started_deletion_is_finished_by_any_next_leader(
             harness.cluster.leading = False
     cluster = beside(harness.cluster) if others else SingleNode()
     async with open_harness(harness.storage, ca=harness.ca, cluster=cluster) as following:
-        await following.certificates.wait_for_order(EXAMPLE)
+        await following.removal.revocations.run_once()
         assert {reason for _, reason in harness.ca.revoked} == {RevocationReason.keyCompromise}
         assert following.certificates.list(ALL_CERTIFICATES) == []
-        assert await harness.storage.list(DELETIONS) == []
+        assert await harness.storage.list(UNREVOKED_PATH) == []
 
 
-async def test_a_deletion_that_has_failed_is_not_repeated_by_the_next_leader() -> None:
+async def test_a_deletion_that_the_ca_has_refused_is_not_repeated_by_the_next_leader() -> None:
     async def refuse(step: str) -> None:
         if step == "revoke":
             raise IssuanceFailed("unknown certificate")
@@ -294,7 +295,7 @@ async def test_a_deletion_that_has_failed_is_not_repeated_by_the_next_leader() -
         with pytest.raises(IssuanceFailed):
             await harness.removal.delete(EXAMPLE, revoke=True)
     async with open_harness(harness.storage) as following:
-        await following.certificates.wait_for_order(EXAMPLE)
+        await following.removal.revocations.run_once()
         assert (following.ca.revoked, len(following.certificates.list(ALL_CERTIFICATES))) == ([], 1)
 
 
@@ -320,16 +321,17 @@ async def test_deletion_marker_does_not_apply_to_a_later_certificate(autojump_cl
             await copy.put(path, (await harness.storage.get(path)).value or {}, expected=0)
         await harness.certificates.renew(EXAMPLE, "a test")
     async with open_harness(harness.storage) as following:
-        await following.certificates.wait_for_order(EXAMPLE)
+        await following.removal.revocations.run_once()
         assert (following.ca.revoked, len(following.certificates.list(ALL_CERTIFICATES))) == ([], 1)
         assert await harness.storage.list(DELETIONS) == []
     async with open_harness(
         copy, before=before
     ) as following:  # it is the current certificate, but the CA is unavailable
-        await trio.sleep(600)
+        await following.removal.revocations.run_once()
         assert len(following.certificates.list(ALL_CERTIFICATES)) == 1
         away = False
         await trio.sleep(60)
+        await following.removal.revocations.run_once()
         assert (len(following.ca.revoked), following.certificates.list(ALL_CERTIFICATES)) == (1, [])
 
 
@@ -343,10 +345,10 @@ async def test_a_deletion_that_storage_interrupts_is_finished_by_the_same_leader
         with pytest.raises(StorageUnavailable):
             await harness.removal.delete(EXAMPLE, revoke=True)
         harness.storage.down = None
-        await harness.removal.finish_pending_deletions()
+        await harness.removal.revocations.run_once()
         await harness.certificates.wait_for_order(EXAMPLE)
         assert harness.certificates.list(ALL_CERTIFICATES) == []
-        assert await harness.storage.list(DELETIONS) == []
+        assert await harness.storage.list(UNREVOKED_PATH) == []
 
 
 async def test_revocation_does_not_delete_a_concurrently_issued_certificate(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -396,15 +398,15 @@ async def test_revoked_certificate_is_not_served_after_storage_recovers(key_comp
         with pytest.raises(StorageUnavailable):
             await harness.removal.revoke_version(match, None, key_compromised=key_compromised)
         harness.storage.down = None
-        await harness.removal.finish_pending_revocations()
+        await harness.removal.revocations.run_once()
         assert [bool(certificate.revoked_at) for certificate in harness.certificates.list(ALL_CERTIFICATES)] == [
             True
         ] * key_compromised
 
 
 @pytest.mark.parametrize(("age", "expects_revocation"), [(0, True), (86_400_000, False)])
-async def test_interrupted_revocation_waits_for_its_ca_and_expires_after_a_day(
-    age: int, expects_revocation: bool
+async def test_revocation_record_of_an_earlier_release_is_finished_unless_that_release_had_given_up(
+    age: int, expects_revocation: bool, autojump_clock: object
 ) -> None:
     async def before(step: str) -> None:
         if step == "revoke" and away:
@@ -414,7 +416,7 @@ async def test_interrupted_revocation_waits_for_its_ca_and_expires_after_a_day(
     async with open_harness(before=before) as harness:
         made, notes = (
             (await harness.certificates.request(ALICE, certificate_params())).certificate,
-            harness.removal.pending_serial_revocations,
+            harness.removal.pending.old_records.withdrawals,
         )
         note = {
             "serial": made.serial,
@@ -425,9 +427,11 @@ async def test_interrupted_revocation_waits_for_its_ca_and_expires_after_a_day(
         await notes.edit(
             f"{EXAMPLE.key}/{made.serial}", lambda _: PendingSerialRevocation(certificate=EXAMPLE.key, **note)
         )
-        await harness.removal.finish_pending_revocations()
+    async with open_harness(harness.storage, ca=harness.ca) as harness:
+        await harness.removal.revocations.run_once()
         assert len(await notes.stored.read_all_or_skip()) == expects_revocation
         away = False
-        await harness.removal.finish_pending_revocations()
+        await trio.sleep(60)
+        await harness.removal.revocations.run_once()
         assert (await notes.stored.read_all_or_skip(), len(harness.ca.revoked)) == ({}, expects_revocation)
         assert bool(harness.certificates.get_metadata(EXAMPLE).revoked_at) is expects_revocation

@@ -8,22 +8,23 @@ import pytest
 from acme_manager.common.errors import (
     CertificateExists,
     CertificateNotFound,
+    Conflict,
     InputRejected,
+    IssuerUnavailable,
     NameNotAllowed,
+    RevocationPending,
     StorageDenied,
 )
 from acme_manager.domain.request_bodies import RevocationReason
-from acme_manager.domain.times import to_unix_milliseconds
-from acme_manager.server.services.certificates.deletion import PendingDeletion
 from tests.fakes.storage import MemoryStorage
-from tests.unit.server.services.harness import ALICE, NOW, FixedClock, certificate_params, open_harness
+from tests.unit.server.services.harness import ALICE, FixedClock, certificate_params, open_harness
 from tests.unit.server.services.revocation.samples import (
     EXAMPLE,
     KEY,
     UNREVOKED_PATH,
     create_sample_certificates,
     list_valid_versions,
-    unrevoked,
+    pending_revocations,
 )
 
 SHOP_ONLY = attrs.evolve(ALICE, id="t-shop", domains=("shop.example",))
@@ -82,14 +83,18 @@ async def test_revoked_certificate_cannot_be_restored_even_if_still_in_vault() -
         assert harness.certificates.list(ALICE.read_access) == []
 
 
-async def test_old_deletion_marker_does_not_revoke_a_restored_certificate() -> None:
-    async with open_harness() as harness:
+async def test_certificate_with_a_pending_revocation_is_not_restored() -> None:
+    async def before(step: str) -> None:
+        if step == "revoke":
+            raise IssuerUnavailable("away")
+
+    async with open_harness(before=before) as harness:
         made = await harness.certificates.request(ALICE, certificate_params())
-        noted = PendingDeletion(certificate=EXAMPLE.key, serial=made.certificate.serial, at=to_unix_milliseconds(NOW))
-        await harness.removal.pending_deletions.edit(noted.certificate, lambda _: noted)
+        with pytest.raises(RevocationPending):
+            await harness.removal.delete(EXAMPLE, revoke=True)
         await harness.removal.delete(EXAMPLE, revoke=False)
-        await harness.services.certificates.restoration.restore(EXAMPLE, ALICE)
-    async with open_harness(harness.storage, ca=harness.ca) as harness:
-        await harness.certificates.wait_for_order(EXAMPLE)
-        assert (await harness.certificates.get(EXAMPLE)).cert == made.cert
-        assert (await unrevoked(harness).run_once(), harness.ca.revoked) == ({"revoked": 0, "left": 0}, [])
+    async with open_harness(harness.storage) as following:
+        with pytest.raises(Conflict, match="its revocation is pending"):
+            await following.services.certificates.restoration.restore(EXAMPLE, ALICE)
+        await pending_revocations(following).run_once()
+        assert following.ca.revoked == [(made.cert, None)]

@@ -139,16 +139,17 @@ async def test_a_deletion_is_done_on_return_unless_the_ca_has_to_revoke_first() 
 
         harness.ca.revoke_certificate = refuse  # type: ignore[method-assign, assignment]
         await harness.removal.delete(EXAMPLE, revoke=True, reason=RevocationReason.keyCompromise, wait=False)
-        assert outcomes(harness)[0] == ("running", "revocation and deletion")
         await settle(harness)
-        assert outcomes(harness)[0] == ("failed", "revocation and deletion")
-        assert harness.certificates.get_attempts(EXAMPLE)[0]["error"] == "not now"
+        assert outcomes(harness)[0][0] == "issued"  # a revocation is no order
+        reasons = [follow_up.reason for follow_up in harness.base.follow_ups.list_open().values()]
+        assert [reason.endswith("not now") for reason in reasons] == [True, True]  # its predecessor had the names
         assert harness.certificates.list(CertificateAccessFilter("alice")) != []
 
         harness.ca.revoke_certificate = revoke  # type: ignore[method-assign]
         await harness.removal.delete(EXAMPLE, revoke=True, wait=False)
         await settle(harness)
         assert outcomes(harness)[0] == ("deleted", "revocation and deletion")
+        assert len(harness.base.follow_ups.list_open()) == 1
         # The certificate that was deleted first has another identity, and stays valid.
         assert [step["step"] for step in harness.certificates.get_attempts(EXAMPLE)[0]["steps"]] == ["revoked"]
         assert harness.certificates.list(CertificateAccessFilter("alice")) == []

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from acme_manager.domain.certificates.certificate import CertificateId, StoredCertificate
-from acme_manager.server.services.revocation.unrevoked import UnrevokedCertificates
+from acme_manager.server.services.revocation.pending import PendingRevocations
 from tests.unit.server.services.harness import ALICE, Harness, certificate_params
 
 EXAMPLE = CertificateId("alice", "test", "example.com")
@@ -18,8 +18,8 @@ async def list_valid_versions(harness: Harness) -> list[int]:
     return [version.version for version in await harness.certificates.list_versions(EXAMPLE) if version.valid]
 
 
-def unrevoked(harness: Harness) -> UnrevokedCertificates:
-    return harness.issuing.open_orders.revocations.unrevoked
+def pending_revocations(harness: Harness) -> PendingRevocations:
+    return harness.services.revocation.pending
 
 
 async def create_sample_certificates(harness: Harness) -> Sequence[StoredCertificate]:

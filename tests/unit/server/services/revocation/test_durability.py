@@ -15,7 +15,6 @@ from cryptography.hazmat.primitives import hashes, serialization
 from trio.testing import MockClock
 
 from acme_manager.common.errors import (
-    IssuerUnavailable,
     NewKeyRequired,
     StorageDenied,
     Unavailable,
@@ -105,7 +104,7 @@ async def revoke_serial(harness: Harness, versions: Versions) -> Versions:
 async def retry_queued_revocations(harness: Harness, versions: Versions) -> Versions:
     revocations = harness.removal.revocations
     for version in await revocations.read_own_versions(EXAMPLE):
-        await revocations.unrevoked.queue_for_retry(version, COMPROMISE, IssuerUnavailable("timed out"))
+        await revocations.pending.open(version, revocations.pending.build_request(COMPROMISE))
     await trio.sleep(3600)
     await revocations.run_once()
     return versions
@@ -139,7 +138,7 @@ async def test_revocation_facts_survive_a_crash_after_any_write(
     for crash_point, remains in enumerate(storage.remains):
         async with open_harness(remains, ca=ca) as successor:
             await successor.certificates.wait_for_order(EXAMPLE)
-            await successor.removal.finish_pending_revocations()
+            await successor.removal.revocations.run_once()
             await successor.removal.revocations.run_once()
             for version in revoked:
                 await assert_key_is_refused(successor, version, crash_point)

@@ -20,7 +20,6 @@ from acme_manager.common.errors import (
     StorageDenied,
     StorageUnavailable,
 )
-from acme_manager.common.ports.issuance import IssuanceStep
 from acme_manager.domain.access.filter import ALL_CERTIFICATES
 from acme_manager.domain.request_bodies import RevocationReason
 from tests.fakes.ca import MemoryCa
@@ -40,7 +39,7 @@ from tests.unit.server.services.revocation.samples import (
     UNREVOKED_PATH,
     create_sample_certificates,
     list_valid_versions,
-    unrevoked,
+    pending_revocations,
 )
 
 
@@ -75,7 +74,7 @@ async def test_certificate_deleted_without_revocation_can_still_be_revoked() -> 
         assert {entry["cert"] for entry in records} == {entry.cert for entry in made}
         assert not any("private_key" in record for record in records)
     async with open_harness(harness.storage, ca=harness.ca) as harness:
-        assert (await unrevoked(harness).run_once(), unrevoked(harness).unanswered_count) == (
+        assert (await pending_revocations(harness).run_once(), pending_revocations(harness).count_unanswered()) == (
             {"revoked": 0, "left": 0},
             0,
         )
@@ -138,9 +137,7 @@ async def test_each_version_is_revoked_by_the_ca_that_issued_it() -> None:
         assert (second.revoked, harness.ca.revoked) == ([(there.cert, None)], [(here.cert, None)])
 
 
-async def test_a_version_that_its_ca_refuses_to_revoke_is_shown_and_tried_again_until_it_expires(
-    autojump_clock: trio.testing.MockClock,
-) -> None:
+async def test_a_version_that_its_ca_refuses_to_revoke_is_shown_until_a_repeated_request_succeeds() -> None:
     async with open_harness() as harness:
         first, *_ = await create_sample_certificates(harness)
         revoke, ca_knows_certificate = harness.ca.revoke_certificate, False
@@ -159,10 +156,11 @@ async def test_a_version_that_its_ca_refuses_to_revoke_is_shown_and_tried_again_
         assert "private_key" not in ((await harness.storage.get(path)).value or {})
         assert harness.registry.get_sample_value("acme_manager_certificates_unrevoked", {"state": "refused"}) == 1
     async with open_harness(harness.storage, ca=harness.ca) as following:
-        assert await unrevoked(following).run_once() == {"revoked": 0, "left": 1}
         ca_knows_certificate = True
-        await trio.sleep(3600)
-        assert await unrevoked(following).run_once() == {"revoked": 1, "left": 0}
+        assert await pending_revocations(following).run_once() == {"revoked": 0, "left": 0}
+        assert [follow_up.kind for follow_up in following.base.follow_ups.list_open().values()] == ["manual_revocation"]
+        await following.removal.delete(EXAMPLE, revoke=True)
+        assert not following.base.follow_ups.list_open()
         assert (
             len(harness.ca.revoked),
             await list_valid_versions(following),
@@ -189,10 +187,10 @@ async def test_unresponsive_ca_is_contacted_once_and_retried_later_with_the_key(
         for path in await harness.storage.list(UNREVOKED_PATH):
             assert "private_key" in ((await harness.storage.get(path)).value or {})
         await trio.sleep(600)
-        assert (await unrevoked(harness).run_once(), revoke_calls) == ({"revoked": 0, "left": 3}, 2)
+        assert (await pending_revocations(harness).run_once(), revoke_calls) == ({"revoked": 0, "left": 3}, 2)
         clock.at += timedelta(days=90)
         await trio.sleep(600)
-        assert (await unrevoked(harness).run_once(), revoke_calls) == ({"revoked": 0, "left": 0}, 2)
+        assert (await pending_revocations(harness).run_once(), revoke_calls) == ({"revoked": 0, "left": 0}, 2)
 
 
 async def test_version_revoked_between_retries_needs_no_further_retry(
@@ -215,7 +213,7 @@ async def test_version_revoked_between_retries_needs_no_further_retry(
         assert len(await harness.storage.list(UNREVOKED_PATH)) == 3
         away = False
         await trio.sleep(600)
-        assert await unrevoked(harness).run_once() == {"revoked": 1, "left": 0}
+        assert await pending_revocations(harness).run_once() == {"revoked": 1, "left": 0}
         assert (await list_valid_versions(harness), await harness.storage.list(UNREVOKED_PATH)) == ([5], [])
 
 
@@ -231,7 +229,7 @@ async def test_key_is_discarded_after_revocation_with_it_fails(autojump_clock: t
         await harness.certificates.update(ALICE, certificate_params(san="shop.example.com", revoke=True))
         answer = IssuanceFailed("unknown certificate")
         await trio.sleep(600)
-        assert await unrevoked(harness).run_once() == {"revoked": 0, "left": 1}
+        assert await pending_revocations(harness).run_once() == {"revoked": 0, "left": 0}
         (path,) = await harness.storage.list(UNREVOKED_PATH)
         records = [
             (await harness.storage.get(path, version.version)).value
@@ -272,14 +270,9 @@ async def test_a_deletion_that_is_cut_off_after_the_revocation_is_finished_by_th
     assert await readable(harness) == [1, 2, 3, 4]
     harness.cluster.leading = True
     async with open_harness(harness.storage, ca=harness.ca, cluster=harness.cluster) as following:
-        await following.certificates.wait_for_order(EXAMPLE)
+        await pending_revocations(following).run_once()
         assert (await readable(following), following.certificates.list(ALL_CERTIFICATES)) == ([], [])
-        assert (
-            await following.issuing.attempts.find_interrupted_after_step(
-                "revocation and deletion", IssuanceStep.REVOKED
-            )
-            == []
-        )
+        assert await harness.storage.list(UNREVOKED_PATH) == []
 
 
 async def test_undestroyable_versions_are_marked_as_revoked(

@@ -170,7 +170,7 @@ async def test_revocation_requires_reason_and_confirmation_and_lists_hosts() -> 
         assert error_page.form("certificate-revoke").values["reason"] == "keyCompromise"
         assert api.harness.ca.revoked == []
         done = await alice.submit(form, reason="keyCompromise", confirm="example.com")
-        assert done.goes_to == "certificates?said=deleting"
+        assert done.goes_to == "certificates?said=revoked"
         await api.settle()
         assert api.harness.ca.revoked == [(first.cert, RevocationReason.keyCompromise)]
         assert api.services.certificates.actions.list(ALL_CERTIFICATES) == []
@@ -187,7 +187,7 @@ async def test_deletion_needs_the_typed_name_only_if_it_also_revokes() -> None:
             form = await form_on(admin, "certificate-delete")
             assert list((await admin.submit(form, revoke="on", reason="superseded")).wrong()) == ["confirm"]
             done = await admin.submit(form, **change)
-            assert done.goes_to.startswith("certificates?said=deleting" if revoked else "certificates?said=deleted+")
+            assert done.goes_to.startswith("certificates?said=revoked" if revoked else "certificates?said=deleted+")
             await api.settle()
             assert [reason for _, reason in api.harness.ca.revoked] == revoked
             assert api.services.certificates.actions.list(ALL_CERTIFICATES) == []
@@ -250,19 +250,24 @@ async def test_forms_keep_input_when_there_is_no_leader() -> None:
         assert (await admin.post("certificate-renew", {**EXAMPLE_FIELDS, "form_token": token})).status == 503
 
 
-async def test_certificate_is_kept_when_ca_rejects_revocation() -> None:
+async def test_pending_revocation_is_on_the_page_and_in_one_alert_even_after_a_renewal() -> None:
     async def before(step: str) -> None:
         if step == "revoke":
             raise IssuerUnavailable("the CA does not answer")
 
     async with open_api(before=before) as api:
-        await api.services.certificates.actions.request(ALICE, certificate_params())
+        first = await api.services.certificates.actions.request(ALICE, certificate_params())
         alice = await owner(api)
         form = await form_on(alice, "certificate-revoke")
         assert (await alice.submit(form, reason="superseded", confirm="example.com")).status == 303
         await api.settle()
         assert api.services.certificates.actions.get_metadata(EXAMPLE).domain == "example.com"
-        assert "does not answer" in str(api.services.certificates.actions.get_attempts(EXAMPLE)[0])
+        await api.services.certificates.actions.begin_renewal(ALICE, EXAMPLE)
+        await api.settle()
+        page = await alice.get(f"certificate?{EXAMPLE_QUERY}")
+        assert f"{first.certificate.serial} is not revoked yet: the CA does not answer" in page.text
+        (alert,) = await (await api.client.get("/api/v1/alerts", headers=api.token())).get_json()
+        assert alert["title"] == "The certificate alice/test/example.com is not revoked yet"
 
 
 async def csrf_token_of(browser: Browser) -> str:

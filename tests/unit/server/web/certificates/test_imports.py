@@ -109,3 +109,18 @@ async def test_lock_out_cancels_only_the_pending_csr_of_the_host(is_installed):
         if is_installed:
             await buyer.send("POST", "csrs", 409, name="shop")
             assert "waits until a person has revoked" in str(await buyer.send("GET", "certificates"))
+
+
+async def test_no_page_offers_to_revoke_an_imported_certificate():
+    async with open_buyer() as buyer:
+        await buyer.buy()
+        await buyer.buy()
+        admin = await administrator(buyer.api)
+        query = "owner=alice&name=shop"
+        for address in (f"certificate?{query}&tab=history", f"certificate-delete?{query}"):
+            page = await admin.get(address)
+            assert (page.status, "certificate-revoke" in page.body) == (200, False)
+        assert "can't revoke an imported certificate" in (await admin.get(f"certificate-revoke?{query}")).text
+        form = page.form("certificate-delete")
+        refusal = await admin.submit(form, revoke="on", reason="superseded", confirm="shop")
+        assert (refusal.status, buyer.api.harness.base.follow_ups.list_open()) == (400, {})

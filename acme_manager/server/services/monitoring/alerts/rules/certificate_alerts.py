@@ -33,6 +33,7 @@ from acme_manager.server.services.monitoring.alerts.grouping import (
 )
 from acme_manager.server.services.monitoring.alerts.health.failed_renewal_tests import FailedRenewalTests
 from acme_manager.server.services.monitoring.alerts.node_state import NodeState
+from acme_manager.server.services.monitoring.alerts.rules.revocations import list_serials_awaiting_deletion
 
 _TRANSIENT_FAILURE_THRESHOLD = 3  # consecutive failures before an alert; that takes two hours
 # The user who caused these conditions already knows about them.
@@ -44,9 +45,11 @@ async def find_certificate_problems(state: NodeState) -> Sequence[Problem]:
     cases = CooperativeIterator(state.cases)
     fixes = CertificateFixes(state.sources)
     failed_tests = state.sources.failed_renewal_tests
+    awaiting_deletion = await list_serials_awaiting_deletion(state)
     return [
         _add_host_advice(_build_problem(case, fixes.choose(case), state.forecast), case, failed_tests)
         async for case in cases
+        if case.about.serial_number not in awaiting_deletion
     ]
 
 

@@ -42,6 +42,7 @@ from acme_manager.server.services.monitoring.alerts.rules.renewal_test_alerts im
     find_taken_names,
 )
 from acme_manager.server.services.monitoring.alerts.rules.reserved_tokens import find_reserved_owner_tokens
+from acme_manager.server.services.monitoring.alerts.rules.revocations import find_pending_revocations
 from acme_manager.server.services.monitoring.alerts.rules.token_expiry import find_expiring_tokens
 
 
@@ -83,6 +84,7 @@ RULES: Sequence[Rule] = (
     Rule("renewal windows", _from_context(system.find_moved_renewal_windows)),
     Rule("unrequested identities", _from_context(find_unrequested_identities)),
     Rule("deleted client certificates", _skip_if_unseen(find_working_deleted_clients)),
+    Rule("pending revocations", find_pending_revocations, is_large=True),
     Rule("previous CAs", _from_context(system.find_certificates_of_previous_cas)),
     Rule("damaged records", _from_context(system.find_damaged_records)),
     Rule("restores", _skip_if_unseen(lambda state: state.sources.context.restore_reviews.find_problems())),

@@ -2,15 +2,15 @@ from acme_manager.domain.certificates.certificate import Certificate, StoredCert
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.server.services.certificate_store.archive import DELETED_CERTIFICATES, ArchivedCertificate
 from acme_manager.server.services.certificate_store.pending_csrs import PENDING_CSRS, PendingCsr
-from acme_manager.server.services.certificates.deletion import (
+from acme_manager.server.services.certificates.former_ids import FORMER_IDS, FormerId
+from acme_manager.server.services.certificates.pending_moves import PENDING_MOVES, PendingMove
+from acme_manager.server.services.revocation.copies import REVOCATION_COPIES, RevocationCopy
+from acme_manager.server.services.revocation.requests import (
     PENDING_DELETIONS,
     PENDING_REVOCATIONS,
     PendingDeletion,
     PendingSerialRevocation,
 )
-from acme_manager.server.services.certificates.former_ids import FORMER_IDS, FormerId
-from acme_manager.server.services.certificates.pending_moves import PENDING_MOVES, PendingMove
-from acme_manager.server.services.revocation.copies import REVOCATION_COPIES, RevocationCopy
 from tests.fakes.hierarchy import to_pem
 from tests.fakes.offline_ca import ROOT
 from tests.unit.server.services.collections.harness import Sample

@@ -91,7 +91,7 @@ async def open_operating(*, run: bool = True, hosts_known: bool = True, **option
         leading = harness.base.tasks.on_leader
         work = leading.make_periodic_loop(60.0, "operations", runner.check_open_operations, runner.wakeup)
         carry_out = wrap_loop_in_context(runner.run_during_leader_term, work)
-        revoke_later = harness.issuing.open_orders.revocations.unrevoked.run_once
+        revoke_later = harness.issuing.open_orders.revocations.run_once
         later = leading.make_periodic_loop(60.0, "revocations", revoke_later)
         async with run_in_background(*((renewing.run, carry_out, later) if run else ())):
             yield Operating(renewing=renewing, runner_registry=registry)

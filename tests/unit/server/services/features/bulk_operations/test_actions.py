@@ -715,10 +715,13 @@ async def test_revocation_operation_deletes_certificates_without_renewing_them(
     async with open_operating(ca=MemoryCa(before)) as operating:
         operating.renewing.ca.lifetime = timedelta(hours=12)
         await operating.make(12)
+        operating.renewing.ca.max_concurrent_orders = 2
         await operating.start("revoke", names=("[0-9].example.", "https://10.*/"), reason="cessationOfOperation")
         await trio.sleep(30)
         state, progress = await operating.get_status()
-        assert (state, progress.done, progress.failed) == ("running", 3, 8)
+        assert (state, progress.done) == ("running", 3)
+        assert 0 < progress.failed < 8  # the operation requests no further revocations from a CA that is down
+        requested = progress.done + progress.failed
         assert progress.failures[0].error == "not revoked: the CA is away"
         *selected, _other = sorted(operating.certificates, key=lambda certificate: certificate.domain == "11.example")
         for certificate in selected:
@@ -729,7 +732,7 @@ async def test_revocation_operation_deletes_certificates_without_renewing_them(
         await operating.renewing.harness.operations.change_state("1", BulkOperationState.PAUSED)
         away = False
         await trio.sleep(9 * HOUR)
-        assert (await operating.get_status())[1].done == 3
+        assert (await operating.get_status())[1].done == requested
         await operating.renewing.harness.operations.change_state("1", BulkOperationState.RUNNING)
         await trio.sleep(2 * HOUR)
         assert [certificate.domain for certificate in operating.certificates] == ["11.example"]

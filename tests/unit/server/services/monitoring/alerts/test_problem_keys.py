@@ -38,6 +38,8 @@ RELEASED_KEYS = {
     "…\0… at …",
     "config.yml",
     "damaged records",
+    "revocation …",
+    "revocations …",
     "deleted client certificates",
     "deploying after expiry",
     "failed DNS credentials …",
