@@ -116,6 +116,7 @@ class CertificateService(CertificateReader):
         self._get_renames = orders.get_renames
         self._acceptance = orders.acceptance
         self._name_uses = orders.name_uses
+        self._pending_revocations = revocation.pending
         self._limits = limits
         self._restore_reviews = restore_reviews
         self._authorization = authorization
@@ -503,7 +504,7 @@ class CertificateService(CertificateReader):
 
         def build_work() -> CertificateJobSpec[StoredCertificate]:
             current = self._state.certificates.get(self.resolve_id(id).key)
-            if current is not None and self._revocations.pending.is_awaiting_deletion(current):
+            if current is not None and self._pending_revocations.is_awaiting_deletion(current):
                 raise OperationInProgress("the certificate is deleted as soon as its CA confirms the revocation")
             return self._build_renewal_work(id, reason, quiet=quiet)
 

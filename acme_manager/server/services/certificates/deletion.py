@@ -89,6 +89,10 @@ class DeletionService:
     versions: CertificateVersionStore
     archiver: CertificateArchiver
 
+    def would_revocation_be_pending(self, certificate: Certificate) -> bool:
+        """Return True if a certificate's CA has just failed to respond, or its deletion already awaits the CA."""
+        return self.pending.is_ca_down(certificate.actual_issuer) or self.pending.is_awaiting_deletion(certificate)
+
     async def revoke_replaced_versions(self, id: CertificateId, caller: Token | None = None) -> None:
         """Revoke the versions that a certificate has replaced, for its owner or (None) for an administrator.
 

@@ -52,6 +52,7 @@ from acme_manager.server.services.preflight.validation import (
     check_new_certificate_id,
     check_token_may_modify,
 )
+from acme_manager.server.services.revocation.pending import PendingRevocations
 from acme_manager.server.services.revocation.revocation import RevocationService
 from acme_manager.server.services.revocation.unrevoked import UnrevokedCertificates
 from acme_manager.server.services.runtime.dependencies import NodeDeps
@@ -68,6 +69,7 @@ class RestorationService:
     archiver: CertificateArchiver
     removal: DeletionService
     revocations: RevocationService
+    pending_revocations: PendingRevocations
     restore_reviews: RestoreReviews
     version_checker: VersionChecker
     pending_moves: PendingMoves
@@ -124,7 +126,7 @@ class RestorationService:
         check_token_may_modify(caller, original)
         is_revoked = self.deps.state.serials.look_up(original).is_revoked
         if not is_revoked:
-            if await self.revocations.pending.read_record(original.id, original.serial_number) is not None:
+            if await self.pending_revocations.read_record(original.id, original.serial_number) is not None:
                 raise Conflict("the certificate can't be restored, because its revocation is pending")
             self._check_version(archived.stored)
         elif not can_reissue_after_revocation(archived.stored, self.deps.issuers):

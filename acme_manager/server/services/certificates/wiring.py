@@ -151,6 +151,7 @@ def build_certificate_services(  # noqa: PLR0913 one parameter for each dependen
             unrevoked=revocation.unrevoked,
             versions=revocation.versions,
             revocations=revocation.actions,
+            pending_revocations=revocation.pending,
             restore_reviews=restore_reviews,
         ),
         deleted=deleted,

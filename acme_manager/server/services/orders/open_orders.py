@@ -39,6 +39,7 @@ from acme_manager.server.services.audit.log import AuditLog
 from acme_manager.server.services.certificate_store.store import CertificateStore
 from acme_manager.server.services.certificate_store.versions import LoadedVersion
 from acme_manager.server.services.orders.records import OrderRecord, OrderRecordStore
+from acme_manager.server.services.revocation.pending import PendingRevocations
 from acme_manager.server.services.revocation.revocation import RevocationService
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 from acme_manager.server.services.runtime.follow_ups import FollowUpKind, FollowUps
@@ -54,6 +55,7 @@ class OpenOrders:
     store: CertificateStore
     order_records: OrderRecordStore
     revocations: RevocationService
+    pending_revocations: PendingRevocations
     audit: AuditLog
     orphaned_txt_records: OrphanedTxtRecords
     clients: OrderingClients
@@ -66,7 +68,7 @@ class OpenOrders:
     @property
     def pending_revocation_count(self) -> int:
         """The number of certificates that are still to be revoked, and that no CA has refused to revoke."""
-        return len(self.to_revoke) + self.revocations.pending.count_unanswered(self.to_revoke)
+        return len(self.to_revoke) + self.pending_revocations.count_unanswered(self.to_revoke)
 
     def add_skipped_revocation_listener(self, listener: Callable[[Certificate], None]) -> None:
         """Call `listener` with each replaced certificate whose predecessors could not all be revoked."""

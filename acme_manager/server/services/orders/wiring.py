@@ -100,6 +100,7 @@ def build_order_services(  # noqa: PLR0913 one parameter for each dependency
         store=store,
         order_records=OrderRecordStore(storage, prefix, deps.ring.get_data_format),
         revocations=revocation.actions,
+        pending_revocations=revocation.pending,
         audit=audit,
         clients=clients,
         orphaned_txt_records=orphaned_txt_records,

@@ -49,7 +49,7 @@ from acme_manager.server.services.certificate_store.versions import (
     with_certificate_details,
 )
 from acme_manager.server.services.revocation.pending import OpenRevocation, PendingRevocations
-from acme_manager.server.services.revocation.requests import RevocationEffect, RevocationRequest
+from acme_manager.server.services.revocation.requests import OldRequestRecords, RevocationEffect, RevocationRequest
 from acme_manager.server.services.revocation.revoker import Revoker
 from acme_manager.server.services.revocation.unrevoked import (
     UnrevokedCertificates,
@@ -74,6 +74,7 @@ class RevocationService:
     deps: NodeDeps
     revoker: Revoker
     pending: PendingRevocations
+    old_records: OldRequestRecords
     versions: CertificateVersionStore
     unrevoked: UnrevokedCertificates
     archive: CertificateArchive
@@ -91,13 +92,13 @@ class RevocationService:
         """As a new leader, take over the open revocations. Raises StorageUnavailable, StorageDenied."""
         await self.pending.load()
         oldest = to_unix_milliseconds(self.deps.clock.now()) - _MAX_OLD_REQUEST_AGE_MS
-        for id, serial, request in await self.pending.old_records.read_all():
+        for id, serial, request in await self.old_records.read_all():
             version = await self._find_version_of_old_request(id, serial, request.effect)
             if version is not None and (request.at > oldest or version.info.unrevoked):
                 revocation = await self.pending.open(version, request, has_old_record=True)
                 self.pending.retry_now(revocation)
             else:
-                await self.pending.old_records.remove(id, serial)
+                await self.old_records.remove(id, serial)
 
     async def _find_version_of_old_request(
         self, id: CertificateId, serial: str, effect: RevocationEffect

@@ -32,6 +32,7 @@ class RevocationServices:
     actions: RevocationService
     revoker: Revoker
     pending: PendingRevocations
+    statuses: RevocationStatuses
     revoked: RevokedSerials
     unrevoked: UnrevokedCertificates
     versions: CertificateVersionStore
@@ -52,18 +53,17 @@ def build_revocation_services(
     archiver = CertificateArchiver(deps=deps, archive=archive, versions=versions)
     revoker = Revoker(deps=deps, progress=progress, revoked=revoked, signer=signer, audit=audit, archive=archive)
     unrevoked = UnrevokedCertificates(deps=deps, copies=deps.collections.open(REVOCATION_COPIES))
+    old_records = OldRequestRecords(deps.collections)
+    statuses = RevocationStatuses(deps)
     pending = PendingRevocations(
-        deps=deps,
-        revoker=revoker,
-        copies=unrevoked,
-        old_records=OldRequestRecords(deps.collections),
-        statuses=RevocationStatuses(deps),
+        deps=deps, revoker=revoker, copies=unrevoked, old_records=old_records, statuses=statuses
     )
     pending.register_metrics()
     revocations = RevocationService(
         deps=deps,
         revoker=revoker,
         pending=pending,
+        old_records=old_records,
         versions=versions,
         unrevoked=unrevoked,
         archive=archive,
@@ -77,6 +77,7 @@ def build_revocation_services(
         actions=revocations,
         revoker=revoker,
         pending=pending,
+        statuses=statuses,
         revoked=revoked,
         unrevoked=unrevoked,
         versions=versions,

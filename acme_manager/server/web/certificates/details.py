@@ -242,7 +242,7 @@ def _build_properties_context(viewer: Viewer, entry: CatalogueEntry, stored: Sto
         "lookalikes": services.access.owners.find_confusable_owners() if viewer.sees_all else {},
         "lookalike_names": services.certificates.actions.find_confusable_names(record, viewer.read_access),
         "shared_names": services.certificates.shared_names.names_shared_by_new_certificate(record.key),
-        "pending_revocations": current_services().revocation.pending.statuses.list_for_certificate(record),
+        "pending_revocations": current_services().revocation.statuses.list_for_certificate(record),
         "second_certificates": describe_second_certificates(viewer, record),
         "unmonitored_names": list_unmonitored_names(record, endpoints) if endpoints else (),
         "get_actor_purpose": services.access.tokens.get_actor_purpose,

@@ -171,6 +171,7 @@ def make_catalogue_deps(
         http_solver=lambda *_: NullSolver(),
         dns_solver=lambda *_: NullSolver(),
     )
+    deps.issuers = issuers
     deps.renewability = RenewabilityMonitor(settings, state, issuers, unreachable_dns(), clock)
     return deps
 

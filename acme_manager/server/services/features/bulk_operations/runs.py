@@ -325,9 +325,8 @@ class BulkRevocationQueue:
             self._queue.add(certificate.actual_issuer, key)
 
     def _must_wait(self, certificate: Certificate) -> bool:
-        """Return True if the revocation is pending, or would be: cancelling the operation could not stop it then."""
-        pending = self._lifecycle.deletion.pending
-        return pending.is_ca_down(certificate.actual_issuer) or pending.is_awaiting_deletion(certificate)
+        """Return True if the revocation would be left pending, which cancelling the operation could not stop."""
+        return self._lifecycle.deletion.would_revocation_be_pending(certificate)
 
     def start_queued_revocations(self, nursery: trio.Nursery, on_drained: Callable[[], None]) -> None:
         """Start queued revocations, up to each CA's concurrency. `on_drained` is called when the queue is empty."""

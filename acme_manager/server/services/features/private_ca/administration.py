@@ -62,6 +62,7 @@ from acme_manager.server.services.impact.model import (
     ImpactAction,
     build_missing_impact,
 )
+from acme_manager.server.services.revocation.pending import PendingRevocations
 from acme_manager.server.services.revocation.revocation import RevocationService
 from acme_manager.server.services.revocation.revoked_keys import require_new_key
 from acme_manager.server.services.revocation.unrevoked import UnrevokedCertificates
@@ -114,6 +115,7 @@ class PrivateCaService:
     _store: CertificateStore
     _take_over: CertificateTakeOver
     _revocations: RevocationService
+    _pending_revocations: PendingRevocations
     _unrevoked: UnrevokedCertificates
     _restore_reviews: RestoreReviews
     _impact: ImpactAnalyzer
@@ -361,7 +363,7 @@ class PrivateCaService:
         """Revoke a version, and have it replaced if it is current. Return whether it was valid until now."""
         stored = version.stored
         assert stored is not None, "see _find_managed_version"
-        pending = self._revocations.pending
+        pending = self._pending_revocations
         revocation = await pending.open(version, pending.build_request(None))
         was_valid = await pending.ask_ca(revocation)
         await pending.close(revocation)

@@ -19,6 +19,7 @@ def build_private_ca_service(deps: NodeDeps, core: CoreServices, impact: ImpactA
         store=orders.store,
         take_over=orders.take_over,
         revocations=revocation.actions,
+        pending_revocations=revocation.pending,
         unrevoked=revocation.unrevoked,
         restore_reviews=core.restore_reviews,
         impact=impact,

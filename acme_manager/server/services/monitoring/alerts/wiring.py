@@ -100,7 +100,7 @@ def build_alert_services(  # noqa: PLR0913, PLR0917 one parameter for each sourc
         hosts=hosts,
         shared_names=core.certificates.shared_names,
         deleted_clients=core.certificates.deleted_clients,
-        revocations=core.revocation.pending.statuses,
+        revocations=core.revocation.statuses,
         tlsa=tlsa,
         renewal_tests=core.orders.renewal_tests,
         failed_renewal_tests=FailedRenewalTests(
