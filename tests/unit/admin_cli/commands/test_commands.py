@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, load_pem_priv
 
 from acme_manager.admin_cli.api import client
 from acme_manager.admin_cli.api.client import ApiClient
-from acme_manager.common.errors import IssuanceFailed, StorageUnavailable
+from acme_manager.common.errors import IssuerUnavailable, StorageUnavailable
 from acme_manager.domain.certificates.names import derive_certificate_name
 from tests.integration.site import case
 from tests.unit.admin_cli.cli import SHOP, open_cli, work_in_empty_folder
@@ -62,7 +62,7 @@ async def test_certificates_are_requested_updated_and_downloaded(tmp_path, monke
             assert (record["key_type"], record["san"], record["labels"]) == ("ec384", "b.shop.example", "env=prod")
             assert "labels" not in await cli.json("certificate update site --clear labels")
             command = f"certificate update {DOMAIN} --domain x.shop.example"
-            assert "admin API key" in await cli.text(command, SHOP, expect=2)
+            assert "--allow-in-use" in await cli.text(command, SHOP, expect=1)
         with case("PEM files"):
             configure_common(cli.scene.harness.services, admin_key_downloads=False)
             assert "private key is not included" in await cli.text("certificate download site")
@@ -326,13 +326,13 @@ async def test_receivers_take_their_secrets_from_standard_input():
 
 async def test_earlier_versions_that_the_ca_has_not_revoked_are_not_reported_as_revoked(monkeypatch):
     async def refuse(*_arguments, **_options):
-        raise IssuanceFailed("the CA is down")
+        raise IssuerUnavailable("the CA is down")
 
     async with open_cli() as cli:
         await harness.given_renewal(cli.scene)
         monkeypatch.setattr(cli.scene.harness.ca, "revoke_certificate", refuse)
-        output = await cli.text(f"certificate revoke {DOMAIN} --earlier-versions --yes", expect=4)
-        assert "1 earlier version is still valid at the CA; the server keeps retrying" in output
+        output = await cli.text(f"certificate revoke {DOMAIN} --earlier-versions --yes", expect=1)
+        assert "revocation is pending" in output
         assert "the CA is down" in await cli.text(f"certificate show {DOMAIN}")
 
 
