@@ -11,6 +11,7 @@ from pathlib import Path
 import msgspec
 import pytest
 import trio
+import yaml
 from cryptography import x509
 
 from acme_manager.domain.cluster import formats
@@ -199,8 +200,18 @@ async def use_every_node(stage, cluster, token, agents, revoked):
             await check_audit_log(node, stage)
 
 
+def keep_issuers_unrestricted(node):
+    """Take the upgrade step for tokens without a grant. The oldest releases don't know the setting."""
+    path = node.folder / "config.yml"
+    config = yaml.safe_load(path.read_text())
+    for name in ISSUERS:
+        config["issuer"][name]["restricted"] = False
+    path.write_text(yaml.safe_dump(config))
+
+
 async def test_rolling_upgrade_keeps_data_and_clients_working(tmp_path, earlier_release):
-    async with open_embedded_cluster(tmp_path, issuers=ISSUERS, command=COMMAND) as cluster:
+    issuers = {name: {"type": issuer["type"], "role": issuer["role"]} for name, issuer in ISSUERS.items()}
+    async with open_embedded_cluster(tmp_path, issuers=issuers, command=COMMAND) as cluster:
         for node in cluster.nodes:
             node.program.env = {"PYTHONPATH": str(earlier_release), "SSL_CERT_FILE": os.environ["SSL_CERT_FILE"]}
             # An earlier release's first check can fail while the cluster forms, and the default interval is 10 minutes.
@@ -238,6 +249,7 @@ async def test_rolling_upgrade_keeps_data_and_clients_working(tmp_path, earlier_
         log_offsets = {node.name: len(node.program.log()) for node in cluster.nodes}
         for node in reversed(cluster.nodes):
             assert all([await answers_plaintext_gossip(member) for member in cluster.nodes])
+            keep_issuers_unrestricted(node)
             await upgrade_node(node)
             await wait_until_usable(cluster, token)
             await use_every_node(f"after-{node.name}", cluster, token, agents, revoked)
