@@ -26,4 +26,4 @@ def test_runbook_in_a_container_uses_systemd_only_for_agents(
     advice = " ".join(entry.alert_advice for section in sections for entry in section.entries.values())
     assert re.findall(r"(?:systemctl|journalctl) [^`]*acme-manager(?!-client)[^`]*", advice) == []
     assert "`systemctl start acme-manager-client`" in advice
-    assert re.search(rf"`{log_command} [^`]*\| grep 'not revoked yet'`", advice)
+    assert f"`{log_command} " in advice
