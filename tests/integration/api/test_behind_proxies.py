@@ -188,7 +188,7 @@ async def test_etag_from_compressing_proxy_is_accepted(proxy: str, tmp_path: Pat
             running(proxy, tmp_path, lines, at) as at,
             httpx.AsyncClient(base_url=f"http://{at}/api/v1/", trust_env=False, timeout=SOON) as client,
         ):
-            caller = server.api.token()
+            caller = server.api.token() | {"X-Forwarded-Proto": "https"}  # the response has the private key
             read = await client.get("certificate/test/example.com", headers=caller)
             assert read.headers["Content-Encoding"] == "gzip"
             changed = {"domain": "example.com", "issuer": "test", "labels": "team=a"}
