@@ -404,7 +404,7 @@ class CertificateService(CertificateReader):
         if not changes.fields_requiring_reissue(current, requested, params.move_to):
             raise InvalidRequest(
                 f"the update of {shorten_id(current.key)} needs no new version, so it can't change the ID: rename the "
-                "certificate instead ('acme-manager certificate rename')",
+                "certificate instead ('acme-manager certificate rename CERTIFICATE NAME')",
                 "name",
             )
         if self._deps.ring.get_data_format() < formats.RELEASE_0_7:

@@ -172,7 +172,7 @@ groups:
         annotations:
           summary: "{{ $value }} certificates have not been revoked yet"
           description: "The revocations were requested, but the CA has not responded for hours. Treat the version as valid, and check that the CA is reachable. The server repeats the revocation at least every ten minutes, also after a restart. If the revocation can't wait, revoke the version directly at the CA."
-          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#a-certificate-is-not-revoked-yet'
+          runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#revocations-are-waiting-for-the-ca'
 
   - name: acme-manager-cluster
     interval: 30s
