@@ -48,6 +48,9 @@ from acme_manager.domain.text.comma_lists import split_comma_list
 from acme_manager.domain.text.sanitize import clean_pasted_secret
 
 _log = structlog.get_logger(__name__)
+
+# As systemd creates the state folder. `certificate_dir_perm` can open only the folder below it to a service.
+_PARENT_FOLDER_MODE = 0o755
 TOKEN_CREDENTIAL_NAME = "acme-manager-token"  # the systemd credential with the token (`LoadCredential=`)  # noqa: S105 not a secret
 
 _PINNED_KEY_FLAG = "--client.tls-pinned-key"
@@ -380,6 +383,7 @@ def save_node_urls(folder: Path | None, configured_url: str, node_urls: tuple[st
     if folder is None or node_urls is None or load_node_urls(folder, configured_url) == node_urls:
         return
     try:
+        create_folder_with_parents(folder.parent, _PARENT_FOLDER_MODE)
         create_folder_with_parents(folder, None)
         write_text_durably(folder / NODES_FILE_NAME, json.dumps({"of": configured_url, "nodes": node_urls}))
         _log.info("saved the URLs of the cluster's nodes for failover", nodes=node_urls)
