@@ -38,6 +38,8 @@ async def test_all_nodes_list_same_certificates_and_late_node_has_them_before_re
         assert await listed(second) == listing
         assert await certificates_on(first) == await certificates_on(second) == _COUNT
 
+        await cluster.start(late)  # a node gets the generated gossip key only from storage, and then keeps a copy
+        await stop_gracefully(late)
         await cluster.bao.seal()  # so that the node can get them only from its peers
         await cluster.start(late)
         assert await certificates_on(late) == _COUNT
