@@ -263,21 +263,22 @@ def require_api_key(*, is_dry_run: bool = False) -> ApiKey:
 
 
 async def authenticate_metrics_reader() -> bool:
-    """Return True if the request has an API key, and False if it has no credential. Raises for a wrong credential.
+    """Return True if the request has an API key, and False if it has none. Raises for a wrong key.
 
-    Most scrapers can't send `X-API-Key`, so the key may be the bearer value. `Basic` is the password of a proxy.
+    Most scrapers can't send `X-API-Key`, so the key may be the bearer value. `Basic` is the password of a proxy, and
+    a program may send its API token with every request.
     """
     request = current_request()
     if "X-API-Key" in request.headers:
         require_api_key()
         return True
     scheme, _, sent_key = request.headers.get("Authorization", "").partition(" ")
-    if scheme.lower() in {"", "basic"}:
+    if scheme.lower() in {"", "basic"} or _is_bearer_token(sent_key):
         return False
-    if scheme.lower() != "bearer" or _is_bearer_token(sent_key):
+    if scheme.lower() != "bearer":
         raise NotAuthenticated(
-            "/metrics accepts no API token: send a read-only admin API key as 'Authorization: Bearer KEY', or send no "
-            "credential to get the metrics without private names"
+            "the Authorization header is invalid: send a read-only admin API key as 'Authorization: Bearer KEY', or "
+            "send no credential to get the metrics without private names"
         )
     await current_services().access.freshness.confirm_user(parse_user_id(decode_utf8_header(sent_key)), strict=False)
     request.purpose = authenticate_api_key(sent_key).purpose

@@ -698,7 +698,7 @@ PUBLIC = (
     Route("GET /crl/<key_id>.crl", EVERYBODY, path="/crl/{key_id}.crl", given=harness.given_crl),
     Route("GET /install/agent/upgrade", EVERYBODY),
     Route("GET /install/acme-manager.pyz", EVERYBODY),
-    Route("GET /metrics", OVERSEERS | MEMBERS | Principal.ANONYMOUS),
+    Route("GET /metrics", EVERYBODY),
     Route("GET /problems/<slug>", EVERYBODY, path="/problems/name-not-allowed"),
     Route("GET /swagger/<file>", EVERYBODY, path="/swagger/start.js"),
     Route("GET /ui/static/<name>", EVERYBODY, path="/ui/static/icon.svg"),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import uuid
 from datetime import timedelta
 
 import attrs
@@ -11,7 +12,7 @@ from prometheus_client import Gauge
 from prometheus_client.parser import text_string_to_metric_families
 
 from acme_manager.common.config.model import ApiKey, CommonConfig, IssuerConfig
-from acme_manager.domain.access.token import hash_secret
+from acme_manager.domain.access.token import encode_bearer_token, hash_secret
 from acme_manager.domain.certificates.certificate import certificate_from_json
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
 from acme_manager.domain.renewal.plan import RenewalState
@@ -173,8 +174,10 @@ async def test_wrong_credential_is_refused():
         for headers in (PROMETHEUS, {"Authorization": "bearer reader"}, {"X-API-Key": "reader"}, ADMIN):
             assert list_domains(await scrape(api, headers)) == ["secret.internal"]
         assert not find_marks(await scrape(api, {"Authorization": "Basic dXNlcjpwYXNzd29yZA=="}))
+        token = {"Authorization": f"Bearer {encode_bearer_token(str(uuid.uuid4()), 'secret')}"}
+        assert list_domains(await scrape(api, token)) == list_domains(await scrape(api))
         wrong_values = ("Bearer wrong", "Bearer", "reader", "Token reader")
-        for headers in (api.token(), {"X-API-Key": "wrong"}, *({"Authorization": value} for value in wrong_values)):
+        for headers in ({"X-API-Key": "wrong"}, *({"Authorization": value} for value in wrong_values)):
             response = await api.client.get("/metrics", headers=headers)
             assert response.status_code == 401, headers
         for path in ("/ring", "/ready"):
