@@ -101,8 +101,6 @@ def find_successor(line, snapshot, places):
 def explain_missing(line, snapshot, places):
     """Return a message that says which name of a missing line has vanished, and from where."""
     kind, _, names = line.partition(" ")
-    if kind == "openapi-schema":
-        return f"the OpenAPI schema '{names}' has vanished; list a renamed class in openapi.PUBLISHED_SCHEMA_NAMES"
     successor = find_successor(line, snapshot, places) if kind in CLASS_KINDS else None
     if successor is None:
         return f"the {kind} '{names}' has vanished"

@@ -14,7 +14,7 @@ from acme_manager.admin_cli.api.contexts import ContextStore
 from acme_manager.admin_cli.api.session import Session
 from acme_manager.admin_cli.local_io.output import print_note
 from acme_manager.admin_cli.messages.errors import CliError
-from acme_manager.admin_cli.parsing.aliases import get_option_aliases, resolve_alias
+from acme_manager.admin_cli.parsing.aliases import resolve_alias
 from acme_manager.admin_cli.parsing.durations import Duration
 
 if TYPE_CHECKING:
@@ -147,7 +147,6 @@ class Command(click.Command):
 
         Also refuse an empty selection, and replace Click's suggestions for an unknown option, which can be destructive.
         """
-        args = self._replace_option_aliases(ctx, args)
         for parameter in self.params:
             if isinstance(parameter, Base64IdArgument):
                 args = parameter.escape_dashed_id(args, self.get_params(ctx))
@@ -163,22 +162,6 @@ class Command(click.Command):
             self._reject_empty_selection(ctx)
             self._apply_output_format(ctx)
         return remaining
-
-    def _replace_option_aliases(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Return the arguments with the current name of each option. Values stay as they are."""
-        aliases = get_option_aliases(f"{ctx.parent.command.name} {self.name}") if ctx.parent else {}
-        options = _index_options_by_name(self.get_params(ctx))
-        replaced = list(args)
-        remaining = enumerate(args)
-        for index, word in remaining:
-            if word == "--":
-                break
-            name, equals, value = word.partition("=")
-            name = aliases.get(name, name)
-            replaced[index] = name + equals + value
-            if name in options and not (equals or options[name].is_flag):
-                next(remaining, None)  # the option's value
-        return replaced
 
     def _apply_output_format(self, ctx: click.Context) -> None:
         """Give `-o json` its usual meaning in a command whose -o can also name a file."""

@@ -25,7 +25,6 @@ def _define_agent_command(
     flags: Sequence[str],
     examples: Sequence[str],
     manual_page: str = "deployment/agent.md",
-    aliases: Sequence[str] = (),
 ) -> CliCommand:
     """Return a command that uses the agent's flags, and checks its arguments itself."""
     return CliCommand(
@@ -36,7 +35,6 @@ def _define_agent_command(
         max_arguments=None,
         examples=examples,
         shown_flags=(*_CONNECTION_FLAGS, *flags),
-        aliases=aliases,
         manual_page=manual_page,
     )
 
@@ -71,7 +69,6 @@ _SERVICE_COMMAND = CliCommand(
             max_arguments=1,
             examples=("app --check=localhost:8443", "app --certificate=wildcard", "nas --password-file=/root/password"),
             flags_class=f"{_SERVICE_FLAGS_MODULE}:ServiceChangeFlags",
-            aliases=("change",),
             manual_page="deployment/install.md",
         ),
         CliCommand(
@@ -196,7 +193,6 @@ AGENT = CliCommand(
             flags=("json",),
             examples=("", "certbot"),
             manual_page="deployment/acme-server.md",
-            aliases=("acme-key",),
         ),
         _define_agent_command(
             "upgrade",
@@ -213,7 +209,6 @@ AGENT = CliCommand(
             "enrollment token from ACME_MANAGER_CODE or asks for it, and shows each change before making it.",
             examples=("--server=https://acme.example.com:8989", "--retry", "--undo"),
             flags_class="acme_manager.agent.cli.setup_flags:SetupFlags",
-            flag_aliases={"pinned-key": "client.tls-pinned-key"},
             manual_page="deployment/install.md",
         ),
         _SERVICE_COMMAND,

@@ -84,7 +84,7 @@ T = TypeVar("T", bound=attrs.AttrsInstance)
 _TOP_LEVEL_KEYS = ("common", "certificate", "destinations", "trust_exports", "storage")
 _SECTION_CLASSES = {"common": CommonSection, "certificate": ConfiguredCertificate, "destinations": Destination}
 _MAX_MODE = 0o777  # earlier releases accepted every number up to this one as a mode
-_log = structlog.get_logger("agent.config.load")  # the released `caller` of these messages
+_log = structlog.get_logger(__name__)
 _SETTLE_SECONDS = 10.0  # a file that is unchanged for this long counts as completely written
 _RECENT_CHANGE_SECONDS = 3600.0  # an invalid file that changed this recently prevents a start
 

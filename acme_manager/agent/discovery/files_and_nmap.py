@@ -15,7 +15,7 @@ from acme_manager.common.util.pki_files import PkiFile
 from acme_manager.domain.discovery.discovered import build_discovery_report_from_file
 
 DiscoveryEntry = dict[str, str]
-"""One element of `found` in a request to `POST /api/v1/findings`."""
+"""One element of `found` in a request to `POST /api/v1/discovery`."""
 
 _ARCHIVE_FOLDERS = frozenset({"archive", "archives"})  # where certbot and lego keep replaced certificates
 

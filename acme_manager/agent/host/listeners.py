@@ -27,7 +27,7 @@ from msgspec.structs import replace
 
 from acme_manager.common.tls_probe.target import ProbeTarget
 
-_log = structlog.get_logger("agent.verification.listeners")  # the released `caller` of these messages
+_log = structlog.get_logger(__name__)
 
 CONTAINER_SEPARATOR = " in a container of "  # between the address and the program in `TcpListener.endpoint`
 _PROC = Path("/proc")

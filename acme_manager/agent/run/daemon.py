@@ -36,7 +36,7 @@ from acme_manager.common.util.files import get_file_fingerprints
 from acme_manager.common.util.systemd import SystemdNotifier
 from acme_manager.domain.hosts.event_stream import HEARTBEAT_INTERVAL_SECONDS
 
-_log = structlog.get_logger("agent.daemon")  # the released `caller` of these messages
+_log = structlog.get_logger(__name__)
 
 STOP_TIMEOUT_SECONDS = 25.0  # for a run to finish after SIGTERM
 _CONFIG_POLL_INTERVAL_SECONDS = 1.0

@@ -29,7 +29,7 @@ from acme_manager.domain.hosts.host_report import sanitize_report_text
 from acme_manager.domain.limits.sizes import MAX_BODY_OBJECTS
 from acme_manager.domain.times import format_unix_seconds
 
-_log = structlog.get_logger("agent.server.report")  # the released `caller` of these messages
+_log = structlog.get_logger(__name__)
 
 _DISCOVERY_REPORT_INTERVAL_SECONDS = 86400.0
 _REPORT_INTERVAL_SECONDS = 3600.0  # the server counts a host as offline after a week without a report

@@ -111,7 +111,7 @@ if TYPE_CHECKING:
     from acme_manager.common.storage.login import VaultCredentialCache
     from acme_manager.common.storage.vault import VaultStorage
 
-_log = structlog.get_logger("agent.run")  # the released `caller` of these messages
+_log = structlog.get_logger(__name__)
 _MAX_CONCURRENT_STEPS = 4  # the server and its CA do most of the work
 EMPTY_CONFIGURATION = (
     "the configuration file is empty, so the agent manages no certificates: add the sections 'common' and 'certificate'"

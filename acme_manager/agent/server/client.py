@@ -421,7 +421,7 @@ class ServerClient(FailoverClient):
         discovered = document["found"]
         for start in range(0, len(discovered) or 1, _DISCOVERY_BATCH_SIZE):
             batch = {**document, "found": discovered[start : start + _DISCOVERY_BATCH_SIZE]}
-            await self._send_write_request("POST", "/findings", batch, timeout=READ_TIMEOUT_SECONDS)
+            await self._send_write_request("POST", "/discovery", batch, timeout=READ_TIMEOUT_SECONDS)
 
     async def list_due_endpoints(self, host: str) -> DueChecksResponse:
         """Return the monitored endpoints that this host should check now."""

@@ -42,7 +42,7 @@ from acme_manager.common.util.backoff import Backoff
 from acme_manager.domain.hosts.event_stream import EVENT_STREAM_MEDIA_TYPE, LIST_VERSION_HEADER
 from acme_manager.domain.times import parse_http_date
 
-_log = structlog.get_logger("agent.server.client")  # the released `caller` of these messages
+_log = structlog.get_logger(__name__)
 T = TypeVar("T")
 _FAILOVER_READ_TIMEOUT_SECONDS = 10.0  # applies while there is another server to try
 _RETRYABLE_STATUSES = frozenset({429, 500, 502, 503, 504})

@@ -19,15 +19,12 @@ from acme_manager.common.cli.goflags import (
     find_argument_positions,
     format_flags_help,
     parse_flags,
-    replace_flag_aliases,
 )
 from acme_manager.common.config.flag_types import Flag, list_declared_flags
 from acme_manager.common.portable.suggestions import suggest_name
 
 # These flags preview or limit a deletion, so a command refuses two values. A service may override its unit's values.
 _SAFEGUARD_FLAGS = ("dry-run", "yes", "backup.keep", "backup.keep-for", "backup.replace", "client.max-deletions")
-# The install script, also that of an older server, searches the answer to these words for flags with a single dash.
-_INSTALL_SCRIPT_PROBE = ("setup", "-help")
 _HELP_WIDTH_COLUMNS = 100
 
 
@@ -36,9 +33,6 @@ class CliCommand(msgspec.Struct, frozen=True, kw_only=True):
 
     `flags_class` is a `module:Class` reference, so that only the command in use is imported. Without it, a command
     accepts the flags of its parent. If `shown_flags` is set, the help shows only those flags.
-
-    `aliases` are the command's names in earlier releases, and `flag_aliases` maps earlier names of its flags to their
-    current names. Both are accepted, but help, completion and references don't show them.
     """
 
     name: str
@@ -50,14 +44,12 @@ class CliCommand(msgspec.Struct, frozen=True, kw_only=True):
     examples: Sequence[str] = ()
     flags_class: str = ""
     shown_flags: Sequence[str] = ()
-    aliases: Sequence[str] = ()
-    flag_aliases: Mapping[str, str] = {}
     commands: Sequence[CliCommand] = ()
     manual_page: str = ""
 
     def find_subcommand(self, name: str) -> CliCommand | None:
-        """Return the subcommand with this name or alias."""
-        return next((command for command in self.commands if name in (command.name, *command.aliases)), None)
+        """Return the subcommand with this name."""
+        return next((command for command in self.commands if command.name == name), None)
 
 
 HELP_COMMAND = CliCommand(
@@ -78,7 +70,7 @@ class ParsedCommandLine(msgspec.Struct, frozen=True):
 
     @property
     def command(self) -> str:
-        """The command's current name, even if an alias was typed. Empty without a command."""
+        """The command's name. Empty without a command."""
         return self.path[1].name if len(self.path) > 1 else ""
 
     @property
@@ -112,10 +104,7 @@ def parse_command_line(program: CliCommand, words: Sequence[str]) -> ParsedComma
         _reject_unknown_command(invocation)
         wants_help = True
     if wants_help:
-        help_text = format_help_text(invocation, all_flags=not HELP_ALL_FLAGS.isdisjoint(words))
-        if tuple(words) == _INSTALL_SCRIPT_PROBE:
-            help_text = help_text.replace("\n  --", "\n  -")
-        print(help_text, end="")
+        print(format_help_text(invocation, all_flags=not HELP_ALL_FLAGS.isdisjoint(words)), end="")
         raise SystemExit(0)
     _reject_unknown_command(invocation)
     _validate_flags_and_argument_count(invocation)
@@ -123,18 +112,18 @@ def parse_command_line(program: CliCommand, words: Sequence[str]) -> ParsedComma
 
 
 def _resolve_subcommands(invocation: ParsedCommandLine) -> ParsedCommandLine:
-    """Move the command from the words to the path, and replace the aliases of its flags.
+    """Move the command from the words to the path.
 
     A command's name may also be the value of a flag before it.
     """
     resolved = invocation
-    for position, word in enumerate(invocation.words):
+    words = invocation.words
+    for position, word in enumerate(words):
         command = invocation.path[-1].find_subcommand(word)
         if command is None:
             continue
         path = (*invocation.path, command)
         flags = [*invocation.declared_flags, *ParsedCommandLine(path, []).declared_flags]
-        words = replace_flag_aliases(flags, invocation.words, command.flag_aliases)
         if find_argument_positions(flags, words)[:1] == [position]:
             # The last match wins: in `--issuer backup init`, only `init` knows that --issuer has a value.
             resolved = ParsedCommandLine(path, [*words[:position], *words[position + 1 :]])
@@ -165,7 +154,7 @@ def _suggest_similar_command(word: str, invocation: ParsedCommandLine) -> str:
     choices |= {
         subcommand.name: f"{command.name} {subcommand.name}" for command in commands for subcommand in command.commands
     }
-    choices |= {name: command.name for command in commands for name in (command.name, *command.aliases)}
+    choices |= {command.name: command.name for command in commands}
     return choices.get(suggest_name(word, choices), "")
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from typing import NoReturn, TypeVar
 
 import attrs
@@ -74,25 +74,6 @@ def find_argument_positions(flags: Sequence[Flag], words: Sequence[str]) -> list
             previous_kind = None
             positions.append(position)
     return positions
-
-
-def replace_flag_aliases(flags: Sequence[Flag], words: Sequence[str], names_by_alias: Mapping[str, str]) -> list[str]:
-    """Return the words with the current name of each flag. Values and arguments stay as they are."""
-    names_with_value = {flag.name for flag in flags if flag.kind is not FlagType.BOOL}
-    replaced = list(words)
-    remaining = enumerate(words)
-    for position, word in remaining:
-        if word == "--":
-            break
-        if not word.startswith("-"):
-            continue
-        name, equals, value = word.removeprefix("-").removeprefix("-").partition("=")
-        if name in names_by_alias:
-            name = names_by_alias[name]
-            replaced[position] = f"--{name}{equals}{value}"
-        if name in names_with_value and not equals:
-            next(remaining, None)  # the flag's value
-    return replaced
 
 
 def exit_with_usage_error(message: str) -> NoReturn:

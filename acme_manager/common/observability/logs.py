@@ -129,7 +129,7 @@ def log_config_errors(log: FilteringBoundLogger, error: ConfigInvalid) -> None:
 
 
 def format_caller(logger_name: str) -> str:
-    """Return the `caller` of a logger's lines and metrics. Users filter by this value, so a move must not change it."""
+    """Return the `caller` of a logger's lines and metrics."""
     caller = logger_name.removeprefix("acme_manager.").removeprefix("server.").removeprefix("common.")
     return _SERVICE_GROUP_PATTERN.sub("services.", caller)
 

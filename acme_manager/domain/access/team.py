@@ -15,27 +15,38 @@ from acme_manager.domain.certificates.names import clean_pasted_patterns
 class TeamSettings:
     """An owner's members and limits. An empty list or 0 means no limit. Limits never block renewals.
 
-    Members of `groups` at the identity provider act for the owner, and create its tokens. `guards` are the protected
-    names, for which other owners need this team's approval. `agreed` are the names for which this team needs no
-    approval, from any issuer.
+    Members of `groups` at the identity provider act for the owner, and create its tokens. Other owners need this team's
+    approval for its `protected_names`. For its `approved_names`, this team needs no approval, from any issuer.
     """
 
     names: tuple[str, ...] = ()  # patterns, as tokens have them
     issuers: tuple[str, ...] = ()  # patterns
-    most_certificates: int = 0  # the certificate quota
-    orders_a_week: int = 0  # the weekly order limit
+    max_certificates: int = 0
+    max_orders_per_week: int = 0
     max_token_days: int = 0  # how long a new token may be valid, including renewals by its holder
     allow_lasting_tokens: bool = False  # whether members may create machine tokens that never expire
     groups: tuple[str, ...] = ()
     contact: str = ""  # shown to people who need this team's approval
-    guards: tuple[str, ...] = ()  # patterns
-    agreed: tuple[str, ...] = ()
+    protected_names: tuple[str, ...] = ()  # patterns
+    approved_names: tuple[str, ...] = ()
 
 
-@attrs.frozen(kw_only=True)
-class Team(TeamSettings):
-    """A stored team. `issuer_uids` are the UIDs of the granted issuers that have the name of an earlier issuer."""
+class Team(msgspec.Struct, frozen=True, kw_only=True):
+    """A stored team: the fields of `TeamSettings`, under their stored names.
 
+    `issuer_uids` are the UIDs of the granted issuers that have the name of an earlier issuer.
+    """
+
+    names: tuple[str, ...] = ()
+    issuers: tuple[str, ...] = ()
+    max_certificates: int = msgspec.field(default=0, name="most_certificates")
+    max_orders_per_week: int = msgspec.field(default=0, name="orders_a_week")
+    max_token_days: int = 0
+    allow_lasting_tokens: bool = False
+    groups: tuple[str, ...] = ()
+    contact: str = ""
+    protected_names: tuple[str, ...] = msgspec.field(default=(), name="guards")
+    approved_names: tuple[str, ...] = msgspec.field(default=(), name="agreed")
     issuer_uids: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
 
     @property
@@ -45,13 +56,13 @@ class Team(TeamSettings):
 
     def normalized(self) -> Team:
         """Return the team with its patterns spelled as those of tokens are."""
-        return attrs.evolve(
+        return msgspec.structs.replace(
             self,
             names=clean_pasted_patterns(self.names),
             issuers=tuple(pattern.strip() for pattern in self.issuers),
-            guards=clean_pasted_patterns(self.guards),
+            protected_names=clean_pasted_patterns(self.protected_names),
         )
 
     def protects_name(self, name: str) -> bool:
         """Return True if the team protects a name, or any name that a wildcard certificate is valid for."""
-        return name_overlaps_patterns(name, self.guards)
+        return name_overlaps_patterns(name, self.protected_names)

@@ -101,7 +101,7 @@ class BulkOperationPreviewResponse(msgspec.Struct, frozen=True, kw_only=True):
 BulkOperationListResponse = list[BulkOperationResponse]
 
 
-@routes.post("/replace", endpoint="replace")
+@routes.post("/replace")
 @runs_on_leader("operation.start")
 @describe_admin_route(
     {200: BulkOperationPreviewResponse, 202: BulkOperationResponse},
@@ -123,7 +123,7 @@ async def start_replacement() -> Response:
     return await _start_or_preview_operation(BulkOperationKind.REPLACE)
 
 
-@routes.post("/renew", endpoint="renew")
+@routes.post("/renew")
 @runs_on_leader("operation.start")
 @describe_admin_route(
     {200: BulkOperationPreviewResponse, 202: BulkOperationResponse},
@@ -140,7 +140,7 @@ async def start_renewal() -> Response:
     return await _start_or_preview_operation(BulkOperationKind.RENEW)
 
 
-@routes.post("/revoke", endpoint="revoke")
+@routes.post("/revoke")
 @runs_on_leader("operation.start")
 @describe_admin_route(
     {200: BulkOperationPreviewResponse, 202: BulkOperationResponse},
@@ -158,7 +158,7 @@ async def start_revocation() -> Response:
     return await _start_or_preview_operation(BulkOperationKind.REVOKE)
 
 
-@routes.post("/move", endpoint="move")
+@routes.post("/move")
 @runs_on_leader("operation.start")
 @describe_admin_route(
     {200: BulkOperationPreviewResponse, 202: BulkOperationResponse},
@@ -176,7 +176,7 @@ async def start_issuer_move() -> Response:
     return await _start_or_preview_operation(BulkOperationKind.MOVE)
 
 
-@routes.post("/labels", endpoint="label")
+@routes.post("/labels")
 @runs_on_leader("certificate.label")
 @describe_admin_route({200: BulkChangeResult}, body=LabelParams, problems=_BULK_WRITE_PROBLEMS, preview=OWN_PREVIEW)
 async def change_labels() -> Response:
@@ -188,7 +188,7 @@ async def change_labels() -> Response:
     return json_response(await change_labels_with_audit(await read_json_body(LabelParams, strict=True)))
 
 
-@routes.post("/transfer", endpoint="transfer")
+@routes.post("/transfer")
 @runs_on_leader("certificate.transfer")
 @describe_admin_route({200: BulkChangeResult}, body=OperationParams, problems=_BULK_WRITE_PROBLEMS, preview=OWN_PREVIEW)
 async def transfer_certificates() -> Response:
@@ -225,7 +225,7 @@ async def get_operation(id: str) -> Response:
     )
 
 
-@routes.post("/<id>/pause", endpoint="pause")
+@routes.post("/<id>/pause")
 @runs_on_leader("operation.pause")
 @describe_admin_route({200: BulkOperationResponse}, problems=_BULK_WRITE_PROBLEMS)
 async def pause_operation(id: str) -> Response:
@@ -236,7 +236,7 @@ async def pause_operation(id: str) -> Response:
     return await _change_operation_state(id, BulkOperationState.PAUSED)
 
 
-@routes.post("/<id>/resume", endpoint="resume")
+@routes.post("/<id>/resume")
 @runs_on_leader("operation.resume")
 @describe_admin_route(
     {200: BulkOperationResponse}, problems=_BULK_WRITE_PROBLEMS, preview="GET /api/v1/operations/{id}"
@@ -246,7 +246,7 @@ async def resume_operation(id: str) -> Response:
     return await _change_operation_state(id, BulkOperationState.RUNNING)
 
 
-@routes.post("/<id>/abort", endpoint="abort")
+@routes.post("/<id>/abort")
 @runs_on_leader("operation.abort")
 @describe_admin_route(
     {200: BulkOperationResponse}, problems=_BULK_WRITE_PROBLEMS, preview="GET /api/v1/operations/{id}"
@@ -295,7 +295,7 @@ async def _change_operation_state(operation_id: str, state: BulkOperationState) 
     )
 
 
-@cleanup_routes.get("/api/v1/operations/cleanup", endpoint="preview")
+@cleanup_routes.get("/api/v1/operations/cleanup")
 @runs_on_leader()
 @describe_admin_route({200: CleanupPreviewResponse}, problems=(401, 503, 504))
 async def preview_storage_cleanup() -> Response:

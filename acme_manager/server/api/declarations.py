@@ -20,7 +20,6 @@ from acme_manager.server.actions.access.inheritance import (
     describe_team_inheritance,
     reject_unconfirmed_inheritance,
 )
-from acme_manager.server.actions.access.teams import API_FIELD_NAMES
 from acme_manager.server.actions.settings_declarations import (
     DnsCredentialsDeclaration,
     IssuerDeclaration,
@@ -42,26 +41,14 @@ _LISTS_FOR_TOKENS = frozenset({"certificates", "endpoints", "deleted_certificate
 
 
 @attrs.frozen(kw_only=True)
-class TeamDeclaration:
+class TeamDeclaration(TeamSettings):
     """All settings of a team, as in PUT `/api/v1/team/{owner}`. An omitted field is empty."""
 
     owner: str = ""
-    groups: tuple[str, ...] = ()
-    contact: str = ""
-    names: tuple[str, ...] = ()
-    issuers: tuple[str, ...] = ()
-    max_certificates: int = 0
-    max_orders_per_week: int = 0
-    max_token_days: int = 0
-    allow_lasting_tokens: bool = False
-    protected_names: tuple[str, ...] = ()
-    approved_names: tuple[str, ...] = ()
 
     def to_team(self) -> Team:
         """Return the settings as a team."""
-        return Team(
-            **{field: getattr(self, API_FIELD_NAMES.get(field, field)) for field in attrs.fields_dict(TeamSettings)}
-        )
+        return Team(**{field: getattr(self, field) for field in attrs.fields_dict(TeamSettings)})
 
 
 @attrs.frozen(kw_only=True)
@@ -194,7 +181,7 @@ async def check_declarations() -> Response:
             cluster_id=await checker.read_cluster_id(),
             dns_credentials=await _check_secrets_and_build_results(params.dns_credentials, credentials, {}),
             issuers=await _check_secrets_and_build_results(params.issuers, issuers, {}),
-            teams=await _check_secrets_and_build_results(params.teams, teams, {**API_FIELD_NAMES, "username": "owner"}),
+            teams=await _check_secrets_and_build_results(params.teams, teams, {"username": "owner"}),
             tokens=await _check_secrets_and_build_results(params.tokens, tokens, {"owner": "username"}),
             certificates=await _check_secrets_and_build_results(
                 params.certificates, certificates, {"username": "owner"}

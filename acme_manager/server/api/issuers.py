@@ -44,7 +44,7 @@ async def list_issuers() -> Response:
     )
 
 
-@routes.get("/<name>/trust", endpoint="trust")
+@routes.get("/<name>/trust")
 @describe_route({200: TrustBundle}, security=(), problems=(404, 503))
 async def show_trust_bundle(name: str) -> Response:
     """Get the trust bundle of a private CA.
@@ -54,7 +54,7 @@ async def show_trust_bundle(name: str) -> Response:
     return json_response(await current_services().features.private_cas.get_trust_bundle(name))
 
 
-@routes.get("/<name>/root.crt", endpoint="root")
+@routes.get("/<name>/root.crt")
 @describe_route({200: File}, security=(), problems=(404, 503))
 async def download_root_certificate(name: str) -> Response:
     """Download the root certificates of a private CA.

@@ -45,7 +45,7 @@ class PluginResponse(msgspec.Struct, frozen=True, kw_only=True):
     last_run: PluginRunResponse | msgspec.UnsetType = msgspec.UNSET
 
 
-@routes.get("/api/v1/plugins", endpoint="plugins")
+@routes.get("/api/v1/plugins")
 @runs_on_leader()
 @describe_admin_route({200: list[PluginResponse]}, problems=(401, 503))
 async def list_plugins() -> Response:

@@ -109,7 +109,6 @@ API_BLUEPRINTS = (
     impact.routes,
     approvals.routes,
     queued_requests.routes,
-    approvals.question_routes,
     plugins.routes,
     audit.routes,
     workers.routes,

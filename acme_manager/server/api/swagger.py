@@ -42,20 +42,20 @@ _SWAGGER_SECURITY_HEADERS = {
 }
 
 
-@routes.get("", defaults={"folder": "swagger/"}, endpoint="start")
-@routes.get("/", defaults={"folder": ""}, endpoint="start")
+@routes.get("", defaults={"folder": "swagger/"})
+@routes.get("/", defaults={"folder": ""})
 async def redirect_to_swagger_ui(folder: str) -> Response:
     """Redirect to the Swagger UI. The URL is relative, so that it works under any path prefix."""
     return Response(b"", 302, headers={"Location": f"{folder}index.html"})
 
 
-@routes.get("/index.html", endpoint="page")
+@routes.get("/index.html")
 async def show_swagger_ui() -> Response:
     """Return the Swagger UI."""
     return Response(_SWAGGER_PAGE, headers=_SWAGGER_SECURITY_HEADERS, content_type="text/html; charset=utf-8")
 
 
-@routes.get("/doc.json", endpoint="openapi")
+@routes.get("/doc.json")
 async def show_openapi_document() -> Response:
     """Return the OpenAPI document."""
     # Without `servers`, routes are relative to the host. Not all clients resolve a relative URL in `servers`.
@@ -66,7 +66,7 @@ async def show_openapi_document() -> Response:
     return json_response(extensions[_OPENAPI_EXTENSION] | ({"servers": [{"url": ".."}]} if may_have_prefix else {}))
 
 
-@routes.get("/<file>", endpoint="asset")
+@routes.get("/<file>")
 async def serve_swagger_asset(file: str) -> Response:
     """Return a file of the Swagger UI."""
     if file == "start.js":

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
 from acme_manager.common.cli.commands import HELP_COMMAND, VERSION_COMMAND, CliCommand
 
 _FILE_FLAGS = ("config-path", "env-config-path")
@@ -11,9 +9,7 @@ _NODE_FLAGS = (*_FILE_FLAGS, "ring.instance-addr", "ring.instance-port", "ring.j
 _DRY_RUN_FLAGS_CLASS = "acme_manager.server.cli.data.storage_flags:DryRunFlags"
 
 
-def _define_storage_command(
-    name: str, summary: str, details: str, argument: str = "", example: str = "", *, aliases: Sequence[str] = ()
-) -> CliCommand:
+def _define_storage_command(name: str, summary: str, details: str, argument: str = "", example: str = "") -> CliCommand:
     argument_count = 1 if argument else 0
     return CliCommand(
         name=name,
@@ -25,7 +21,6 @@ def _define_storage_command(
         examples=(example,),
         flags_class=_DRY_RUN_FLAGS_CLASS,
         shown_flags=(*_NODE_FLAGS, "dry-run"),
-        aliases=aliases,
         manual_page="certificates/offline-root.md" if name.startswith("ca-") else "installation/embedded-storage.md",
     )
 
@@ -80,7 +75,6 @@ _STORAGE_COMMAND = CliCommand(
             "The current data is saved to a new snapshot first. For a backup, use the command 'restore' instead.",
             "FILE",
             "storage.snap",
-            aliases=("restore",),
         ),
         _define_storage_command(
             "ca-request",
@@ -99,7 +93,6 @@ _STORAGE_COMMAND = CliCommand(
             examples=("signed.pem", "root.crl"),
             flags_class="acme_manager.server.cli.data.storage_flags:CaImportFlags",
             shown_flags=(*_NODE_FLAGS, "dry-run", "drop-revocations", "yes"),
-            aliases=("ca-signed",),
             manual_page="certificates/offline-root.md",
         ),
         _define_storage_command(
@@ -126,7 +119,6 @@ SERVER = CliCommand(
             "only the settings named by flags change.",
             examples=("", "--contact=admin@example.com --ca=letsencrypt --challenge=http-01", "--private-ca"),
             flags_class="acme_manager.server.cli.installation.init_questions:InitFlags",
-            flag_aliases={"names": "server-domain"},
             manual_page="installation/install.md",
         ),
         CliCommand(
@@ -181,7 +173,6 @@ SERVER = CliCommand(
             "must give it access to a folder.",
             examples=("", "--folder=/mnt/nas"),
             flags_class="acme_manager.server.cli.installation.backup_schedule:BackupScheduleFlags",
-            flag_aliases={"recipient": "backup.recipient"},
             manual_page="operations/backup.md",
         ),
         CliCommand(

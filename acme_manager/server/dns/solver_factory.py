@@ -62,7 +62,7 @@ from acme_manager.server.dns.writer import (
     TxtRecordWriter,
 )
 
-_log = structlog.get_logger("dns.solver")  # the released `caller` of these messages
+_log = structlog.get_logger(__name__)
 
 _FORMER_CREDENTIALS_TTL_SECONDS = 86400.0
 _MAX_FORMER_CREDENTIAL_NAMES = 1024

@@ -39,92 +39,8 @@ WRITE_PROBLEMS = (400, 401, 408, 413, 503, 504)  # error statuses of every write
 IMPACT_PREVIEW = "POST /api/v1/impact"
 OWN_PREVIEW = "the field `preview`"
 
-PUBLISHED_SCHEMA_NAMES: Mapping[str, str] = {
-    "AcmeKeyResponse": "AcmeKeyAnswer",
-    "AgentHostReport": "Report",
-    "ApprovalDecisionResponse": "DecisionAnswer",
-    "ApprovalResponse": "ApprovalAnswer",
-    "ApprovalStatus": "Status",
-    "AriWindowResponse": "Suggested",
-    "AuditChainBreakResponse": "AuditBreak",
-    "AuditPageResponse": "AuditAnswer",
-    "AuditVerificationResponse": "AuditVerdict",
-    "BulkChangeResult": "ChangedMany",
-    "BulkOperationFailureResponse": "FailureAnswer",
-    "BulkOperationKind": "OperationKind",
-    "BulkOperationPreviewResponse": "PreviewAnswer",
-    "BulkOperationResponse": "OperationAnswer",
-    "BulkOperationState": "OperationState",
-    "CertificateEventsResponse": "EventsAnswer",
-    "CertificateListQuery": "MetadataQuery",
-    "CertificateLookupQuery": "OneCertificate",
-    "CertificateNameQuery": "NameQuery",
-    "CertificateResponse": "CertificateAnswer",
-    "CertificateSelectorResponse": "SelectorAnswer",
-    "CertificateWithEffectiveChallenges": "OriginalCertificate",
-    "ChallengeTxtRecordResponse": "WrittenRecord",
-    "ChangedCertificateResponse": "ChangedCertificate",
-    "CleanupPreviewResponse": "CleanupAnswer",
-    "ClusterNodeListResponse": "RingAnswer",
-    "ClusterNodeResponse": "Shard",
-    "CreateCertificateQuery": "CreateQuery",
-    "DeleteCertificateByNameQuery": "NamedDeleteQuery",
-    "DeleteCertificateQuery": "DeleteQuery",
-    "DiscoveryReport": "Findings",
-    "DiscoveryReportItem": "Found",
-    "DrillResult": "Outcome",
-    "FieldParser": "Reader",
-    "HostDeploymentResponse": "HostAnswer",
-    "HostDeploymentStatus": "HostUse",
-    "HostEnrollmentResponse": "HostCodeAnswer",
-    "HostLockOutResponse": "LockOutAnswer",
-    "InstalledCertificate": "Installed",
-    "IssuerEstimateResponse": "IssuerPreviewAnswer",
-    "IssuerHealthResponse": "IssuerHealthAnswer",
-    "IssuerPauseResponse": "PauseAnswer",
-    "IssuerResponse": "IssuerAnswer",
-    "KeyReaderToken": "Reader",
-    "KeyReaderTokenResponse": "ReaderAnswer",
-    "KeyReplacementResponse": "ReplaceKeyAnswer",
-    "LeaderResponse": "LeaderAnswer",
-    "LegacyApprovalDecisionParams": "AnswerParams",
-    "LegacyApprovalResponse": "QuestionAnswer",
-    "MemberlistResponse": "MemberlistAnswer",
-    "NameServerProbeResponse": "SightAnswer",
-    "OrderAttemptResponse": "AttemptAnswer",
-    "OrderStepResponse": "StepAnswer",
-    "OutageForecastResponse": "ForecastAnswer",
-    "PendingAccountResponse": "PendingAccountAnswer",
-    "PluginResponse": "PluginAnswer",
-    "PluginRunResponse": "PluginRunAnswer",
-    "PreflightCheckResponse": "FindingAnswer",
-    "PreflightReportResponse": "CheckAnswer",
-    "PrivateCaRevokeParams": "RevokeParams",
-    "RateLimitBudgetResponse": "BudgetAnswer",
-    "RateLimitUsageResponse": "RateLimit",
-    "ReadinessResponse": "ReadyAnswer",
-    "RemoveNodeForm": "ForgetForm",
-    "RenewalPlanResponse": "RenewalAnswer",
-    "RestoreRevocationsResponse": "RestoreRevocationsAnswer",
-    "ResyncChangedKeys": "ChangedKeys",
-    "ResyncResponse": "ResyncAnswer",
-    "RootCertificateResponse": "RootAnswer",
-    "ServedCertificateProbe": "Served",
-    "TeamResponse": "TeamAnswer",
-    "TimeWindowResponse": "TimeSpan",
-    "TokenResponse": "TokenAnswer",
-    "TokenWithSecretResponse": "NewTokenAnswer",
-    "TrustBundle": "Trust",
-    "UnmanagedCertificate": "Foreign",
-    "WorkerRunResponse": "WorkerAnswer",
-}
-"""The schema name of each class that is published under another name than its own, by class name.
-
-Generated clients name their types after the schemas, so a schema keeps its name when its class is renamed.
-"""
-
 _F = TypeVar("_F", bound=Callable[..., Any])
-_REFERENCE_PREFIX = "#/components/schemas/"
+_REFERENCE_TEMPLATE = "#/components/schemas/{name}"
 _OPERATION_ATTRIBUTE = "acme_manager_operation"
 _SIZE_LIMITED_PARAMS = (CertificateParams, RenewParams, TokenParams, OperationParams)
 _REQUIRED_FIELDS = {
@@ -133,8 +49,6 @@ _REQUIRED_FIELDS = {
     TokenParams: ["username", "scope"],
     AgentHostReport: ["host"],
 }
-_OLD_TEAM_FIELDS = ("guards", "agreed", "most_certificates", "orders_a_week")
-_DEPRECATED_FIELDS = {"TeamAnswer": _OLD_TEAM_FIELDS, "TeamParams": _OLD_TEAM_FIELDS}  # by the name of the schema
 _EXAMPLES = {  # without an example, Swagger UI fills in every field
     CertificateParams: {"domain": "www.example.com", "issuer": "letsencrypt", "san": "example.com"},
     CertificateEditParams: {"domain": "www.example.com", "issuer": "letsencrypt", "san": "example.com"},
@@ -240,14 +154,13 @@ def build_openapi_document(app: Quart) -> dict[str, Any]:
     types = [ProblemDocument, *(shape for _, _, operation in described for shape in operation.schema_types)]
     # Schemas of equal types are equal, and there are no unhashable types (`list[…]` is hashable).
     unique_types = list(dict.fromkeys(types))
-    schemas, components = _generate_schemas(unique_types)
+    schemas, components = msgspec.json.schema_components(unique_types, ref_template=_REFERENCE_TEMPLATE)
     for shape, required in _REQUIRED_FIELDS.items():
-        components.get(_get_published_schema_name(shape), {})["required"] = required
+        components.get(shape.__name__, {})["required"] = required
     for shape, example in _EXAMPLES.items():
-        components.get(_get_published_schema_name(shape), {})["example"] = example
-    _mark_deprecated_fields(components)
+        components.get(shape.__name__, {})["example"] = example
     for shape in _SIZE_LIMITED_PARAMS:
-        _add_size_limits(shape, components.get(_get_published_schema_name(shape), {}).get("properties", {}))
+        _add_size_limits(shape, components.get(shape.__name__, {}).get("properties", {}))
     for component in components.values():
         if "description" in component:  # Markdown takes the indentation of a docstring for code
             component["description"] = inspect.cleandoc(component["description"])
@@ -303,9 +216,7 @@ class _OpenApiOperationBuilder(msgspec.Struct, frozen=True):
     ) -> dict[str, Any]:
         summary, _, description = (inspect.getdoc(view) or "").partition("\n")
         query_properties = (
-            self.components[_get_published_schema_name(route_description.query)]["properties"]
-            if route_description.query
-            else {}
+            self.components[route_description.query.__name__]["properties"] if route_description.query else {}
         )
         path_parameter = {"in": "path", "required": True, "schema": {"type": "string", "minLength": 1}}
         document: dict[str, Any] = {
@@ -369,44 +280,8 @@ class _OpenApiOperationBuilder(msgspec.Struct, frozen=True):
         }
 
 
-def _get_published_schema_name(shape: type) -> str:
-    """Return the name under which the schema of a class is published."""
-    return PUBLISHED_SCHEMA_NAMES.get(shape.__name__, shape.__name__)
-
-
-def _generate_schemas(types: Sequence[Any]) -> tuple[Sequence[Any], dict[str, Any]]:
-    """Return the schema of each type, and the components that the schemas refer to, under their published names."""
-    schemas, by_class_name = msgspec.json.schema_components(types, ref_template=_REFERENCE_PREFIX + "{name}")
-    _rename_references([*schemas, *by_class_name.values()])
-    components = {}
-    for class_name, component in by_class_name.items():
-        schema_name = PUBLISHED_SCHEMA_NAMES.get(class_name, class_name)
-        if component.get("title") == class_name:
-            component["title"] = schema_name
-        components[schema_name] = component
-    return schemas, components
-
-
-def _rename_references(schema: Any) -> None:
-    """Replace the class name in each `$ref` of a schema with the published schema name, in place."""
-    if isinstance(schema, dict):
-        if "$ref" in schema:
-            class_name = schema["$ref"].removeprefix(_REFERENCE_PREFIX)
-            schema["$ref"] = _REFERENCE_PREFIX + PUBLISHED_SCHEMA_NAMES.get(class_name, class_name)
-        _rename_references(list(schema.values()))
-    elif isinstance(schema, list):
-        for part in schema:
-            _rename_references(part)
-
-
 def _build_query_parameter(name: str, description: str, **schema: Any) -> dict[str, Any]:
     return {"name": name, "in": "query", "description": description, "schema": schema}
-
-
-def _mark_deprecated_fields(components: Mapping[str, Any]) -> None:
-    for schema_name in _DEPRECATED_FIELDS.keys() & components.keys():
-        for field_name in _DEPRECATED_FIELDS[schema_name]:
-            components[schema_name]["properties"][field_name]["deprecated"] = True
 
 
 def _add_size_limits(params_class: type[attrs.AttrsInstance], properties: dict[str, Any]) -> None:

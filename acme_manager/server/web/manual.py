@@ -18,103 +18,10 @@ import trio
 from quart import Blueprint, Response
 
 from acme_manager.common.build import find_manual_site_folder
-from acme_manager.server.http_server.requests.query import parse_query
 from acme_manager.server.http_server.requests.request import current_request
 from acme_manager.server.web.rendering.page import redirect_to
 
 routes = Blueprint("ui_manual", __name__, url_prefix="/ui/manual")
-
-FORMER_PAGES: Mapping[str, str] = {
-    "quickstart": "getting-started/quickstart",
-    "first-certificate": "getting-started/lets-encrypt-nginx",
-    "planning": "installation/requirements",
-    "installation": "installation/install",
-    "storage": "installation/embedded-storage",
-    "vault": "installation/vault",
-    "cluster": "installation/high-availability",
-    "tls": "installation/https",
-    "proxies": "installation/reverse-proxies",
-    "migration": "installation/migrate-from-go",
-    "cas": "certificates/certificate-authorities",
-    "http-01": "certificates/http-01",
-    "dns": "certificates/dns-01",
-    "client-certificates": "certificates/private-ca",
-    "revocation": "certificates/revocation",
-    "leaked-keys": "certificates/key-compromise",
-    "many-certificates": "certificates/bulk-operations",
-    "inventory": "certificates/discovery",
-    "dane": "certificates/dane",
-    "agent": "deployment/agent",
-    "services": "deployment/agent",
-    "verification": "deployment/verification",
-    "devices": "deployment/systems",
-    "destinations": "deployment/install",
-    "acme-server": "deployment/acme-server",
-    "acme-clients": "deployment/acme-clients",
-    "login": "access/single-sign-on",
-    "teams": "access/teams",
-    "approvals": "access/approvals",
-    "ui": "operations/web-ui",
-    "monitoring": "operations/monitoring",
-    "notifications": "operations/notifications",
-    "backup": "operations/backup",
-    "clean-up": "operations/data-retention",
-    "security": "operations/hardening",
-    "audit": "operations/audit-log",
-    "readiness": "operations/compliance-report",
-    "on-call": "operations/troubleshooting",
-    "troubles": "operations/alert-runbooks",
-    "configuration": "reference/server-configuration",
-    "agent-configuration": "reference/agent-configuration",
-    "agent-runs": "deployment/agent",
-    "command-line": "reference/command-line",
-    "api": "operations/api",
-    "api-rules": "reference/api-errors",
-    "audit-events": "reference/audit-events",
-    "dns-providers": "reference/dns-providers",
-    "plugin-protocol": "reference/plugin-protocol",
-    "file-formats": "reference/file-formats",
-    "private-ca-issuance": "certificates/private-ca",
-    "certificates/client-certificates": "certificates/private-ca",
-    "certificates/deleted-certificates": "certificates/request",
-    "deployment/cloud-init": "deployment/agent",
-    "deployment/copies": "deployment/verification",
-    "deployment/deploy-hooks": "deployment/agent",
-    "deployment/destinations": "deployment/install",
-    "deployment/devices": "deployment/systems",
-    "deployment/methods": "deployment/install",
-    "deployment/services": "deployment/install",
-    "deployment/targets": "deployment/systems",
-    "internals/agent-streams": "internals/agent",
-    "internals/scaling": "internals/architecture",
-    "internals/ui-design": "internals/common-changes",
-    "operations/disaster-recovery": "operations/restore",
-    "operations/incidents": "operations/notifications",
-    "operations/search": "operations/web-ui",
-    "reference/agent-behavior": "deployment/agent",
-    "reference/agent-installation": "deployment/install",
-    "reference/api": "operations/api",
-    "reference/api-administration": "reference/api-routes",
-    "reference/approval-rules": "access/approvals",
-    "reference/ca-accounts": "certificates/certificate-authorities",
-    "reference/cluster-networking": "installation/high-availability",
-    "reference/examples": "installation/embedded-storage",
-    "reference/http-challenge-stores": "certificates/http-01",
-    "reference/impact-analysis": "operations/dry-runs",
-    "reference/outage-behavior": "installation/high-availability",
-    "reference/private-ca-options": "certificates/private-ca",
-    "reference/private-ca-validation": "certificates/private-ca",
-    "reference/restore-effects": "operations/restore",
-    "reference/retention-rules": "operations/data-retention",
-    "reference/revocation-behavior": "certificates/revocation",
-    "reference/stored-issuers": "certificates/certificate-authorities",
-    "reference/vault": "installation/vault",
-    "reference/verification-rules": "deployment/verification",
-}
-"""The successors of former pages, whose addresses are in installed alert rules, agents and sent notifications.
-
-Such an address has the form `/ui/manual?page=tls`, or is the former path of the page.
-"""
 
 _CONTENT_TYPES = {
     ".css": "text/css; charset=utf-8",
@@ -141,12 +48,6 @@ _NOT_BUILT_MESSAGE = (
 _NOT_FOUND_MESSAGE = "The manual has no such page. Its contents and search are at /ui/manual/ on this server.\n"
 
 
-class ManualQuery(msgspec.Struct, frozen=True, kw_only=True):
-    """The query string of `/ui/manual`."""
-
-    page: str = ""
-
-
 class _CachedManualFile(msgspec.Struct, frozen=True):
     """A file of the website, ready to be sent."""
 
@@ -157,10 +58,9 @@ class _CachedManualFile(msgspec.Struct, frozen=True):
 
 
 @routes.get("")
-async def redirect_to_manual_page() -> Response:
-    """Redirect to the first page, or to the successor of the page that `?page=` names. Browsers keep the anchor."""
-    page = FORMER_PAGES.get(parse_query(ManualQuery).page, "index")
-    return redirect_to(f"manual/{page}.html")
+async def redirect_to_manual_folder() -> Response:
+    """Redirect to the first page, from the address without a final slash."""
+    return redirect_to("manual/index.html")
 
 
 @routes.get("/")
@@ -172,9 +72,6 @@ async def redirect_to_manual_index() -> Response:
 @routes.get("/<path:name>")
 async def serve_manual_file(name: str) -> Response:
     """Return a file of the website. All of its links are relative, so it works below any path prefix."""
-    successor = FORMER_PAGES.get(name.removesuffix(".html"))
-    if successor:
-        return redirect_to("../" * name.count("/") + f"{successor}.html")
     site = find_manual_site_folder()
     manual_file = await trio.to_thread.run_sync(_find_manual_file, site, name) if site else None
     if manual_file is None:  # as text, because the links on the UI's error page only work directly below /ui/

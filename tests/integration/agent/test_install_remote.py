@@ -264,27 +264,27 @@ async def test_web_server_and_destinations_are_changed_and_removed(tmp_path: Pat
                 assert await config_file.read_text() == config
 
             with case("a new password is tested, and the device is recognized by the delivered key"):
-                await run_service(host, f"change nas --yes --password-file={nas.wrong_login['password-file']}", 1)
+                await run_service(host, f"update nas --yes --password-file={nas.wrong_login['password-file']}", 1)
                 assert await config_file.read_text() == config
-                await run_service(host, f"change nas --yes --password-file={nas.flags['password-file']}")
+                await run_service(host, f"update nas --yes --password-file={nas.flags['password-file']}")
 
             with case("a new check needs no delivery"):
                 delivered_file = trio.Path(ssh.flags["key-path"])
                 await delivered_file.unlink()
                 await run_service(
-                    host, f"change ssh --yes --check={ssh.flags['check'].replace('127.0.0.1', 'localhost')}"
+                    host, f"update ssh --yes --check={ssh.flags['check'].replace('127.0.0.1', 'localhost')}"
                 )
                 assert not await delivered_file.exists()
 
             with case("a device switches to another certificate, and back with an undo"):
-                await run_service(host, "change nas --yes --certificate=second")
+                await run_service(host, "update nas --yes --certificate=second")
                 assert x509.load_pem_x509_certificate(nas.read_certificate().encode()) == second
                 await run_setup(host, "--undo")
                 await host.run_agent()
                 assert await network.is_current(nas)
 
             with case("the web server switches, and the printed step leaves the destinations working"):
-                output = await run_service(host, "change nginx --yes --certificate=second")
+                output = await run_service(host, "update nginx --yes --certificate=second")
                 [step] = re.findall("`sudo acme-manager-client service (.+?)`", output)
                 await run_service(host, f"{step} --yes")
                 await network.renew_with_new_key()

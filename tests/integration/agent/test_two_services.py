@@ -104,7 +104,7 @@ async def stop(host: Host, service: ReloadableService) -> None:
 
 
 async def change(host: Host, service: ReloadableService) -> None:
-    await host.run_service_command("change", service.hook.name, f"--reload-command={service.hook} --changed")
+    await host.run_service_command("update", service.hook.name, f"--reload-command={service.hook} --changed")
     await host.renew()
 
 

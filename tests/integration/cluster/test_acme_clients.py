@@ -140,7 +140,7 @@ async def open_acme_cluster(folder: Path) -> AsyncIterator[AcmeCluster]:
     async with balancer() as way, open_cluster(folder, acme=(way.url, way.port)) as cluster:
         way.lead_to(cluster.nodes)
         token = await cluster.nodes[0].new_token("web", domains=["*.example.test"])
-        output = await agent_of(folder, cluster.nodes[0].url, token).run("acme-key", "--json")
+        output = await agent_of(folder, cluster.nodes[0].url, token).run("eab", "--json")
         assert output.returncode == 0, output.stderr
         root = folder / "root.pem"
         root.write_bytes(await cluster.ca.root())

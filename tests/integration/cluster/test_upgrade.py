@@ -225,11 +225,11 @@ async def test_rolling_upgrade_keeps_data_and_clients_working(tmp_path, earlier_
         visitor = await first.new_token("visitor")
 
         async with first.anonymous(**AS_ADMINISTRATOR) as admin, first.client(visitor) as client:
-            (await admin.put("/api/v1/team/pay", json={"guards": ["*.pay.example"]})).raise_for_status()
+            (await admin.put("/api/v1/team/pay", json={"protected_names": ["*.pay.example"]})).raise_for_status()
             for name in ("approved.pay.example", "pending.pay.example"):
                 assert (await request(client, name)).status_code == 403
-            approval = {"owner": "visitor", "name": "approved.pay.example", "agree": True}
-            (await admin.post("/api/v1/question", json=approval)).raise_for_status()
+            approval_ids = {entry["name"]: entry["id"] for entry in (await admin.get("/api/v1/approvals")).json()}
+            (await admin.post(f"/api/v1/approvals/{approval_ids['approved.pay.example']}/approve")).raise_for_status()
         async with first.client(token) as client:
             subject = [csrs.rdn((csrs.CN, name)) for name in ("evil.shop.example", "admin")]
             csr = csrs.build_csr(subject, [csrs.extension_request(csrs.san("evil.shop.example"))])
@@ -271,7 +271,8 @@ async def test_rolling_upgrade_keeps_data_and_clients_working(tmp_path, earlier_
             if has_hidden_name:
                 await eventually(hidden_name_raises_an_alert)
             (await request(client, "approved.pay.example")).raise_for_status()
-            assert [entry["name"] for entry in (await admin.get("/api/v1/question")).json()] == ["pending.pay.example"]
+            pending = (await admin.get("/api/v1/approvals?status=pending")).json()
+            assert [entry["name"] for entry in pending] == ["pending.pay.example"]
         for node in cluster.nodes:
             await check_no_removed_worker_is_listed(node)
             assert "Traceback" not in node.program.log()[log_offsets[node.name] :]

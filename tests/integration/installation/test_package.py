@@ -112,8 +112,8 @@ async def test_packaged_server_starts_its_plugins_and_issues_a_wildcard(tmp_path
     command = (python, "-I", str(installed / SERVER.package))
     environ = {"EXEC_PATH": str(tmp_path / "update-dns")}
     async with open_site(tmp_path, command=command, environ=environ) as site, site.node.client() as client:
-        page = await client.get("/ui/manual?page=tls", follow_redirects=True)
-        assert (page.status_code, page.url.path) == (200, "/ui/manual/installation/https.html")
+        page = await client.get("/ui/manual", follow_redirects=True)
+        assert (page.status_code, page.url.path) == (200, "/ui/manual/index.html")
         assert (await client.get("/acme/manual/acme-server.md")).text.startswith("# ")
         assert (await client.get("/install/acme-manager.pyz")).content == (tmp_path / "acme-manager.pyz").read_bytes()
         write_program(site.dns, tmp_path)

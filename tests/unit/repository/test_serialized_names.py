@@ -1,10 +1,7 @@
 """Serialized names never change: stored data, other versions and users' programs depend on them."""
 
-import json
-
 import pytest
 
-from acme_manager.server.http_server import openapi
 from tests.support import serialized_names
 from tests.support.serialized_names import (
     UPDATE_COMMAND,
@@ -14,7 +11,6 @@ from tests.support.serialized_names import (
     find_unlisted,
     read_snapshot,
 )
-from tests.unit.server.api.harness import open_api
 
 
 @pytest.fixture(scope="module")
@@ -53,15 +49,3 @@ def test_a_renamed_field_is_reported_with_its_class():
     places = {"record leader term voters": ["ring.Fence"], "record name term": ["ring.Other"]}
     [missing] = find_missing(snapshot, places)
     assert explain_missing(missing, snapshot, places).startswith("ring.Fence has lost holder:")
-
-
-async def test_a_published_schema_name_replaces_the_class_name_everywhere(monkeypatch):
-    async with open_api() as api:
-        before = openapi.build_openapi_document(api.app)
-        class_names = {published: name for name, published in openapi.PUBLISHED_SCHEMA_NAMES.items()}
-        renamed = {class_names.get(name, name): name for name in before["components"]["schemas"]}
-        renamed[class_names.get("TokenParams", "TokenParams")] = "PublishedParams"
-        monkeypatch.setattr(openapi, "PUBLISHED_SCHEMA_NAMES", renamed)
-        after = openapi.build_openapi_document(api.app)
-    assert "PublishedParams" in after["components"]["schemas"]
-    assert json.dumps(after) == json.dumps(before).replace("TokenParams", "PublishedParams")

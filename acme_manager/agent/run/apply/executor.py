@@ -28,7 +28,7 @@ from acme_manager.domain.clock_skew import should_wait_until
 from acme_manager.domain.hosts.facts import ManualStep, ManualStepCode
 from acme_manager.domain.times import format_approximate_duration
 
-_log = structlog.get_logger("agent.phases.apply")  # the released `caller` of these messages
+_log = structlog.get_logger(__name__)
 ORDERING_ACTIONS = frozenset({StepAction.CREATE, StepAction.REISSUE})
 _ORDER_BACKOFF = replace(DEPLOYMENT_BACKOFF, max_delay=3600.0)  # after failed orders, since CAs rate-limit failures
 

@@ -37,7 +37,7 @@ from acme_manager.domain.certificates.keys import hash_pem_text, parse_leaf_cert
 from acme_manager.domain.certificates.version import is_same_version
 from acme_manager.domain.times import format_approximate_duration
 
-_log = structlog.get_logger("agent.steps.fetcher")  # the released `caller` of these messages
+_log = structlog.get_logger(__name__)
 _MAX_CA_CLOCK_AHEAD_SECONDS = 900.0
 
 

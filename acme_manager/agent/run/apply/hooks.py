@@ -42,7 +42,7 @@ from acme_manager.domain.certificates.version import is_same_version
 from acme_manager.domain.hosts.legacy_reports import FAILED_RELOAD_ERROR
 from acme_manager.domain.targets.restart_hooks import is_restart_hook
 
-_log = structlog.get_logger("agent.hooks.runner")  # the released `caller` of these messages
+_log = structlog.get_logger(__name__)
 _SERVER_ACTIONS = frozenset({StepAction.CREATE, StepAction.REISSUE, StepAction.CHANGE, StepAction.DELETE})
 _TIMEOUT_ADVICE = "If the service needs more time, increase post_cmd_timeout in 'common'"
 

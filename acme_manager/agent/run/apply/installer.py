@@ -34,7 +34,7 @@ from acme_manager.domain.certificates.keys import hash_pem_text, parse_leaf_cert
 from acme_manager.domain.hosts.facts import ManualStep
 
 T = TypeVar("T")
-_log = structlog.get_logger("agent.steps.installer")  # the released `caller` of these messages
+_log = structlog.get_logger(__name__)
 
 
 @attrs.frozen(kw_only=True)

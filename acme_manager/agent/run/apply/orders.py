@@ -29,7 +29,7 @@ from acme_manager.common.plugin_runner import PluginRunner
 from acme_manager.domain.certificates.certificate import StoredCertificate
 from acme_manager.domain.certificates.keys import hash_pem_text
 
-_log = structlog.get_logger("agent.steps.orders")  # the released `caller` of these messages
+_log = structlog.get_logger(__name__)
 
 
 @attrs.frozen(kw_only=True)

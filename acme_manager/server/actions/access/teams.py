@@ -21,13 +21,6 @@ from acme_manager.server.http_server.requests.request import (
     current_services,
 )
 
-API_FIELD_NAMES: Mapping[str, str] = {
-    "guards": "protected_names",
-    "agreed": "approved_names",
-    "most_certificates": "max_certificates",
-    "orders_a_week": "max_orders_per_week",
-}
-
 
 async def change_team_with_audit(owner: str, update: Callable[[Team], Team], *, inherit: bool = False) -> None:
     """Create or change a team, and describe the change in the audit log. Raises the team service's errors."""
@@ -80,11 +73,9 @@ async def delete_team_with_audit(owner: str, *, revoke_tokens: bool) -> None:
 
 def build_team_response(owner: str, team: Team) -> dict[str, Any]:
     """Return a team in the form of `TeamResponse`."""
-    settings = team.settings
     return {
         "owner": owner,
-        **settings,
-        **{new_name: settings[field] for field, new_name in API_FIELD_NAMES.items()},
+        **team.settings,
         "certificates": current_services().certificates.actions.count_for_owner(owner),
         "ordered_this_week": current_services().limits.rate_limits.count_orders_this_week(owner),
     }
@@ -93,5 +84,5 @@ def build_team_response(owner: str, team: Team) -> dict[str, Any]:
 def _get_team_audit_fields(team: Team) -> Mapping[str, Any]:
     fields = {}
     for field, value in team.settings.items():
-        fields[API_FIELD_NAMES.get(field, field)] = str(value or "") if isinstance(value, int) else value
+        fields[field] = str(value or "") if isinstance(value, int) else value
     return fields

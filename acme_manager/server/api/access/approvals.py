@@ -1,26 +1,21 @@
-"""`/api/v1/approvals`: approval requests for protected names. `/api/v1/question` is the older interface to them."""
+"""`/api/v1/approvals`: approval requests for protected names."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from operator import attrgetter
 from typing import Annotated
 
 import attrs
-import msgspec
 from quart import Blueprint, Response
 
-from acme_manager.common.errors import ApprovalPending, NotFound
-from acme_manager.common.util.concurrency import CooperativeIterator
+from acme_manager.common.errors import ApprovalPending
 from acme_manager.domain.access.approval import (
-    ALL_ISSUERS,
     ApprovalParticipant,
     ApprovalRequest,
     ApprovalStatus,
     parse_request_purpose,
 )
 from acme_manager.domain.access.token import Scope
-from acme_manager.domain.audit.subjects import build_owned_subject
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.names import clean_pasted_name, clean_pasted_names
 from acme_manager.domain.limits.sizes import (
@@ -29,8 +24,6 @@ from acme_manager.domain.limits.sizes import (
     limited_text_field,
     validate_field_sizes,
 )
-from acme_manager.domain.refs import ObjectKind
-from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.server.actions.access.approvals import (
     ApprovalResponse,
     approve_with_audit,
@@ -39,17 +32,16 @@ from acme_manager.server.actions.access.approvals import (
     withdraw_with_audit,
 )
 from acme_manager.server.http_server.forwarding.forward import runs_on_leader
-from acme_manager.server.http_server.openapi import ANY_CALLER, WRITE_PROBLEMS, Nothing, describe_route
+from acme_manager.server.http_server.openapi import ANY_CALLER, WRITE_PROBLEMS, describe_route
 from acme_manager.server.http_server.requests.auth import require_scope, require_token, require_token_or_api_key
 from acme_manager.server.http_server.requests.bodies import read_json_body, read_optional_json_body
 from acme_manager.server.http_server.requests.query import describe_choices, parse_query
 from acme_manager.server.http_server.requests.request import current_request, current_services
-from acme_manager.server.http_server.responses.json import build_struct_from_attributes, json_response
+from acme_manager.server.http_server.responses.json import json_response
 from acme_manager.server.http_server.responses.paging import PageQuery, paginate_as_json
 from acme_manager.server.services.access.approval_requests import sending_approval_requests
 
 routes = Blueprint("approvals", __name__, url_prefix="/api/v1/approvals")
-question_routes = Blueprint("questions", __name__, url_prefix="/api/v1/question")
 
 _DECISION_PROBLEMS = (401, 403, 404, 409, 503, 504)
 
@@ -201,113 +193,6 @@ async def withdraw_request(id: str) -> Response:
         require_scope(participant.token, Scope.UPDATE)
     params = await read_optional_json_body(DecisionReasonParams)
     return json_response(build_approval_response(await withdraw_with_audit(id, participant, params.reason)))
-
-
-class LegacyApprovalResponse(msgspec.Struct, frozen=True, kw_only=True):
-    """A pending approval request, in the format of the deprecated `/api/v1/question`.
-
-    `of` lists the teams that have not approved yet.
-    """
-
-    owner: str
-    name: str
-    asked_by: str
-    asked_at: str
-    of: list[str]
-    issuer: str
-    purpose: str
-
-
-@attrs.frozen(kw_only=True)
-class LegacyApprovalDecisionParams:
-    """The body of the deprecated POST `/api/v1/question`: the decision on an approval request.
-
-    `owner` and `name` identify the request. Set `issuer` if there are several requests for the same name. `agree` is
-    true to approve and false to deny.
-    """
-
-    owner: str = ""
-    name: str = ""
-    agree: bool = False
-    issuer: str = ""
-
-
-@question_routes.get("")
-@describe_route({200: list[LegacyApprovalResponse]}, security=ANY_CALLER, problems=(401, 403, 503), deprecated=True)
-async def list_questions() -> Response:
-    """List the requests that are waiting for approval by the caller's team.
-
-    Deprecated: use GET `/api/v1/approvals`. A token needs the scope `read`.
-    """
-    participant = _authenticate_participant(Scope.READ)
-    questions = []
-    async for request in CooperativeIterator(
-        await current_services().features.approvals.list_visible_requests(participant)
-    ):
-        teams = list(request.outstanding_teams)
-        if request.status is ApprovalStatus.PENDING and (
-            participant.token is None or participant.token.username in teams
-        ):
-            asked_at = from_unix_milliseconds(request.requested_at)
-            questions.append(
-                build_struct_from_attributes(
-                    LegacyApprovalResponse, request, asked_by=request.requested_by, asked_at=asked_at, of=teams
-                )
-            )
-    return json_response(questions)
-
-
-@question_routes.post("")
-@describe_route(
-    {204: Nothing},
-    body=LegacyApprovalDecisionParams,
-    security=ANY_CALLER,
-    problems=(*WRITE_PROBLEMS, 403, 404, 409),
-    deprecated=True,
-)
-@runs_on_leader("team.answer")
-async def answer_question() -> Response:
-    """Approve or deny an approval request, identified by the requester (`owner`) and the requested name (`name`).
-
-    Deprecated: use `/api/v1/approvals/{id}/approve`, `/deny` and `/withdraw`. `agree: true` approves the oldest open
-    request for the name. `agree: false` denies all open requests for the name, and withdraws its approvals.
-    """
-    participant = _authenticate_participant(Scope.UPDATE)
-    params = await read_json_body(LegacyApprovalDecisionParams, strict=True)
-    current_request().set_audit_subject(build_owned_subject(ObjectKind.APPROVAL, params.owner, params.name))
-    current_request().set_audit_detail("yes" if params.agree else "no")
-    approvals = current_services().features.approvals
-    requests = _find_decidable_requests(params, participant)
-    if params.agree:
-        await approvals.approve(requests[0].id, participant)
-        return Response(b"", 204)
-    for request in requests:
-        action = approvals.withdraw if request.status is ApprovalStatus.APPROVED else approvals.deny
-        await action(request.id, participant)
-    return Response(b"", 204)
-
-
-def _find_decidable_requests(
-    params: LegacyApprovalDecisionParams, participant: ApprovalParticipant
-) -> Sequence[ApprovalRequest]:
-    """Return the approval requests that a decision applies to, pending first. Raises NotFound if there are none."""
-    requests = []
-    for request in current_services().features.approvals.list_requests(params.owner) if params.owner else ():
-        if (request.owner, request.name) != (params.owner, params.name):
-            continue
-        if params.issuer and request.issuer not in {params.issuer, ALL_ISSUERS}:
-            continue
-        teams = participant.list_represented_teams(request)
-        if params.agree:
-            teams = [team for team in teams if not request.is_approved_by(team)]
-        if teams and request.status is not ApprovalStatus.WITHDRAWN:
-            requests.append(request)
-    if not requests:
-        raise NotFound(
-            f"'{params.owner}' has no approval request for '{params.name}' that you can approve or deny. GET "
-            "/api/v1/approvals lists the requests"
-        )
-    return sorted(requests, key=lambda request: request.status is not ApprovalStatus.PENDING)
 
 
 def _authenticate_participant(scope: Scope | None) -> ApprovalParticipant:

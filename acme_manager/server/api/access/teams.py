@@ -9,10 +9,8 @@ import attrs
 import msgspec
 from quart import Blueprint, Response
 
-from acme_manager.common.errors import InvalidRequest, ValidationError, raise_validation_errors
 from acme_manager.domain.access.team import Team, TeamSettings
 from acme_manager.server.actions.access.teams import (
-    API_FIELD_NAMES,
     build_team_response,
     change_team_with_audit,
     delete_team_with_audit,
@@ -28,7 +26,9 @@ from acme_manager.server.http_server.responses.paging import PageQuery, paginate
 
 routes = Blueprint("teams", __name__, url_prefix="/api/v1/team")
 
-RESTRICTING_FIELDS = frozenset({"names", "issuers", "most_certificates", "orders_a_week", "max_token_days", "guards"})
+RESTRICTING_FIELDS = frozenset(
+    {"names", "issuers", "max_certificates", "max_orders_per_week", "max_token_days", "protected_names"}
+)
 """The fields that PUT keeps if they are omitted, because emptying them would grant rights."""
 
 
@@ -48,10 +48,6 @@ class TeamResponse(msgspec.Struct, frozen=True, kw_only=True):
     approved_names: list[str]
     certificates: int
     ordered_this_week: int
-    most_certificates: int  # the old name of `max_certificates`
-    orders_a_week: int  # the old name of `max_orders_per_week`
-    guards: list[str]  # the old name of `protected_names`
-    agreed: list[str]  # the old name of `approved_names`
 
 
 @attrs.frozen(kw_only=True)
@@ -65,11 +61,6 @@ class TeamParams(TeamSettings):
     - `max_token_days`: the maximum lifetime of new tokens, including renewals.
     - `allow_lasting_tokens`: members may create machine tokens that never expire, unless `max_token_days` is set.
     """
-
-    max_certificates: int = 0
-    max_orders_per_week: int = 0
-    protected_names: tuple[str, ...] = ()
-    approved_names: tuple[str, ...] = ()
 
 
 class TeamChangeQuery(msgspec.Struct, frozen=True, kw_only=True):
@@ -125,15 +116,9 @@ async def change_team(owner: str) -> Response:
     inherit = parse_query(TeamChangeQuery).inherit
     params = await read_json_body(TeamParams, strict=True)
     sent_names = await read_sent_field_names()
-    try:
-        await change_team_with_audit(
-            owner, lambda current: _apply_team_params(current, params, sent_names), inherit=inherit
-        )
-    except InvalidRequest as error:
-        raise_validation_errors(
-            [_use_sent_field_name(field_error, sent_names) for field_error in error.validation_errors]
-        )
-        raise
+    await change_team_with_audit(
+        owner, lambda current: _apply_team_params(current, params, sent_names), inherit=inherit
+    )
     return Response(b"", 204)
 
 
@@ -151,32 +136,6 @@ async def remove_team(owner: str) -> Response:
 
 
 def _apply_team_params(current: Team, params: TeamParams, sent_names: Collection[str]) -> Team:
-    """Return the team that a PUT asks for. Raises InvalidRequest if the two names of a field contradict each other."""
-    values = {}
-    for field in attrs.fields_dict(TeamSettings):
-        current_value = getattr(current, field)
-        sent_values = {
-            getattr(params, name) for name in (field, API_FIELD_NAMES.get(field)) if name and name in sent_names
-        }
-        if len(sent_values) > 1:
-            # A program that edits the response of GET sends both names, but has changed only one of them.
-            sent_values.discard(current_value)
-        if len(sent_values) > 1:
-            raise InvalidRequest(
-                f"'{API_FIELD_NAMES[field]}' and its deprecated alias '{field}' have different values: send only one "
-                "of the two fields",
-                API_FIELD_NAMES[field],
-            )
-        if sent_values:
-            values[field] = sent_values.pop()
-        elif field in RESTRICTING_FIELDS:
-            values[field] = current_value
-    return Team(**values)
-
-
-def _use_sent_field_name(error: ValidationError, sent_names: Collection[str]) -> ValidationError:
-    """Return a validation error with the name under which the caller sent the field."""
-    new_name = API_FIELD_NAMES.get(error.where)
-    if new_name is None or error.where in sent_names:
-        return error
-    return ValidationError(new_name, error.message.replace(f"'{error.where}'", f"'{new_name}'"))
+    """Return the team that a PUT asks for."""
+    kept_values = {field: getattr(current, field) for field in RESTRICTING_FIELDS if field not in sent_names}
+    return Team(**attrs.asdict(params, recurse=False) | kept_values)

@@ -63,7 +63,7 @@ from acme_manager.server.http_server.requests.query import SearchParameter, list
 from acme_manager.server.http_server.requests.request import current_request, current_services
 from acme_manager.server.http_server.responses.json import build_struct_from_attributes, json_response
 from acme_manager.server.http_server.responses.paging import PageQuery, paginate_as_json
-from acme_manager.server.services.access.tokens.versions import compute_secret_version, compute_token_version
+from acme_manager.server.services.access.tokens.versions import compute_token_version
 from acme_manager.server.services.impact.model import Impact
 
 routes = Blueprint("tokens", __name__, url_prefix="/api/v1/token")
@@ -467,8 +467,7 @@ def _check_if_match_token_version(token_id: str) -> str:
         return ""
     token = current_services().access.tokens.get_token(token_id)
     current_version = compute_token_version(token)
-    # The secret version is the ETag of earlier releases.
-    if current_version not in versions and compute_secret_version(token) not in versions:
+    if current_version not in versions:
         raise EditConflict(current_version)
     return current_version
 

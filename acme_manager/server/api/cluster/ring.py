@@ -100,7 +100,7 @@ class RemoveNodeForm(msgspec.Struct, frozen=True, kw_only=True):
     forget: str
 
 
-@routes.get("/ring", endpoint="ring")
+@routes.get("/ring")
 @describe_route({200: ClusterNodeListResponse, 303: Nothing}, security=())
 async def show_ring() -> Response:
     """List the cluster nodes.
@@ -110,7 +110,7 @@ async def show_ring() -> Response:
     return redirect_to_page("ui/cluster") if is_browser_request() else json_response(build_cluster_nodes_json())
 
 
-@routes.post("/ring", endpoint="forget")
+@routes.post("/ring")
 @runs_on_leader("ring.forget")
 @describe_admin_route({302: Nothing}, form=RemoveNodeForm, problems=(*WRITE_PROBLEMS, 404, 409))
 async def remove_ring_member() -> Response:
@@ -133,7 +133,7 @@ async def remove_ring_member() -> Response:
     return Response(b"", 302, headers={"Location": "#"})
 
 
-@routes.get("/ring/leader", endpoint="leader")
+@routes.get("/ring/leader")
 @describe_route({200: LeaderResponse}, security=(), problems=(503,))
 async def show_leader() -> Response:
     """Show the cluster's leader.
@@ -143,7 +143,7 @@ async def show_leader() -> Response:
     return _build_leader_response()
 
 
-@routes.get("/memberlist", endpoint="memberlist")
+@routes.get("/memberlist")
 @describe_route({200: MemberlistResponse}, security=())
 async def show_memberlist() -> Response:
     """Show details of the cluster nodes.
@@ -158,7 +158,7 @@ async def show_memberlist() -> Response:
     )
 
 
-@resync_routes.post("/resync", endpoint="resync")
+@resync_routes.post("/resync")
 @runs_on_leader("storage.resync")
 @describe_admin_route({200: ResyncResponse}, problems=WRITE_PROBLEMS)
 async def resync_cluster() -> Response:

@@ -54,7 +54,7 @@ class MetricsQuery(msgspec.Struct, frozen=True, kw_only=True):
     ] = "all"
 
 
-@routes.get("/health", endpoint="health")
+@routes.get("/health")
 @describe_route({200: Text}, security=())
 async def show_health() -> Response:
     """Check that the server is running (liveness probe).
@@ -64,7 +64,7 @@ async def show_health() -> Response:
     return _plain_text_response("Server is healthy")
 
 
-@routes.get("/ready", endpoint="ready")
+@routes.get("/ready")
 @describe_route({200: ReadinessResponse, 503: ReadinessResponse}, security=())
 async def show_readiness() -> Response:
     """Check that the node is ready to serve requests (readiness probe).
@@ -104,9 +104,9 @@ async def _build_readiness_response(additional_checks: HealthResults, isolation_
     return json_response(ReadinessResponse(ready=is_ready, parts=parts), 200 if is_ready else 503)
 
 
-@routes.get("/.well-known/acme-challenge", defaults={"token": ""}, endpoint="challenge")
-@routes.get("/.well-known/acme-challenge/", defaults={"token": ""}, endpoint="challenge")
-@routes.get("/.well-known/acme-challenge/<token>", endpoint="challenge")
+@routes.get("/.well-known/acme-challenge", defaults={"token": ""})
+@routes.get("/.well-known/acme-challenge/", defaults={"token": ""})
+@routes.get("/.well-known/acme-challenge/<token>")
 @describe_route({200: Text}, security=(), problems=(400, 404))
 async def answer_http01_challenge(token: str) -> Response:
     """Serve the response to an HTTP-01 challenge.
@@ -118,7 +118,7 @@ async def answer_http01_challenge(token: str) -> Response:
     return _plain_text_response(await current_services().challenges.get_key_authorization(token))
 
 
-@routes.get("/metrics", endpoint="metrics")
+@routes.get("/metrics")
 @describe_route({200: Text}, query=MetricsQuery, security=(), problems=(400, 401, 429, 503))
 async def show_metrics() -> Response:
     """Return Prometheus metrics.
@@ -163,7 +163,7 @@ async def _collect_health() -> Health | None:
         return None
 
 
-@routes.get("/problems", endpoint="problems")
+@routes.get("/problems")
 @describe_route({200: Text}, security=())
 async def list_problem_types() -> Response:
     """List all API error types with their explanations."""
@@ -172,7 +172,7 @@ async def list_problem_types() -> Response:
     )
 
 
-@routes.get("/problems/<slug>", endpoint="problem")
+@routes.get("/problems/<slug>")
 @describe_route({200: Text}, security=(), problems=(404,))
 async def show_problem_type(slug: str) -> Response:
     """Explain an API error type.

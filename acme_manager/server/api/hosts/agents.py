@@ -96,7 +96,7 @@ routes = Blueprint("reports", __name__, url_prefix="/api/v1/certificate")
 invitation_routes = Blueprint("invitations", __name__, url_prefix="/api/v1/invitation")
 event_routes = Blueprint("events", __name__, url_prefix="/api/v1/events")
 discovery_routes = Blueprint("discovery", __name__, url_prefix="/api/v1/discovery")
-# Agents use this older path, because servers of earlier releases have no other.
+# Agents of 0.6.0 send discovered certificates to this path.
 finding_routes = Blueprint("findings", __name__, url_prefix="/api/v1/findings")
 
 package_routes = Blueprint("packages", __name__, url_prefix="/install/packages")
@@ -187,7 +187,7 @@ class HostDeploymentResponse(msgspec.Struct, frozen=True, kw_only=True, omit_def
 HostDeploymentListResponse = list[HostDeploymentResponse]
 
 
-@routes.post("/report", endpoint="take_report")
+@routes.post("/report")
 @describe_route({204: Nothing}, body=AgentHostReport, problems=(*WRITE_PROBLEMS, 500))
 @runs_on_leader()
 async def submit_host_report() -> Response:
@@ -265,7 +265,7 @@ async def submit_discovered_certificates() -> Response:
     return await _store_discovered_certificates()
 
 
-@finding_routes.post("", endpoint="take_findings")
+@finding_routes.post("")
 @describe_route({204: Nothing}, body=DiscoveryReport, problems=(*WRITE_PROBLEMS, 403, 409), deprecated=True)
 @runs_on_leader()
 async def submit_legacy_discovery() -> Response:
@@ -389,7 +389,7 @@ async def wait_for_change() -> Response:
     )
 
 
-@package_routes.get("/<path:name>", endpoint="package")
+@package_routes.get("/<path:name>")
 @describe_route({200: File}, security=(), problems=(404, 503))
 async def download_agent_package(name: str) -> Response:
     """Download an agent package.
@@ -431,7 +431,7 @@ class HostEnrollmentResponse(msgspec.Struct, frozen=True, kw_only=True):
     trusted_issuer: str | msgspec.UnsetType = msgspec.UNSET
 
 
-@invitation_routes.post("/<id>", endpoint="take_invitation")
+@invitation_routes.post("/<id>")
 @describe_route({200: Text}, security=(), problems=(404, 409, 429, 503))
 @runs_on_leader("ring.join")
 async def redeem_invitation(id: str) -> Response:
@@ -451,7 +451,7 @@ async def redeem_invitation(id: str) -> Response:
     return Response(sealed, content_type="text/plain; charset=utf-8")
 
 
-@invitation_routes.post("/host", endpoint="admit_host")
+@invitation_routes.post("/host")
 @describe_route(
     {200: HostEnrollmentResponse}, body=HostParams, security=(), problems=(*WRITE_PROBLEMS, 403, 404, 409, 429)
 )

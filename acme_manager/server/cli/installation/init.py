@@ -523,7 +523,7 @@ def _find_missing_private_issuers(flags: InitFlags, config: Config) -> Mapping[s
         return {}
     if config.embedded is None:
         raise make_flag_error(
-            "--house-ca" if flags.house_ca else "--private-ca",
+            "--private-ca",
             "requires embedded storage, but this server uses Vault. Omit this flag, and set up a PKI engine in Vault "
             f"instead: see {locate_manual_page('certificates/vault-pki.md')}",
         )
@@ -533,7 +533,7 @@ def _find_missing_private_issuers(flags: InitFlags, config: Config) -> Mapping[s
         role = settings["role"]
         if name in config.issuers:
             continue
-        if role in role_names and not flags.house_ca:
+        if role in role_names:
             print(
                 f"The private CA already has an issuer for {role}, named {role_names[role]}. Use it instead of {name}."
             )

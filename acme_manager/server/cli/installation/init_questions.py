@@ -54,7 +54,6 @@ _MAX_VARIABLE_PROMPTS = 9  # with more variables, the user first selects which t
 CA_DIRECTORY_URLS = {name: ca.ca_dir_url for name, ca in KNOWN_CAS.items()}
 _PRIVATE_ISSUERS = {"servers": "private-server", "clients": "private-client"}
 """The names of the private CA's issuers, by role (services/features/private_ca/builtin_ca.py)."""
-_LEGACY_PRIVATE_ISSUERS = {"servers": "house-servers", "clients": "house-clients"}  # with --house-ca
 CA_URLS_REQUIRING_EAB = frozenset(ca.ca_dir_url for ca in KNOWN_CAS.values() if ca.requires_eab)
 """The CAs known to require External Account Binding. Used when the CA is not contacted."""
 _GENERIC_HOST_LABELS = frozenset({"acme", "api", "ca", "pki", "www"})  # unsuitable as issuer names
@@ -122,13 +121,6 @@ class InitFlags(NewKeyFlags):
         "Create a private CA for mutual TLS and internal names, with the issuers private-server and private-client. "
         "Requires embedded storage.",
     )
-    house_ca: bool = flag(
-        "house-ca",
-        False,
-        "Create a private CA, as --private-ca does, but name the issuers house-servers and house-clients. "
-        "Only needed if your setup already uses these names.",
-        common=False,
-    )
     names: str = flag(
         "server-domain",
         "",
@@ -187,8 +179,8 @@ class InitFlags(NewKeyFlags):
 
     @property
     def wants_private_ca(self) -> bool:
-        """Whether --private-ca, its older form --house-ca, or --ca=none is set."""
-        return self.private_ca or self.house_ca or self.declines_acme_ca
+        """Whether --private-ca or --ca=none is set."""
+        return self.private_ca or self.declines_acme_ca
 
     @property
     def declines_acme_ca(self) -> bool:
@@ -198,10 +190,9 @@ class InitFlags(NewKeyFlags):
     @property
     def private_issuers(self) -> Mapping[str, Settings]:
         """The settings of the private CA's issuers, by name."""
-        names = _LEGACY_PRIVATE_ISSUERS if self.house_ca else _PRIVATE_ISSUERS
         return {
             name: {"type": VAULT_PKI, "role": role, "description": f"Private CA for {role}"}
-            for role, name in names.items()
+            for role, name in _PRIVATE_ISSUERS.items()
         }
 
     @property

@@ -165,7 +165,7 @@ class CertificateAuthorizer:
         owner = certificate.owner
         team = self._get_team(owner)
         _, certificate_count = self.deps.state.certificates.page_of_owner(owner, slice(0))
-        if 0 < team.most_certificates < certificate_count or self.get_reached_deletion_limit(owner) is not None:
+        if 0 < team.max_certificates < certificate_count or self.get_reached_deletion_limit(owner) is not None:
             return False
         # An unapproved name, or a name outside the team's patterns, is allowed only while the owner still has it.
         names = (identifier.value for identifier in certificate.identifiers)
@@ -314,7 +314,7 @@ class CertificateAuthorizer:
     def _check_certificate_quota(self, requested: Certificate) -> None:
         owner = requested.owner
         certificates = self.deps.state.certificates
-        quota = self._get_team(owner).most_certificates
+        quota = self._get_team(owner).max_certificates
         if not quota or certificates.get(requested.id.key) is not None:
             return
         _, stored = certificates.page_of_owner(owner, slice(0))

@@ -173,7 +173,7 @@ class CertificateService(CertificateReader):
         team = self._state.get_team(id.owner)
         has_new_name = bool(id.name) and not self._store.exists(id)
         has_protected_names = self._state.team_index.has_protected_names
-        if team.most_certificates or team.names or has_protected_names or has_new_name:
+        if team.max_certificates or team.names or has_protected_names or has_new_name:
             await self.wait_until_all_current()
 
     async def prepare_request(self, caller: Token, params: CertificateParams) -> CertificateId:

@@ -334,7 +334,7 @@ class DeclarationChecker:
         return next((f"{name} {obstacle}" for name, obstacle in obstacles.items() if name not in held), "")
 
     def _check_weekly_order_limit(self, owner: str, planned_orders: int) -> None:
-        limit = self._get_team(owner).orders_a_week
+        limit = self._get_team(owner).max_orders_per_week
         total = self._limits.count_orders_this_week(owner) + planned_orders
         if limit and total > limit:
             raise Conflict(

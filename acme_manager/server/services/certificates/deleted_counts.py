@@ -24,7 +24,7 @@ class DeletedCertificateCounter:
 
     def get_reached_limit(self, owner: str) -> int | None:
         """Return the owner's limit on deleted certificates if the last count has reached that limit, otherwise None."""
-        quota = self._state.get_team(owner).most_certificates
+        quota = self._state.get_team(owner).max_certificates
         limit = max(MAX_DELETED_CERTIFICATES_PER_TEAM, quota * MAX_DELETED_CERTIFICATES_QUOTA_FACTOR)
         if quota and self._counts_by_owner.get(owner, 0) >= limit:
             return limit
@@ -42,5 +42,5 @@ class DeletedCertificateCounter:
     def _on_certificate_changed(self, key: str) -> None:
         if self._state.certificates.get(key) is None:
             owner = key.partition("/")[0]
-            if self._state.get_team(owner).most_certificates:
+            if self._state.get_team(owner).max_certificates:
                 self._owners_to_count.add(owner)

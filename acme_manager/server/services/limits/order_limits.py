@@ -273,7 +273,7 @@ class OrderRateLimiter:
         An order that replaces a leaked key is never delayed by the limit for the certificate.
         """
         current = self._state.certificates.get(requested.id.key)
-        weekly_limit = self._state.get_team(requested.owner).orders_a_week
+        weekly_limit = self._state.get_team(requested.owner).max_orders_per_week
         limits = dict[CertificateId, RequestLimit]()
         if self._settings.common.rate_limit_enabled and not (current and self._needs_new_key(current)):
             limits[requested.id] = effective_limit_for_token(caller, self._default_limit())

@@ -41,11 +41,11 @@ class TeamIndex:
 
     def _on_team_changed(self, owner: str) -> None:
         if owner in self._protecting_teams:
-            self._protected_patterns.remove(owner, self._protecting_teams.pop(owner).guards)
+            self._protected_patterns.remove(owner, self._protecting_teams.pop(owner).protected_names)
         self._approved_names.pop(owner, None)
         team = self._teams.get(owner) or Team()
-        if team.guards:
+        if team.protected_names:
             self._protecting_teams[owner] = team
-            self._protected_patterns.add(owner, team.guards)
-        if team.agreed:
-            self._approved_names[owner] = frozenset(team.agreed)
+            self._protected_patterns.add(owner, team.protected_names)
+        if team.approved_names:
+            self._approved_names[owner] = frozenset(team.approved_names)

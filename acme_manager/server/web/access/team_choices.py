@@ -21,7 +21,7 @@ def list_team_form_choices(owner: str, team: Team) -> Mapping[str, Sequence[tupl
     return {
         "groups": _build_options(_iter_groups(), team.groups),
         "names": _build_options(patterns, team.names),
-        "guards": _build_options(patterns, team.guards),
+        "guards": _build_options(patterns, team.protected_names),
     }
 
 
@@ -48,7 +48,7 @@ def _iter_name_patterns(owner: str) -> Iterator[Choice]:
         yield domain, source
         yield f"*.{domain}", source
     for team_name, team in current_services().access.teams.list_teams().items():
-        yield from ((pattern, f"Protected by {team_name}") for pattern in team.guards)
+        yield from ((pattern, f"Protected by {team_name}") for pattern in team.protected_names)
         yield from ((pattern, f"Allowed for {team_name}") for pattern in team.names)
 
 

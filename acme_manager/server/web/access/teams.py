@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-import attrs
+import msgspec
 from quart import Blueprint, Response
 
-from acme_manager.common.errors import AccessDenied, InvalidRequest, NotFound
+from acme_manager.common.errors import AccessDenied, InvalidRequest, NotFound, ValidationError, raise_validation_errors
 from acme_manager.domain.access.approval import ApprovalStatus
 from acme_manager.domain.access.team import Team
 from acme_manager.domain.certificates.certificate import IMPORTED_ISSUER
@@ -33,6 +33,9 @@ from acme_manager.server.web.rendering.page import (
 from acme_manager.server.web.rendering.paging import paginate
 
 routes = Blueprint("ui_teams", __name__, url_prefix="/ui")
+
+# The form uses the stored names, because a follower shows it, and a leader of another release may process it.
+_FORM_FIELD_NAMES = {field.name: field.encode_name for field in msgspec.structs.fields(Team)}
 
 
 @routes.get("/teams")
@@ -89,7 +92,7 @@ async def _require_team_viewer() -> Viewer:
 
 
 def _build_search_text(owner: str, team: Team) -> str:
-    return normalize_for_search(" ".join([owner, team.contact, *team.groups, *team.names, *team.guards]))
+    return normalize_for_search(" ".join([owner, team.contact, *team.groups, *team.names, *team.protected_names]))
 
 
 @form_page(routes, "team", admin=True, restorable=True)
@@ -138,7 +141,11 @@ async def submit_save_team(_viewer: Viewer, form: Form) -> Response:
         check_no_concurrent_edit(form, _team_to_form(current))
         return _parse_team_form(form)
 
-    await change_team_with_audit(owner, apply_form_to_team, inherit=form.is_checked("inherit"))
+    try:
+        await change_team_with_audit(owner, apply_form_to_team, inherit=form.is_checked("inherit"))
+    except InvalidRequest as error:
+        raise_validation_errors([_use_form_field_name(field_error) for field_error in error.validation_errors])
+        raise
     return redirect_to("teams", flash="team-changed" if edited else "team-created")
 
 
@@ -151,7 +158,7 @@ async def submit_team_contact(viewer: Viewer, form: Form) -> Response:
             "this form is for team members: as an administrator, change the contact address by editing the team "
             "on the Teams page"
         )
-    await change_team_with_audit(viewer.owner, lambda team: attrs.evolve(team, contact=form["contact"]))
+    await change_team_with_audit(viewer.owner, lambda team: msgspec.structs.replace(team, contact=form["contact"]))
     return redirect_to("team-details", owner=viewer.owner, flash="contact-changed")
 
 
@@ -207,7 +214,7 @@ def _team_to_form(team: Team) -> Form:
     fields = {}
     for name, value in team.settings.items():
         text = " ".join(value) if isinstance(value, tuple) else str(value or "")
-        fields[name] = (text,)
+        fields[_FORM_FIELD_NAMES[name]] = (text,)
     fields["allow_lasting_tokens"] = ("on" if team.allow_lasting_tokens else "",)
     checked_issuers = tuple(issuer for issuer in _list_issuer_choices(team.issuers) if issuer in team.issuers)
     return Form({**fields, "groups": ("\n".join(team.groups),), "issuers": checked_issuers or ("",)})
@@ -220,15 +227,21 @@ def _parse_team_form(form: Form) -> Team:
     return Team(
         names=_add_checked_values(form.get_words("names"), form.get_values("add_names")),
         issuers=form.get_values("issuers"),
-        most_certificates=form.get_int("most_certificates"),
-        orders_a_week=form.get_int("orders_a_week"),
+        max_certificates=form.get_int("most_certificates"),
+        max_orders_per_week=form.get_int("orders_a_week"),
         max_token_days=form.get_int("max_token_days"),
         allow_lasting_tokens=form.is_checked("allow_lasting_tokens"),
         groups=_add_checked_values(typed_groups, form.get_values("add_groups")),
         contact=form["contact"],
-        guards=_add_checked_values(form.get_words("guards"), form.get_values("add_guards")),
-        agreed=form.get_words("agreed"),
+        protected_names=_add_checked_values(form.get_words("guards"), form.get_values("add_guards")),
+        approved_names=form.get_words("agreed"),
     )
+
+
+def _use_form_field_name(error: ValidationError) -> ValidationError:
+    """Return an error about a team's attribute as an error about the form's field."""
+    field = _FORM_FIELD_NAMES.get(error.where, error.where)
+    return ValidationError(field, error.message.replace(f"'{error.where}'", f"'{field}'"))
 
 
 def _add_checked_values(typed: tuple[str, ...], checked: tuple[str, ...]) -> tuple[str, ...]:

@@ -9,7 +9,6 @@ fail() {
 read_flags() {
   dry_run=
   other_flag=
-  target=
   while [ $# -gt 0 ]; do
     flag=${1#-}
     flag=${flag#-}
@@ -21,7 +20,6 @@ read_flags() {
       client.tls-cert-file) client_cert=$value ;;
       client.tls-key-file) client_key=$value ;;
       client.tls-pinned-key) pin=$value ;;
-      target) target=$value other_flag=${1%%=*} ;;
       dry-run)
         case $flag in
           dry-run=0 | dry-run=[fF] | dry-run=[fF]alse | dry-run=FALSE) ;;

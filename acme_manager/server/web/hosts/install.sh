@@ -1,66 +1,54 @@
 # Installs the ACME Manager agent, then runs `acme-manager-client setup`, which asks before it changes anything.
 # Pass flags to setup after `sudo sh -s --`. Without a terminal, pass --yes.
-# The server also sets these variables: code, web_server and migrate.
+# The server also sets these variables: code, web_server, migrate and oldest_supported.
 
-# Asked with a single dash, agents of all versions list the flags of setup with a single dash.
-knows_target() {
-  acme-manager-client setup -help 2>/dev/null | grep -A 1 '^  -target ' | grep -qF -e " $target," -e " $target."
+# The agent of the Go program has the same name, but no setup command.
+has_setup() {
+  acme-manager-client -help 2>/dev/null | grep -q '^  setup '
 }
 
-lacks_feature() { # sets lack and remedy
-  if [ -n "$migrate" ]; then
-    lack="can't migrate a host" remedy="Create an install command for an existing certificate"
-    ! acme-manager-client setup -help 2>/dev/null | grep -qE '^  -migrate([[:space:]]|$)'
-  else
-    lack="has no target '$target'" remedy="Check the target's spelling"
-    [ -n "$target" ] && ! knows_target
-  fi
+is_unsupported() {
+  running=$(acme-manager-client --version 2>/dev/null | sed -n '1s/.*, version \([0-9][^ ]*\).*/\1/p')
+  [ -n "$running" ] && is_older "$running" "$oldest_supported"
 }
 
-require_newer_package() {
-  installed=$(installed_version)
-  if [ -z "$installed" ] || [ -z "$file" ] || ! is_older "$installed" "$version"; then
-    fail "This host's agent $lack, and the server has no package that upgrades this agent. Nothing was changed. $remedy, or upgrade the agent: $url/ui/manual/operations/upgrade.html#upgrade-agents"
-  fi
+fail_as_unsupported() { # REASON
+  fail "This host has agent $running, but the server needs $oldest_supported or later, and $1. Upgrade the agent, and run the command again: $url/ui/manual/operations/upgrade.html#upgrade-agents"
 }
 
 main() {
   prepare "$@"
-  if [ -n "$dry_run" ] && ! acme-manager-client -help 2>/dev/null | grep -q '^  setup '; then
+  installed=$(installed_version)
+  if ! has_setup; then
     require_package
-    echo "The agent $version would be installed, and would then plan the setup. Nothing was changed."
-    return
-  elif ! command -v acme-manager-client >/dev/null; then
-    require_package
+    if [ -n "$dry_run" ]; then
+      echo "The agent $version would be installed, and would then plan the setup. Nothing was changed."
+      return
+    fi
+    had_agent=$(command -v acme-manager-client || :)
     install_package
-    mkdir -p /etc/acme-manager/set-ups
-    : >/etc/acme-manager/set-ups/installed # `setup --undo` removes the package again
-  elif ! acme-manager-client -help 2>/dev/null | grep -q '^  setup '; then
-    require_package
-    install_package
-  elif lacks_feature; then
-    require_newer_package
+    if [ -z "$had_agent" ]; then
+      mkdir -p /etc/acme-manager/set-ups
+      : >/etc/acme-manager/set-ups/installed # `setup --undo` removes the package again
+    fi
+  elif is_unsupported; then
+    [ -n "$installed" ] || fail_as_unsupported "the agent is not installed as a package"
+    [ -n "$file" ] && is_older "$installed" "$version" || fail_as_unsupported "has no newer package for this host"
     if [ -n "$dry_run" ]; then
       echo "The agent would be upgraded from $installed to $version, and would then plan the setup. Nothing was changed."
       return
     fi
-    echo "The agent $installed $lack, and is upgraded to $version." >&2
+    echo "The agent $installed is too old for this server, and is upgraded to $version." >&2
     install_package
-  elif [ -n "$file" ]; then
-    installed=$(installed_version)
-    if [ -n "$installed" ] && is_older "$installed" "$version"; then
-      echo "This host has agent $installed, and the server offers $version. See the Hosts page for the upgrade command." >&2
-    fi
+    ! is_unsupported || fail_as_unsupported "the package manager has not upgraded the agent"
+  elif [ -n "$file" ] && [ -n "$installed" ] && is_older "$installed" "$version"; then
+    echo "This host has agent $installed, and the server offers $version. See the Hosts page for the upgrade command." >&2
   fi
   [ -z "$client_cert" ] || set -- --client.tls-cert-file="$client_cert" --client.tls-key-file="$client_key" "$@"
   [ -z "$web_server" ] || [ "${target:-web-server}" != web-server ] || set -- --web-server="$web_server" "$@"
-  if [ -n "$migrate" ]; then
-    ! lacks_feature || fail "The agent from this server's packages $lack. Upgrade acme-manager-client-packages on the server, and run the command again."
-    set -- --migrate "$@"
-  fi
+  [ -z "$migrate" ] || set -- --migrate "$@"
   export ACME_MANAGER_CODE="$code"
-  # Agents up to 0.5.0 know only --pinned-key. Later agents accept it for --client.tls-pinned-key.
-  acme-manager-client setup --server="$url" --pinned-key="$pin" "$@"
+  acme-manager-client setup --server="$url" --client.tls-pinned-key="$pin" "$@"
 }
 
 main "$@"

@@ -11,6 +11,7 @@ from shlex import quote
 import trio
 from quart import Blueprint, Response
 
+from acme_manager.common.build import OLDEST_SUPPORTED_VERSION
 from acme_manager.common.errors import AcmeManagerError
 from acme_manager.domain.access.invitation_code import InvitationCode
 from acme_manager.domain.hosts.service_snippets import CLIENT_CERT_FILE, CLIENT_KEY_FILE, UPGRADE_SCRIPT_PATH
@@ -69,6 +70,7 @@ async def _render_shell_script(name: str, endpoint: ServerEndpoint, **extra_vari
         "url": endpoint.url,
         "pin": endpoint.pin,
         **extra_variables,
+        "oldest_supported": OLDEST_SUPPORTED_VERSION,
         "client_cert": CLIENT_CERT_FILE if endpoint.requires_client_certificate else "",
         "client_key": CLIENT_KEY_FILE if endpoint.requires_client_certificate else "",
         "packages": "\n".join(" ".join(package) for package in packages),

@@ -25,8 +25,8 @@ _NO_SITE_ERROR = "has no site or certificate to migrate"
 def propose(module: AnsibleModule) -> None:
     """Submit the proposal, and end the module."""
     params = module.params
-    # Agents up to 0.5.0 know only --pinned-key. Later agents accept it for --client.tls-pinned-key.
-    command = [*_SETUP_COMMAND, "--migrate", "--no-wait", f"--server={params['url']}", f"--pinned-key={params['pin']}"]
+    connection_flags = [f"--server={params['url']}", f"--client.tls-pinned-key={params['pin']}"]
+    command = [*_SETUP_COMMAND, "--migrate", "--no-wait", *connection_flags]
     variables = {"ACME_MANAGER_CODE": params["enrollment_token"]}
     exit_code, output, error = run_command(module, command, variables, params["timeout"])
     if exit_code != EXIT_INCOMPLETE and _NO_SITE_ERROR not in error:

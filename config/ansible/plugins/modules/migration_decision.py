@@ -60,8 +60,7 @@ def main() -> None:
     }
     module = AnsibleModule(arguments)
     migration_id = module.params["id"]
-    # Releases up to 0.5.0 know only `migrations`. Later releases accept it for `list-migrations`.
-    migration = run_cli(module, "host", "migrations", migration_id)
+    migration = run_cli(module, "host", "list-migrations", migration_id)
     if migration["state"] == "waiting_for_host":
         run_cli(module, "host", "cancel-install", migration_id)
         module.exit_json(changed=True, confirmed=False)

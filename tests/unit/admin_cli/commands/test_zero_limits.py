@@ -18,7 +18,7 @@ async def test_team_form_refuses_zero_and_an_empty_field_lifts_the_limit():
 
         async def read_limits() -> list[int]:
             team = await cli.json("team show lab")
-            return [team[field] for field in fields]
+            return [team["max_certificates"], team["max_orders_per_week"], team["max_token_days"]]
 
         for field, text in zip(fields, ("0", "00", "0"), strict=True):
             assert "leave the field empty" in (await admin.submit(form, **{field: text})).wrong()[field]

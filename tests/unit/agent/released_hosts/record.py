@@ -207,7 +207,7 @@ def record_service_commands(recorder: Recorder) -> None:
     with recorder.open_host() as host:
         install_files(host, "app")
         install_files(host, "db")
-        host.run("service change app --reload-command='reload-app changed' --yes")
+        host.run("service update app --reload-command='reload-app changed' --yes")
         recorder.record("changed-service", host)
         host.run("service remove db --yes")
         recorder.record("removed-service", host)

@@ -85,7 +85,7 @@ class FakeServer:
                 return self._continue_migration(step, body, new_token)
             case ["certificate", "metadata"]:
                 return [_strip_secrets(certificates[name]) for name in sorted(self.granted_names)]
-            case ["certificate", "report"] | ["findings"]:
+            case ["certificate", "report"] | ["findings"] | ["discovery"]:
                 return {}
             case ["certificate", "renew", "check", "agent"]:
                 return {"failures": []}

@@ -179,7 +179,7 @@ def test_unfinished_setup_is_undone(host):
 @on_hosts("0.4.0/files", "0.5.0/files", "0.6.0/files")
 def test_services_are_changed_and_removed(host):
     assert host.list_reload_commands() == {"app": "reload-app app", "db": "reload-app db"}
-    host.run("service change app --reload-command='reload-app changed' --yes")
+    host.run("service update app --reload-command='reload-app changed' --yes")
     host.run("service remove db --yes")
     assert host.list_reload_commands() == {"app": "reload-app changed"}
     host.take_calls()
@@ -193,7 +193,7 @@ def test_services_are_changed_and_removed(host):
 
 @on_hosts("0.5.0/changed-service", "0.6.0/changed-service")
 def test_changed_service_is_changed_again(host):
-    host.run("service change app --reload-command='reload-app again' --yes")
+    host.run("service update app --reload-command='reload-app again' --yes")
     assert host.list_reload_commands() == {"app": "reload-app again", "db": "reload-app db"}
     host.run(UNDO)
     assert host.list_reload_commands() == {"app": "reload-app changed", "db": "reload-app db"}

@@ -12,7 +12,6 @@ import pytest
 
 from acme_manager.agent.cli import main as agent
 from acme_manager.agent.cli.commands import AGENT
-from acme_manager.agent.cli.subcommands import AgentSubcommands
 from acme_manager.common.cli.commands import ParsedCommandLine, parse_command_line
 from acme_manager.server.cli import main as server
 from acme_manager.server.cli.commands import SERVER
@@ -69,11 +68,8 @@ def test_examples_mean_the_same_with_a_single_dash(program):
             assert (parsed.path, parsed.arguments) == (expected.path, expected.arguments)
 
 
-def test_install_scripts_of_all_releases_find_their_flags_in_the_help(capsys):
+def test_install_script_finds_setup_in_the_help(capsys):
     assert "\n  setup " in run_until_exit(AGENT, ["-help"], capsys)[1]
-    text = run_until_exit(AGENT, ["setup", "-help"], capsys)[1]
-    assert re.search(r"^  -target .*\n.* files,", text, re.MULTILINE)
-    assert "\n  -migrate\n" in text
 
 
 def test_help_shows_the_flags_of_the_command_and_help_all_shows_the_rest(capsys):
@@ -133,7 +129,6 @@ def test_flags_may_come_before_or_after_the_command(program, words, command, arg
         (SERVER, "-confg-path c.yml", "did you mean --config-path?"),
         (SERVER, "init -contcat a@example.com", "did you mean --contact?"),
         (SERVER, "join", "HOST is missing"),
-        (AGENT, "acme-kye", "did you mean 'acme-manager-client eab'?"),
         (AGENT, "-jsno status", "did you mean --json?"),
     ],
 )
@@ -141,19 +136,6 @@ def test_a_typo_gets_one_line_with_advice(program, words, advice, capsys):
     code, output, errors = run_until_exit(program, words.split(), capsys)
     assert (code, output, errors.count("\n")) == (2, "", 1)
     assert advice in errors
-
-
-def test_eab_and_acme_key_are_the_same_command(monkeypatch, tmp_path):
-    calls = []
-
-    async def record(_self, names):
-        calls.append(names)
-        return 0
-
-    monkeypatch.setattr(AgentSubcommands, "eab", record)
-    for name in ("eab", "acme-key"):
-        assert agent.main([name, "certbot", f"--client.config-path={tmp_path}/none.yml"]) == 0
-    assert calls == [["certbot"], ["certbot"]]
 
 
 def run_on_terminal(program, words):

@@ -19,7 +19,7 @@ from acme_manager.domain.access.token import Scope
     ],
 )
 def test_team_protects_matching_names_and_covering_wildcards(name: str, protected: bool) -> None:
-    assert Team(guards=("pay.example", "s*.test")).protects_name(name) is protected
+    assert Team(protected_names=("pay.example", "s*.test")).protects_name(name) is protected
 
 
 @pytest.mark.parametrize(
@@ -44,12 +44,12 @@ def test_team_protects_matching_names_and_covering_wildcards(name: str, protecte
     ],
 )
 def test_wildcard_is_protected_if_it_is_valid_for_a_protected_name(pattern, wildcard, protected):
-    assert Team(guards=(pattern,)).protects_name(wildcard) is protected
+    assert Team(protected_names=(pattern,)).protects_name(wildcard) is protected
 
 
 def test_team_patterns_are_normalized_like_token_patterns():
-    typed = Team(names=(" https://shop.example/ ",), issuers=(" test",), guards=("pay.example.",))
-    assert typed.normalized() == Team(names=("shop.example",), issuers=("test",), guards=("pay.example",))
+    typed = Team(names=(" https://shop.example/ ",), issuers=(" test",), protected_names=("pay.example.",))
+    assert typed.normalized() == Team(names=("shop.example",), issuers=("test",), protected_names=("pay.example",))
 
 
 def test_team_groups_map_to_team_owner() -> None:

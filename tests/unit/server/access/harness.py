@@ -308,7 +308,7 @@ async def _populate(scene: Scene) -> None:
     # The first use stores the keys of sessions and of the ACME server, which must not count as a request's change.
     await services.access.sessions.compute_csrf_token("")
     await scene.acme_test_server.client().nonce()
-    await services.access.teams.save_team("shop", Team(groups=("shop-staff",), guards=(PROTECTED_DOMAIN,)))
+    await services.access.teams.save_team("shop", Team(groups=("shop-staff",), protected_names=(PROTECTED_DOMAIN,)))
     await services.access.teams.save_team(
         "blog", Team(groups=("blog-staff",), names=("*.blog.example", PROTECTED_DOMAIN))
     )

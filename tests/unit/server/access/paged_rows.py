@@ -161,7 +161,7 @@ async def add_operation(scene: Scene, _name: str) -> str:
 
 async def _protect_names(scene: Scene) -> None:
     if "bank" not in scene.services.access.teams.list_teams():
-        await scene.services.access.teams.save_team("bank", Team(guards=("*.bank.example",)))
+        await scene.services.access.teams.save_team("bank", Team(protected_names=("*.bank.example",)))
 
 
 async def add_approval_request(scene: Scene, name: str) -> str:

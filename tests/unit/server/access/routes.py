@@ -610,18 +610,6 @@ ACCESS_API = (
     Route("GET /api/v1/team/<owner>", OVERSEERS, path="/api/v1/team/shop", shows="shop-staff"),
     Route("PUT /api/v1/team/<owner>", ADMINISTRATOR, path="/api/v1/team/shop", json={"contact": "a@shop.example"}),
     Route("DELETE /api/v1/team/<owner>", ADMINISTRATOR, path="/api/v1/team/shop"),
-    Route(
-        "GET /api/v1/question",
-        OVERSEERS | PLAIN | Principal.READ_TOKEN,
-        given=harness.given_approval_request,
-        shows=PROTECTED_DOMAIN,
-    ),
-    Route(
-        "POST /api/v1/question",
-        ADMINISTRATOR | PLAIN,
-        json={"owner": "blog", "name": PROTECTED_DOMAIN, "agree": True},
-        given=harness.given_approval_request,
-    ),
     Route("GET /api/v1/acme-account/pending", OVERSEERS),
     Route("DELETE /api/v1/acme-account/pending", ADMINISTRATOR, given=harness.given_pending_account),
     Route(

@@ -8,6 +8,7 @@ from datetime import timedelta
 from unittest.mock import AsyncMock
 
 import attrs
+import msgspec
 import pytest
 import trio
 import trio.testing
@@ -309,7 +310,7 @@ async def test_member_gets_lasting_eab_credentials_only_if_the_team_is_allowed()
         browser = site.browsers["ann"]
         form = {"id": token.id, "form_token": (await browser.get("tokens")).form("logout").values["form_token"]}
         assert (await browser.post("acme-key", form)).status == 403
-        await access.teams.update_team(TEAM, lambda team: attrs.evolve(team, allow_lasting_tokens=True))
+        await access.teams.update_team(TEAM, lambda team: msgspec.structs.replace(team, allow_lasting_tokens=True))
         assert (await browser.post("acme-key", form)).status == 200
 
 

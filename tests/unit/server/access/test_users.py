@@ -152,7 +152,7 @@ async def test_inviter_is_no_second_person_after_a_new_link_from_another_key():
         anna = await invite(api, "anna")
         bens_key = await accept(api, await invite(api, "ben", key=await accept(api, anna)))
         annas_key = await accept(api, await call(api, "POST", f"/users/{anna['user']['id']}/reinvite", key="other"))
-        await api.services.access.teams.save_team("pay", Team(guards=("pay.example.com",)))
+        await api.services.access.teams.save_team("pay", Team(protected_names=("pay.example.com",)))
         body = {"issuer": "test", "domain": "pay.example.com"}
         await call(api, "POST", "/certificate?owner=web", body, key=bens_key, status=403)
         [approval] = await call(api, "GET", "/approvals")

@@ -67,7 +67,7 @@ async def test_order_for_a_protected_name_succeeds_after_approval() -> None:
     async with open_acme_test_server() as server:
         client = await server.registered()
         teams = server.harness.services.access.teams
-        await teams.save_team("security", Team(guards=("pay.example.com",), contact="security@example.com"))
+        await teams.save_team("security", Team(protected_names=("pay.example.com",), contact="security@example.com"))
         response, problem = await client.order("pay.example.com")
         assert (response.status_code, problem_type(problem)) == (403, "unauthorized")
         assert "pending approval: pay.example.com is protected by the team 'security' (security@" in problem["detail"]
@@ -77,7 +77,7 @@ async def test_order_for_a_protected_name_succeeds_after_approval() -> None:
         order, _ = await client.certificate("pay.example.com")
         assert order["status"] == "valid"
         # Existing certificates stay allowed.
-        await teams.save_team("alice", Team(names=("*.shop.example",), most_certificates=1))
+        await teams.save_team("alice", Team(names=("*.shop.example",), max_certificates=1))
         again = await server.registered()  # the client has lost its account
         assert (await again.order("pay.example.com"))[0].status_code == 201
         assert (await again.order("www.example.com"))[0].status_code == 403
@@ -86,7 +86,7 @@ async def test_order_for_a_protected_name_succeeds_after_approval() -> None:
 async def test_weekly_order_limit_does_not_block_renewals() -> None:
     async with open_acme_test_server() as server:
         client = await server.registered()
-        await server.harness.services.access.teams.save_team("alice", Team(orders_a_week=1))
+        await server.harness.services.access.teams.save_team("alice", Team(max_orders_per_week=1))
         await client.certificate("www.example.com")
         await client.certificate("www.example.com")
         response, problem = await client.order("mail.example.com")

@@ -29,7 +29,7 @@ async def test_misspelled_name_is_refused(field, name, advice):
 
 async def test_purpose_of_an_approval_request_is_one_printable_line():
     async with open_api() as api:
-        await api.services.access.teams.save_team("pay", Team(guards=("*.pay.example",)))
+        await api.services.access.teams.save_team("pay", Team(protected_names=("*.pay.example",)))
         purpose = "Checkout.\n\nDetails: elsewhere\x1b\u202e"
         body = {"issuer": "test", "domain": "a.pay.example", "purpose": purpose}
         await api.client.post("/api/v1/approvals", json=body, headers=api.token())

@@ -118,7 +118,7 @@ async def test_records_of_format_16_are_read_whole_and_keep_their_meaning() -> N
         for key, token in tokens.items():
             assert token_to_storage_record(token) == FORMAT_16[key]
         shop = harness.state.get_team("shop")
-        assert (shop.names, shop.most_certificates, shop.orders_a_week) == (("*.example",), 5, 50)
+        assert (shop.names, shop.max_certificates, shop.max_orders_per_week) == (("*.example",), 5, 50)
         names = ["approved.pay.example", "pending.pay.example"]
         for issuer in ("private-client", "private-server"):  # an approval of that release covers every issuer
             assert harness.services.features.approvals.find_unapproved_names("shop", issuer, names) == {

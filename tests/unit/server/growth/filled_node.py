@@ -117,7 +117,7 @@ async def open_filled_node(size: int) -> AsyncIterator[FilledNode]:
 async def _fill(api: Api, size: int) -> None:
     await api.services.access.teams.save_team(OWNER, Team())
     for number in range(size):
-        team = Team(groups=(f"group{number}",), guards=(f"*.team{number}.example",))
+        team = Team(groups=(f"group{number}",), protected_names=(f"*.team{number}.example",))
         await api.services.access.teams.save_team(f"team{number}", team)
     for number in range(size):
         _add_certificate_with_host(api, number)

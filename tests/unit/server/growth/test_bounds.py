@@ -126,7 +126,7 @@ async def test_limit_on_deleted_certificates_refuses_only_new_certificates(monke
     monkeypatch.setattr(deleted_counts, "MAX_DELETED_CERTIFICATES_QUOTA_FACTOR", 1)
     async with open_harness() as harness:
         counter = harness.services.certificates.authorization.get_reached_deletion_limit.__self__
-        await harness.services.access.teams.save_team("alice", Team(most_certificates=2))
+        await harness.services.access.teams.save_team("alice", Team(max_certificates=2))
         for name, revoke in (("revoked", True), ("deleted", False)):
             stored = await harness.certificates.request(ALICE, certificate_params(name=name))
             await harness.removal.delete(stored.certificate.id, revoke=revoke)
@@ -135,7 +135,7 @@ async def test_limit_on_deleted_certificates_refuses_only_new_certificates(monke
             await harness.certificates.request(ALICE, certificate_params(name="new"))
 
         for quota, reached_limit in ((0, None), (3, None), (2, 2)):
-            await harness.services.access.teams.save_team("alice", Team(most_certificates=quota))
+            await harness.services.access.teams.save_team("alice", Team(max_certificates=quota))
             assert counter.get_reached_limit("alice") == reached_limit
 
         restored = await harness.services.certificates.restoration.restore(stored.certificate.id, ALICE)

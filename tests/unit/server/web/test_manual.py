@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import gzip
 import re
-from urllib.parse import urljoin
 
 import pytest
 
 from acme_manager.common import build
 from acme_manager.common.errors import StorageUnavailable
-from acme_manager.server.web.manual import FORMER_PAGES
 from acme_manager.server.web.rendering.menu import HELP_PAGES
 from scripts.support import website
 from tests.unit.server.api.harness import open_api
@@ -30,29 +28,10 @@ def test_every_page_and_anchor_that_the_program_links_to_exists(site):
         path for path in website.ROOT.glob("acme_manager/**/*") if path.suffix in {".py", ".html", ".sh", ".toml"}
     ]
     links = {link for path in sources for link in LINK.findall(path.read_text())}
-    links |= {(f"{page}.html", "") for page in FORMER_PAGES.values()}
     assert len(links) > 50
-    assert [page for page in FORMER_PAGES if (site / f"{page}.html").exists()] == []
     assert {page for page, _ in links if not (site / page).is_file()} == set()
     anchors = {(page, anchor) for page, anchor in links if anchor}
     assert {(page, anchor) for page, anchor in anchors if f'id="{anchor}"' not in (site / page).read_text()} == set()
-
-
-@pytest.mark.exhaustive
-async def test_links_of_released_programs_reach_a_page_and_its_anchor(site):
-    """See "Change the manual" in docs/internals/common-changes.md for how to keep such a link working."""
-    lines = (website.ROOT / "tests/data/released_manual_links.txt").read_text().splitlines()
-    broken = []
-    async with open_api() as api:
-        for link in (line for line in lines if not line.startswith("#")):
-            path, _, anchor = f"/ui/manual/{link}".partition("#")
-            response = await api.client.get(path)
-            if response.status_code == 303:  # browsers keep the anchor
-                response = await api.client.get(urljoin(path, response.headers["Location"]))
-            html = await response.get_data(as_text=True)
-            if response.status_code != 200 or (anchor and f'id="{anchor}"' not in html):
-                broken.append(link)
-    assert not broken, "\n".join(broken)
 
 
 @pytest.mark.exhaustive
@@ -88,14 +67,11 @@ async def test_help_opens_the_matching_page_without_a_login(site):
             assert (response.status_code, response.content_type) == (200, "text/html; charset=utf-8")
 
 
-async def test_former_addresses_redirect_relatively():
+async def test_folder_redirects_relatively_to_the_first_page():
     async with open_api() as api:
         for query, target in (
             ("", "manual/index.html"),
             ("/", "index.html"),
-            ("?page=troubles", "manual/operations/alert-runbooks.html"),
-            ("/reference/vault.html", "../installation/vault.html"),
-            ("?page=//example.com", "manual/index.html"),
         ):
             response = await api.client.get(f"/ui/manual{query}")
             assert (response.status_code, response.headers["Location"]) == (303, target)

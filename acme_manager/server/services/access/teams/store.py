@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 
-import attrs
 import msgspec
 import trio
 
@@ -18,7 +17,7 @@ from acme_manager.domain.access.patterns import (
     validate_pattern_complexity,
 )
 from acme_manager.domain.access.session import LoginPermissions, OidcIdentity
-from acme_manager.domain.access.team import Team
+from acme_manager.domain.access.team import Team, TeamSettings
 from acme_manager.domain.certificates.certificate import IMPORTED_ISSUER, RESERVED_OWNER_MESSAGE, SERVER_OWNER
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.limits.sizes import validate_field_sizes
@@ -142,7 +141,7 @@ class TeamStore:
     def bind_issuer_grants(self, team: Team, previous: Team) -> Team:
         """Return an edited team with the UIDs of the issuers that are granted to the team."""
         uids = self.identities.bind_issuer_grants(team.issuers, previous.issuers, previous.issuer_uids or ())
-        return attrs.evolve(team, issuer_uids=uids or msgspec.UNSET)
+        return msgspec.structs.replace(team, issuer_uids=uids or msgspec.UNSET)
 
     async def matches_storage(self, owner: str) -> bool:
         """Return True if this node's copy of a team equals storage. Raises StorageUnavailable, StorageDenied."""
@@ -189,18 +188,18 @@ def describe_unreadable_team(owner: str) -> str:
 
 
 def _validate_team_settings(owner: str, team: Team) -> None:
-    validate_field_sizes(team)
+    validate_field_sizes(TeamSettings(**team.settings))
     errors = ValidationErrorCollector()
     errors.run_and_collect(keys.reject_reserved_owner, owner, "owner")
     if owner == SERVER_OWNER:
         errors.add_error("owner", f"invalid 'owner' parameter: '{SERVER_OWNER}' {RESERVED_OWNER_MESSAGE}")
-    for field in ("names", "guards"):
+    for field in ("names", "protected_names"):
         for pattern in getattr(team, field):
             errors.run_and_collect(validate_name_pattern, pattern, field)
         errors.run_and_collect(validate_pattern_complexity, getattr(team, field), field)
     for pattern in team.issuers:
         errors.run_and_collect(validate_issuer_pattern, pattern, "issuers")
-    for field in ("most_certificates", "orders_a_week", "max_token_days"):
+    for field in ("max_certificates", "max_orders_per_week", "max_token_days"):
         if getattr(team, field) < 0:
             errors.add_error(field, f"invalid '{field}' parameter: enter a whole number, or nothing for no limit")
     errors.raise_if_any()

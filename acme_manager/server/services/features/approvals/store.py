@@ -11,7 +11,6 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import datetime, timedelta
 
-import attrs
 import msgspec
 from msgspec.structs import replace
 
@@ -282,10 +281,10 @@ class ApprovalStore:
 
     async def _set_name_approved(self, request: ApprovalRequest, *, approved: bool) -> None:
         def update_approved_names(team: Team) -> Team:
-            names = [name for name in team.agreed if name != request.name]
+            names = [name for name in team.approved_names if name != request.name]
             if approved:
                 names.append(request.name)
-            return attrs.evolve(team, agreed=tuple(names))
+            return msgspec.structs.replace(team, approved_names=tuple(names))
 
         if approved != self._state.team_index.is_name_approved(request.owner, request.name):
             await self._teams.update_team(request.owner, update_approved_names)

@@ -80,7 +80,7 @@ class Approvals:
 
     def will_need_approval(self, owner: str, issuer: str, name: str, declared_teams: Mapping[str, Team]) -> bool:
         """Return True if a name that the owner doesn't hold needs approval once the declared teams are saved."""
-        if name in declared_teams.get(owner, self._deps.state.get_team(owner)).agreed:
+        if name in declared_teams.get(owner, self._deps.state.get_team(owner)).approved_names:
             return False
         teams = set(self._store.find_protecting_teams(owner, name)) - declared_teams.keys()
         teams.update(other for other, team in declared_teams.items() if other != owner and team.protects_name(name))

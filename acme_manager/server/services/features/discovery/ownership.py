@@ -18,8 +18,8 @@ class OwnedNames:
     """
 
     def __init__(self, team: Team, certificate_names: AbstractSet[str]) -> None:
-        self._patterns = NamePatternMatcher((*team.names, *team.guards))
-        self._has_patterns = bool(team.names or team.guards)
+        self._patterns = NamePatternMatcher((*team.names, *team.protected_names))
+        self._has_patterns = bool(team.names or team.protected_names)
         self._certificate_names = certificate_names
 
     def __contains__(self, name: str) -> bool:

@@ -1,4 +1,4 @@
-"""`/api/v1/approvals`, and the older `/api/v1/question`."""
+"""`/api/v1/approvals`."""
 
 from __future__ import annotations
 
@@ -7,14 +7,14 @@ from acme_manager.domain.access.token import Scope
 from tests.unit.server.api.audit.helpers import audited, entries
 from tests.unit.server.api.harness import ADMIN, open_api
 
-APPROVALS, QUESTION, CERTIFICATE = "/api/v1/approvals", "/api/v1/question", "/api/v1/certificate"
+APPROVALS, CERTIFICATE = "/api/v1/approvals", "/api/v1/certificate"
 NAME = "api.pay.example"
 REQUEST_BODY = {"issuer": "test", "domain": NAME}
 
 
 async def test_request_is_pending_until_it_is_approved():
     async with open_api() as api, audited(api):
-        await api.services.access.teams.save_team("pay", Team(guards=("*.pay.example",)))
+        await api.services.access.teams.save_team("pay", Team(protected_names=("*.pay.example",)))
         shop, pay = api.token(*Scope, username="shop"), api.token(*Scope, username="pay")
         for _ in range(2):
             response = await api.client.post(CERTIFICATE, json=REQUEST_BODY, headers=shop)
@@ -46,7 +46,7 @@ async def test_request_is_pending_until_it_is_approved():
 
 async def test_reason_reaches_the_requester_and_the_audit_log():
     async with open_api() as api, audited(api):
-        await api.services.access.teams.save_team("pay", Team(guards=("*.pay.example",)))
+        await api.services.access.teams.save_team("pay", Team(protected_names=("*.pay.example",)))
         shop, pay = api.token(*Scope, username="shop"), api.token(*Scope, username="pay")
         (request,) = await (await api.client.post(APPROVALS, json=REQUEST_BODY, headers=shop)).get_json()
         url = f"{APPROVALS}/{request['id']}"
@@ -70,7 +70,7 @@ async def test_reason_reaches_the_requester_and_the_audit_log():
 
 async def test_denial_accepts_the_bodies_that_earlier_releases_ignored():
     async with open_api() as api:
-        await api.services.access.teams.save_team("pay", Team(guards=("*.pay.example",)))
+        await api.services.access.teams.save_team("pay", Team(protected_names=("*.pay.example",)))
         shop = api.token(*Scope, username="shop")
         (request,) = await (await api.client.post(APPROVALS, json=REQUEST_BODY, headers=shop)).get_json()
         for body in ("", "null", "a=b", "{}", '{"ticket": 7}'):
@@ -80,7 +80,7 @@ async def test_denial_accepts_the_bodies_that_earlier_releases_ignored():
 
 async def test_invalid_and_unauthorized_requests_are_not_sent():
     async with open_api() as api:
-        await api.services.access.teams.save_team("pay", Team(guards=("*.pay.example",)))
+        await api.services.access.teams.save_team("pay", Team(protected_names=("*.pay.example",)))
         shop = api.token(*Scope, username="shop")
         for change in ({"issuer": "nowhere"}, {"domain": ""}, {"san": "a..b"}, {"purpose": "x" * 301}):
             assert (await api.client.post(APPROVALS, json=REQUEST_BODY | change, headers=shop)).status_code == 400
@@ -90,28 +90,9 @@ async def test_invalid_and_unauthorized_requests_are_not_sent():
         assert await (await api.client.get(APPROVALS, headers=ADMIN)).get_json() == []
 
 
-async def test_question_routes_keep_working():
-    async with open_api() as api:
-        await api.services.access.teams.save_team("pay", Team(guards=("*.pay.example",)))
-        shop, pay = api.token(*Scope, username="shop"), api.token(*Scope, username="pay")
-        await api.client.post(CERTIFICATE, json=REQUEST_BODY, headers=shop)
-        (question,) = await (await api.client.get(QUESTION, headers=pay)).get_json()
-        assert question.items() >= {"owner": "shop", "name": NAME, "of": ["pay"], "issuer": "test"}.items()
-        assert question["asked_by"]
-        assert question["asked_at"]
-        assert await (await api.client.get(QUESTION, headers=shop)).get_json() == []
-        for route in (QUESTION, APPROVALS):
-            assert (await api.client.get(route, headers=api.token(Scope.UPDATE, username="pay"))).status_code == 403
-        decision = {"owner": "shop", "name": NAME}
-        assert (await api.client.post(QUESTION, json=decision | {"agree": True}, headers=shop)).status_code == 404
-        for agree, status in ((False, "denied"), (True, "approved"), (False, "withdrawn")):
-            assert (await api.client.post(QUESTION, json=decision | {"agree": agree}, headers=pay)).status_code == 204
-            assert [request.status for request in api.services.features.approvals.list_requests()] == [status]
-
-
 async def test_requester_sees_decisions_in_the_audit_log_within_its_restrictions():
     async with open_api() as api, audited(api):
-        await api.services.access.teams.save_team("pay", Team(guards=("*.pay.example",)))
+        await api.services.access.teams.save_team("pay", Team(protected_names=("*.pay.example",)))
         shop, pay = api.token(*Scope, username="shop"), api.token(*Scope, username="pay")
         (request,) = await (await api.client.post(APPROVALS, json=REQUEST_BODY, headers=shop)).get_json()
         for action, decider in (("withdraw", api.token(Scope.READ, username="pay")), ("deny", ADMIN), ("approve", pay)):

@@ -63,7 +63,7 @@ async def test_token_with_an_unknown_issuer_gets_a_warning():
 
 async def test_administrator_cannot_approve_their_own_request_with_a_new_token():
     async with open_api() as api:
-        await api.services.access.teams.save_team("pay", Team(guards=("*.pay.example",)))
+        await api.services.access.teams.save_team("pay", Team(protected_names=("*.pay.example",)))
         _, refusal = await call(api, "POST", "/certificate?owner=shop", CERTIFICATE)
         _, token = await call(api, "POST", "/token", {"username": "pay", "scope": ["read", "update"]})
         approve = f"/approvals/{refusal['pending_approvals'][0]}/approve"

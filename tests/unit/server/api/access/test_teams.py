@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import json
+
+import msgspec
 import pytest
 
 from acme_manager.common.errors import StorageUnavailable
@@ -12,8 +15,7 @@ from tests.unit.server.api.harness import ADMIN, open_api
 from tests.unit.server.services.harness import token_params
 
 SHOP = "/api/v1/team/shop"
-OLD = {"guards": ["shop.example"], "agreed": ["a.pay.example"], "most_certificates": 3, "orders_a_week": 5}
-NEW = {
+SETTINGS = {
     "protected_names": ["shop.example"],
     "approved_names": ["a.pay.example"],
     "max_certificates": 3,
@@ -25,35 +27,35 @@ async def put(api, body):
     return (await api.client.put(SHOP, json=body, headers=ADMIN)).status_code
 
 
-async def test_old_and_new_field_names_are_equivalent():
+async def test_stored_field_names_are_not_part_of_the_api():
+    stored = {"guards": ["shop.example"], "agreed": ["a.pay.example"], "most_certificates": 3, "orders_a_week": 5}
     async with open_api() as api:
-        for body in (OLD, NEW):
-            assert await put(api, body) == 204
-            (team,) = await (await api.client.get("/api/v1/team", headers=ADMIN)).get_json()
-            assert team.items() >= (OLD | NEW).items()
-            await api.client.delete(SHOP, headers=ADMIN)
-        await put(api, NEW)
-        assert await put(api, OLD | NEW | {"most_certificates": 7}) == 204  # an old program edits what GET returned
-        assert api.services.access.teams.get_team("shop").most_certificates == 7
-        assert await put(api, {"most_certificates": 1, "max_certificates": 2}) == 400
-        for field in ("most_certificates", "max_certificates"):
-            problem = await (await api.client.put(SHOP, json={field: -1}, headers=ADMIN)).get_json()
-            assert [error["field"] for error in problem["complaints"]] == [field]
+        assert await put(api, SETTINGS) == 204
+        assert json.loads(msgspec.json.encode(api.services.access.teams.get_team("shop"))).items() >= stored.items()
+        (team,) = await (await api.client.get("/api/v1/team", headers=ADMIN)).get_json()
+        assert team.items() >= SETTINGS.items()
+        assert team.keys().isdisjoint(stored)
+        for field, value in stored.items():
+            assert await put(api, {field: value}) == 400
+        problem = await (await api.client.put(SHOP, json={"max_certificates": -1}, headers=ADMIN)).get_json()
+        assert [error["field"] for error in problem["complaints"]] == ["max_certificates"]
 
 
 async def test_nobody_gains_rights_from_omitted_fields():
     async with open_api() as api:
-        await put(api, NEW | {"names": ["*.shop.example"], "issuers": ["test"], "groups": ["shop-team"]})
+        await put(api, SETTINGS | {"names": ["*.shop.example"], "issuers": ["test"], "groups": ["shop-team"]})
         assert await put(api, {"contact": "shop@example", "names": None}) == 204
         assert api.services.access.teams.get_team("shop") == Team(
             names=("*.shop.example",),
             issuers=("test",),
-            most_certificates=3,
-            orders_a_week=5,
-            guards=("shop.example",),
+            max_certificates=3,
+            max_orders_per_week=5,
+            protected_names=("shop.example",),
             contact="shop@example",
         )
-        await put(api, {"names": [], "issuers": [], "guards": [], "max_certificates": 0, "orders_a_week": 0})
+        await put(
+            api, {"names": [], "issuers": [], "protected_names": [], "max_certificates": 0, "max_orders_per_week": 0}
+        )
         assert api.services.access.teams.get_team("shop") == Team()
 
 
@@ -78,7 +80,7 @@ async def test_unknown_issuer_is_refused_unless_the_team_already_has_it():
 )
 async def test_deletion_revokes_tokens_only_on_request(query, status, token_owners):
     async with open_api() as api, audited(api):
-        await put(api, NEW)
+        await put(api, SETTINGS)
         for owner in ("shop", "blog"):
             await api.services.access.tokens.create_token(token_params(username=owner))
         assert (await api.client.delete(SHOP + query, headers=ADMIN)).status_code == status
@@ -90,7 +92,7 @@ async def test_deletion_revokes_tokens_only_on_request(query, status, token_owne
 
 async def test_interrupted_deletion_keeps_the_limits_and_can_be_repeated(monkeypatch):
     async with open_api() as api:
-        await put(api, NEW)
+        await put(api, SETTINGS)
         tokens = api.services.access.tokens
         for _ in range(2):
             await tokens.create_token(token_params(username="shop"))
@@ -104,6 +106,6 @@ async def test_interrupted_deletion_keeps_the_limits_and_can_be_repeated(monkeyp
         with monkeypatch.context() as patch:
             patch.setattr(tokens, "revoke_token", fail_on_last_token)
             assert (await api.client.delete(f"{SHOP}?revoke_tokens=true", headers=ADMIN)).status_code == 503
-        assert api.services.access.teams.get_team("shop").most_certificates == 3
+        assert api.services.access.teams.get_team("shop").max_certificates == 3
         assert (await api.client.delete(f"{SHOP}?revoke_tokens=true", headers=ADMIN)).status_code == 204
         assert (tokens.list_tokens(), api.services.access.teams.list_teams()) == ([], {})

@@ -182,8 +182,8 @@ async def test_stale_update_cannot_undo_change_that_kept_secret() -> None:
         for change in ({}, {"domains": ["a.test"]}, {"rate_limit_window": "1h"}, {"rate_limit_max_requests": 5}):
             tags.append((await api.client.put(PATH, json={**params, **change}, headers=ADMIN)).headers["ETag"])
         assert len(set(tags)) == len(tags)
-        of_earlier_release = f'"{compute_secret_version(api.services.access.tokens.get_token(params["id"]))}"'
-        for tag, status in ((tags[0], 412), (tags[-1], 200), (of_earlier_release, 200)):
+        secret_version = f'"{compute_secret_version(api.services.access.tokens.get_token(params["id"]))}"'
+        for tag, status in ((tags[0], 412), (tags[-1], 200), (secret_version, 412)):
             assert (await api.client.put(PATH, json=params, headers=ADMIN | {"If-Match": tag})).status_code == status
 
 

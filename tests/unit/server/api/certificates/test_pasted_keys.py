@@ -15,7 +15,7 @@ import structlog.testing
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.certificates.keys import KeyType, generate_private_key, key_to_pem
 from acme_manager.domain.text.sanitize import contains_private_key
-from acme_manager.server.http_server.openapi import PUBLISHED_SCHEMA_NAMES, build_openapi_document
+from acme_manager.server.http_server.openapi import build_openapi_document
 from tests.unit.server.api.audit.helpers import audited
 from tests.unit.server.api.certificates.node_data import dump_node_data
 from tests.unit.server.api.harness import ADMIN, Api, open_api
@@ -47,7 +47,7 @@ def list_body_classes(api: Api) -> dict[str, Any]:
     """Return the class of each JSON request body by the name of its schema."""
     descriptions = (getattr(view, "acme_manager_operation", None) for view in api.app.view_functions.values())
     classes = [description.body for description in descriptions if description and description.body]
-    return {PUBLISHED_SCHEMA_NAMES.get(body.__name__, body.__name__): body for body in classes}
+    return {body.__name__: body for body in classes}
 
 
 def is_there(text: str) -> bool:

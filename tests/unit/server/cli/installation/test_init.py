@@ -446,23 +446,20 @@ def test_a_private_ca_takes_one_answer_or_one_command_later(run: Run) -> None:
     assert run("--private-ca")[1] == "Nothing had to be changed.\n"
 
 
-@pytest.mark.parametrize("existing_installation", [False, True])
-def test_house_ca_keeps_its_issuer_names_and_private_ca_adds_no_duplicates(run, existing_installation):
-    if existing_installation:
-        run("--contact=me@example.com", "--check=false")
-    code, output = run("--contact=me@example.com", "--check=false", "--house-ca")
-    assert code == 0
-    assert "add house-servers or house-clients" in output
+def test_private_ca_adds_no_issuer_for_a_role_that_has_one(run):
+    run("--contact=me@example.com", "--check=false", "--private-ca")
+    config_file = Path("config.yml")
+    config_file.write_text(config_file.read_text().replace("private-client", "house-clients"))
     code, output = run("--private-ca")
     assert code == 0
     assert "already has an issuer for clients, named house-clients" in output
     roles = {name: issuer.get("role") for name, issuer in content()["issuer"].items()}
-    assert roles == {"letsencrypt": None, "house-servers": "servers", "house-clients": "clients"}
+    assert roles == {"letsencrypt": None, "private-server": "servers", "house-clients": "clients"}
 
 
 def test_private_ca_in_external_vault_must_be_created_manually(run: Run) -> None:
     run(*VAULT, "--contact=me@example.com")
-    code, output = run("--house-ca")
+    code, output = run("--private-ca")
     assert code == 1
     assert "certificates/vault-pki.md" in output
 

@@ -129,7 +129,7 @@ async def test_certificate_cannot_change_to_a_restricted_issuer_or_gain_names_af
 async def test_protected_name_for_a_moved_certificate_needs_approval_for_the_new_issuer():
     async with open_harness(fallback={"private": MemoryCa()}) as harness:
         await harness.certificates.request(ALICE, certificate_params(domain="a.example"))
-        await harness.services.access.teams.save_team("pay", Team(guards=("pay.example",)))
+        await harness.services.access.teams.save_team("pay", Team(protected_names=("pay.example",)))
         await harness.operations.start_operation(
             BulkOperationKind.MOVE, OperationParams(all=True, to="private"), "administrator"
         )
@@ -179,8 +179,8 @@ async def test_name_outside_the_team_limits_is_not_carried_to_another_issuer():
     [
         ("alice", Team(names=("b.example",))),
         ("alice", Team(issuers=("bare",))),
-        ("alice", Team(most_certificates=1)),
-        ("pay", Team(guards=("a.example",))),
+        ("alice", Team(max_certificates=1)),
+        ("pay", Team(protected_names=("a.example",))),
     ],
 )
 async def test_restore_is_authorized_like_a_new_request(owner, team, expired):
@@ -215,7 +215,7 @@ async def test_quota_counts_orders_in_progress():
             refusals.append(str(error))
 
     async with open_harness(before=wait_for_ca) as harness:
-        await harness.services.access.teams.save_team("alice", Team(most_certificates=2))
+        await harness.services.access.teams.save_team("alice", Team(max_certificates=2))
         async with trio.open_nursery() as nursery:
             for number in range(8):
                 nursery.start_soon(request, f"n{number}.example")
@@ -233,7 +233,7 @@ async def test_failed_order_frees_its_share_of_the_quota():
 
     failures = [IssuanceFailed("the CA refuses")]
     async with open_harness(before=refuse_once) as harness:
-        await harness.services.access.teams.save_team("alice", Team(most_certificates=1))
+        await harness.services.access.teams.save_team("alice", Team(max_certificates=1))
         with pytest.raises(IssuanceFailed):
             await harness.certificates.request(ALICE, certificate_params(domain="a.example"))
         await harness.certificates.request(ALICE, certificate_params(domain="b.example"))
@@ -247,7 +247,7 @@ async def test_concurrent_transfers_and_restores_keep_to_the_quota():
     async with open_harness() as harness:
         for number in range(6):
             await harness.certificates.request(BOB, certificate_params(domain=f"n{number}.example"))
-        await harness.services.access.teams.save_team("alice", Team(most_certificates=2))
+        await harness.services.access.teams.save_team("alice", Team(max_certificates=2))
         await harness.services.features.bulk.metadata_changes.transfer_certificates(
             OperationParams(owners=("bob",), to="alice"), lambda *_: None
         )
@@ -256,7 +256,7 @@ async def test_concurrent_transfers_and_restores_keep_to_the_quota():
         deleted = [certificate.id for certificate in harness.state.certificates.records_of_owner("bob")]
         for certificate_id in deleted:
             await harness.removal.delete(certificate_id, revoke=False)
-        await harness.services.access.teams.save_team("bob", Team(most_certificates=2))
+        await harness.services.access.teams.save_team("bob", Team(max_certificates=2))
         async with trio.open_nursery() as nursery:
             for certificate_id in deleted:
                 nursery.start_soon(restore, certificate_id)

@@ -100,7 +100,7 @@ WRITES_TO_START_TEAM_DELETION = 2
 
 
 async def delete_team_with_write_limit(harness: Harness, allowed: int) -> WriteLimit:
-    await harness.services.access.teams.save_team("shop", Team(most_certificates=3))
+    await harness.services.access.teams.save_team("shop", Team(max_certificates=3))
     for _ in range(2):
         await harness.tokens.create_token(token_params(username="shop"))
     with pytest.MonkeyPatch.context() as patch, suppress(Unavailable):
@@ -132,12 +132,12 @@ async def test_interrupted_team_deletion_spares_what_was_not_confirmed(change: s
             token, _ = await harness.tokens.create_token(token_params(username="shop"))
             spared_ids = {token.id}
         elif change == "saved without changes":
-            await teams.save_team("shop", Team(most_certificates=3))
+            await teams.save_team("shop", Team(max_certificates=3))
         elif change == "edited team":
-            await teams.save_team("shop", Team(most_certificates=4))
+            await teams.save_team("shop", Team(max_certificates=4))
         else:
             await teams.remove_team("shop")
-            await teams.save_team("shop", Team(most_certificates=3))
+            await teams.save_team("shop", Team(max_certificates=3))
         await finish_requests(harness)
         assert set(harness.state.tokens.keys()) == spared_ids
         assert "shop" in teams.list_teams()

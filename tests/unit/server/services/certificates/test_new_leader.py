@@ -100,7 +100,7 @@ async def fail_over_after(
 
 
 def limit_to_one_certificate(harness: Harness) -> Awaitable[object]:
-    return harness.services.access.teams.save_team("alice", Team(most_certificates=1))
+    return harness.services.access.teams.save_team("alice", Team(max_certificates=1))
 
 
 def delete(harness: Harness) -> Awaitable[None]:

@@ -53,7 +53,7 @@ async def test_server_certificate_keeps_its_issuer_when_the_default_changes(
 ) -> None:
     async with open_harness(fallback={"second": (second := MemoryCa())}) as harness:
         # No approver is available.
-        await harness.services.access.teams.save_team("security", Team(guards=("*.example.com",)))
+        await harness.services.access.teams.save_team("security", Team(protected_names=("*.example.com",)))
         settings = harness.services.settings
         own = ManagedServerCertificate(
             purpose="API",

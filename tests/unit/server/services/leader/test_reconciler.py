@@ -248,7 +248,7 @@ async def test_differences_after_a_storage_rollback_are_reported_on_every_node_f
         for name in ("older", "lost"):
             await harness.certificates.request(ALICE, certificate_params(name=name))
         token, _ = await harness.tokens.create_token(token_params())
-        await harness.services.access.teams.save_team("alice", Team(guards=("pay.example",)))
+        await harness.services.access.teams.save_team("alice", Team(protected_names=("pay.example",)))
         guard = harness.cluster.storage
 
         async def is_behind() -> bool:
@@ -265,7 +265,7 @@ async def test_differences_after_a_storage_rollback_are_reported_on_every_node_f
         with capture_logs() as logs:
             await harness.reconciler.resync()
         assert agreed == [True]
-        assert await harness.base.collections.open(TEAMS).stored.read("alice") == Team(guards=("pay.example",))
+        assert await harness.base.collections.open(TEAMS).stored.read("alice") == Team(protected_names=("pay.example",))
         message = (await harness.services.health.checker.check_optional_components())["restored"]
         assert message == (
             "storage went back to an older state, noticed at 2026-11-24 12:00 UTC: "

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-import attrs
+import msgspec
 import pytest
 import trio
 import trio.testing
@@ -161,7 +161,7 @@ async def test_delayed_write_of_a_former_leader_fails(change, autojump_clock):
                 token_params(id=token.id, scope=("read", "delete"), keep_secret=True)
             ),
             "rotate token": lambda: former.tokens.rotate_secret(token.id),
-            "widen team": lambda: teams.update_team("shop", lambda team: attrs.evolve(team, names=())),
+            "widen team": lambda: teams.update_team("shop", lambda team: msgspec.structs.replace(team, names=())),
             "delete team": lambda: teams.remove_team("shop"),
         }
 
@@ -194,9 +194,11 @@ async def test_partial_updates_merge_with_storage_instead_of_the_shared_map():
 
         renamed = token_params(id=token.id, purpose="renamed", keep_secret=True)
         await harness.tokens.replace_token(renamed, sent_fields={"id", "purpose", "keep_secret"})
-        await harness.services.access.teams.update_team("shop", lambda team: attrs.evolve(team, most_certificates=50))
+        await harness.services.access.teams.update_team(
+            "shop", lambda team: msgspec.structs.replace(team, max_certificates=50)
+        )
         assert harness.tokens.authenticate(bearer).scope == ("read",)
-        assert harness.state.get_team("shop") == Team(names=("*.a.test",), most_certificates=50)
+        assert harness.state.get_team("shop") == Team(names=("*.a.test",), max_certificates=50)
 
 
 async def test_team_that_the_first_leader_has_preloaded_is_published():

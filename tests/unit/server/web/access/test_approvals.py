@@ -17,7 +17,7 @@ from tests.unit.server.web.access.sso import GROUP, member
 from tests.unit.server.web.browser import Browser, administrator, owner
 
 NAME = "api.pay.example"
-PROTECTING = Team(guards=("*.pay.example",))
+PROTECTING = Team(protected_names=("*.pay.example",))
 OTHER_ADMIN = ApprovalParticipant(name="Ben (API key)", is_admin=True)
 
 

@@ -43,7 +43,7 @@ async def test_form_offers_known_groups_and_domains_and_adds_the_checked_ones() 
         api, settings = site.api, site.api.services.settings
         credentials = DnsCredentials(name="dns", provider="route53", owners=("blog",), zones=("zone.example",))
         settings.apply_config(attrs.evolve(settings.config, dns_credentials={"dns": credentials}))
-        await api.services.access.teams.save_team("pay", Team(groups=("Pay Team",), guards=("*.pay.example",)))
+        await api.services.access.teams.save_team("pay", Team(groups=("Pay Team",), protected_names=("*.pay.example",)))
         await api.services.access.teams.save_team("shop", Team(groups=("shop-staff",), names=("shop.example",)))
         for domain in ("www.shop.example", "192.0.2.1"):
             api.harness.state.publish_certificate(certificate(domain, "shop"))
@@ -61,7 +61,9 @@ async def test_form_offers_known_groups_and_domains_and_adds_the_checked_ones() 
         rejected = await admin.submit(page.form("team"), most_certificates="many", **checked)
         await admin.submit(rejected.form("team"), most_certificates="", guards="shop.example")
         assert api.services.access.teams.get_team("shop") == Team(
-            groups=("shop-staff", "Pay Team"), names=("shop.example", "*.shop.example"), guards=("shop.example",)
+            groups=("shop-staff", "Pay Team"),
+            names=("shop.example", "*.shop.example"),
+            protected_names=("shop.example",),
         )
 
 
@@ -107,7 +109,7 @@ async def test_member_of_two_teams_can_switch() -> None:
 async def test_requester_cannot_self_approve_with_token_of_their_other_team(asks_with: str) -> None:
     async with member() as site:
         client, teams = site.api.client, site.api.services.access.teams
-        await teams.save_team("security", Team(groups=(GROUP,), guards=("*.pay.example",)))
+        await teams.save_team("security", Team(groups=(GROUP,), protected_names=("*.pay.example",)))
         callers = dict[str, dict[str, str]]()
         for owner, purpose in (("shop", "robot"), ("security", "made by alice, made by bob")):
             if owner == "security":
@@ -125,8 +127,8 @@ async def test_requester_cannot_self_approve_with_token_of_their_other_team(asks
             form = (await site.browser.get("certificate-request")).form("certificate-request")
             document = (await site.browser.follow(await site.browser.submit(form, **request_body))).text
         assert "pending approval" in document.lower()
-        answer = {"owner": "shop", "name": "a.pay.example", "agree": True}
-        refused = await client.post("/api/v1/question", json=answer, headers=callers["security"])
+        (request,) = site.api.services.features.approvals.list_requests()
+        refused = await client.post(f"/api/v1/approvals/{request.id}/approve", headers=callers["security"])
         assert (refused.status_code, "your own request" in await refused.get_data(True)) == (409, True)
 
 
@@ -147,8 +149,8 @@ async def test_members_set_their_teams_notification_contact() -> None:
 
 
 async def test_list_links_to_the_teams_that_the_viewer_may_see() -> None:
-    async with member(Team(groups=(GROUP,), most_certificates=5)) as site:
-        await site.api.services.access.teams.save_team("blog", Team(guards=("pay.example",)))
+    async with member(Team(groups=(GROUP,), max_certificates=5)) as site:
+        await site.api.services.access.teams.save_team("blog", Team(protected_names=("pay.example",)))
         (row,) = (await site.browser.get("teams")).id("team-list").one("tbody").all("tr")
         page = await site.browser.get(row.one("a")["href"])
         assert "Certificate quota 0 of 5" in page.id("limits").text
@@ -213,9 +215,13 @@ async def test_form_does_not_overwrite_concurrent_changes() -> None:
         admin, teams = await administrator(site.api), site.api.services.access.teams
         await teams.save_team("shop", Team())
         form = (await admin.get("team?owner=shop")).form("team")
-        await teams.save_team("shop", Team(groups=(GROUP,), contact="shop@example.com", agreed=("pay.example",)))
+        await teams.save_team(
+            "shop", Team(groups=(GROUP,), contact="shop@example.com", approved_names=("pay.example",))
+        )
         page = await admin.submit(form, owner="shop", orders_a_week="50")
         assert "Contact: was empty, is now shop@example.com" in page.text
         assert (await admin.submit(page.form("team"))).goes_to == "teams?said=team-changed"
-        team = Team(groups=(GROUP,), contact="shop@example.com", agreed=("pay.example",), orders_a_week=50)
+        team = Team(
+            groups=(GROUP,), contact="shop@example.com", approved_names=("pay.example",), max_orders_per_week=50
+        )
         assert teams.list_teams() == {"shop": team}

@@ -23,8 +23,7 @@ PACKAGE = f"acme-manager-client_{OFFERED}_amd64.deb"
 AGENT_STUB = r"""
 case $* in
     -help) echo '  setup  Set up this host' ;;
-    'setup -help') printf '  -target string\n\tWhat will use the certificate: web-server, files.\n'
-        ! grep -q 1.10 "${0%/*}/installed" || echo '  -migrate' ;;
+    --version) echo "acme-manager-client, version $(grep . "${0%/*}/installed" || echo 0.5.0) (branch: main)" ;;
     *) echo "$*" ;;
 esac"""
 
@@ -93,35 +92,26 @@ async def test_older_agent_is_upgraded(tmp_path):
 
 
 @pytest.mark.exhaustive
+@pytest.mark.parametrize("create_path", [create_install_path, create_migration_path])
 @pytest.mark.parametrize(
-    ("installed", "flags", "exit_code", "version", "message"),
+    ("installed", "flags", "installs", "exit_code", "version", "message"),
     [
-        ("1.9.0", ("--target=java",), 0, OFFERED, "--target=java"),
-        ("1.9.0", ("--target", "files"), 0, "1.9.0", "--target files"),
-        ("1.9.0", ("--target=java", "--dry-run"), 0, "1.9.0", "would be upgraded"),
-        (OFFERED, ("--target=jav",), 1, OFFERED, "has no target 'jav'"),
-        ("", ("--target=java",), 1, "", "has no target 'java'"),
+        ("0.5.0+9.gabc123", ("--yes",), True, 0, OFFERED, "--client.tls-pinned-key="),
+        ("0.6.0", ("--yes",), True, 0, "0.6.0", "--client.tls-pinned-key="),
+        ("0.5.0", ("--dry-run",), True, 0, "0.5.0", "would be upgraded"),
+        ("0.5.0", (), False, 1, "0.5.0", "has not upgraded the agent"),
+        ("", (), True, 1, "", "not installed as a package"),
     ],
 )
-async def test_install_command_upgrades_an_agent_without_the_target(
-    tmp_path, installed, flags, exit_code, version, message
+async def test_install_command_upgrades_only_an_unsupported_agent(
+    tmp_path, create_path, installed, flags, installs, exit_code, version, message
 ):
-    code, output, new_version = await run_upgrade(tmp_path, installed, *flags, create_path=create_install_path)
+    code, output, new_version = await run_upgrade(
+        tmp_path, installed, *flags, installs=installs, create_path=create_path
+    )
     assert (code, new_version) == (exit_code, version)
     assert message in output
-
-
-@pytest.mark.exhaustive
-@pytest.mark.parametrize(
-    ("installed", "installs", "exit_code", "message"),
-    [("1.9.0", True, 0, "--migrate --yes"), ("1.9.0", False, 1, "can't migrate"), ("", True, 1, "can't migrate")],
-)
-async def test_install_command_upgrades_an_agent_that_cannot_migrate(tmp_path, installed, installs, exit_code, message):
-    code, output, _ = await run_upgrade(
-        tmp_path, installed, "--yes", installs=installs, create_path=create_migration_path
-    )
-    assert code == exit_code
-    assert message in output
+    assert ("--migrate" in output) == (create_path is create_migration_path and "--yes" in flags)
 
 
 async def test_server_sends_no_upgrade_script_without_tls():

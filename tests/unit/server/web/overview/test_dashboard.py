@@ -500,7 +500,7 @@ async def test_public_certificate_list_has_no_link_to_the_audit_log() -> None:
 
 async def test_many_alerts_of_one_kind_are_summarized() -> None:
     async with open_api() as api:
-        await api.services.access.teams.save_team("pay", Team(guards=("*.pay.example",)))
+        await api.services.access.teams.save_team("pay", Team(protected_names=("*.pay.example",)))
         san = ",".join(f"n{number}.pay.example" for number in range(49))
         body = {"issuer": "test", "domain": "www.pay.example", "san": san}
         await api.client.post("/api/v1/approvals", json=body, headers=api.token())

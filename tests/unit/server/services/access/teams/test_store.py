@@ -8,6 +8,7 @@ from datetime import timedelta
 from typing import Any
 
 import attrs
+import msgspec
 import pytest
 
 from acme_manager.common.errors import CertificateExists, InvalidRequest, NameNotAllowed, RateLimited
@@ -29,7 +30,7 @@ from tests.unit.server.services.harness import (
 )
 
 BOB = attrs.evolve(ALICE, id="t-bob", username="bob")
-SHOP = Team(names=("*.shop.example",), issuers=("test",), most_certificates=2, orders_a_week=3)
+SHOP = Team(names=("*.shop.example",), issuers=("test",), max_certificates=2, max_orders_per_week=3)
 
 
 @pytest.mark.parametrize(
@@ -86,7 +87,7 @@ async def test_weekly_order_limit_exempts_one_order_that_only_drops_names(lifeti
 
         await harness.certificates.request(ALICE, build_params("b", "c", "dead"))
         clock.at += timedelta(days=age_days, hours=-1)
-        await harness.services.access.teams.save_team("alice", Team(orders_a_week=1))
+        await harness.services.access.teams.save_team("alice", Team(max_orders_per_week=1))
         await harness.certificates.request(ALICE, certificate_params(domain="other.shop.example"))
         with pytest.raises(RateLimited):  # the certificate is far from its renewal
             await harness.certificates.update(ALICE, build_params("b", "c"))
@@ -136,7 +137,9 @@ async def test_token_chains_cannot_widen_team_limits() -> None:
     names = ("a.shop.example", "shop.example", "blog.example", "*.shop.example", "x.y.shop.example")
     patterns = (*names, "*", "*.example", "?.shop.example")
     async with open_harness(fallback={"other": MemoryCa()}) as harness:
-        await harness.services.access.teams.save_team("alice", attrs.evolve(SHOP, most_certificates=0, orders_a_week=0))
+        await harness.services.access.teams.save_team(
+            "alice", msgspec.structs.replace(SHOP, max_certificates=0, max_orders_per_week=0)
+        )
         token, _ = await harness.tokens.create_token(token_params(username="alice", scope=COMBINABLE_SCOPES))
         for _ in range(60):
             domains = tuple(chance.sample(patterns, chance.randrange(3)))
@@ -167,6 +170,6 @@ async def test_settings_that_can_never_apply_are_refused() -> None:
     async with open_harness() as harness:
         with pytest.raises(InvalidRequest) as caught:
             await harness.services.access.teams.save_team(
-                "alice", Team(names=("a b",), issuers=("a/b",), orders_a_week=-1)
+                "alice", Team(names=("a b",), issuers=("a/b",), max_orders_per_week=-1)
             )
-        assert {error.where for error in caught.value.validation_errors} == {"names", "issuers", "orders_a_week"}
+        assert {error.where for error in caught.value.validation_errors} == {"names", "issuers", "max_orders_per_week"}

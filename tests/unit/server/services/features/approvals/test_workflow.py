@@ -24,7 +24,7 @@ from tests.unit.server.services.harness import ALICE, FixedClock, MovableClock, 
 from tests.unit.server.services.monitoring.alerts.viewers import compute_viewed_alerts
 
 NAME = "api.pay.example"
-PROTECTING = Team(guards=("*.pay.example",))
+PROTECTING = Team(protected_names=("*.pay.example",))
 ADMIN = ApprovalParticipant(name="Anna (API key)", is_admin=True)
 REQUESTER = ApprovalParticipant(name=ALICE.id, token=ALICE)
 
@@ -72,7 +72,7 @@ async def test_every_protecting_team_must_approve_and_one_denial_blocks():
     async with open_harness() as harness:
         teams, approvals = harness.services.access.teams, harness.services.features.approvals
         await teams.save_team("pay", PROTECTING)
-        await teams.save_team("security", Team(guards=(NAME,), contact="sec@example"))
+        await teams.save_team("security", Team(protected_names=(NAME,), contact="sec@example"))
         request_id = await ask(harness)
         await approvals.approve(request_id, member_of("pay"))
         await ask(harness)
@@ -83,7 +83,7 @@ async def test_every_protecting_team_must_approve_and_one_denial_blocks():
         with pytest.raises(Conflict, match="its status is denied"):
             await approvals.withdraw(request_id, REQUESTER)
         await approvals.approve(request_id, member_of("security"))
-        await teams.save_team("late", Team(guards=(NAME,)))
+        await teams.save_team("late", Team(protected_names=(NAME,)))
         await ask(harness)
         assert approvals.get_request(request_id, ADMIN).outstanding_teams == ["late"]
         await approvals.approve(request_id, ADMIN)
@@ -119,7 +119,7 @@ async def test_pending_count_follows_requests_and_teams():
             return count
 
         await teams.save_team("pay", PROTECTING)
-        await teams.save_team("security", Team(guards=("b.pay.example",)))
+        await teams.save_team("security", Team(protected_names=("b.pay.example",)))
         approved, denied, withdrawn, _ = [await ask(harness, f"{label}.pay.example") for label in "abcd"]
         assert await count_pending() == 4
         assert await approvals.count_pending_requests(member_of("security")) == 1
@@ -129,7 +129,7 @@ async def test_pending_count_follows_requests_and_teams():
         assert await count_pending() == 1
         await teams.save_team("security", Team())  # its denial no longer counts
         assert await count_pending() == 2
-        await teams.save_team("alice", Team(agreed=("d.pay.example",)))
+        await teams.save_team("alice", Team(approved_names=("d.pay.example",)))
         assert await count_pending() == 1
         await teams.save_team("pay", Team())
         assert await count_pending() == 0
@@ -148,8 +148,8 @@ async def test_repeated_count_neither_decodes_requests_nor_matches_names(monkeyp
 
 async def test_protecting_one_name_gives_no_wildcard_over_another_teams_names():
     async with open_harness() as harness:
-        await harness.services.access.teams.save_team("pay", Team(guards=("pay.example",)))
-        await harness.services.access.teams.save_team("alice", Team(guards=("www.example",)))
+        await harness.services.access.teams.save_team("pay", Team(protected_names=("pay.example",)))
+        await harness.services.access.teams.save_team("alice", Team(protected_names=("www.example",)))
         await harness.certificates.request(ALICE, certificate_params(domain="www.example"))
         await ask(harness, "*.example", dns_challenge="dns")
 
@@ -258,7 +258,7 @@ async def test_records_of_format_16_keep_their_meaning():
     async with open_harness(fallback={"other": MemoryCa()}) as harness:
         approvals, now = harness.services.features.approvals, to_unix_milliseconds(harness.services.clock.now())
         await harness.services.access.teams.save_team("pay", PROTECTING)
-        await harness.services.access.teams.save_team("alice", Team(agreed=(NAME, "unused.pay.example")))
+        await harness.services.access.teams.save_team("alice", Team(approved_names=(NAME, "unused.pay.example")))
         harness.cluster.put("asked/alice/open.pay.example", b'{"by":"t-1","at":%d,"person":"oidc pay-member"}' % now)
         harness.cluster.put("asked/alice/no.pay.example", b'{"by":"t-1","at":%d,"refused_by":"sam"}' % now)
         ids = {request.name: request.id for request in approvals.list_requests()}
@@ -272,7 +272,7 @@ async def test_records_of_format_16_keep_their_meaning():
             await approvals.approve(ids["no.pay.example"], member_of("pay", issuers=("test",)))
         await approvals.withdraw(ids["unused.pay.example"], member_of("pay"))
         await ask(harness, "open.pay.example")
-        assert harness.services.access.teams.get_team("alice").agreed == (NAME,)
+        assert harness.services.access.teams.get_team("alice").approved_names == (NAME,)
         assert statuses(harness) == {
             (NAME, ""): ApprovalStatus.APPROVED,
             ("no.pay.example", ""): ApprovalStatus.DENIED,
@@ -297,7 +297,7 @@ async def test_only_the_old_format_is_written_while_older_nodes_run(monkeypatch)
         await approvals.approve(request_id, member_of("pay"))
         await ask(harness)
         await approvals.approve(request_id, member_of("security"))
-        assert teams.get_team("alice").agreed == (NAME,)
+        assert teams.get_team("alice").approved_names == (NAME,)
         assert not harness.cluster.items("approval/")
         await teams.save_team("alice", Team())
         assert statuses(harness) == {}

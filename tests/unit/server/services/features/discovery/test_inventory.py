@@ -329,7 +329,9 @@ async def test_a_source_belongs_to_the_token_that_reports_it() -> None:
 
 async def test_a_wildcard_covers_one_label_and_only_the_protecting_team_ignores_a_protected_name() -> None:
     async with seeing() as (harness, seen, _):
-        await harness.services.access.teams.save_team("pay", Team(guards=("vault.example.com", "*.pay.example.com")))
+        await harness.services.access.teams.save_team(
+            "pay", Team(protected_names=("vault.example.com", "*.pay.example.com"))
+        )
         harness.state.publish_certificate(certificate("*.example.com", "shop"))
         names = ("www.example.com", "vault.example.com", "db.pay.example.com")
         await seen.record_submission(
