@@ -188,6 +188,11 @@ def list_server_names(block: Directive) -> Sequence[str]:
     return [_normalize_server_name(name) for name in names]
 
 
+def is_name_pattern(name: str) -> bool:
+    """Return True if an alias has wildcards."""
+    return "*" in name or "?" in name
+
+
 def uses_proxy_protocol(block: Directive, directives: Sequence[Directive]) -> bool:
     """Return True if a virtual host expects a PROXY header, by its own or by the global directives."""
     return _is_on(list_arguments([*directives, *block.children], "remoteipproxyprotocol"))

@@ -14,7 +14,7 @@ from acme_manager.agent.setup.sites.blocks import (
     list_certificates,
 )
 from acme_manager.agent.setup.sites.originals import ChangedSite, DeletedSite, subtract_directives
-from acme_manager.agent.setup.web_servers.change import Replacement
+from acme_manager.agent.setup.web_servers.change import Replacement, get_newline
 from acme_manager.agent.setup.web_servers.redirects import plan_redirect_removal
 from acme_manager.agent.web_config.model import Directive
 
@@ -214,7 +214,7 @@ def _list_replacements(site: SiteBlock, texts: Mapping[int, Sequence[str]]) -> I
             yield _delete_span(text, directive)
             continue
         start = _find_indentation_start(text, directive.start)
-        separator = _get_newline(text) + text[start : directive.start] if _starts_line(text, start) else " "
+        separator = get_newline(text) + text[start : directive.start] if _starts_line(text, start) else " "
         yield Replacement(directive.start, directive.end, separator.join(new_texts))
 
 
@@ -226,11 +226,7 @@ def _delete_span(text: str, directive: Directive) -> Replacement:
 
 
 def _get_site_separator(site: SiteBlock) -> str:
-    return _get_newline(site.file_text) * (1 if site.is_haproxy else 2)
-
-
-def _get_newline(text: str) -> str:
-    return "\r\n" if "\r\n" in text else "\n"
+    return get_newline(site.file_text) * (1 if site.is_haproxy else 2)
 
 
 def _find_indentation_start(text: str, offset: int) -> int:

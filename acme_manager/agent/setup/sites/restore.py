@@ -24,6 +24,7 @@ from acme_manager.agent.setup.sites.editing import (
     restore_unchanged_text,
 )
 from acme_manager.agent.setup.sites.originals import ChangedSite, DeletedSite, SiteOriginals
+from acme_manager.agent.setup.web_servers.apache_early_includes import reconcile_early_includes
 from acme_manager.agent.setup.web_servers.change import (
     ConfigFileEdit,
     Replacement,
@@ -86,6 +87,7 @@ def plan_site_restoration(
     former_https_names = _select_https_names([*endpoints_before, *added, *deleted])
     lost_names = former_https_names - _select_https_names(_count_endpoints(configuration.list_sites()))
     _remove_stranded_redirects(configuration, lost_names.union(names_without_https))
+    configuration.update(reconcile_early_includes(configuration.texts))
     edits = [
         ConfigFileEdit(path=path, before=facts.texts.get(path, ""), after=text)
         for path, text in configuration.texts.items()

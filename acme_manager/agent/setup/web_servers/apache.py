@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase
 from functools import lru_cache, partial
 from pathlib import Path
@@ -12,7 +12,10 @@ from typing import TypeVar
 
 import msgspec
 
+from acme_manager.agent.setup.web_servers.apache_early_includes import add_guard, list_early_includes
+from acme_manager.agent.setup.web_servers.apache_placement import CopyPlacer
 from acme_manager.agent.setup.web_servers.change import (
+    ConfigFileEdit,
     Replacement,
     WebServerConfigChange,
     WebServerDriver,
@@ -20,6 +23,7 @@ from acme_manager.agent.setup.web_servers.change import (
     apply_replacements,
     build_file_edits,
     explain_generated_file,
+    merge_edits,
 )
 from acme_manager.agent.setup.web_servers.key_types import NewCertificate
 from acme_manager.agent.setup.web_servers.name_planner import NamePlanner
@@ -33,6 +37,7 @@ from acme_manager.agent.setup.web_servers.sites import EditableSite, SiteEdit, S
 from acme_manager.agent.web_config.apache import (
     APACHE_PROCESS_NAMES,
     find_inherited_name,
+    is_name_pattern,
     list_server_names,
     list_tls_sites,
     parse_apache_config,
@@ -161,17 +166,13 @@ def index_sites(sites: Sequence[EditableSite]) -> SiteFinder:
         for name in (*site.names, site.inherited_name)
         if name
     }
-    patterns = [name for name in positions if _is_pattern(name)]
+    patterns = [name for name in positions if is_name_pattern(name)]
 
     def find_site(name: str) -> EditableSite | None:
         matches = [positions[key] for key in (name, *patterns) if key in positions and fnmatchcase(name, key)]
         return sites[min(matches)] if matches else None
 
     return find_site
-
-
-def _is_pattern(name: str) -> bool:
-    return "*" in name or "?" in name
 
 
 def _read_listeners(files: ConfigFiles, new: NewCertificate) -> Mapping[Address, Listener]:
@@ -201,9 +202,19 @@ def _plan_edits(files: ConfigFiles, new: NewCertificate) -> WebServerConfigChang
         warnings.append(redirect.note)
     if "rewrite" in modules:
         warnings.append(REWRITE_MODULE_WARNING.format(purpose="the redirect to HTTPS"))
-    return msgspec.structs.replace(
-        change, edits=build_file_edits(files, replacements), modules=modules, warnings=warnings
-    )
+    file_edits = _guard_included_files(files, build_file_edits(files, replacements))
+    return msgspec.structs.replace(change, edits=file_edits, modules=modules, warnings=warnings)
+
+
+def _guard_included_files(files: ConfigFiles, edits: Sequence[ConfigFileEdit]) -> Sequence[ConfigFileEdit]:
+    """Return the edits, extended by an include guard for each file that the edited files load early."""
+    texts = {edit.path: edit.after for edit in edits}
+    guards = []
+    for path in dict.fromkeys(path for edit in edits for path in list_early_includes(edit.after)):
+        if files.exists(path):
+            text = texts.get(path) or files.read_text(path)
+            guards.append(ConfigFileEdit(path=path, before=text, after=add_guard(path, text)))
+    return merge_edits([*edits, *(guard for guard in guards if guard.after != guard.before)])
 
 
 def _format_redirect(names_pattern: str) -> Sequence[str]:
@@ -287,29 +298,8 @@ class _VirtualHostEditor(msgspec.Struct, frozen=True):
         elif edit.site_names != site.names:
             yield block.path, Replacement(block.body_start, body_end, self._set_names(body, block, edit.site_names))
         new_body = self._set_names(new_body, block, names)  # also drops a port, which Apache would use in redirects
-        yield self._place_copy(f"{start_tag}{new_body}</VirtualHost>\n", edit, names)
-
-    def _place_copy(self, copy: str, edit: SiteEdit, names: Sequence[str]) -> tuple[Path, Replacement]:
-        """Insert a virtual host before the wildcards that would hide it, or else after the hosts that it would hide."""
-        source = edit.site
-        addresses = {*source.tls_addresses, *((host, HTTPS_PORT) for host in edit.https_hosts)}
-        anchor = source
-        neighbors = [site for site in self.sites if not addresses.isdisjoint(site.tls_addresses)]
-        for site in (site for site in neighbors if not site.obstacle):
-            if _hides_any_name(set(site.names) - set(names), names):
-                return site.block.path, Replacement(site.block.start, site.block.start, f"{copy}\n")
-            must_stay_first = (
-                site is neighbors[0]
-                and self.sites.index(site) > self.sites.index(source)
-                and self._serves_unlisted_names(site)
-            )
-            if must_stay_first or site.block.path == source.block.path or _hides_any_name(names, site.names):
-                anchor = site
-        return anchor.block.path, Replacement(anchor.block.end, anchor.block.end, f"\n{copy}")
-
-    def _serves_unlisted_names(self, site: EditableSite) -> bool:
-        names = {name for file in site.certificate_files for name in self.new.read_certificate(file).names}
-        return site.is_catch_all or not names.issubset(site.names)
+        placer = CopyPlacer(self.files, self.global_directives, self.sites, self.new)
+        yield block.path, placer.place(f"{start_tag}{new_body}</VirtualHost>\n", edit, names)
 
     def _format_file_lines(self, edit: SiteEdit) -> str:
         block = edit.site.block
@@ -334,7 +324,7 @@ class _VirtualHostEditor(msgspec.Struct, frozen=True):
 
     def _set_names(self, body: str, block: Directive, names: Sequence[str]) -> str:
         # Only an alias can be a pattern, and without a ServerName, the virtual host would take the machine's name.
-        server_name = next((name for name in names if not _is_pattern(name)), re.sub(r"[*?]", "wildcard", names[0]))
+        server_name = next((name for name in names if not is_name_pattern(name)), re.sub(r"[*?]", "wildcard", names[0]))
         aliases = "".join(f"\tServerAlias {name}\n" for name in names if name != server_name)
         return f"\tServerName {server_name}\n{aliases}{self._remove_directives(body, block.path, _NAME_DIRECTIVES)}"
 
@@ -358,10 +348,6 @@ class _VirtualHostEditor(msgspec.Struct, frozen=True):
 def _find_macro_spans(text: str, path: Path) -> Sequence[range]:
     directives = walk_directives(parse_apache_config(text, path))
     return [range(directive.start, directive.end) for directive in directives if directive.name == "macro"]
-
-
-def _hides_any_name(aliases: Iterable[str], names: Sequence[str]) -> bool:
-    return any(fnmatchcase(name, alias) for alias in aliases if _is_pattern(alias) for name in names)
 
 
 WEB_SERVER = WebServerDriver(

@@ -65,6 +65,11 @@ class Replacement(msgspec.Struct, frozen=True):
     text: str
 
 
+def get_newline(text: str) -> str:
+    """Return the line end that a file's text uses."""
+    return "\r\n" if "\r\n" in text else "\n"
+
+
 def apply_replacements(text: str, replacements: Iterable[Replacement]) -> str:
     """Return the text with replacements that don't overlap. Insertions at the same offset keep their order."""
     parts = []

@@ -1,0 +1,107 @@
+"""An Apache site's HTTPS block is in the site's own file, and the other sites keep their requests."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from acme_manager.agent.setup.sites.originals import SavedFiles
+from acme_manager.agent.setup.web_servers.change import WebServerRefused
+from tests.unit.agent.setup.apache_host import ApacheHost, plain_site
+
+
+@pytest.fixture
+def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ApacheHost:
+    """A host with the `ssl.conf` of Red Hat, whose `Listen` must not be read twice."""
+    host = ApacheHost(tmp_path, monkeypatch)
+    lines = "\n".join(host.tls_lines("placeholder"))
+    host.write(ssl=f"Listen 443 https\n<VirtualHost _default_:443>\n{lines}\n</VirtualHost>\n")
+    return host
+
+
+def test_default_site_stays_first_whichever_sites_are_disabled(host: ApacheHost) -> None:
+    host.write(**{name: plain_site(f"{name}.test") for name in ("alpha", "blog", "wiki")})
+    for name in ("alpha", "blog", "wiki"):
+        host.install(f"{name}.test")
+    assert host.list_https_files() == ["ssl", "alpha", "blog", "wiki"]
+    assert "Include" not in host.read()["wiki"]
+    (host.sites / "alpha.conf").unlink()
+    assert host.list_https_files() == ["ssl", "blog", "wiki"]
+    (host.sites / "ssl.conf").unlink()
+    assert host.list_https_files() == ["blog", "wiki"]
+
+
+@pytest.mark.parametrize("edit", ["", "# edited\n"])
+@pytest.mark.parametrize(("first", "second"), [("alpha", "blog"), ("blog", "alpha")])
+def test_undo_in_any_order_keeps_the_default_and_leaves_no_line(
+    host: ApacheHost, first: str, second: str, edit: str
+) -> None:
+    host.write(alpha=plain_site("alpha.test"), blog=plain_site("blog.test"))
+    original = host.read()
+    records = {name: host.install(f"{name}.test") for name in ("alpha", "blog")}
+    host.write(**{name: edit + text for name, text in host.read().items()})
+    host.undo(records[first])
+    assert host.list_https_files() == ["ssl", second]
+    host.undo(records[second])
+    assert host.read() == {name: edit + text for name, text in original.items()}
+
+
+def test_copy_in_the_default_sites_file_is_still_recognized_and_undone(host: ApacheHost) -> None:
+    host.write(alpha=plain_site("alpha.test"), blog=plain_site("blog.test"))
+    original = host.read()
+    host.plan("blog.test")
+    files = [f"{host.folder}/agent/blog.test.{suffix}" for suffix in ("pem", "key")]
+    lines = [f"SSLCertificateFile {files[0]}", f"SSLCertificateKeyFile {files[1]}", "SSLEngine on"]
+    with_copy = f"{original['ssl']}\n{plain_site('blog.test', *lines, address='*:443')}"  # as release 0.6.0 wrote it
+    host.write(ssl=with_copy)
+    path = host.sites / "ssl.conf"
+    record = host.install("alpha.test")
+    assert not host.plan("blog.test").edits
+    host.undo(SavedFiles(before={path: original["ssl"]}, after={path: with_copy}, agent_files=files))
+    assert host.list_https_files() == ["ssl", "alpha"]
+    host.undo(record)
+    assert host.read() == original
+
+
+def test_wildcard_copy_follows_the_sites_that_it_would_hide(host: ApacheHost) -> None:
+    shop = plain_site("shop.a.test", *host.tls_lines("shop.a.test"), address="*:443")
+    host.write(all=plain_site("a.test", "ServerAlias *.a.test"), tshop=shop)
+    host.install("a.test", "*.a.test")
+    assert host.list_https_files() == ["ssl", "tshop", "all"]
+
+
+def test_copy_gets_the_variables_of_its_source(host: ApacheHost) -> None:
+    sites = [f"Define dir {name}\n{plain_site(f'{name}.test', 'DocumentRoot /${dir}')}" for name in ("a", "b")]
+    host.write(web="".join(sites))
+    host.install("b.test")
+    host.install("a.test")
+    assert host.read()["web"].split("Define dir b")[0].count("ServerName a.test") == 2
+
+
+@pytest.mark.parametrize(
+    ("start", "other_file", "reason"),
+    [
+        ("# Ansible managed\n", "", "another program generates"),
+        ("Define dir default\n", "", "has includes, macros or variables"),
+        ("ServerAdmin ${admin}\n", "Define admin a@a.test\n", r"uses \${admin}"),
+        ("SSLProtocol TLSv1.3\n", "SSLProtocol all\n", "overrides `SSLProtocol`"),
+        (plain_site("a.test", "ServerAlias *.a.test"), plain_site("x.a.test"), "would then take requests"),
+    ],
+)
+def test_site_is_refused_if_the_default_site_cannot_be_loaded_earlier(
+    host: ApacheHost, start: str, other_file: str, reason: str
+) -> None:
+    host.write(blog=plain_site("blog.test"), other=other_file, ssl=start + host.read()["ssl"])
+    with pytest.raises(WebServerRefused, match=f"{reason}.* renaming that file"):
+        host.plan("blog.test")
+    (host.sites / "blog.conf").rename(host.sites / "zblog.conf")
+    host.install("blog.test")
+    assert host.list_https_files() == ["ssl", "zblog"]
+
+
+def test_site_is_refused_if_a_wildcard_in_an_earlier_file_would_hide_it(host: ApacheHost) -> None:
+    wildcard = plain_site("a.test", "ServerAlias *.a.test", *host.tls_lines("a.test"), address="*:443")
+    host.write(all=wildcard, blog=plain_site("blog.a.test"))
+    with pytest.raises(WebServerRefused, match=r"all\.conf would hide"):
+        host.plan("blog.a.test")
