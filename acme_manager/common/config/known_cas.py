@@ -30,6 +30,9 @@ KNOWN_CAS: Mapping[str, KnownCa] = {
         KnownCa("actalis", "Actalis", "https://acme-api.actalis.com/acme/directory", requires_eab=True),
     )
 }
+STAGING_ACME_HOSTS = frozenset({"acme-staging-v02.api.letsencrypt.org", "dv.acme-v02.test-api.pki.goog"})
+KNOWN_ACME_HOSTS = STAGING_ACME_HOSTS | {urlsplit(ca.ca_dir_url).netloc for ca in KNOWN_CAS.values()}
+"""The hosts that identify a CA, whatever the path of the URL is."""
 
 
 def extract_acme_host(url: str) -> str:

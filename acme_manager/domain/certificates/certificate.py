@@ -159,13 +159,13 @@ class Certificate(
     # at 0: `SerialIndex.look_up` says whether a version is revoked.
     revoked_at: int = 0
     others: str = ""  # other certificates issued for this record: `serial:issued:expires[:replaced],…` (issued.py)
-    leaf_sha256: str = ""  # the SHA-256 fingerprint as browsers show it; empty in records of earlier releases
+    leaf_sha256: str = ""  # the SHA-256 fingerprint as browsers show it; empty if unknown
     acme_not_after: int = 0  # the expiry that its ACME client has requested, which `days` approximates; 0: none
     reuse_key: bool = False  # renewals keep the key that the server generated
     imported: bool = False  # a person has imported this version, and has to import the next version too
     renewal_note: str = ""  # how to obtain the next version of an imported certificate
     expires_with_ca: bool = False  # imported, and `expires` is that of its CA certificate, which the leaf outlives
-    ca: str = ""  # the ID of the CA that issued this version; empty if imported, and in records of earlier releases
+    ca: str = ""  # the ID of the CA that issued this version; empty if imported or unknown
     primary_ca: str = ""  # if a fallback issued this version: the ID of the CA to which renewals may return
     uid: str = ""  # empty before the first version, and in records from before format 28: compare `ref.uid`
     renewal_paused: bool = False  # no request sets this field: each version inherits it from the previous version

@@ -125,6 +125,7 @@ from acme_manager.server.services.state.dirty_log import DirtyLog
 from acme_manager.server.services.state.references import ReferenceIndex
 from acme_manager.server.services.state.startup import StartupRequestGate
 from acme_manager.server.services.state.state import ClusterState
+from acme_manager.server.storage_upgrade.records.storage import ConvertingStorage
 
 _APPROVAL_QUEUE_INTERVAL_SECONDS = 60.0  # a run with nothing to do reads one folder
 
@@ -278,7 +279,8 @@ def make_node_deps(
 
     renewability = RenewabilityMonitor(context.settings, state, issuers, solvers, context.clock)
     tasks.on_every_node.add_loops(renewability.run_forever)
-    logged_storage = GuardedStorage(storage, ring.storage, log_before_write)
+    converting_storage = ConvertingStorage(storage, prefix, context.settings.vault.token_prefix)
+    logged_storage = GuardedStorage(converting_storage, ring.storage, log_before_write)
     access_changes = AccessChangeLog(guarded_storage, ring, state, prefix)
 
     async def report_undestroyed(path: str) -> None:
@@ -293,7 +295,8 @@ def make_node_deps(
     return NodeDeps(
         context=context,
         storage=logged_storage,
-        unguarded_storage=storage,
+        raw_storage=guarded_storage,
+        unguarded_storage=converting_storage,
         dirty_log=dirty_log,
         access_changes=access_changes,
         collections=collections,

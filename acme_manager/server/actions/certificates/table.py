@@ -48,7 +48,7 @@ def _make_timestamp_getter(field: str) -> CellGetter:
 
 
 def _format_sha256_cell(entry: CatalogueEntry) -> str:
-    return format_exported_fingerprint(current_services().features.search.fingerprints.get_sha256(entry.certificate))
+    return format_exported_fingerprint(entry.certificate.leaf_sha256)
 
 
 _FIELD_LABELS = {field.name: field.label for field in CERTIFICATE_FIELDS}
@@ -121,11 +121,8 @@ _EXPORT_COLUMNS = (  # scripts rely on the order
 )
 
 
-async def make_certificates_csv(entries: Collection[CatalogueEntry]) -> Response:
+def make_certificates_csv(entries: Collection[CatalogueEntry]) -> Response:
     """Return certificates as a CSV download with every column."""
-    services = current_services()
-    if not services.health.checker.storage_error:
-        await services.features.search.fingerprints.load_missing(entry.certificate for entry in entries)
     # Each entry is freed when it has been sent: freeing all entries at the end would block the event loop.
     unsent = deque(entries)
     drained = (unsent.popleft() for _ in range(len(unsent)))

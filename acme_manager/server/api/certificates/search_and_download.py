@@ -351,7 +351,7 @@ async def search_certificates() -> Response:
     select = _select_page_by_offset if pager.request.after is None else _select_page_after_cursor
     page = await select(viewer.read_access, _build_catalogue_query(query, pager.request), pager)
     if query.format == "csv":
-        return await make_certificates_csv(page.rows)
+        return make_certificates_csv(page.rows)
     adapt_health = make_health_adapter(viewer)
     summaries = (_build_certificate_summary(row, adapt_health(row.health), is_admin=viewer.admin) for row in page.rows)
     return pager.build_response(page, summaries)

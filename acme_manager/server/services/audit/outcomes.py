@@ -50,7 +50,7 @@ async def resolve_outcomes(deps: NodeDeps, entries: Sequence[AuditRecord]) -> Se
     with trio.move_on_after(_TAKEOVER_TIMEOUT_SECONDS):
         while deps.state.get_access_loaded_stamp(deps.ring.leader_term() or 0) is None:  # noqa: ASYNC110 has no event
             await trio.sleep(_TAKEOVER_POLL_INTERVAL_SECONDS)
-    return [attrs.evolve(await _resolve_outcome(deps.storage, entry), decisive_write="") for entry in entries]
+    return [attrs.evolve(await _resolve_outcome(deps.raw_storage, entry), decisive_write="") for entry in entries]
 
 
 async def _resolve_outcome(storage: Storage, entry: AuditRecord) -> AuditRecord:

@@ -97,7 +97,7 @@ class LocalBackups:
         return hmac.digest(self._digest_key, setup.encode(), "sha256")
 
     def _make_creator(self) -> BackupCreator:
-        return BackupCreator(storage=self._deps.storage, prefixes=get_backup_prefixes(self._deps.settings.vault))
+        return BackupCreator(storage=self._deps.raw_storage, prefixes=get_backup_prefixes(self._deps.settings.vault))
 
     async def _name_next_backup(self, folder: Path) -> BackupFile:
         identity = await self._make_creator().read_storage_identity()

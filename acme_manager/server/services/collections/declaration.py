@@ -16,6 +16,7 @@ from acme_manager.domain.relations import NotIndexed, References
 from acme_manager.server.services.collections.layouts import GrowingShards, Layout, RecordValue
 from acme_manager.server.services.collections.unknown_fields import is_same_json, restore_unknown_fields
 from acme_manager.server.services.state.tables import DECODE_ERRORS
+from acme_manager.server.storage_upgrade.records.entries import convert_entry
 
 T = TypeVar("T")
 
@@ -130,11 +131,16 @@ class Declaration(Generic[T]):
         if encoded is None:
             return None
         try:
-            if isinstance(self.entry_type, Codec):
-                return self.entry_type.decode(key, encoded)
-            return msgspec.json.decode(encoded, type=self.entry_type)
+            return self.parse(key, encoded)
         except DECODE_ERRORS:
             return None
+
+    def parse(self, key: str, encoded: bytes) -> T:
+        """Return an entry that any release has stored or shared. Raises one of DECODE_ERRORS."""
+        current = convert_entry(self.kind, key, encoded)
+        if isinstance(self.entry_type, Codec):
+            return self.entry_type.decode(key, current)
+        return msgspec.json.decode(current, type=self.entry_type)
 
     def encode(self, key: str, entry: T, previous: bytes | None = None) -> bytes:
         """Encode an entry, with the unknown fields of its previous version."""

@@ -15,7 +15,7 @@ from acme_manager.common.ports.storage import SERVER_READ_CONNECTIONS, Storage
 from acme_manager.common.util.concurrency import WakeupEvent, map_concurrently
 from acme_manager.domain.relations import CERTIFICATE_REFERENCES, TOKEN_REFERENCES
 from acme_manager.server.services.collections.collection import Collection
-from acme_manager.server.services.collections.declaration import Codec, Declaration, ShareRevisions, ShareValues
+from acme_manager.server.services.collections.declaration import Declaration, ShareRevisions, ShareValues
 from acme_manager.server.services.collections.kept_entries import KeptEntries, get_kept_prefix
 from acme_manager.server.services.collections.replicas import Replica, RevisionReplica, ValueReplica
 from acme_manager.server.services.collections.stored import StoredCollection
@@ -247,9 +247,7 @@ class CollectionRegistry:
         sharing = declaration.sharing
         if isinstance(sharing, ShareValues):
             if table is None:
-                entry_type = declaration.entry_type
-                decode = entry_type.decode if isinstance(entry_type, Codec) else entry_type
-                table = ReplicatedTable(SharedMapRecords[T](cluster, sharing.prefix, decode))
+                table = ReplicatedTable(SharedMapRecords[T](cluster, sharing.prefix, declaration.parse))
                 self._subscribe(table.subscribed)
             return ValueReplica(table, cluster, sharing.prefix)
         if isinstance(sharing, ShareRevisions):

@@ -31,7 +31,7 @@ from acme_manager.server.services.deployments.downloads import DownloadedCopies
 from acme_manager.server.services.impact.effects import get_outages
 from acme_manager.server.services.impact.model import ImpactAction
 from acme_manager.server.services.impact.name_uses import NameUseFinder
-from acme_manager.server.services.issuers.ca_identity import derive_ca_id_from_download_url, identify_ca, parse_ca_id
+from acme_manager.server.services.issuers.ca_identity import identify_ca, parse_ca_id
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
 
@@ -108,7 +108,7 @@ class VersionChecker:
             ca_id = certificate.primary_ca
         else:
             issuer = certificate.actual_issuer
-            ca_id = certificate.ca or derive_ca_id_from_download_url(current.url)
+            ca_id = certificate.ca
         return parse_ca_id(ca_id, issuer) if ca_id else self.find_configured_ca(issuer)
 
     def list_flaws_accepted_with_issuer(self, current: Certificate, issuer: str) -> frozenset[FlawKind]:

@@ -9,10 +9,9 @@ from __future__ import annotations
 import functools
 import hashlib
 from collections.abc import Callable
-from contextlib import suppress
 from urllib.parse import urlsplit
 
-from acme_manager.common.config.known_cas import KNOWN_CAS, extract_acme_host
+from acme_manager.common.config.known_cas import KNOWN_ACME_HOSTS, STAGING_ACME_HOSTS, extract_acme_host
 from acme_manager.common.config.model import VAULT_PKI, IssuerConfig
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.custody import Renewer
@@ -21,10 +20,7 @@ from acme_manager.server.services.issuers.private_ca_roles import ROLES
 
 _ENGINE_PREFIX = "vault:"
 _HASH_CHARACTERS = 8
-_KIND_BY_HOST = {urlsplit(ca.ca_dir_url).netloc: CaKind.PUBLIC for ca in KNOWN_CAS.values()} | {
-    "acme-staging-v02.api.letsencrypt.org": CaKind.STAGING,
-    "dv.acme-v02.test-api.pki.goog": CaKind.STAGING,
-}
+_KIND_BY_HOST = {host: CaKind.STAGING if host in STAGING_ACME_HOSTS else CaKind.PUBLIC for host in KNOWN_ACME_HOSTS}
 _OTHER_PUBLIC_HOSTS = frozenset({"acme.sectigo.com"})  # their IDs have a hash, because each product has a directory
 
 
@@ -72,14 +68,3 @@ def is_leftover_from_staging(certificate: Certificate, find_ca: Callable[[str], 
         return False
     ca = find_ca(certificate.next_issuer)
     return ca is not None and ca.kind is not CaKind.STAGING
-
-
-def derive_ca_id_from_download_url(url: str) -> str:
-    """Return the ID for a version that an earlier release has stored; empty if its URL does not identify the CA."""
-    if url.startswith(_ENGINE_PREFIX):
-        return url.rpartition("/")[0]
-    with suppress(ValueError):
-        host = urlsplit(url).netloc
-        if host in _KIND_BY_HOST:
-            return host
-    return ""

@@ -90,7 +90,8 @@ class NodeDeps:
     """A node's open adapters, replicated state, jobs and background tasks."""
 
     context: NodeContext
-    storage: GuardedStorage
+    storage: GuardedStorage  # returns certificates and tokens in their current shape
+    raw_storage: Storage  # only for reading records exactly as they are stored
     unguarded_storage: Storage  # only for reading storage that may not be the cluster's
     dirty_log: DirtyLog  # `storage` records each change of a certificate here first
     access_changes: AccessChangeLog  # services record each change of a token, team, approval or ACME account here first

@@ -246,7 +246,7 @@ async def export_certificates_csv() -> Response:
     viewer = await get_current_viewer()
     query = replace(_build_catalogue_query(parse_query(CertificateTableQuery)), offset=0, limit=_UNLIMITED)
     result = await current_services().monitoring.catalogue.certificates.query_page(viewer.read_access, query)
-    return await make_certificates_csv(result.rows)
+    return make_certificates_csv(result.rows)
 
 
 def iter_legacy_certificate_records(certificates: Sequence[Certificate], viewer: Viewer) -> Iterator[JsonFragments]:

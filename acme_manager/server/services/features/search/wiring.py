@@ -10,7 +10,6 @@ from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.names import collect_certificate_names
 from acme_manager.server.services.core import CoreServices
 from acme_manager.server.services.features.search.deleted import DeletedSearch
-from acme_manager.server.services.features.search.fingerprints import FingerprintCache
 from acme_manager.server.services.features.search.revoked import RevokedSearch
 from acme_manager.server.services.features.search.versions import VersionSearch
 from acme_manager.server.services.runtime.dependencies import NodeDeps
@@ -19,13 +18,12 @@ from acme_manager.server.services.state.tables import LazyCertificateIndex
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class SearchServices:
-    """The indexes that the global search and the exports need besides the catalogue."""
+    """The indexes that the global search needs besides the catalogue."""
 
     versions: VersionSearch
     deleted: DeletedSearch
     revoked: RevokedSearch
     wildcards: LazyCertificateIndex
-    fingerprints: FingerprintCache
 
 
 def build_search_services(deps: NodeDeps, core: CoreServices) -> SearchServices:
@@ -35,7 +33,6 @@ def build_search_services(deps: NodeDeps, core: CoreServices) -> SearchServices:
         deleted=DeletedSearch(deps, core.revocation, core.certificates.deleted),
         revoked=RevokedSearch(deps, core.audit),
         wildcards=LazyCertificateIndex(deps.state.certificates, _list_wildcards),
-        fingerprints=FingerprintCache(deps),
     )
 
 

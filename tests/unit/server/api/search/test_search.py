@@ -55,6 +55,7 @@ async def issue_as_earlier_release(api: Api, domain: str) -> x509.Certificate:
     del record["leaf_sha256"]
     api.harness.storage.seed(path, record)
     api.harness.state.publish_certificate(certificate_from_json(record))
+    await api.harness.reconciler.resync()  # as a new leader does
     return leaf
 
 
@@ -204,8 +205,6 @@ async def test_exports_have_the_fingerprint_that_openssl_prints() -> None:
         leaves = [await issue(api, "a.example"), await issue_as_earlier_release(api, "b.example"), await discover(api)]
         expected = [(await run_openssl(leaf, "-fingerprint -sha256")).partition("=")[2] for leaf in leaves]
         api.harness.storage.down = StorageUnavailable("storage is sealed")
-        assert [row["sha256"] for row in await export(api, "certificates")] == [expected[0], "unknown"]
-        api.harness.storage.down = None
         rows = [*await export(api, "certificates"), *await export(api, "discovery")]
         assert [row["sha256"] for row in rows] == expected
         assert rows[0]["status"] == "Valid"

@@ -1,0 +1,35 @@
+"""Converts the entries of collections, whether they come from storage or from the shared map."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import msgspec
+
+from acme_manager.common.storage import keys
+from acme_manager.server.storage_upgrade.records.certificates import convert_certificate_secret
+
+
+def convert_entry(kind: keys.RecordKind, key: str, encoded: bytes) -> bytes:
+    """Return an encoded entry in its current shape. For a damaged entry, raises what a decoder raises."""
+    convert = _CONVERTERS.get(kind)
+    return encoded if convert is None else convert(key, encoded)
+
+
+def _convert_deleted_certificate(_key: str, encoded: bytes) -> bytes:
+    record = msgspec.json.decode(encoded, type=dict[str, Any])
+    secret = convert_certificate_secret(record["secret"])
+    return encoded if secret is record["secret"] else msgspec.json.encode(record | {"secret": secret})
+
+
+def _convert_revocation_copy(_key: str, encoded: bytes) -> bytes:
+    record = msgspec.json.decode(encoded, type=dict[str, Any])
+    converted = convert_certificate_secret(record)
+    return encoded if converted is record else msgspec.json.encode(converted)
+
+
+_CONVERTERS: Mapping[keys.RecordKind, Callable[[str, bytes], bytes]] = {
+    keys.DELETED_CERTIFICATE: _convert_deleted_certificate,
+    keys.UNREVOKED: _convert_revocation_copy,
+}
