@@ -12,7 +12,6 @@ from acme_manager.domain.audit.entries import (
     AuditRecord,
     format_actor_name,
     parse_gap_entry,
-    with_typed_fields,
 )
 
 REQUEST_ACTIONS = frozenset({"certificate.request", "certificate.update"})
@@ -53,7 +52,7 @@ class AccessEvent(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc
 
 def extract_access_events(entries: Iterable[AuditRecord], segment: int = 0) -> list[AccessEvent]:
     """Return the events of the entries that can affect an access review."""
-    events = (_build_event(with_typed_fields(entry), segment) for entry in entries if not 400 <= entry.status < 500)
+    events = (_build_event(entry, segment) for entry in entries if not 400 <= entry.status < 500)
     return list(filter(_affects_reviews, events))
 
 

@@ -18,7 +18,7 @@ from acme_manager.domain.audit.actions import (
     TRANSFER_SOURCE_PREFIX,
     TRANSFER_TARGET_PREFIX,
 )
-from acme_manager.domain.audit.entries import MAX_NAMES_CHARACTERS, AuditRecord, with_typed_fields
+from acme_manager.domain.audit.entries import MAX_NAMES_CHARACTERS, AuditRecord
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId, StoredCertificate
 from acme_manager.domain.certificates.disclosure import hash_public_key
 from acme_manager.domain.certificates.keys import compute_leaf_fingerprints, extract_leaf_public_key
@@ -96,7 +96,6 @@ def get_id_change(entry: AuditRecord) -> tuple[str, str] | None:
     """Return the old and the new ID if the entry says that a certificate has received a new ID."""
     if entry.refused or entry.action not in MOVE_ACTIONS:
         return None
-    entry = with_typed_fields(entry)
     if entry.action == RESTORE_ACTION and entry.moved_to:  # a restore has no entry for the new ID
         return entry.object, entry.moved_to
     return (entry.moved_from, entry.object) if entry.moved_from else None

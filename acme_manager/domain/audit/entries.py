@@ -26,7 +26,6 @@ from acme_manager.domain.audit.actions import (
     WRONG_API_KEY_ACTION,
 )
 from acme_manager.domain.audit.command_words import expand_action_filter
-from acme_manager.domain.audit.legacy import mentions_returned_key, parse_old_texts
 from acme_manager.domain.audit.sanitize import MAX_AUDIT_TEXT_CHARACTERS, sanitize_audit_text, sanitize_line
 from acme_manager.domain.limits.sizes import truncate_text
 from acme_manager.domain.times import format_rfc3339, from_unix_milliseconds
@@ -97,8 +96,8 @@ class AuditRecord:
     issuer: str = _sanitized_text_field()  # the configured issuer of the certificate
     account_token_id: str = _sanitized_text_field()  # the token of the ACME account that is the actor
     decisive_write: str = ""  # only until the entry is logged; see services/audit/outcomes.py
-    # The typed fields. Entries from before format 28 lack these fields: see domain/audit/legacy.py.
-    object_kind: str = _typed_field()
+    # The typed fields.
+    object_kind: str = _typed_field()  # empty if the subject is known only by the text in `object`
     object_uid: str = _typed_field()  # empty if the kind has no UIDs, or if the object did not exist
     object_owner: str = _typed_field()  # differs from `owner` if the actor belongs to another owner
     moved_from: str = _typed_field()  # the previous ID of a certificate that has received the ID in `object`
@@ -106,7 +105,7 @@ class AuditRecord:
     order_id: str = _typed_field()  # of an ACME client's order
     reason: str = _typed_field()  # of an issuance or revocation
     returned_key_serial: str = _typed_field()  # of the new version, if the response contained its private key
-    key_sha256: str = _typed_field()  # of the public key, if the response contained the private key; from format 29
+    key_sha256: str = _typed_field()  # of the public key, if the response contained the private key
     approval_issuer: str = _typed_field()
     shared_name: str = _typed_field()
     shared_with: str = _typed_field()  # the ID of the other certificate with `shared_name`
@@ -136,7 +135,7 @@ class AuditRecord:
     @property
     def has_returned_key(self) -> bool:
         """Whether the response to a request for a certificate contained the private key."""
-        return bool(self.returned_key_serial) if self.object_kind else mentions_returned_key(self.detail)
+        return bool(self.returned_key_serial)
 
     def has_action(self, action_or_group: str) -> bool:
         """Return True if the entry records this action, also as a step: an issuance, key download or deletion."""
@@ -149,15 +148,6 @@ class AuditRecord:
                 actions.append(KEY_READ_ACTION)
         prefixes = expand_action_filter(action_or_group)
         return any(f"{action}.".startswith(prefixes) for action in actions)
-
-
-def with_typed_fields(entry: AuditRecord) -> AuditRecord:
-    """Return the entry with the typed fields that its texts imply. An old entry gets no kind and no UID.
-
-    The result is only for reading: the log stores, compares and returns entries as they were written.
-    """
-    fields = {} if entry.object_kind else parse_old_texts(entry.action, entry.object, entry.detail)
-    return attrs.evolve(entry, **fields) if fields else entry
 
 
 class AuditOrigin(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -11,7 +11,6 @@ from acme_manager.domain.audit.entries import (
     AUDIT_TEXT_FIELDS,
     TYPED_FIELDS,
     AuditRecord,
-    with_typed_fields,
 )
 from acme_manager.domain.certificates.names import fold_for_search, normalize_for_search
 
@@ -26,7 +25,6 @@ def get_approval_decision(entry: AuditRecord, requester: str) -> tuple[str, str]
     """
     if entry.action not in APPROVAL_DECISION_ACTIONS or not entry.status or entry.refused:
         return None
-    entry = with_typed_fields(entry)
     if entry.object_owner != requester:
         return None
     return entry.object.removeprefix(f"{requester}/"), entry.approval_issuer

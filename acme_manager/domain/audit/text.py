@@ -16,7 +16,6 @@ from acme_manager.domain.audit.entries import (
     SYSTEM_ACTOR,
     AuditRecord,
     format_actor_name,
-    with_typed_fields,
 )
 from acme_manager.domain.audit.search import AuditSearchCriteria
 from acme_manager.domain.certificates.names import fold_for_search, normalize_for_search
@@ -169,18 +168,13 @@ def format_audit_actor(entry: AuditRecord) -> str:
     return entry.actor.removeprefix("oidc ") or "unknown"
 
 
-def get_silenced_alert_title(entry: AuditRecord) -> str:
-    """Return the alert's title for an entry about a silence; empty for other entries."""
-    return with_typed_fields(entry).alert_title
-
-
 def format_audit_object(entry: AuditRecord, token_names: Mapping[str, str]) -> str:
     """Return an entry's object. `token_names` has the names that the viewer may see, by token ID."""
     if entry.action in _ALERT_RESULTS:
         return entry.object or entry.detail
     if entry.action.startswith("operation.") and entry.object.isdecimal():
         return f"Bulk operation {entry.object}"
-    name = entry.object_token_name or get_silenced_alert_title(entry)
+    name = entry.object_token_name or entry.alert_title
     if name:
         return name
     return token_names.get(entry.object, entry.object) if entry.action.startswith("token.") else entry.object
@@ -209,7 +203,7 @@ class AuditTextFilter:
     def _matches_object(self, entry: AuditRecord, text: str) -> bool:
         names = [entry.object, format_audit_object(entry, self._token_names)]
         if entry.action == RESTORE_ACTION:  # a restore under a new name has no second entry for that name
-            names.append(with_typed_fields(entry).moved_to)
+            names.append(entry.moved_to)
         return text in normalize_for_search("\n".join(names))
 
     def _names_identifier(self, entry: AuditRecord) -> bool:

@@ -29,7 +29,6 @@ from acme_manager.domain.audit.text import (
     format_audit_actor,
     format_audit_title,
     get_audit_result,
-    get_silenced_alert_title,
 )
 from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.text.csv_text import encode_csv_rows, escape_csv_cell
@@ -258,7 +257,7 @@ def build_audit_page_response(page: AuditPage, notice: str) -> AuditPageResponse
 
 def format_audit_entry(entry: AuditRecord) -> dict[str, Any]:
     """Convert an audit entry to its JSON object in the API."""
-    alert_title = get_silenced_alert_title(entry)
+    alert_title = entry.alert_title
     return audit_entry_to_public_json(entry) | {
         "at": format_rfc3339_milliseconds(entry.at),
         "event": format_audit_title(entry),

@@ -22,10 +22,11 @@ from acme_manager.common.errors import AcmeManagerError
 from acme_manager.common.storage import keys
 from acme_manager.common.util.concurrency import WakeupEvent, map_concurrently
 from acme_manager.domain.audit.access_events import AccessEvent, extract_access_events
-from acme_manager.domain.audit.chain import AuditChainBreak, AuditChainHead, hash_audit_segment, parse_segment_entries
+from acme_manager.domain.audit.chain import AuditChainBreak, AuditChainHead, hash_audit_segment
 from acme_manager.domain.audit.entries import AuditRecord
 from acme_manager.domain.cluster import formats
 from acme_manager.server.services.audit.segments import AuditChainVerification, AuditSegmentStore
+from acme_manager.server.services.audit.stored_entries import read_entries
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
 _log = structlog.get_logger(__name__)
@@ -285,7 +286,7 @@ class AccessIndex:
         record = await self._segments.read_segment_record(number)
         if record is None:
             return None
-        events = extract_access_events(parse_segment_entries(record), number)
+        events = extract_access_events(read_entries(record), number)
         return _Page(_Span(number, number), str(record.get("before", "")), hash_audit_segment(record), events)
 
     async def _list_spans(self) -> list[_Span]:

@@ -109,11 +109,10 @@ class AuditedChange:
         detail = (self._provisional or merged).detail + KEY_RETURNED_SUFFIX
         if key_read.serial != merged.serial or len(detail) > MAX_AUDIT_TEXT_CHARACTERS:
             return False
-        serial = merged.serial if merged.object_kind else ""  # no typed fields before format 28
         self._merged = attrs.evolve(
             merged,
             detail=merged.detail + KEY_RETURNED_SUFFIX,
-            returned_key_serial=serial,
+            returned_key_serial=merged.serial,
             key_sha256=key_read.key_sha256,
         )
         return True

@@ -10,7 +10,7 @@ from acme_manager.common.errors import StorageUnavailable
 from acme_manager.common.util.concurrency import raise_on_timeout
 from acme_manager.domain.audit.actions import DELETE_ACTION, FINALIZE_ORDER_ACTION, MOVE_ACTIONS, REVOKE_ACTION
 from acme_manager.domain.audit.certificates import get_id_change, may_be_about
-from acme_manager.domain.audit.entries import AuditRecord, with_typed_fields
+from acme_manager.domain.audit.entries import AuditRecord
 from acme_manager.domain.audit.sanitize import sanitize_audit_text
 from acme_manager.domain.audit.search import AuditSearchCriteria
 from acme_manager.server.services.audit.log import AuditLog
@@ -59,13 +59,13 @@ class _CertificateHistory:
             if new_key in self._last_number_by_key:
                 self._last_number_by_key.setdefault(old_key, entry.number)
         elif entry.action == FINALIZE_ORDER_ACTION and self.includes(entry):
-            self._order_ids.add(with_typed_fields(entry).order_id)
+            self._order_ids.add(entry.order_id)
 
     def includes(self, entry: AuditRecord) -> bool:
         """Return True if the entry is about the certificate."""
         if self._uid and entry.object_uid:
             return self._has_own_uid(entry)
-        if entry.has_action("acme_order") and with_typed_fields(entry).order_id in self._order_ids:
+        if entry.has_action("acme_order") and entry.order_id in self._order_ids:
             return True
         predecessor_end = self._predecessor_end_by_key.get(entry.object, 0)
         if not predecessor_end < entry.number <= self._last_number_by_key.get(entry.object, -1):

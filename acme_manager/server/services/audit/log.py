@@ -7,7 +7,6 @@ its predecessor has not. Entries can reach a leader on several paths, so copies 
 
 from __future__ import annotations
 
-import json
 import math
 import secrets
 from collections import deque
@@ -38,7 +37,6 @@ from acme_manager.domain.audit.entries import (
     SYSTEM_ORIGIN,
     TYPED_FIELDS,
     AuditRecord,
-    audit_entry_from_json,
     audit_entry_to_json,
     audit_entry_to_public_json,
     build_gap_entry,
@@ -69,6 +67,7 @@ from acme_manager.server.services.audit.segments import (
     AuditSegmentStore,
     search_audit_log,
 )
+from acme_manager.server.services.audit.stored_entries import decode_entry
 from acme_manager.server.services.audit.subjects import AuditSubjects
 from acme_manager.server.services.audit.write_ahead import WriteAheadRecord
 from acme_manager.server.services.runtime.dependencies import NodeDeps
@@ -687,7 +686,7 @@ class AuditLog:
             self._slots.pop(key, None)
             return
         try:
-            entry = audit_entry_from_json(json.loads(value))
+            entry = decode_entry(value)
         except (ValueError, TypeError) as error:  # written by a node of another version
             _log.warning(
                 "an audit log entry from another node can't be read and was skipped. Check that all nodes run the "

@@ -28,11 +28,11 @@ from acme_manager.common.storage import keys
 from acme_manager.common.storage.vault import open_vault
 from acme_manager.common.util.clock import SystemClock
 from acme_manager.common.util.concurrency import WakeupEvent, flatten_exception_group
-from acme_manager.domain.audit.chain import parse_segment_entries
-from acme_manager.domain.audit.entries import AuditRecord, audit_entry_from_json, audit_entry_to_json
+from acme_manager.domain.audit.entries import AuditRecord, audit_entry_to_json
 from acme_manager.domain.cluster.formats import RECORD_OWNER
 from acme_manager.domain.refs import Ref
 from acme_manager.domain.times import to_unix_milliseconds
+from acme_manager.server.services.audit.stored_entries import decode_entry, read_entries
 
 _log = structlog.get_logger(__name__)
 
@@ -85,7 +85,7 @@ class AuditJournal:
         try:
             for line in self._path.read_bytes().splitlines():
                 try:
-                    entries.append(audit_entry_from_json(json.loads(line)))
+                    entries.append(decode_entry(line))
                 except (ValueError, TypeError) as error:  # the last line may have been cut off
                     _log.warning(
                         "an entry in the local buffer file of the audit log can't be read and was skipped; a crash "
@@ -175,7 +175,7 @@ class AuditInbox:
         batches: list[AuditInboxBatch] = []
         for key in sorted(await self.storage.list(keys.AUDIT_INBOX.build_path(self.prefix))):
             record = (await self.storage.get(key)).value or {}
-            batches.append(AuditInboxBatch(key, parse_segment_entries(record), bool(record.get("again"))))
+            batches.append(AuditInboxBatch(key, read_entries(record), bool(record.get("again"))))
             max_entries -= len(batches[-1].entries)
             if max_entries <= 0:
                 break

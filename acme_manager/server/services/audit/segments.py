@@ -20,10 +20,10 @@ from acme_manager.domain.audit.chain import (
     audit_head_from_json,
     build_audit_segment,
     hash_audit_segment,
-    parse_segment_entries,
 )
 from acme_manager.domain.audit.entries import AuditGap, AuditRecord
 from acme_manager.domain.audit.search import AuditSearchCriteria
+from acme_manager.server.services.audit.stored_entries import read_entries
 
 _log = structlog.get_logger(__name__)
 
@@ -89,7 +89,7 @@ class AuditSegmentStore:
             log = _log.info if existing else _log.warning  # usual after a crash, unless it was deleted
             log("segment of the audit log already exists, using its entries", segment=number)
             record = existing or {}
-            entries = parse_segment_entries(existing)
+            entries = read_entries(existing)
         newest = max((entry.number for entry in entries), default=0)
         segment_digest = hash_audit_segment(record) if record else head.digest
         new_head = await self._write_head(
@@ -109,7 +109,7 @@ class AuditSegmentStore:
 
     async def read_segment_entries(self, number: int) -> Sequence[AuditRecord]:
         """Return the entries of one segment; none if it no longer exists."""
-        return parse_segment_entries(await self.read_segment_record(number))
+        return read_entries(await self.read_segment_record(number))
 
     async def read_last_entry_time(self, head: AuditChainHead) -> int:
         """Return the time of the newest segment's latest entry in Unix milliseconds; 0 if there is no entry."""
@@ -180,8 +180,8 @@ class AuditSegmentStore:
                 await map_concurrently(self.read_segment_record, numbers, max_concurrency=_MAX_CONCURRENT_REQUESTS),
                 strict=True,
             ):
-                entries = check.verify_segment(number, record)
-                on_segment(number, record or {}, entries)
+                check.verify_segment(number, record)
+                on_segment(number, record or {}, read_entries(record))
         if end == head.last:
             check.verify_final_hash(head.digest)
         first = (await self.read_head()).first  # segments purged in the meantime are not missing
@@ -204,7 +204,7 @@ class AuditSegmentStore:
         # The last segment stays, because the next segment is chained to it.
         while number < min(head.last, head.first + _MAX_PURGED_SEGMENTS):
             record = await self.read_segment_record(number)
-            if any(entry.at >= cutoff_ms for entry in parse_segment_entries(record)):
+            if any(entry.at >= cutoff_ms for entry in read_entries(record)):
                 break
             number += 1
             chain_digest = "" if record is None else hash_audit_segment(record)
@@ -249,7 +249,7 @@ class AuditSegmentStore:
             before=str((oldest or {}).get("before", "")),
             last=numbers[-1],
             digest="" if newest is None else hash_audit_segment(newest),
-            entry=max((entry.number for entry in parse_segment_entries(newest)), default=0),
+            entry=max((entry.number for entry in read_entries(newest)), default=0),
         )
 
 

@@ -17,9 +17,9 @@ from acme_manager.common.errors import (
     StorageUnavailable,
 )
 from acme_manager.common.storage import keys
-from acme_manager.domain.audit.chain import parse_segment_entries
 from acme_manager.domain.audit.entries import AuditRecord, audit_entry_to_json
 from acme_manager.domain.cluster.formats import RECORD_OWNER
+from acme_manager.server.services.audit.stored_entries import read_entries
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
 _log = structlog.get_logger(__name__)
@@ -66,11 +66,11 @@ class WriteAheadRecord:
     async def read_unconfirmed_serials(self) -> tuple[str, ...]:
         """On any node, return the serial numbers that a CA may have revoked without an entry. Raises Unavailable."""
         record = await self._read_record()
-        return tuple(entry.serial for entry in parse_segment_entries({"entries": record.get("revocations")}))
+        return tuple(entry.serial for entry in read_entries({"entries": record.get("revocations")}))
 
     async def read_entries(self) -> Sequence[AuditRecord]:
         """On any node, return the entries and intents that the hash chain may lack. Raises Unavailable."""
-        return parse_segment_entries(await self._read_record())
+        return read_entries(await self._read_record())
 
     async def _read_record(self) -> Mapping[str, Any]:
         try:
@@ -125,6 +125,6 @@ class WriteAheadRecord:
         self._version = stored.version
         record: Mapping[str, Any] = stored.value or {}
         if record.get("writer") != self._writer_id:
-            self._adopt([entry for entry in parse_segment_entries(record) if entry.id not in self.intents])
-            revocations = parse_segment_entries({"entries": record.get("revocations")})
+            self._adopt([entry for entry in read_entries(record) if entry.id not in self.intents])
+            revocations = read_entries({"entries": record.get("revocations")})
             self.revocations = {entry.id: entry for entry in revocations}

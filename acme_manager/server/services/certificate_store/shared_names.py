@@ -15,7 +15,6 @@ import msgspec
 
 from acme_manager.domain.alerts.problem import Fix, Problem
 from acme_manager.domain.alerts.visibility import Subject, Visibility
-from acme_manager.domain.audit.entries import with_typed_fields
 from acme_manager.domain.certificates.certificate import SERVER_OWNER, Certificate, CertificateId, is_server_certificate
 from acme_manager.domain.certificates.identity import is_same_certificate
 from acme_manager.domain.certificates.titles import build_certificate_page_url
@@ -73,7 +72,7 @@ class SharedNameMonitor:
             for revocation in self.audit.recent_entries_for_action("certificate.revoke")
             if not revocation.refused
         }
-        for entry in map(with_typed_fields, self.audit.recent_entries_for_action("certificate.share")):
+        for entry in self.audit.recent_entries_for_action("certificate.share"):
             name = entry.shared_name
             new = entry.shared_with
             existing = get_certificate(entry.object)

@@ -23,7 +23,7 @@ from acme_manager.common.util.concurrency import CooperativeIterator, map_concur
 from acme_manager.common.util.paging import KeyedRow, Page, PageSelector, SortKey, sort_with_keys
 from acme_manager.domain.access.filter import CertificateAccessFilter, OwnerData
 from acme_manager.domain.audit.actions import DELETE_ACTION, RESTORE_ACTION, REVOKE_ACTION
-from acme_manager.domain.audit.entries import SYSTEM_ACTOR, AuditRecord, with_typed_fields
+from acme_manager.domain.audit.entries import SYSTEM_ACTOR, AuditRecord
 from acme_manager.domain.audit.sanitize import sanitize_audit_text
 from acme_manager.domain.audit.search import AuditSearchCriteria
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
@@ -169,7 +169,7 @@ class DeletedCertificateList:
             is_relevant_action = entry.action in {DELETE_ACTION, REVOKE_ACTION, RESTORE_ACTION}
             # The cleanup also revokes the earlier versions of a certificate that someone else has deleted.
             is_automatic = entry.actor == SYSTEM_ACTOR and not entry.on_behalf_of
-            is_cleanup = is_automatic and with_typed_fields(entry).reason == "superseded"
+            is_cleanup = is_automatic and entry.reason == "superseded"
             return is_relevant_action and entry.object in missing and not (entry.refused or is_cleanup)
 
         while missing:

@@ -228,7 +228,7 @@ async def test_download_that_an_earlier_release_has_logged_is_found_by_id(monkey
     def as_old_entry(entry):
         return attrs.evolve(entry, object_kind="", object_uid="", sha256="", key_sha256="")
 
-    monkeypatch.setattr("acme_manager.domain.audit.access_events.with_typed_fields", as_old_entry)
+    monkeypatch.setattr("acme_manager.server.services.audit.stored_entries.convert_audit_entry", as_old_entry)
     async with open_site() as (api, stored):
         await api.client.post(KEY, json=CERTIFICATE, headers=BEN)
         assert await list_keys_of_ben(api) == ([stored.certificate.key], [])

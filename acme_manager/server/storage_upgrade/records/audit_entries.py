@@ -1,9 +1,15 @@
-"""The reader for entries from before format 28, whose facts are only in the texts `object` and `detail`."""
+"""Converts audit entries from before format 28, whose facts are only in the texts `object` and `detail`.
+
+The hash chain can't be rewritten, so this converter is permanent. Hashes are computed from the stored segments, and
+responses omit the typed fields, so both show the entries as they were written.
+"""
 
 from __future__ import annotations
 
 import re
 from typing import Any
+
+import attrs
 
 from acme_manager.domain.audit.actions import (
     APPROVAL_DECISION_ACTIONS,
@@ -14,17 +20,23 @@ from acme_manager.domain.audit.actions import (
     TRANSFER_TARGET_PREFIX,
     WORSE_ALERT_DETAIL_PREFIX,
 )
+from acme_manager.domain.audit.entries import AuditRecord
 
 _LEADING_ISSUER_FIELD = re.compile(r"issuer: (.*?); status before: ")
+_UNKNOWN_SERIAL = "unknown"
 
 
-def mentions_returned_key(detail: str) -> bool:
-    """Return True if an old entry's detail says that the response contained the private key."""
-    return detail.endswith(KEY_RETURNED_SUFFIX)
+def convert_audit_entry(entry: AuditRecord) -> AuditRecord:
+    """Return an entry with the typed fields that its texts imply. The kind and UID of its subject stay unknown."""
+    if entry.object_kind:
+        return entry
+    fields = _parse_texts(entry.action, entry.object, entry.detail)
+    if entry.detail.endswith(KEY_RETURNED_SUFFIX):
+        fields["returned_key_serial"] = entry.serial or _UNKNOWN_SERIAL
+    return attrs.evolve(entry, **fields) if fields else entry
 
 
-def parse_old_texts(action: str, object: str, detail: str) -> dict[str, Any]:
-    """Return the typed fields that the texts of an old entry imply."""
+def _parse_texts(action: str, object: str, detail: str) -> dict[str, Any]:
     fields = {}
     if action in MOVE_ACTIONS and detail.startswith(TRANSFER_TARGET_PREFIX):
         fields["moved_to"] = detail.removeprefix(TRANSFER_TARGET_PREFIX)
