@@ -221,7 +221,6 @@ def make_issuer_pool(
             vault.get_pki_engine(path),
             PrivateCaRecords(get_collections()),
             context.clock,
-            storage_format=ring.get_data_format,
             built_in=built_in,
         )
 
@@ -231,7 +230,7 @@ def make_issuer_pool(
             ca = get_private_ca(config.engine)
             return nullcontext(PkiIssuer(config, ca.engine, metrics, context.clock, ca, built_in=built_in))
         key = keys.ACCOUNT.build_path(server_config.vault.certificate_prefix, config.name)
-        accounts = AccountStorageLocation(storage, key, ring.get_data_format)
+        accounts = AccountStorageLocation(storage, key)
         return open_acme_issuer(
             config, server_config.common, server_config.environ, context.registry, context.clock, accounts
         )

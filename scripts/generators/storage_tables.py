@@ -44,11 +44,11 @@ def load_own_stores() -> Mapping[str, OwnStore]:
 
 
 def _build_collection_table(_current_rows: Rows) -> Rows:
-    rows = [["Path", "Content", "Shared", "Writes", "First format"]]
+    rows = [["Path", "Content", "Shared", "Writes"]]
     for declaration in list_declarations():
         sharing = _SHARING[type(declaration.sharing)]
         writes = declaration.writes.name.capitalize()
-        rows.append([_format_path(declaration.kind), declaration.title, sharing, writes, str(declaration.first_format)])
+        rows.append([_format_path(declaration.kind), declaration.title, sharing, writes])
     return rows
 
 

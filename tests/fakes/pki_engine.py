@@ -51,7 +51,6 @@ def add_private_ca(base: NodeDeps, name: str, engine: PkiEngineApi, *, built_in:
         engine,
         records,
         base.clock,
-        storage_format=lambda: base.ring.get_data_format(),  # noqa: PLW0108 tests replace the ring
         built_in=built_in,
     )
     config = IssuerConfig(name=name, type=VAULT_PKI, role="clients", restricted=False)

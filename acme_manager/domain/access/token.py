@@ -544,16 +544,11 @@ def token_to_json(token: Token) -> dict[str, Any]:
     return {name: list(value) if isinstance(value, tuple) else value for name, value in values.items() if value}
 
 
-def token_to_storage_record(token: Token, *, include_updated_at: bool = True) -> dict[str, Any]:
-    """Return the secret for storage: the Go original's fields, without the plaintext bearer value it also stores.
-
-    Up to format 10 (domain/cluster/formats.py), the record has no creation time: `include_updated_at` must then be
-    False.
-    """
+def token_to_storage_record(token: Token) -> dict[str, Any]:
+    """Return the secret for storage: the Go original's fields, without the plaintext bearer value it also stores."""
     defaults = {"id": token.id, "duration": "", "rate_limit_window": "", "rate_limit_max_requests": 0}
     record = defaults | token_to_json(token)
-    left_out = {"deleted_at"} if include_updated_at else {"deleted_at", "updated_at"}
-    return {name: value for name, value in record.items() if name not in left_out}
+    return {name: value for name, value in record.items() if name != "deleted_at"}
 
 
 def token_from_json(token_id: str, record: Mapping[str, Any]) -> Token:

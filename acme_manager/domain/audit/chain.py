@@ -19,8 +19,7 @@ from acme_manager.domain.audit.entries import (
 )
 
 MAX_REPORTED_CHAIN_BREAKS = 20
-_MAX_SEGMENT_ENTRIES = 100  # a search reads whole segments
-_MAX_UNPACKED_SEGMENT_STRINGS = 400  # OpenBao refuses requests with more than 1000
+MAX_SEGMENT_ENTRIES = 100  # a search reads whole segments
 
 
 class AuditChainHead(msgspec.Struct, frozen=True, kw_only=True):
@@ -48,21 +47,6 @@ class AuditChainBreak(msgspec.Struct, frozen=True):
 def hash_audit_segment(segment: Mapping[str, Any]) -> str:
     """Return the SHA-256 of a segment, exactly as stored, in hex."""
     return hashlib.sha256(json.dumps(segment, sort_keys=True, separators=(",", ":")).encode()).hexdigest()
-
-
-def take_entries_fitting_segment(entries: Sequence[AuditRecord], *, packed: bool) -> Sequence[AuditRecord]:
-    """Return as many leading entries as fit into one segment.
-
-    `packed` is True if storage receives long lists as a single string (storage/vault.py).
-    """
-    if packed:
-        return entries[:_MAX_SEGMENT_ENTRIES]
-    strings_left = _MAX_UNPACKED_SEGMENT_STRINGS
-    for count, entry in enumerate(entries):
-        strings_left -= 2 * len(audit_entry_to_json(entry))
-        if strings_left < 0:
-            return entries[:count]
-    return entries
 
 
 def build_audit_segment(number: int, previous_hash: str, entries: Iterable[AuditRecord]) -> dict[str, Any]:

@@ -27,7 +27,6 @@ from acme_manager.domain.certificates.names import (
     parse_san,
 )
 from acme_manager.domain.certificates.serials import Serial, normalize_serial
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.limits.sizes import (
     MAX_CSR_BYTES,
     MAX_LABELS_BYTES,
@@ -339,7 +338,6 @@ class CertificateField(msgspec.Struct, frozen=True):
     change: FieldChangeEffect
     use: FieldUsage = FieldUsage(0)
     help: str = ""
-    min_format: int = 0  # leaders that know only earlier formats would drop the field
 
 
 _EVERYWHERE = FieldUsage.COLUMN | FieldUsage.SEARCH | FieldUsage.API_SORT | FieldUsage.API_SEARCH
@@ -360,9 +358,7 @@ CERTIFICATE_FIELDS = (
     CertificateField("http_challenge", "HTTP challenge", FieldChangeEffect.REISSUE),
     CertificateField("csr", "CSR", FieldChangeEffect.REISSUE),
     CertificateField("key_type", "Key type", FieldChangeEffect.REISSUE_IF_DIFFERENT, FieldUsage.COLUMN),
-    CertificateField(
-        "reuse_key", "Keep the key at renewals", FieldChangeEffect.METADATA_ONLY, min_format=formats.KEY_REUSE
-    ),
+    CertificateField("reuse_key", "Keep the key at renewals", FieldChangeEffect.METADATA_ONLY),
     CertificateField(
         "labels",
         "Labels",
@@ -370,9 +366,7 @@ CERTIFICATE_FIELDS = (
         FieldUsage.COLUMN | FieldUsage.SEARCH | FieldUsage.API_SEARCH,
     ),
     CertificateField("profile", "Profile", FieldChangeEffect.REISSUE, FieldUsage.COLUMN),
-    CertificateField(
-        "renewal_note", "Renewal note", FieldChangeEffect.METADATA_ONLY, min_format=formats.IMPORTED_CERTIFICATES
-    ),
+    CertificateField("renewal_note", "Renewal note", FieldChangeEffect.METADATA_ONLY),
     CertificateField("owner", "Owner", FieldChangeEffect.READ_ONLY, FieldUsage.COLUMN | FieldUsage.SEARCH),
     CertificateField("issued_by", "Issued by", FieldChangeEffect.READ_ONLY, FieldUsage.SEARCH),
     CertificateField("expires", "Expires", FieldChangeEffect.READ_ONLY, FieldUsage.COLUMN | FieldUsage.API_SORT),

@@ -7,16 +7,13 @@ from msgspec.structs import replace
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.issued import list_current_and_previous_serials
 from acme_manager.domain.certificates.names import collect_certificate_names
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.refs import ObjectKind, generate_uid, resolve_uid
 
 
-def choose_uid(new_version: Certificate, current: Certificate | None, data_format: int) -> str:
+def choose_uid(new_version: Certificate, current: Certificate | None) -> str:
     """Return the UID to store with an issued or imported version. `current` is the certificate that has the ID."""
     if current is not None:
         return current.uid
-    if data_format < formats.OBJECT_IDENTITIES:
-        return ""
     if new_version.imported:  # the same file can be imported many times
         return generate_uid()
     if new_version.uid:  # a revoked certificate is being restored
@@ -35,9 +32,9 @@ def has_derived_uid(certificate: Certificate) -> bool:
     return certificate.ref.uid == derive_uid(certificate.key)
 
 
-def with_stored_uid(certificate: Certificate, data_format: int) -> Certificate:
-    """Return a record whose UID no longer depends on its ID, if the data format allows that."""
-    return replace(certificate, uid=certificate.ref.uid) if data_format >= formats.OBJECT_IDENTITIES else certificate
+def with_stored_uid(certificate: Certificate) -> Certificate:
+    """Return a record whose UID no longer depends on its ID."""
+    return replace(certificate, uid=certificate.ref.uid)
 
 
 def is_same_certificate(first: Certificate, second: Certificate) -> bool:

@@ -51,7 +51,7 @@ class Network(enum.StrEnum):
     LAN = "lan"
 
 
-# Starts the reason of a problem that shares the code OUTDATED, because older nodes can't read new codes.
+# Starts the reason of a problem that shares the code OUTDATED with other problems.
 MISSING_CERTIFICATE_PREFIX = "the expected certificate "
 
 

@@ -398,11 +398,6 @@ class AgentHostReport:
         certificates = tuple(attrs.evolve(installed, old_clients=()) for installed in self.certificates)
         return attrs.evolve(self, certificates=certificates)
 
-    def without_pending_deliveries(self) -> AgentHostReport:
-        """Return the report as a release before format 34 knows it, where a pending delivery counts as failed."""
-        certificates = tuple(attrs.evolve(installed, pending_until="") for installed in self.certificates)
-        return attrs.evolve(self, certificates=certificates)
-
     def without_verified_sites(self) -> AgentHostReport:
         """Return the report without the sites, which the server then derives from the names of each certificate."""
         certificates = tuple(attrs.evolve(installed, verified_sites=()) for installed in self.certificates)

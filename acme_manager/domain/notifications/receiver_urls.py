@@ -13,7 +13,6 @@ from collections.abc import Iterable
 from urllib.parse import parse_qs, unquote, urlsplit
 
 from acme_manager.common.errors import InvalidRequest
-from acme_manager.domain.cluster import formats
 
 MAX_URL_CHARACTERS = 2000
 
@@ -112,15 +111,6 @@ def validate_receiver_url(receiver_type: ReceiverType, url: str) -> None:
 def are_options_allowed(names: Iterable[str]) -> bool:
     """Return True if all of these options of an Apprise URL are allowed."""
     return all(name.lower() in ALLOWED_OPTIONS for name in names)
-
-
-def get_required_data_format(url: str) -> int:
-    """Return the first data format whose nodes accept an allowed Apprise URL in a stored receiver."""
-    if _get_scheme(url) in MICROSOFT_365_SCHEMES:
-        return formats.MICROSOFT_365_RECEIVERS
-    if _OTHER_NATIVE_URL.match(url) or not _NATIVE_URL_OPTIONS.isdisjoint(_list_option_names(url)):
-        return formats.NATIVE_RECEIVER_URLS
-    return formats.STORED_RECEIVERS
 
 
 def build_unusable_url_error(url: str) -> InvalidRequest:

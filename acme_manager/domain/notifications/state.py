@@ -96,21 +96,10 @@ def filter_state_by_alert(state: NotificationState, alert_key: str) -> Notificat
     )
 
 
-def downgrade_state_to_format_31(state: NotificationState) -> NotificationState:
-    """Return the state without the fields that storage format 31 lacks."""
-    problems = {key: replace(tracked, reminder_for=0.0) for key, tracked in state.problems.items()}
-    apart = {target: downgrade_state_to_format_31(target_state) for target, target_state in state.apart.items()}
-    return replace(state, problems=problems, apart=apart, reminders_since=0.0)
-
-
-def downgrade_state_to_format_28(state: NotificationState) -> NotificationState:
-    """Return the state without the fields that storage format 28 lacks."""
-    problems = {key: replace(tracked, rank=None, cause="", outages=()) for key, tracked in state.problems.items()}
-    apart = {target: downgrade_state_to_format_28(target_state) for target, target_state in state.apart.items()}
-    return downgrade_state_to_format_31(replace(state, problems=problems, apart=apart))
-
-
-def downgrade_state_to_format_11(state: NotificationState) -> NotificationState:
-    """Return the state without the fields that storage format 11 lacks (domain/cluster/formats.py)."""
-    problems = {key: replace(tracked, within="", parts="", additions=0) for key, tracked in state.problems.items()}
-    return downgrade_state_to_format_28(replace(state, problems=problems, attempts={}, apart={}, address=""))
+def reduce_state(state: NotificationState) -> NotificationState:
+    """Return only what prevents repeated notifications, for places where the whole state is too large."""
+    problems = {
+        key: replace(tracked, within="", parts="", additions=0, rank=None, cause="", outages=(), reminder_for=0.0)
+        for key, tracked in state.problems.items()
+    }
+    return replace(state, problems=problems, attempts={}, apart={}, address="", reminders_since=0.0)

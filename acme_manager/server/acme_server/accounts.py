@@ -21,7 +21,6 @@ from acme_manager.common.ports.acme_clients import AcmeAccountSummary
 from acme_manager.common.storage import keys
 from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.access.throttle import get_client_network_key
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.relations import STANDALONE, Relation
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.server.acme_server.jws import compute_jwk_thumbprint
@@ -71,7 +70,6 @@ PENDING_ACME_ACCOUNTS = Declaration[PendingAccount](
     ),
     references=STANDALONE,
     allows_batches=True,
-    first_format=formats.COLLECTIONS,
 )
 
 

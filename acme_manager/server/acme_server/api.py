@@ -14,7 +14,6 @@ from acme_manager.domain.access.approval import parse_decision_reason
 from acme_manager.domain.access.origin import CreatorRole, Person
 from acme_manager.domain.access.token import NEVER_EXPIRES, Token, remove_issuer_grants
 from acme_manager.domain.audit.changes import describe_field_changes
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.server.acme_server import routes
@@ -144,15 +143,8 @@ def _choose_eab_key_id(token: Token, manager: Viewer | None) -> EabKeyId:
         return EabKeyId(token.id, person, recipient.role, revision)
     if not recipient.sso_user:
         return EabKeyId(token.id)
-    if access.tokens.support.cluster_supports_format(formats.CREDENTIAL_ORIGINS):
-        revision = access.offboarded_users.get_revision(recipient.sso_user)
-        return EabKeyId(token.id, Person(recipient.sso_user), recipient.role, revision)
-    if recipient.role is CreatorRole.MEMBER and token.provenance.granted_issuers:
-        raise Conflict(
-            "a team member can't get the EAB credentials of this token while some nodes run an older release: create "
-            "your own token, or ask an administrator"
-        )
-    return EabKeyId(token.id)
+    revision = access.offboarded_users.get_revision(recipient.sso_user)
+    return EabKeyId(token.id, Person(recipient.sso_user), recipient.role, revision)
 
 
 async def get_eab_credentials(token: Token, manager: Viewer | None) -> AcmeKeyResponse:

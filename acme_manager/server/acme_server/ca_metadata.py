@@ -8,7 +8,6 @@ from acme_manager.common.config.model import VAULT_PKI
 from acme_manager.common.errors import Unavailable
 from acme_manager.common.ports.issuance import IssuerMetadata
 from acme_manager.domain.acme_server.client_behaviors import AcmeClientBehavior
-from acme_manager.domain.cluster import formats
 from acme_manager.server.acme_server.problems import AcmeProblem
 from acme_manager.server.acme_server.records import LastKnownCaMetadata
 from acme_manager.server.services.collections.batch import write_batch
@@ -63,7 +62,7 @@ class CaMetadataSource:
             return None
         metadata = await self._services.issuers.try_fetch_info(issuer, CA_QUERY_TIMEOUT_SECONDS)
         cluster = self._services.cluster
-        if metadata is not None and cluster.is_leader() and cluster.get_data_format() >= formats.CA_METADATA:
+        if metadata is not None and cluster.is_leader():
             record = LastKnownCaMetadata(
                 ca_dir_url=config.ca_dir_url, caa_identities=metadata.caa_identities, profiles=metadata.profiles
             )

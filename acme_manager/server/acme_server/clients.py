@@ -14,7 +14,6 @@ from acme_manager.domain.access.origin import CredentialOrigin
 from acme_manager.domain.access.token import Token
 from acme_manager.domain.acme_server.client_behaviors import waits_for_minutes
 from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.relations import HISTORY
 from acme_manager.server.acme_server.accounts import AcmeClientAccountStore
 from acme_manager.server.acme_server.orders import AcmeOrderTable
@@ -35,7 +34,6 @@ ACME_CA_METADATA = Declaration[LastKnownCaMetadata](
     retention=Retention("Until the issuer is removed"),
     references=HISTORY,
     allows_batches=True,
-    first_format=formats.COLLECTIONS,
 )
 
 

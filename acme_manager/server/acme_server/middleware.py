@@ -24,12 +24,10 @@ from acme_manager.common.errors import (
     NotLeader,
     OutcomeUnknown,
     StorageUnavailable,
-    Unavailable,
     WrongStorage,
 )
 from acme_manager.domain.acme_server.client_behaviors import AcmeClientBehavior, identify_client
 from acme_manager.domain.audit.entries import ACME_ACCOUNT_ACTOR_PREFIX
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.text.encoding import parse_json_or_none
 from acme_manager.domain.text.go_json import encode_go_json
 from acme_manager.server.acme_server.jws import UnverifiedJws, canonicalize_jwk, parse_jws, verify_jws_signature
@@ -252,18 +250,6 @@ def require_signature(handler: RouteHandler) -> RouteHandler:
     return verify_and_handle
 
 
-class _ClusterNotUpgraded(Unavailable):
-    """Some nodes run an older release, so the leader may have no ACME server."""
-
-
-def _require_acme_record_format() -> None:
-    """Raise _ClusterNotUpgraded until all nodes can read ACME records. A new cluster needs a moment to find out."""
-    if current_services().cluster.get_data_format() < formats.ACME_CLIENTS:
-        raise _ClusterNotUpgraded(
-            "the ACME server is unavailable while some nodes run an older release: upgrade all nodes first", 60.0
-        )
-
-
 def run_on_leader_with_retries(handler: RouteHandler) -> RouteHandler:
     """Decorate a handler to run on the leader, waiting for one if necessary. ACME handlers are safe to repeat."""
     guarded_handler = _with_problem_responses(handler)
@@ -273,11 +259,10 @@ def run_on_leader_with_retries(handler: RouteHandler) -> RouteHandler:
         deadline = trio.current_time() + LEADER_WAIT_SECONDS
         while True:
             try:
-                _require_acme_record_format()
                 return await serve_on_leader(functools.partial(guarded_handler, **arguments))
             except WrongStorage:  # persists until an administrator fixes it
                 raise
-            except (NotLeader, NoQuorum, ClusterNotReady, StorageUnavailable, OutcomeUnknown, _ClusterNotUpgraded):
+            except (NotLeader, NoQuorum, ClusterNotReady, StorageUnavailable, OutcomeUnknown):
                 if trio.current_time() > deadline or HOP_HEADER in current_request().headers:
                     raise
             await trio.sleep(_LEADER_RETRY_SECONDS)

@@ -11,7 +11,6 @@ from msgspec.structs import replace
 from acme_manager.common.errors import InvalidRequest, TokenNotFound
 from acme_manager.domain.access.origin import CredentialOrigin
 from acme_manager.domain.access.token import Token
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.limits.sizes import truncate_text
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.server.acme_server.accounts import PendingAccount, build_not_approved_problem
@@ -113,9 +112,7 @@ class AcmeAccountActions:
         return await self.server.accounts.update_account(account, **binding_fields, ended_at=0)
 
     def _build_binding_fields(self, token: Token, origin: CredentialOrigin) -> dict[str, Any]:
-        """Return the fields that bind an account to a token, as far as every node keeps them."""
-        if not self.server.tokens.support.cluster_supports_format(formats.CREDENTIAL_ORIGINS):
-            return {"token": token.id}
+        """Return the fields that bind an account to a token."""
         return {"token": token.id, "origin": origin, "generation": token.provenance.account_generation}
 
     async def approve_account(self, account_id: str, token: Token, origin: CredentialOrigin) -> AcmeAccount:

@@ -20,7 +20,6 @@ from msgspec.structs import replace
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.issued import find_previous_serials_in_use
 from acme_manager.domain.clock_skew import is_recorded_in_future
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.limits.ca_rate_limits import CaRateLimits, TokenBucketLimit
 from acme_manager.domain.renewal.directive import NO_REQUIREMENTS
 from acme_manager.domain.renewal.plan import get_validity_period
@@ -66,8 +65,6 @@ class RenewalLoopGuard:
 
         Raises AcmeProblem if the client has to wait, and NotLeader, NoQuorum.
         """
-        if self._deps.ring.get_data_format() < formats.RENEWAL_LOOPS:
-            return
         budgets = services.limits.budgets
         ca_limits = budgets.get_limits(order.issuer)
         client_id = token_id

@@ -17,7 +17,6 @@ from acme_manager.common.ports.clock import Clock
 from acme_manager.common.ports.storage import Storage
 from acme_manager.common.util.files import read_text_file, write_text_atomically
 from acme_manager.domain.certificates.keys import KeyType, generate_private_key, key_to_pem
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.cluster.formats import RECORD_OWNER
 from acme_manager.domain.text.encoding import parse_json_or_none
 from acme_manager.domain.times import to_unix_milliseconds
@@ -141,33 +140,30 @@ def account_records_from_json(value: Mapping[str, Any]) -> Sequence[CaAccountRec
     return [account_record_from_json(entry) for entry in (value, *others)]
 
 
-def account_record_to_json(record: CaAccountRecord, *, include_origin: bool = False) -> dict[str, Any]:
-    """Return an account in its stored form, with its origin and creation time if `include_origin` is set."""
+def account_record_to_json(record: CaAccountRecord) -> dict[str, Any]:
+    """Return an account in its stored form."""
     value: dict[str, Any] = {"private_key": record.key}
     if record.next_key:
         value["next_private_key"] = record.next_key
     if record.registration is not None:
         value["account"] = record.registration.to_document()
-    if include_origin and record.origin.directory:
+    if record.origin.directory:
         value["directory"] = record.origin.directory
-    if include_origin and record.origin.kid is not None:
+    if record.origin.kid is not None:
         value["kid"] = record.origin.kid
-    if include_origin and record.created_at:
+    if record.created_at:
         value["created_at"] = record.created_at
-    if include_origin and record.other_ca_periods:
+    if record.other_ca_periods:
         value["other_ca_periods"] = [list(period) for period in record.other_ca_periods]
     return value
 
 
-def account_records_to_json(records: Sequence[CaAccountRecord], *, include_origins: bool) -> dict[str, Any]:
-    """Return the secret to store for an issuer's accounts.
-
-    Without `include_origins`, the secret has only the first account, which older nodes can rewrite without loss.
-    """
+def account_records_to_json(records: Sequence[CaAccountRecord]) -> dict[str, Any]:
+    """Return the secret to store for an issuer's accounts."""
     first, *others = records
-    value = {"owner": RECORD_OWNER, **account_record_to_json(first, include_origin=include_origins)}
-    if include_origins and others:
-        value["others"] = [account_record_to_json(record, include_origin=True) for record in others]
+    value = {"owner": RECORD_OWNER, **account_record_to_json(first)}
+    if others:
+        value["others"] = [account_record_to_json(record) for record in others]
     return value
 
 
@@ -269,11 +265,10 @@ _MAX_WRITE_ATTEMPTS = 10  # each failure means that another node's write has suc
 
 @attrs.frozen(eq=False, repr=False)
 class AccountStorageLocation:
-    """The storage and key that hold an issuer's accounts. `format` returns the record format version to write."""
+    """The storage and key that hold an issuer's accounts."""
 
     storage: Storage
     key: str
-    format: Callable[[], int] = lambda: formats.FIRST
 
 
 class CaAccountStore:
@@ -289,9 +284,7 @@ class CaAccountStore:
         self._clock = clock
         self._storage = location.storage
         self._key = location.key
-        self._format = location.format
         self._files = files
-        self._storage_has_origins = False  # once stored, origins are kept, whichever node writes next
         self.new_ca_since = 0  # when this CA replaced another CA, in Unix milliseconds; 0: never
         self.other_ca_periods: tuple[tuple[int, int], ...] = ()  # of all accounts at this CA
         self._origin_missing = False  # storage does not record this account's origin yet
@@ -348,8 +341,8 @@ class CaAccountStore:
         )
 
     async def store_origin_if_missing(self) -> None:
-        """Record the account's origin in storage, once all nodes can read that format."""
-        if self._origin_missing and self._format() >= formats.ORIGINS:
+        """Record the account's origin in storage, if the account has none there."""
+        if self._origin_missing:
             await self._update_with_retries(
                 lambda records: (
                     select_account_for_origin(records, self.origin) or CaAccountRecord(key=generate_account_key())
@@ -391,14 +384,13 @@ class CaAccountStore:
             if force_write or record != select_account_for_origin(records, self.origin):
                 index = find_account_index(records, self.origin)
                 others = [other for position, other in enumerate(records) if position != index]
-                include_origins = self._storage_has_origins or self._format() >= formats.ORIGINS
                 updated_records = [with_inferred_origin(record, self.origin), *others]
-                value = account_records_to_json(updated_records, include_origins=include_origins)
+                value = account_records_to_json(updated_records)
                 try:
                     await self._storage.put(self._key, value, expected=version)
                 except StaleVersion:
                     continue
-                self._origin_missing = not include_origins
+                self._origin_missing = False
                 self._update_ca_history(updated_records)
             self._save_local_copy(record)
             return record
@@ -412,7 +404,6 @@ class CaAccountStore:
             records = account_records_from_json(secret.value) if secret.value else []
         except ValueError as error:
             raise ValueError(f"'{self._key}' in storage is not a valid ACME account: {error}") from error
-        self._storage_has_origins = any(record.origin.directory for record in records)
         self._update_ca_history(records)
         index = find_account_index(records, self.origin)
         self._origin_missing = (

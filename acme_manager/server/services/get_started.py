@@ -5,9 +5,7 @@ from __future__ import annotations
 import enum
 from collections.abc import Iterable
 
-from acme_manager.common.errors import Conflict
 from acme_manager.common.storage import keys
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.relations import STANDALONE
 from acme_manager.server.services.collections.batch import write_batch
 from acme_manager.server.services.collections.declaration import Declaration, Retention, ShareValues
@@ -23,7 +21,6 @@ DISMISSED_STEPS = Declaration[bool](
     retention=Retention("Forever"),
     references=STANDALONE,
     allows_batches=True,
-    first_format=formats.COLLECTIONS,
 )
 
 
@@ -56,8 +53,6 @@ class DismissedChecklistSteps:
 
     async def update(self, steps: Iterable[ChecklistStep], *, is_dismissed: bool) -> None:
         """Dismiss steps, or show them again. Raises Conflict, Unavailable."""
-        if self._ring.get_data_format() < formats.DISMISSED_CHECKLIST_STEPS:
-            raise Conflict("the checklist can't be changed while some nodes run an older release: upgrade all nodes")
         async with write_batch() as batch:
             for step in steps:
                 batch.put(self._records, step.value, is_dismissed)

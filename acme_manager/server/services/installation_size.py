@@ -7,7 +7,6 @@ from contextlib import suppress
 from acme_manager.common.errors import Unavailable
 from acme_manager.common.storage import keys
 from acme_manager.common.util.concurrency import WakeupEvent
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.relations import STANDALONE
 from acme_manager.server.services.collections.batch import write_batch
 from acme_manager.server.services.collections.declaration import Declaration, Retention, ShareValues
@@ -27,7 +26,6 @@ INSTALLATION_SIZE = Declaration[bool](
     retention=Retention("Forever"),
     references=STANDALONE,
     allows_batches=True,
-    first_format=formats.INSTALLATION_SIZE,
 )
 
 
@@ -60,7 +58,7 @@ class InstallationSize:
         with self._state.certificates.watch_changes(lambda _key: changed.notify()):
             while True:
                 with suppress(Unavailable):  # the next change or the next leader stores the class
-                    if self.is_large != self._was_large and self._records.is_supported:
+                    if self.is_large != self._was_large:
                         async with write_batch() as batch:
                             batch.put(self._records, _IS_LARGE_KEY, self.is_large)
                 await changed.wait()

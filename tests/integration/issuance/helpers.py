@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import base64
 import hashlib
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager
 from datetime import timedelta
 from pathlib import Path
@@ -25,7 +25,6 @@ from acme_manager.common.ports.storage import Storage
 from acme_manager.common.util.clock import SystemClock
 from acme_manager.domain.certificates.keys import KeyType, PrivateKey, create_csr, generate_private_key
 from acme_manager.domain.certificates.names import parse_identifier
-from acme_manager.domain.cluster import formats
 from acme_manager.server.issuance.account_store import AccountStorageLocation
 from acme_manager.server.issuance.issuer import AcmeIssuer, open_acme_issuer
 from tests.fakes.order import obtain
@@ -154,7 +153,6 @@ def opened(
     ca: Path | None = None,
     registry: CollectorRegistry | None = None,
     storage: Storage | None = None,
-    format: Callable[[], int] = lambda: formats.FIRST,
     **config: object,
 ) -> AbstractAsyncContextManager[AcmeIssuer]:
     """An issuer with account files in `folder`, if there is one. Issuers with the same `storage` share an account."""
@@ -170,7 +168,7 @@ def opened(
         {},
         registry or CollectorRegistry(),
         SystemClock(),
-        AccountStorageLocation(storage or MemoryStorage(SystemClock()), ACCOUNT, format),
+        AccountStorageLocation(storage or MemoryStorage(SystemClock()), ACCOUNT),
     )
 
 

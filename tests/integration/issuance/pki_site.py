@@ -63,7 +63,7 @@ async def open_engines(bao):
 
         def make_issuer(config, *, built_in=False):
             engine = vault.get_pki_engine(config.engine)
-            ca = EnginePrivateCa(config.engine, engine, records, clock, storage_format=lambda: 17, built_in=False)
+            ca = EnginePrivateCa(config.engine, engine, records, clock, built_in=False)
             return PkiIssuer(config, engine, metrics, clock, ca, built_in=built_in)
 
         yield make_issuer

@@ -18,7 +18,6 @@ from acme_manager.common.errors import AccountRefused, IssuanceFailed, IssuerUna
 from acme_manager.common.ports.challenges import Challenge, ChallengeRecord
 from acme_manager.common.ports.issuance import IssuanceStep
 from acme_manager.domain.certificates.keys import parse_leaf_certificate
-from acme_manager.domain.cluster import formats
 from acme_manager.server.issuance.account_store import generate_account_key
 from acme_manager.server.issuance.issuer import AcmeIssuer
 from tests.fakes.storage import MemoryStorage
@@ -261,9 +260,7 @@ async def test_switching_to_a_staging_ca_preserves_the_production_account(tmp_pa
     ):
         storage, used = MemoryStorage(SystemClock()), []
         for ca in (real, test, real, test):
-            async with opened(
-                ca.directory, tmp_path, ca=ca.ca_pem, storage=storage, format=lambda: formats.NEWEST
-            ) as issuer:
+            async with opened(ca.directory, tmp_path, ca=ca.ca_pem, storage=storage) as issuer:
                 await issue(issuer, make_request("www.example.org"), DnsSolver(challenge_server))
                 used.append((await issuer.fetch_metadata()).account)
         assert used[:2] == used[2:]
@@ -279,7 +276,7 @@ async def test_certificate_of_previous_ca_is_revoked_there_while_reachable(tmp_p
         storage = MemoryStorage(SystemClock())
 
         def at(ca: Pebble) -> AbstractAsyncContextManager[AcmeIssuer]:
-            return opened(ca.directory, None, ca=ca.ca_pem, storage=storage, format=lambda: formats.NEWEST)
+            return opened(ca.directory, None, ca=ca.ca_pem, storage=storage)
 
         async with at(before) as issuer:
             old = [await issue(issuer, make_request("www.example.org"), DnsSolver(challenge_server)) for _ in range(2)]

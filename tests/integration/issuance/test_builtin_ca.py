@@ -233,7 +233,6 @@ async def test_intermediate_rotates_after_distribution_and_is_restored_from_stor
                     vault.get_pki_engine("pki"),
                     records,
                     clock,
-                    storage_format=harness.cluster.get_data_format,
                     built_in=True,
                 )
 

@@ -11,7 +11,6 @@ from structlog.testing import capture_logs
 from acme_manager.common.errors import StorageUnavailable
 from acme_manager.domain.alerts.runbook import get_runbook_entry
 from acme_manager.domain.certificates.certificate import CertificateId
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.versions.model import Verdict
 from acme_manager.server.services.certificates import identity_scan
 from acme_manager.server.services.certificates.identity_scan import IdentityScan
@@ -106,12 +105,6 @@ async def test_wrongly_issued_certificates_raise_alerts_until_revoked(tmp_path, 
             await revocations.revoke_replaced(CertificateId("alice", "private", "earlier"), None)
             assert await scan.run_once() == {"findings": 1}
             await harness.removal.delete(CertificateId("alice", "private", "current"), revoke=True)
-
-        with case("while a node of an earlier release may lead, each leader scans"), monkeypatch.context() as patch:
-            patch.setattr(harness.cluster, "get_data_format", lambda: formats.VALIDATED_IDENTITIES - 1)
-            assert await scan.run_once() == {"findings": 0}
-            assert await alerts(admin) == {}
-            assert await make_scan().run_once() == {"findings": 0}
 
         await scan.run_once()
         reads.clear()

@@ -9,17 +9,15 @@ from unittest.mock import AsyncMock
 import pytest
 from cryptography import x509
 
-from acme_manager.common.errors import CertificateRejected, Conflict, IssuanceFailed, NameOnHold, Unavailable
-from acme_manager.common.storage.keys import CA_RETIRED_ROOTS, IDENTITY, PRIVATE_CA_REVOKED
+from acme_manager.common.errors import CertificateRejected, IssuanceFailed, NameOnHold, Unavailable
+from acme_manager.common.storage.keys import CA_RETIRED_ROOTS, PRIVATE_CA_REVOKED
 from acme_manager.common.util.clock import SystemClock
 from acme_manager.common.util.concurrency import WakeupEvent
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.certificates.keys import key_to_pem, read_private_key
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
 from acme_manager.domain.private_ca.builtin import split_ca_bundle
 from acme_manager.domain.private_ca.crl_bundle import parse_crl_bundle
-from acme_manager.server.ring.storage_guard.identity import StorageIdentity, identity_to_json
 from acme_manager.server.services.certificate_store.versions import RevokedSerials
 from acme_manager.server.services.collections.batch import write_batch
 from acme_manager.server.services.features.private_ca import revalidation
@@ -151,13 +149,6 @@ async def sign_offline(node, name, *cas, **dates):
     await import_from_offline_root(base.storage, base.certificate_prefix, signed, base.clock.now())
 
 
-async def set_storage_format(node, version):
-    base = node.api.harness.base
-    path = IDENTITY.build_path(base.certificate_prefix)
-    identity = identity_to_json(StorageIdentity(id="cluster", format=version))
-    await base.storage.put(path, identity, expected=(await base.storage.get(path)).version)
-
-
 async def list_crl_signers(node):
     return {crl.signer.name for crl in parse_crl_bundle((await node.trust()).json()["revoked"])}
 
@@ -207,10 +198,6 @@ async def test_built_in_ca_below_a_policy_ca_is_rotated_and_retired(tmp_path):
     root = make_ca("Root")
     policy = make_ca("Policy", root)
     async with open_node(tmp_path, built_in=True) as (_, node):
-        await set_storage_format(node, formats.POLICY_CAS - 1)
-        with pytest.raises(Conflict, match="upgrade all nodes"):
-            await sign_offline(node, "First", policy, root)
-        await set_storage_format(node, formats.POLICY_CAS)
         await sign_offline(node, "First", policy, root, end=now + 170 * DAY)
         await node.api.services.features.private_cas._maintainer.run_once()
         assert "own certificate expires on" in await run_checks(node)
@@ -250,7 +237,6 @@ async def test_earlier_version_under_a_retired_root_is_an_outage(tmp_path, is_re
             (host,) = await (await api.client.get("/api/v1/hosts", headers=ADMIN)).get_json()
             return certificate["health"]["level"], host["status"]
 
-        await set_storage_format(node, formats.UNTRUSTED_SERIALS)
         await sign_offline(node, "First", make_ca("Root"))
         await api.services.features.private_cas._maintainer.run_once()
         await node.issue("worker")
@@ -277,7 +263,6 @@ async def test_revocation_that_a_restore_has_kept_reaches_the_crl_and_holds_the_
         leaf, _ = await node.issue("worker")
         assert not (await node.ca.read_published()).lists_certificate(leaf)
         revoked_at = SystemClock().now().replace(microsecond=0) - timedelta(hours=1)
-        await set_storage_format(node, formats.REVOCATION_TIMES)
         await node.ca.revoker.store_copy(leaf, revoked_at.timestamp())
         await node.api.services.features.private_cas.reconcile()
         assert (await node.ca.read_published()).lists_certificate(leaf)

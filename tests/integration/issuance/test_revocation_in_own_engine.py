@@ -163,9 +163,6 @@ async def unknown_serial_is_added_to_the_crl(bao: OpenBao, leader: CaNode, other
     assert_refused(await leader.as_admin("revocations", serial=serial, force=True), 500, "resign-crls")
     before = await other.listed_serials()
     await set_policy(bao, "pki", SIGN_AND_REVOKE + ROTATE + ADD_TO_CRL)
-    with monkeypatch.context() as mixed_versions:
-        mixed_versions.setattr(leader.api.harness.cluster, "get_data_format", lambda: 16)
-        assert_refused(await leader.as_admin("revocations", serial=serial, force=True), 409, "on all nodes")
     assert (await leader.as_admin("revocations", serial=serial, force=True)).is_success
     assert await other.listed_serials() == before | {UNKNOWN_SERIAL}
     served = (await other.trust()).json()
@@ -241,9 +238,6 @@ async def pages_revoke_and_retire(bao: OpenBao, leader: CaNode, monkeypatch) -> 
     await bao.api("POST", "pki/root/replace", {"default": "next"})
     assert_refused(await leader.as_admin("roots/retire", fingerprint=old["fingerprint"]), 409, "in-use")
     await a_host_with_an_earlier_version_keeps_the_root(leader, old["fingerprint"], in_use)
-    with monkeypatch.context() as mixed_versions:
-        mixed_versions.setattr(leader.api.harness.cluster, "get_data_format", lambda: 16)
-        assert_refused(await leader.as_admin("roots/retire", fingerprint=old["fingerprint"]), 409, "on all nodes")
     page = await admin.get(f"root-retire?issuer={CLIENT_ISSUER}&fingerprint={old['fingerprint']}")
     assert "On hosts: gate" in page.text
     assert "said=root-retired" in (await admin.submit(page.form("root-retire"), typed="retire", force="on")).goes_to

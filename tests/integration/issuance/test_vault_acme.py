@@ -9,14 +9,13 @@ import pytest
 import trio
 
 from acme_manager.common.errors import AccountRefused, IssuerUnavailable
-from acme_manager.domain.cluster import formats
 from tests.fakes.storage import MemoryStorage
 from tests.integration.issuance.helpers import SystemClock, opened
 from tests.support.servers.openbao import openbao
 
 
 async def test_each_directory_of_a_mount_gets_its_own_account(tmp_path: Path) -> None:
-    open_issuer = partial(opened, folder=tmp_path, storage=MemoryStorage(SystemClock()), format=lambda: formats.ORIGINS)
+    open_issuer = partial(opened, folder=tmp_path, storage=MemoryStorage(SystemClock()))
     account_urls: list[str] = []
 
     async def start_node(directory: str) -> None:

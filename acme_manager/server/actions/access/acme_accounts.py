@@ -12,7 +12,6 @@ from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.access.origin import CredentialOrigin
 from acme_manager.domain.access.token import Token
 from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.domain.cluster import formats
 from acme_manager.server.http_server.requests.request import current_services
 
 _issued_at = attrgetter("issued_at")
@@ -70,8 +69,7 @@ def should_end_acme_accounts(token: Token, choice: bool | None = None) -> bool:
     """
     if choice is not None:
         return choice
-    is_supported = current_services().access.tokens.support.cluster_supports_format(formats.CREDENTIAL_ORIGINS)
-    return bool(list_active_acme_accounts(token)) or (token.has_eab_credentials and is_supported)
+    return bool(list_active_acme_accounts(token)) or token.has_eab_credentials
 
 
 def list_active_acme_accounts(token: Token) -> Sequence[ActiveAcmeAccount]:

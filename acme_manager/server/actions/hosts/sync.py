@@ -11,7 +11,6 @@ from msgspec.structs import replace
 from acme_manager.common.errors import AccessDenied, Conflict, InvalidRequest
 from acme_manager.domain.access.restrictions import build_administrator_token
 from acme_manager.domain.access.token import Scope, Token, hash_secret, secret_matches_hash
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.hosts.migration import HostProposal
 from acme_manager.domain.hosts.sync import SyncParams
 from acme_manager.server.actions.hosts.migrations import describe_for_audit, remove_reasons
@@ -39,12 +38,6 @@ def require_enrolled_token(token: Token) -> None:
             "sync needs the token from an install command, and a person has created or limited this token: create an "
             "install command with 'acme-manager host add', and run it on a host without a token"
         )
-
-
-def require_sync_format() -> None:
-    """Raise Conflict while a node could become the leader that would take a sync for an install command."""
-    if not current_services().access.tokens.support.cluster_supports_format(formats.SITE_SYNC):
-        raise Conflict("sync is unavailable while some nodes run an older release: upgrade all nodes first")
 
 
 def build_draft(host: SyncingHost, proposal: HostProposal) -> Migration:
@@ -120,7 +113,6 @@ async def submit_sync(enrolled: EnrollingHost, params: SyncParams) -> Migration:
     if removed_uids and not params.uses_permission:
         raise InvalidRequest("a person confirms no removal: send 'removed_uids' with 'uses_permission'", "removed_uids")
     await services.certificates.actions.wait_until_all_current()
-    require_sync_format()
     async with migrations.store.lock_new(params.id, enrolled.token.id) as stored:
         if stored is None:
             host = SyncingHost(enrolled.name, services.access.tokens.get_token(enrolled.token.id))

@@ -13,7 +13,7 @@ from acme_manager.domain.access.token import Token
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.hosts.migration import HostProposal, ProposedCertificate
 from acme_manager.domain.hosts.sync import ExaminedCertificate, SyncExamination, SyncExaminationParams
-from acme_manager.server.actions.hosts.sync import build_draft, require_sync_format
+from acme_manager.server.actions.hosts.sync import build_draft
 from acme_manager.server.http_server.requests.request import current_services
 from acme_manager.server.services.features.migrations.record import (
     Migration,
@@ -32,7 +32,6 @@ async def examine_sync(token: Token, params: SyncExaminationParams) -> SyncExami
     if proposal.certificates or removed_uids:
         await services.certificates.actions.wait_until_all_current()
         await services.hosts.changes.load_reports()
-        require_sync_format()
     host = SyncingHost(_get_host_name(token), token)
     draft = build_draft(host, proposal)
     new_certificates = [proposed for proposed in proposal.certificates if not proposed.changed_uid]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Annotated, Any, NamedTuple
@@ -15,7 +14,6 @@ from quart import Blueprint, Response
 from acme_manager.common.errors import EditConflict, Unavailable
 from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.access.token import Scope, Token
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.hosts.host_report import validate_host_name
 from acme_manager.domain.hosts.machine_id import validate_machine_id
 from acme_manager.domain.refs import ObjectKind, Ref
@@ -50,7 +48,6 @@ from acme_manager.server.http_server.openapi import (
     describe_route,
 )
 from acme_manager.server.http_server.requests.auth import (
-    RouteHandler,
     describe_admin_route,
     has_bearer_authorization,
     parse_bearer_token,
@@ -59,7 +56,7 @@ from acme_manager.server.http_server.requests.auth import (
     require_api_key,
 )
 from acme_manager.server.http_server.requests.bodies import read_json_body, read_sent_field_names
-from acme_manager.server.http_server.requests.query import SearchParameter, list_sent_parameters, parse_query
+from acme_manager.server.http_server.requests.query import SearchParameter, parse_query
 from acme_manager.server.http_server.requests.request import current_request, current_services
 from acme_manager.server.http_server.responses.json import build_struct_from_attributes, json_response
 from acme_manager.server.http_server.responses.paging import PageQuery, paginate_as_json
@@ -125,42 +122,7 @@ class NewSecretQuery(msgspec.Struct, frozen=True, kw_only=True):
     ] = None
 
 
-def _require_cluster_support_for_ending_accounts(handler: RouteHandler) -> RouteHandler:
-    """Wrap a handler to check, before forwarding, that the leader won't ignore `end_acme_accounts`."""
-
-    @functools.wraps(handler)
-    async def handle_if_supported(**arguments: Any) -> Response:
-        if "end_acme_accounts" in dict(list_sent_parameters()):
-            require_api_key()
-            if parse_query(NewSecretQuery).end_acme_accounts:
-                current_services().access.tokens.support.require_support_for_ending_accounts()
-        return await handler(**arguments)
-
-    return handle_if_supported
-
-
-def _require_cluster_support_for_token_fields(handler: RouteHandler) -> RouteHandler:
-    """Wrap a handler to check, before forwarding, that the leader won't ignore a token's newer fields."""
-
-    @functools.wraps(handler)
-    async def handle_if_supported() -> Response:
-        if not current_services().access.tokens.support.cluster_supports_format(formats.MACHINE_TOKENS):
-            require_api_key()
-            params = await read_json_body(TokenParams)
-            await current_services().access.tokens.support.wait_for_field_support(
-                purpose=bool(params.purpose),
-                renewal=bool(params.renewable_for),
-                name=bool(params.token_name),
-                installs=bool(params.installs),
-                machine=bool(params.machine),
-            )
-        return await handler()
-
-    return handle_if_supported
-
-
 @routes.post("")
-@_require_cluster_support_for_token_fields
 @runs_on_leader("token.create")
 @describe_admin_route({201: TokenWithSecretResponse}, body=TokenParams, problems=(*WRITE_PROBLEMS, 409, 500))
 async def create_token() -> Response:
@@ -183,8 +145,6 @@ async def create_token() -> Response:
 
 
 @routes.put("")
-@_require_cluster_support_for_token_fields
-@_require_cluster_support_for_ending_accounts
 @runs_on_leader("token.replace")
 @describe_admin_route(
     {200: TokenWithSecretResponse},
@@ -243,7 +203,6 @@ def _report_fields_that_need_new_secret(params: TokenParams, token: Token) -> No
 
 
 @routes.post("/<token_id>/rotate")
-@_require_cluster_support_for_ending_accounts
 @runs_on_leader("token.rotate")
 @describe_admin_route(
     {200: TokenWithSecretResponse},

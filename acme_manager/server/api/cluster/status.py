@@ -60,7 +60,7 @@ class ClusterDetails(ClusterHealth, frozen=True, kw_only=True):
     """The health of the cluster in detail. `checks`, `workers` and `warnings` are empty for a token.
 
     - `node`: the node that answers.
-    - `storage_format`: the newest format that all nodes can read. Some features need a minimum format.
+    - `storage_format`: the format of the stored data. It rises once all nodes run a release with a newer format.
     - `checks`: the error of each health check of that node; empty if the check has passed.
     - `warnings`: the recent warnings in the log of each node.
     """

@@ -35,7 +35,6 @@ from acme_manager.common.storage.errors import VaultNoResponseError, VaultRespon
 from acme_manager.common.storage.markers import StorageMarkers
 from acme_manager.common.storage.vault import open_vault
 from acme_manager.common.util.clock import SystemClock
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.server.cli.data.storage_ca import import_signed_file, write_intermediate_csr
 from acme_manager.server.cli.data.storage_flags import CaImportFlags, DryRunFlags
@@ -243,7 +242,6 @@ async def _restore_into_running_cluster(
     await snapshots.save_snapshot(node, safety_snapshot)
     facts = await _read_facts(vault)
     identity, identity_version = await _read_identity(vault)
-    data_format = identity.format if identity else formats.FIRST
     started_at = SystemClock().now()
     await snapshots.restore_snapshot(node, snapshot_file, open_seekable_as_invoker)
     print(f"The snapshot was restored on all nodes. The previous data was saved to {safety_snapshot}")
@@ -281,9 +279,7 @@ async def _restore_into_running_cluster(
     )
     await _write_to_restored_storage(
         vault,
-        lambda restored: record_restore_under_running_nodes(
-            restored, vault.certificate_prefix, started_at, data_format
-        ),
+        lambda restored: record_restore_under_running_nodes(restored, vault.certificate_prefix, started_at),
         problem="the review of this restore is not stored yet",
         advice="Keep the nodes running until 'acme-manager cluster review-restore' shows the review",
     )

@@ -34,24 +34,21 @@ class PendingRequests(Generic[T]):
         """Store a request in place of any earlier request with this key, until the block has succeeded."""
         async with self._lock:
             self._finished_in_term = None
-            if self._requests.is_supported:
-                try:
-                    await self._requests.edit(key, lambda _: request)
-                except RecordTooLarge:
-                    await self.discard(key)
+            try:
+                await self._requests.edit(key, lambda _: request)
+            except RecordTooLarge:
+                await self.discard(key)
             yield
             with suppress(Unavailable):  # left to `finish_all`
                 await self.discard(key)
 
     async def replace(self, key: str, request: T) -> None:
         """Replace a stored request. A request that was discarded stays discarded."""
-        if self._requests.is_supported:
-            await self._requests.edit(key, lambda stored: None if stored is None else request)
+        await self._requests.edit(key, lambda stored: None if stored is None else request)
 
     async def discard(self, key: str) -> None:
         """Remove a request, if there is one."""
-        if self._requests.is_supported:
-            await self._requests.delete(key)
+        await self._requests.delete(key)
 
     async def finish_all(self, finish: Callable[[T], Awaitable[None]]) -> None:
         """Finish all requests, then raise the first error. Reads storage only in a new term or after a request."""

@@ -148,7 +148,7 @@ class RestoreReviews:
             changes = combine_consecutive_restores(earlier.entries, list(certificates))
             await self._store(
                 replace(
-                    earlier.with_rollback(self._deps.ring.get_data_format()),
+                    earlier.with_rollback(),
                     restored_at=restored_at,
                     token_ids=all_ids if is_list_known else None,
                     teams=listed_teams,

@@ -12,7 +12,6 @@ from msgspec.structs import replace
 from acme_manager.common.errors import Conflict
 from acme_manager.common.storage import keys
 from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.deployments.downloads import (
     LAPSE_PERIOD,
     MAX_PLACES_PER_CERTIFICATE,
@@ -46,7 +45,6 @@ DOWNLOAD_PLACES = Declaration[tuple[PlaceRecord, ...]](
     ),
     references={Relation.PERSON_HAS_CERTIFICATE: lambda key, _records: [key]},
     writes=Writes.PERIODIC,
-    first_format=formats.DOWNLOADED_COPIES,
     merge=merge_place_records,
     is_optional=True,
 )
@@ -72,11 +70,6 @@ class DownloadPlaces:
     def require_capacity(self, certificate: Certificate, place: str) -> None:
         """Raise Conflict or Unavailable if a download for a place would not be recorded."""
         self._records.require_loaded()
-        if not self._records.is_supported:
-            raise Conflict(
-                "the location of a download can't be recorded while some nodes run an older release: upgrade all nodes "
-                "first, or download without a location and an address"
-            )
         if not self._has_capacity(certificate, place):
             raise Conflict(
                 f"the server follows at most {MAX_PLACES_PER_CERTIFICATE} downloaded files of a certificate: mark a "

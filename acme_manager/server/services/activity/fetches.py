@@ -29,7 +29,6 @@ from acme_manager.domain.access.token import Token
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.domain.certificates.identity import derive_uid
 from acme_manager.domain.certificates.issued import iter_previous_certificates
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.deployments.downloads import KeyCopy, build_key_copy
 from acme_manager.domain.relations import Relation
 from acme_manager.domain.times import from_unix_milliseconds, to_unix_milliseconds
@@ -156,7 +155,6 @@ USAGE = Declaration[tuple[CertificateFetch, ...]](
         Relation.API_CLIENT_USES_TOKEN: lambda key, _fetches: [] if "/" in key else [key],
     },
     writes=Writes.PERIODIC,
-    first_format=formats.COLLECTIONS,
     merge=_select_latest_callers,
     significant_part=lambda fetches: {
         (fetch.caller, fetch.certificate_uid, fetch.version_issued_at, fetch.key_copy, fetch.at // _STORED_PRECISION_MS)
@@ -193,14 +191,9 @@ class CertificateFetchLog:
         """Return True if downloads that still count fill a certificate's record, or the share of a given program."""
         since = self._clock.certainly_passed_time() - _RETENTION
         counts = Counter(fetch.program_name for fetch in self.latest_fetches(id) if fetch.when >= since)
-        if counts.total() >= self._get_max_callers():
+        if counts.total() >= _MAX_CALLERS_PER_CERTIFICATE:
             return True
         return any(counts[name] >= _MAX_CALLERS_PER_PROGRAM for name in program_names)
-
-    def _get_max_callers(self) -> int:
-        if self._ring.get_data_format() < formats.CALLERS_PER_PROGRAM:
-            return _MAX_CALLERS_PER_PROGRAM
-        return _MAX_CALLERS_PER_CERTIFICATE
 
     def _get_own_records(self, key: str) -> Sequence[CertificateFetch]:
         """Return the records under a key, except for downloads of other certificates that had the key."""
@@ -227,7 +220,7 @@ class CertificateFetchLog:
         now = to_unix_milliseconds(self._clock.now())
         program = product_from_user_agent(user_agent)
         fetch = CertificateFetch(by=by, address=address[:_MAX_FIELD_CHARS], program=program, at=now)
-        if key_copy is None or fetch.is_from_agent or self._ring.get_data_format() < formats.DOWNLOADED_COPIES:
+        if key_copy is None or fetch.is_from_agent:
             self._queue_record(id.key, fetch)
         elif fetch.is_manual:
             self._record_place(id.key, replace(fetch, key_copy=key_copy), key_copy.place)
@@ -263,9 +256,8 @@ class CertificateFetchLog:
         return any(record.program == _SUPERSEDED_SECRET_PROGRAM and record.at > after for record in records)
 
     def _record_token_event(self, token_id: str, program: str) -> None:
-        if self._ring.get_data_format() >= formats.MACHINE_TOKENS:  # earlier releases would infer an API client
-            now = to_unix_milliseconds(self._clock.now())
-            self._queue_record(token_id, CertificateFetch(by="", address="", program=program, at=now))
+        now = to_unix_milliseconds(self._clock.now())
+        self._queue_record(token_id, CertificateFetch(by="", address="", program=program, at=now))
 
     def record_first_uses_after(self, restored_at: datetime) -> None:
         """Record each caller's first request after a restore of storage, however recent its previous request is."""
@@ -409,7 +401,7 @@ class CertificateFetchLog:
             fetch = replace(fetch, key_copy=None)
         recorded = self._get_own_records(key)
         fetch = self._continue_key_copy(key, fetch, recorded)
-        merged = _merge_into_latest_fetches(fetch, recorded, self._gap.restored_at)[: self._get_max_callers()]
+        merged = _merge_into_latest_fetches(fetch, recorded, self._gap.restored_at)[:_MAX_CALLERS_PER_CERTIFICATE]
         if fetch in merged and self._certificate_or_token_exists(key):
             with suppress(InvalidRequest):  # its key is too long for the map
                 self._usage.put(key, merged)

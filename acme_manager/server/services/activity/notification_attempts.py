@@ -8,7 +8,6 @@ from datetime import datetime
 import msgspec
 
 from acme_manager.common.storage import keys
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.relations import HISTORY
 from acme_manager.server.services.collections.declaration import Declaration, Retention, ShareValues, Writes
 from acme_manager.server.services.collections.layouts import GrowingShards
@@ -45,5 +44,4 @@ NOTIFICATION_ATTEMPTS = Declaration[NotificationAttempt](
     references=HISTORY,
     writes=Writes.PERIODIC,
     merge=lambda stored, shared: shared if shared.at >= stored.at else stored,
-    first_format=formats.ALERT_RECORDS,
 )

@@ -7,7 +7,6 @@ from datetime import datetime, timedelta
 from functools import cached_property
 
 from acme_manager.common.storage import keys
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.relations import STANDALONE
 from acme_manager.domain.times import from_unix_milliseconds, to_unix_milliseconds
 from acme_manager.server.services.collections.declaration import Declaration, Retention, ShareValues, Writes
@@ -23,7 +22,6 @@ USAGE_START = Declaration[int](
     retention=Retention("Permanently"),
     references=STANDALONE,
     writes=Writes.PERIODIC,
-    first_format=formats.COLLECTIONS,
     merge=max,
     is_optional=True,
 )

@@ -200,7 +200,7 @@ class AccessIndex:
         """As the leader, update the index now and on each request. Never returns."""
         self._appended.clear()
         while True:
-            if self._deps.ring.get_data_format() >= formats.ACCESS_INDEX and await self._try_update():
+            if await self._try_update():
                 await self._wakeup.wait()
             else:
                 await trio.sleep(_RETRY_DELAY_SECONDS)

@@ -72,7 +72,7 @@ class KeyReadIndex:
             head.entry - self._saved_head.entry >= _MAX_LAG_ENTRIES
             or head.last - self._saved_head.last >= _MAX_LAG_SEGMENTS
         )
-        if not is_due or self._deps.ring.get_data_format() < formats.KEY_READ_INDEX:
+        if not is_due:
             return
         with suppress(Unavailable, StorageDenied, StaleVersion, RecordTooLarge):
             for page in self._pages:

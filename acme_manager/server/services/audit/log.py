@@ -31,11 +31,10 @@ from acme_manager.common.util.concurrency import CooperativeIterator, WakeupEven
 from acme_manager.domain.audit.access_events import extract_access_events
 from acme_manager.domain.audit.actions import GAP_ACTION, KEY_READ_ACTION
 from acme_manager.domain.audit.certificates import describe_move
-from acme_manager.domain.audit.chain import AuditChainHead, take_entries_fitting_segment
+from acme_manager.domain.audit.chain import MAX_SEGMENT_ENTRIES, AuditChainHead
 from acme_manager.domain.audit.entries import (
     SYSTEM_ACTOR,
     SYSTEM_ORIGIN,
-    TYPED_FIELDS,
     AuditRecord,
     audit_entry_to_json,
     audit_entry_to_public_json,
@@ -48,7 +47,6 @@ from acme_manager.domain.audit.search import AuditSearchCriteria
 from acme_manager.domain.audit.subjects import AuditSubject, build_identity_fields, describe_subject, get_subject_ref
 from acme_manager.domain.audit.throttle import AuditRepeatThrottle
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.server.services.audit.access_index import AccessEventScan, AccessIndex
 from acme_manager.server.services.audit.context import acting_for, get_current_change
@@ -195,10 +193,6 @@ class AuditLog:
                 fields |= describe_subject(
                     action, subject, is_refused=fields.get("status", 0) >= HTTPStatus.BAD_REQUEST
                 )
-        if self._ring.get_data_format() < formats.AUDIT_KEY_HASHES:
-            fields.pop("key_sha256", None)
-        if self._ring.get_data_format() < formats.AUDIT_SUBJECTS:
-            fields = {name: value for name, value in fields.items() if name not in TYPED_FIELDS}
         return AuditRecord(at=to_unix_milliseconds(self._clock.now()), node=self._ring.name, action=action, **fields)
 
     def record_move(self, action: str, moved: Certificate, previous: CertificateId, **fields: Any) -> None:
@@ -502,8 +496,7 @@ class AuditLog:
                     if not entry.node:  # a command's entry, which no node has logged
                         self._log_and_count_entry(entry)
             self._publish_queued_entries()
-            packed = self._ring.get_data_format() >= formats.COMPACT
-            while waiting := take_entries_fitting_segment(self._remove_copies_from_map(head), packed=packed):
+            while waiting := self._remove_copies_from_map(head)[:MAX_SEGMENT_ENTRIES]:
                 first_number = waiting[0].number
                 if head.entry >= first_number:  # an earlier leader stored some, but did not mark them
                     stored = await self._segments.read_newest_entries(head, first_number, head.last)

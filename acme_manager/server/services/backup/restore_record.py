@@ -196,9 +196,7 @@ async def announce_restore(
         await storage.put(keys.IDENTITY.build_path(prefix), identity_to_json(announced), expected=version)
 
 
-async def record_restore_under_running_nodes(
-    storage: Storage, prefix: str, started_at: datetime, data_format: int
-) -> None:
+async def record_restore_under_running_nodes(storage: Storage, prefix: str, started_at: datetime) -> None:
     """Open a review, in case the nodes stop before they notice a restored snapshot. Raises the errors of storage.
 
     Call `announce_restore` first. A leader with a current copy replaces this review with the exact differences.
@@ -215,7 +213,7 @@ async def record_restore_under_running_nodes(
             return earlier
         review = earlier or RestoreReview(restored_at=started_at)
         return replace(
-            review.with_rollback(data_format),
+            review.with_rollback(),
             restored_at=started_at,
             token_ids=None,
             entries=merge_entries([*review.entries, *entries]),

@@ -10,7 +10,6 @@ from msgspec.structs import replace
 from acme_manager.common.ports.storage import Storage
 from acme_manager.common.storage import keys
 from acme_manager.common.storage.records import list_record_paths
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.relations import HISTORY, STANDALONE
 from acme_manager.server.services.backup.inventory import (
     RestoredEntries,
@@ -44,9 +43,9 @@ class RestoreReview(msgspec.Struct, frozen=True, kw_only=True):
     compared_cluster: str = ""
     is_after_rollback: bool | msgspec.UnsetType = msgspec.UNSET
 
-    def with_rollback(self, data_format: int) -> RestoreReview:
+    def with_rollback(self) -> RestoreReview:
         """Return the review after a rollback under running nodes, which may have brought back a backup's review."""
-        return replace(self, is_after_rollback=True) if data_format >= formats.ROLLBACK_REVIEWS else self
+        return replace(self, is_after_rollback=True)
 
     @property
     def is_from_running_nodes(self) -> bool:
@@ -75,7 +74,6 @@ HELD_NAMES = Declaration[list[str]](
     retention=Retention("Until the review of the restore is completed"),
     references=STANDALONE,
     allows_batches=True,
-    first_format=formats.COLLECTIONS,
 )
 
 

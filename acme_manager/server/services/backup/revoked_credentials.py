@@ -18,7 +18,6 @@ from acme_manager.common.storage import keys
 from acme_manager.common.util.concurrency import map_concurrently
 from acme_manager.domain.access.session import compute_truncated_sha256
 from acme_manager.domain.access.token import Token, token_from_json, token_to_storage_record
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.relations import HISTORY
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.server.services.collections.declaration import Declaration, Retention
@@ -47,7 +46,6 @@ REVOKED_CREDENTIALS = Declaration[RevokedCredential](
     sharing=None,
     retention=Retention("Forever"),
     references=HISTORY,
-    first_format=formats.REVOKED_CREDENTIALS,
     merge=max,
 )
 
@@ -67,13 +65,13 @@ class RevokedCredentials:
 
     async def record_successor(self, old: Token, new: Token) -> None:
         """Record a token's new secret, so that its hosts keep working after a restore."""
-        successor = json.dumps(token_to_storage_record(new, include_updated_at=True))
+        successor = json.dumps(token_to_storage_record(new))
         fact = RevokedCredential(new.updated_at, compute_truncated_sha256(old.token_hash), successor)
         with suppress(Unavailable):  # the new secret must reach the caller; a restore then removes the token
             await self._store({old.id: fact})
 
     async def _store(self, facts: Mapping[str, RevokedCredential]) -> None:
-        if facts and self._facts.is_supported:
+        if facts:
             with suppress(Conflict):  # a damaged record must not prevent an offboarding, and a restore names the record
                 await self._facts.edit_many(facts, lambda credential_id, _stored: facts[credential_id])
 

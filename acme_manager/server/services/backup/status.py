@@ -12,7 +12,6 @@ import msgspec
 from acme_manager.common.config.model import VAULT_PKI, Config
 from acme_manager.common.errors import NotFound
 from acme_manager.domain.certificates.custody import Renewer
-from acme_manager.domain.cluster import formats
 from acme_manager.server.services.backup.backup import LAST_BACKUP, LastBackupMonitor, LastBackupRecord
 from acme_manager.server.services.get_started import ChecklistStep, DismissedChecklistSteps
 from acme_manager.server.services.runtime.dependencies import NodeDeps
@@ -111,7 +110,7 @@ class BackupStatus:
         """Replace this node's locations, and update the metrics."""
         self._own_locations = locations
         is_shared = bool(locations) or self._shared.value_of_node(self._deps.ring.name) is not None
-        if is_shared and self._deps.ring.get_data_format() >= formats.BACKUP_LOCATIONS:
+        if is_shared:
             self._shared.publish(msgspec.json.encode(locations))
         times = [location.made_at for location in locations if location.kind == "local" and location.made_at]
         self.monitor.set_daily_record(LastBackupRecord(max(times), BACKUP_INTERVAL.total_seconds()) if times else None)

@@ -14,7 +14,6 @@ from acme_manager.common.ports.storage import SecretVersionInfo
 from acme_manager.common.storage import keys
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.domain.certificates.identity import with_stored_uid
-from acme_manager.domain.cluster import formats
 from acme_manager.server.services.certificate_store.archive import (
     ArchivedCertificate,
     CertificateArchive,
@@ -43,7 +42,7 @@ class CertificateArchiver:
         for current in await self.versions.read_newest(id):
             if current.stored is not None:
                 written_at = newest.created if newest else current.info.created
-                certificate = with_stored_uid(current.stored.certificate, self.deps.ring.get_data_format())
+                certificate = with_stored_uid(current.stored.certificate)
                 stored = attrs.evolve(current.stored, certificate=certificate)
                 await self._save(
                     ArchivedCertificate(
@@ -55,10 +54,7 @@ class CertificateArchiver:
         """Archive the settings of a revoked certificate, if a restore can issue a new version."""
         if current.stored is None or not can_reissue_after_revocation(current.stored, self.deps.issuers):
             return
-        data_format = self.deps.ring.get_data_format()
-        if data_format < formats.CERTIFICATE_ARCHIVE:
-            return
-        stored = attrs.evolve(current.stored, certificate=with_stored_uid(current.stored.certificate, data_format))
+        stored = attrs.evolve(current.stored, certificate=with_stored_uid(current.stored.certificate))
         archived = ArchivedCertificate(
             stored=stored, version=current.info.version, written_at=current.info.created, deletion=deletion
         )
@@ -107,8 +103,7 @@ class CertificateArchiver:
         return not deletions or deletions[0].deletion_id == archived.deletion_id
 
     async def _save(self, archived: ArchivedCertificate) -> None:
-        is_supported = self.deps.ring.get_data_format() >= formats.CERTIFICATE_ARCHIVE
-        if is_supported and not self.deps.state.serials.look_up(archived.stored.certificate).is_revoked:
+        if not self.deps.state.serials.look_up(archived.stored.certificate).is_revoked:
             await self.archive.save(archived)
 
     async def _find_soft_deleted_version(self, id: CertificateId) -> SecretVersionInfo | None:

@@ -6,7 +6,6 @@ from datetime import datetime
 
 from acme_manager.common.errors import StorageUnavailable
 from acme_manager.common.storage import keys
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.relations import HISTORY
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.server.services.collections.declaration import Declaration, Retention, ShareValues
@@ -35,7 +34,6 @@ COMPROMISED_KEYS = Declaration[int](
     retention=Retention("Forever"),
     references=HISTORY,
     allows_batches=True,
-    first_format=formats.COLLECTIONS,
     merge=max,
 )
 RETIRED_KEYS = Declaration[int](
@@ -47,7 +45,6 @@ RETIRED_KEYS = Declaration[int](
     retention=Retention("Until 90 days after the certificate expires", _is_expired),
     references=HISTORY,
     allows_batches=True,
-    first_format=formats.COLLECTIONS,
     merge=max,
 )
 # By serial number and issuer, separated by a slash:
@@ -60,7 +57,6 @@ REVOKED_SERIALS = Declaration[int](
     retention=Retention("Until the certificate expires", _is_expired),
     references=HISTORY,
     allows_batches=True,
-    first_format=formats.COLLECTIONS,
     merge=max,
 )
 REVOKED_CLIENT_SERIALS = Declaration[int](
@@ -72,6 +68,5 @@ REVOKED_CLIENT_SERIALS = Declaration[int](
     retention=Retention("Until the certificate expires", _is_expired),
     references=HISTORY,
     allows_batches=True,
-    first_format=formats.COLLECTIONS,
     merge=max,
 )

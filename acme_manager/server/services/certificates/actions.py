@@ -32,7 +32,6 @@ from acme_manager.common.portable.object_ids import shorten_id
 from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.access.token import COMBINABLE_SCOPES, Token
 from acme_manager.domain.certificates.certificate import (
-    CERTIFICATE_FIELDS,
     INTERNAL_TOKEN_HASH,
     RESERVED_OWNER_MESSAGE,
     SERVER_OWNER,
@@ -235,23 +234,12 @@ class CertificateService(CertificateReader):
             # A client that resends the labels from an earlier release needs the conflict, to continue with an update.
             self._reject_existing_certificate(caller, certificate_id_from_params(caller, params))
         requested = check_certificate_params(caller, params, self._get_settings_for_caller(caller), self._deps.issuers)
-        self._check_cluster_supports_settings(requested)
         self._reject_existing_certificate(caller, requested.id)
         if is_server_certificate(requested) and caller is not SERVER_CALLER:
             raise InvalidRequest(f"invalid 'name' parameter: '{requested.name}' {RESERVED_OWNER_MESSAGE}", "name")
         self.validate_csr_key(requested.csr, requested.key)
         self.reject_confusable_name(caller, requested)
         return requested
-
-    def _check_cluster_supports_settings(self, requested: Certificate) -> None:
-        """Raise InvalidRequest for a setting that a leader of an earlier release would drop."""
-        data_format = self._deps.ring.get_data_format()
-        for field in CERTIFICATE_FIELDS:
-            if data_format < field.min_format and getattr(requested, field.name):
-                raise InvalidRequest(
-                    f"'{field.name}' can't be set while some nodes run an older release: upgrade all nodes first",
-                    field.name,
-                )
 
     def _get_settings_for_caller(self, caller: Token) -> CommonConfig:
         common = self._deps.settings.common
@@ -433,7 +421,6 @@ class CertificateService(CertificateReader):
         requested = check_certificate_params(
             caller, params, self._get_settings_for_caller(caller), self._deps.issuers, stored
         )
-        self._check_cluster_supports_settings(requested)
         if stored is not None and is_server_certificate(stored) and not is_server_certificate(requested):
             # The edited certificate could be transferred, with the server's key in this or an earlier version.
             raise InvalidRequest(
@@ -454,9 +441,7 @@ class CertificateService(CertificateReader):
     def _check_move(self, current: Certificate, issuer: str) -> None:
         """Raise InvalidRequest unless an edit can move a certificate to another issuer."""
         _reject_acme_client_certificate(current)
-        if self._deps.ring.get_data_format() < formats.MOVE_BY_EDIT:
-            reason = "some nodes run an older release: upgrade all nodes first"
-        elif is_server_certificate(current):
+        if is_server_certificate(current):
             reason = "the server's configuration sets its issuer: change the configuration instead"
         elif not current.permits(CertificateAction.MOVE):
             reason = (
@@ -798,10 +783,6 @@ class CertificateService(CertificateReader):
 
         def build_work() -> CertificateJobSpec[StoredCertificate]:
             current = self.get_for_change(id, caller)
-            if paused and self._deps.ring.get_data_format() < formats.RENEWAL_PAUSE:
-                raise InvalidRequest(
-                    "renewal can't be paused while some nodes run an older release: upgrade all nodes first"
-                )
             return CertificateJobSpec(
                 id=current.id,
                 signature=("pause", paused),

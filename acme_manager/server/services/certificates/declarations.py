@@ -178,9 +178,8 @@ class DeclarationChecker:
     async def check_tokens(self, declarations: Sequence[tuple[TokenParams, str]]) -> list[DeclarationResult]:
         """Return a result for each named token and its previous `OWNER/NAME`, which may be empty.
 
-        Raises StillStarting, and Conflict if a node can't store names.
+        Raises StillStarting.
         """
-        await self._tokens.support.wait_for_field_support(name=bool(declarations))
         tokens_by_name = defaultdict[tuple[str, str], list[Token]](list)
         for token in self._tokens.list_tokens():
             tokens_by_name[token.username, token.token_name].append(token)

@@ -29,7 +29,6 @@ from acme_manager.common.storage import keys
 from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAccessFilter
 from acme_manager.domain.access.token import Token
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId, StoredCertificate
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.health.condition import REVOKE_AND_DELETE_REASON
 from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.times import to_unix_milliseconds
@@ -447,8 +446,6 @@ class DeletionService:
         self, id: CertificateId, serial: str, successor: StoredCertificate | None
     ) -> None:
         """Replace a revoked current certificate with `successor`, or mark it as revoked if there is no successor."""
-        if successor is None and self.deps.ring.get_data_format() < formats.REVOCATIONS:
-            return  # older nodes would lose the mark
 
         def apply_replacement(current: StoredCertificate) -> StoredCertificate | None:
             if current.certificate.serial != serial or current.certificate.revoked_at:

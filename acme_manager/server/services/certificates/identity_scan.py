@@ -27,7 +27,6 @@ from acme_manager.domain.certificates.certificate import (
 )
 from acme_manager.domain.certificates.keys import UNREADABLE_X509, parse_leaf_certificate
 from acme_manager.domain.certificates.validation import list_unrequested_identities
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.private_ca.crl_bundle import CRL_PEM_BLOCK
 from acme_manager.domain.relations import HISTORY
 from acme_manager.domain.text.name_lists import format_truncated_name_list
@@ -77,7 +76,6 @@ IDENTITY_REPORTS = Declaration[IdentityReport](
     retention=Retention("Until the next scan"),
     references=HISTORY,
     allows_batches=True,
-    first_format=formats.COLLECTIONS,
 )
 
 
@@ -139,7 +137,7 @@ class IdentityScan:
         progress = self._progress
         await self._scan_remaining(progress)
         await self._drop_resolved_findings(progress)
-        if not progress.findings and self.deps.ring.get_data_format() >= formats.VALIDATED_IDENTITIES:
+        if not progress.findings:
             clean_issuers |= issuers
         listed_findings = tuple(progress.findings[key] for key in sorted(progress.findings)[:MAX_LISTED_FINDINGS])
         await reports.publish(

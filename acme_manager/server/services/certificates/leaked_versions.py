@@ -14,7 +14,6 @@ from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.disclosure import KeyStatus, hash_public_key
 from acme_manager.domain.certificates.keys import extract_leaf_public_key
-from acme_manager.domain.cluster import formats
 from acme_manager.server.services.certificate_store.versions import CertificateVersion, RevokedSerials
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.server.services.revocation.revocation import RevocationService
@@ -41,7 +40,7 @@ class LeakedVersionFinder:
     async def run_once(self) -> WorkerStats:
         """Check the imported certificates that have outdated hosts. Raises StorageUnavailable, NotLeader, NoQuorum."""
         revoked = self.revoked
-        if self.deps.ring.get_data_format() < formats.LEAKED_VERSIONS or not revoked.has_any_leaked_key():
+        if not revoked.has_any_leaked_key():
             return {}
         checked: dict[tuple[str, str], Sequence[_VersionKey]] = {}
         async for key in CooperativeIterator(tuple(self.reports.reported_certificate_keys())):

@@ -250,7 +250,7 @@ class CertificateMoves:
             stored, _ = await store.read_version(old_id)
             if stored is None:
                 raise CertificateNotFound(old_id.key)
-            current = with_stored_uid(stored.certificate, self.deps.ring.get_data_format())
+            current = with_stored_uid(stored.certificate)
             _check_version(current, versions)
             existing, version = await store.read_version(new_id)
             await self._reject_pending_csr(current)

@@ -14,7 +14,6 @@ import msgspec
 
 from acme_manager.common.errors import AcmeManagerError, Unavailable
 from acme_manager.common.storage import keys
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.relations import UNFINISHED_WORK
 from acme_manager.server.services.collections.declaration import Declaration, Retention, ShareValues
 from acme_manager.server.services.collections.layouts import RecordPerKey
@@ -38,7 +37,6 @@ PENDING_MOVES = Declaration[PendingMove](
     sharing=ShareValues("pending-move/"),
     retention=Retention("Until finished"),
     references=UNFINISHED_WORK,
-    first_format=formats.COLLECTIONS,
 )
 
 FinishMove = Callable[[PendingMove], Awaitable[None]]
@@ -57,8 +55,7 @@ class PendingMoves:
         # Opposite moves share their key, so that the later request replaces the earlier request.
         identity = [*sorted((move.source, move.target)), move.deletion_id]
         key = hashlib.sha256(msgspec.json.encode(identity)).hexdigest()[:32]
-        if self._moves.is_supported:
-            await self._moves.edit(key, lambda _: move)
+        await self._moves.edit(key, lambda _: move)
         return key
 
     @asynccontextmanager

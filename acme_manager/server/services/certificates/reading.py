@@ -14,7 +14,6 @@ from acme_manager.common.util.concurrency import CooperativeIterator, map_concur
 from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAccessFilter, OwnerData
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId, StoredCertificate
 from acme_manager.domain.certificates.chain import ChainCertificate, PemBundle, describe_chain
-from acme_manager.domain.certificates.keys import has_wrong_version, parse_csr
 from acme_manager.domain.certificates.names import (
     Identifier,
     clean_pasted_name,
@@ -22,7 +21,6 @@ from acme_manager.domain.certificates.names import (
     normalize_name,
 )
 from acme_manager.domain.certificates.wildcards import get_covering_wildcard
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.health.condition import attempt_from_json
 from acme_manager.domain.versions.check import list_version_warnings
 from acme_manager.server.services.certificate_store.revocation_gaps import RevocationGaps
@@ -117,13 +115,7 @@ class CertificateReader:
         return self._state.is_key_disclosed(certificate)
 
     def validate_csr_key(self, csr: str, certificate_key: str) -> None:
-        """Raise InvalidRequest for a CSR that older nodes can't read, or whose key is or may be compromised."""
-        if csr and has_wrong_version(parse_csr(csr).der) and self._deps.ring.get_data_format() < formats.ANY_CSR:
-            message = (
-                "the CSR has an invalid version number, which nodes of an older release can't read. Generate a "
-                "standard (version 1) CSR, or upgrade all nodes"
-            )
-            raise InvalidRequest(f"invalid 'csr' parameter: {message}", "csr")
+        """Raise InvalidRequest for a CSR whose key is or may be compromised."""
         self._revoked.reject_leaked_key(csr, certificate_key)
 
     def reject_revoked_key(self, csr: str) -> None:

@@ -26,7 +26,6 @@ from acme_manager.domain.certificates.certificate import (
     is_server_certificate,
 )
 from acme_manager.domain.certificates.custody import CertificateAction
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.domain.versions.model import CONFIRMABLE_FLAWS, Candidate
 from acme_manager.server.services.access.approval_requests import sending_approval_requests
@@ -185,7 +184,7 @@ class RestorationService:
     def _choose_uid(self, archived: ArchivedCertificate, *, is_at_former_path: bool) -> str:
         """Return the UID of a restored certificate. The UID that an ID implies belongs to the ID's last holder."""
         original = archived.stored.certificate
-        if original.uid or self.deps.ring.get_data_format() < formats.OBJECT_IDENTITIES:
+        if original.uid:
             return original.uid
         return original.ref.uid if is_at_former_path else archived.deletion_id
 

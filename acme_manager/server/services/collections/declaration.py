@@ -11,9 +11,8 @@ import attrs
 import msgspec
 
 from acme_manager.common.storage.keys import OnRestore, RecordKind
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.relations import NotIndexed, References
-from acme_manager.server.services.collections.layouts import GrowingShards, Layout, RecordValue
+from acme_manager.server.services.collections.layouts import Layout, RecordValue
 from acme_manager.server.services.collections.unknown_fields import is_same_json, restore_unknown_fields
 from acme_manager.server.services.state.tables import DECODE_ERRORS
 from acme_manager.server.storage_upgrade.records.entries import convert_entry
@@ -79,8 +78,8 @@ class Declaration(Generic[T]):
     writes: Writes = Writes.AWAITED
     allows_batches: bool = False
     """Whether `write_batch` may publish awaited changes before storage has them. `edit` always stores first."""
-    first_format: int = formats.FIRST
-    """Below this format nothing is stored: `edit` is refused, and other changes wait in the shared map."""
+    first_format: int = 0
+    """For a kind that the previous release lacks. Below this format, `edit` is refused, and other changes wait."""
     label: Callable[[str, T], str] = lambda key, _entry: key
     """Names an entry in the review of a restore."""
     list_parts: Callable[[T], Iterable[tuple[str, str, object]]] | None = None
@@ -108,8 +107,6 @@ class Declaration(Generic[T]):
             raise ValueError(f"{self.title}: only shared entries can be written again after a rollback")
         if (self.holds_facts or self.writes is Writes.PERIODIC) and self.merge is None:
             raise ValueError(f"{self.title}: facts and observations need a merge function")
-        if isinstance(self.layout, GrowingShards) and self.first_format < formats.COLLECTIONS:
-            raise ValueError(f"{self.title}: growing shards need format {formats.COLLECTIONS}")
 
     @property
     def holds_facts(self) -> bool:

@@ -16,7 +16,6 @@ from acme_manager.domain.access.token import Token, has_token_expired, is_token_
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.domain.certificates.names import collect_certificate_names
 from acme_manager.domain.certificates.wildcards import is_name_covered
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.deployments.deployment import UNKNOWN_SERIAL
 from acme_manager.domain.refs import ObjectKind
 from acme_manager.domain.relations import CERTIFICATE_REFERENCES, Relation
@@ -251,7 +250,7 @@ class ImpactAnalyzer:
             current_serial = certificate.serial_number
             return await self.list_version_dependents(certificate, lambda serial: serial != current_serial, action)
         now = self.deps.clock.now()
-        can_follow = action is ImpactAction.RENAME and self.deps.ring.get_data_format() >= formats.OBJECT_IDENTITIES
+        can_follow = action is ImpactAction.RENAME
         holders = await self.holders.group_holders(certificate, now)
         dependents = []
         for relation, outage in get_outages(ObjectKind.CERTIFICATE, action).items():

@@ -21,7 +21,6 @@ from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.names import parse_san_leniently
 from acme_manager.domain.certificates.wildcards import is_name_covered
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.relations import HISTORY
 from acme_manager.server.services.collections.batch import WriteBatch
 from acme_manager.server.services.collections.declaration import Declaration, Retention, ShareValues
@@ -61,7 +60,6 @@ CERTIFICATE_LOSSES = Declaration[CertificateLoss](
     ),
     references=HISTORY,
     allows_batches=True,
-    first_format=formats.COLLECTIONS,
 )
 
 
@@ -75,8 +73,6 @@ class CertificateLosses:
 
     async def record(self, batch: WriteBatch, losses: Mapping[str, CertificateLoss]) -> None:
         """Publish new losses, and remove the losses that have ended. A certificate keeps an earlier loss that lasts."""
-        if self._deps.ring.get_data_format() < formats.CERTIFICATE_LOSSES:
-            return
         active = {certificate.key: loss for certificate, loss in await self.list_active()}
         kept = dict(islice({**losses, **active}.items(), _MAX_LOSSES_PER_KIND))
         changed_keys = kept.keys() - active.keys()

@@ -19,7 +19,6 @@ from acme_manager.common.config.stored_entries import without_stored_entries
 from acme_manager.common.config.stored_issuer import IssuerParams, normalize_issuer
 from acme_manager.common.errors import ConfigInvalid, Conflict, InvalidRequest, ValidationError, raise_validation_errors
 from acme_manager.domain.certificates.certificate import IMPORTED_ISSUER
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.private_ca.builtin import MAX_LEAF_DAYS
 from acme_manager.server.dns.challenge import split_challenge_type_and_provider
 from acme_manager.server.dns.credentials import DnsProviderReference
@@ -74,10 +73,6 @@ class IssuerSettingsValidator:
         self._require_storable(name, stored, without_stored_entries(self._config).issuers)
         _reject_reserved_issuer_name(name)
         issuer = normalize_issuer(params, stored.get(name))
-        if issuer.default_profile and self._deps.ring.get_data_format() < formats.DEFAULT_PROFILES:
-            raise Conflict(
-                "'default_profile' can't be set while some nodes run an older release: upgrade all nodes first"
-            )
         errors = [
             *self._check_private_ca(issuer, stored.get(name)),
             *self._check_fallbacks(name, issuer, planned_issuers),
@@ -133,8 +128,6 @@ class IssuerSettingsValidator:
                 "a default issuer can't be chosen while common.issuers_from_file_only is set: name the issuer in each "
                 "request, and set acme_server.issuer for ACME clients"
             )
-        if self._deps.ring.get_data_format() < formats.DEFAULT_ISSUER:
-            raise Conflict("a default issuer can't be chosen while some nodes run an older release: upgrade all nodes")
 
     def _is_challenge_name(self, name: str) -> bool:
         """Return True if credentials with this name would change the meaning of an existing `dns_challenge`."""
@@ -150,11 +143,6 @@ class IssuerSettingsValidator:
             )
         if name in file_names:
             raise build_read_only_error(name)
-        if self._deps.ring.get_data_format() < formats.STORED_ISSUERS:
-            raise Conflict(
-                "issuers and DNS credentials can't be added while some nodes run an older release, which would not "
-                "use them: upgrade all nodes first, or add the entry to config.yml"
-            )
         if name in stored_names:
             return
         _check_name_syntax(name)

@@ -14,7 +14,6 @@ from acme_manager.common.errors import DnsFailed, Unavailable
 from acme_manager.common.ports.clock import Clock
 from acme_manager.common.ports.cluster import ClusterPort
 from acme_manager.common.storage import keys
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.limits.sizes import truncate_text
 from acme_manager.domain.relations import HISTORY
 from acme_manager.domain.request_bodies import PreflightResult
@@ -72,7 +71,6 @@ DNS_TEST_RESULTS = Declaration[DnsCredentialsTest](
     references=HISTORY,
     writes=Writes.PERIODIC,
     merge=_choose_later_result,
-    first_format=formats.COLLECTIONS,
 )
 DNS_ORDER_RESULTS = Declaration[DnsCredentialsTest](
     kind=keys.DNS_ORDER_RESULTS,
@@ -84,7 +82,6 @@ DNS_ORDER_RESULTS = Declaration[DnsCredentialsTest](
     references=HISTORY,
     writes=Writes.PERIODIC,
     merge=_choose_later_result,
-    first_format=formats.COLLECTIONS,
 )
 DNS_ZONE_FAILURES = Declaration[DnsCredentialsStatus](
     kind=keys.DNS_ZONE_FAILURES,
@@ -96,7 +93,6 @@ DNS_ZONE_FAILURES = Declaration[DnsCredentialsStatus](
     references=HISTORY,
     writes=Writes.PERIODIC,
     merge=_choose_later_result,
-    first_format=formats.COLLECTIONS,
 )
 
 
@@ -142,7 +138,7 @@ class DnsStatusRecords:
 
     def record_test(self, tested: DnsCredentials, domain: str, error: str) -> None:
         """Publish a test's result, unless the credentials have changed during the test."""
-        if not self._can_publish(tested, formats.STORED_ISSUERS):
+        if not self._is_unchanged(tested):
             return
         result = self._build_result(domain, error, blocks_renewals=bool(error))
         with suppress(Unavailable):  # no longer the leader; the caller still gets the result
@@ -169,7 +165,7 @@ class DnsStatusRecords:
     ) -> None:
         """Publish the result of an order's record, unless the credentials have changed during the order."""
         credentials = credentials_at_start.get(record.credentials)
-        if credentials is None or not self._can_publish(credentials, formats.SHARED_STATUS):
+        if credentials is None or not self._is_unchanged(credentials):
             return
         if error is not None and (error.cause == "input" or (error.cause == "zone" and not credentials.zones)):
             return  # the requested name is at fault
@@ -211,14 +207,13 @@ class DnsStatusRecords:
         key = f"{credentials.name}/{_find_zone(credentials, status.domain)}"
         if status.ok:
             _remove_result(self._failures, key)
-        elif status.blocks_renewals and self._can_publish(credentials, formats.DNS_ZONE_FAILURES):
+        elif status.blocks_renewals:
             previous = self._failures.table.get(key)
             if previous is None or status.source == "test" or abs(status.at - previous.at) >= _MIN_REPUBLISH_INTERVAL:
                 _put_result(self._failures, key, status)
 
-    def _can_publish(self, credentials: DnsCredentials, required_format: int) -> bool:
-        is_current = self._settings.config.dns_credentials.get(credentials.name) == credentials
-        return is_current and self._ring.get_data_format() >= required_format
+    def _is_unchanged(self, credentials: DnsCredentials) -> bool:
+        return self._settings.config.dns_credentials.get(credentials.name) == credentials
 
     def _build_result(self, domain: str, error: str, *, blocks_renewals: bool) -> DnsCredentialsTest:
         return DnsCredentialsTest(

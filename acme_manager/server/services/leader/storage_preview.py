@@ -79,7 +79,7 @@ class StorageSwitchPreview:
                 return
             result.tokens += 1
             missing_ids.discard(token_id)
-            if not is_same_token(state.tokens.get(token_id), state.preserve_token_read_limit(stored)):
+            if not is_same_token(state.tokens.get(token_id), stored):
                 result.tokens_changed.append(token_id)
 
         await map_concurrently(compare_token, list(paths_by_id), max_concurrency=_MAX_CONCURRENT_READS)

@@ -4,20 +4,18 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 
 import attrs
 import structlog
 
 from acme_manager.common.errors import (
     InvalidRequest,
-    StaleVersion,
     StorageDenied,
 )
 from acme_manager.common.ports.storage import SERVER_READ_CONNECTIONS, Storage, VersionedValue
 from acme_manager.common.storage import keys
 from acme_manager.common.util.concurrency import map_concurrently
-from acme_manager.domain.access.token import Token, token_from_json, token_to_storage_record
+from acme_manager.domain.access.token import Token, token_from_json
 from acme_manager.server.services.access.tokens.service import Tokens
 from acme_manager.server.services.access.tokens.writer import (
     is_same_token,
@@ -72,30 +70,12 @@ class TokenReconciler:
                 return
         else:
             result.tokens += 1
-            if stored is None:
+            if stored is None or not self._publish_token_if_changed(result, current, stored):
                 return
-            token = self._publish_token_if_changed(result, current, stored)
-            if token is None:
-                return
-            if token.limits_reading and not secret.value.get("limits_reading"):
-                await self._restore_token_read_limit(key, token, secret.version)
         await self._delete_older_token_secrets(older_paths)
 
-    async def _restore_token_read_limit(self, key: str, token: Token, version: int) -> None:
-        """Restore a token's read limit, which a leader of the first release dropped during a rolling upgrade."""
-        with suppress(StaleVersion):  # the next comparison does it
-            await self.deps.storage.put(key, token_to_storage_record(token), expected=version)
-            _log.info(
-                "a node with an older release had removed the limit on which certificates this token may read; the "
-                "limit is restored. In between, the token may have had wider read access",
-                id=token.id,
-            )
-
-    def _publish_token_if_changed(
-        self, result: StorageResyncResult, current: Token | None, stored: Token
-    ) -> Token | None:
-        """Publish a token if it has changed. Return the resulting token, or None if it can't be shared."""
-        token = self.deps.state.preserve_token_read_limit(stored)
+    def _publish_token_if_changed(self, result: StorageResyncResult, current: Token | None, token: Token) -> bool:
+        """Publish a token if it has changed. Return False if the token can't be shared."""
         if not is_same_token(current, token) or not self.deps.state.tokens.is_shared(token.id):
             try:
                 self.deps.state.tokens.publish(token.id, token)
@@ -106,9 +86,9 @@ class TokenReconciler:
                     id=token.id,
                     error=str(error),
                 )
-                return None
+                return False
             result.tokens_changed.append(token.id)
-        return token
+        return True
 
     async def _delete_older_token_secrets(self, older_paths: Sequence[str]) -> None:
         """Delete older secrets of a token, which would be valid again once the latest one is no longer in Vault."""

@@ -24,7 +24,6 @@ from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAcces
 from acme_manager.domain.access.token import Token
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.domain.clock_skew import is_recorded_in_future
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.orders.causes import REFUSED_KEY
 from acme_manager.domain.relations import HISTORY
 from acme_manager.domain.renewal.plan import get_validity_period
@@ -96,7 +95,6 @@ ORDER_COUNTS = Declaration[Usage](
     retention=Retention("Until the longest rate limit window of the owner's tokens has ended"),
     references=HISTORY,
     allows_batches=True,
-    first_format=formats.COLLECTIONS,
 )
 
 

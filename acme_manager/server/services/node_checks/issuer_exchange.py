@@ -8,7 +8,6 @@ from contextlib import contextmanager, suppress
 from msgspec.structs import replace
 
 from acme_manager.common.errors import Unavailable
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.limits.sizes import truncate_text
 from acme_manager.server.services.issuers.health import IssuerHealth
 from acme_manager.server.services.runtime.dependencies import NodeDeps
@@ -38,7 +37,7 @@ class IssuerHealthExchange:
 
     def publish_if_leader(self) -> None:
         """Make the shared map equal to this node's results. Also call this periodically, for a new leader."""
-        if not self._ring.is_leader() or self._ring.get_data_format() < formats.SHARED_STATUS:
+        if not self._ring.is_leader():
             return
         results = self._registry.own_results()
         with suppress(Unavailable):  # no longer the leader

@@ -21,7 +21,6 @@ from acme_manager.common.errors import (
 from acme_manager.common.ports.issuance import IssuedChain
 from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
 from acme_manager.domain.certificates.keys import encode_public_key_info, load_der_csr
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.renewal.plan import EMPTY_RENEWAL_STATE, RenewalState, get_validity_period
 from acme_manager.domain.times import format_utc_time
 from acme_manager.domain.versions.model import TRUST_FLAWS, CaKind, Candidate, Flaw, FlawKind, Hold, IssuingCa, Verdict
@@ -147,7 +146,7 @@ class OrderAcceptance:
             raise error
         defects = last_resort.list_defects(verdict, self.get_renewal_state(current), is_first_version=current is None)
         accepted = AcceptedChain(issued=issued, tolerated=verdict.tolerated, defects=defects)
-        if ca is None or self._deps.ring.get_data_format() < formats.VERSION_CHECK:
+        if ca is None:
             return accepted
         return attrs.evolve(accepted, ca=ca.id, primary_ca=self._find_primary_ca_id(record, current))
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from contextlib import AsyncExitStack, contextmanager, nullcontext
+from contextlib import AsyncExitStack, contextmanager
 from functools import partial
 
 import attrs
@@ -29,7 +29,6 @@ from acme_manager.domain.certificates.keys import (
     leaf_matches_csr_key,
 )
 from acme_manager.domain.certificates.names import Identifier
-from acme_manager.domain.cluster import formats
 from acme_manager.server.dns.solver import Dns01Solver
 from acme_manager.server.services.activity.attempts import IssuanceAttemptLog
 from acme_manager.server.services.impact.version_check import VersionChecker
@@ -117,8 +116,7 @@ class CaOrderRunner:
     async def _wait_for_dns(
         self, order: ActiveOrder, slot: OrderSlot | None, solver: Dns01Solver, seconds: float
     ) -> None:
-        can_publish = self.deps.ring.get_data_format() >= formats.DNS_WAIT_PROGRESS
-        with self.attempts.record_dns_wait(order.record.certificate.id, seconds) if can_publish else nullcontext():
+        with self.attempts.record_dns_wait(order.record.certificate.id, seconds):
             await order.wait_for_dns(seconds)
         if slot is not None:
             slot.excluded_seconds += seconds + solver.queued_seconds

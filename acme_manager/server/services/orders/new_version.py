@@ -59,7 +59,7 @@ def build_stored_certificate(
         record.expected,
     )
     replaced = current.certificate if current else deps.state.certificates.get(requested.key)
-    uid = requested.uid if requested.edited_key else choose_uid(certificate, replaced, deps.ring.get_data_format())
+    uid = requested.uid if requested.edited_key else choose_uid(certificate, replaced)
     paused = certificate.renewer is Renewer.SERVER and replaced is not None and replaced.renewal_paused
     certificate = replace(certificate, issued_at=effective_issued_at, uid=uid, renewal_paused=paused)
     due = compute_renewal_date(certificate, deps.settings.common.cert_days_renewal, cert_info.not_before)

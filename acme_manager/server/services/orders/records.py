@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import base64
 import json
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
@@ -24,7 +24,7 @@ import msgspec
 import structlog
 from msgspec.structs import replace
 
-from acme_manager.common.errors import RecordTooLarge, StorageDenied
+from acme_manager.common.errors import StorageDenied
 from acme_manager.common.ports.challenges import ChallengeRecord
 from acme_manager.common.ports.issuance import OrderRequest, PlacedOrder
 from acme_manager.common.ports.storage import Storage
@@ -40,7 +40,6 @@ from acme_manager.domain.certificates.certificate import (
 )
 from acme_manager.domain.certificates.keys import parse_csr
 from acme_manager.domain.certificates.names import domain_to_file_name
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.domain.versions.model import FlawKind
@@ -99,10 +98,9 @@ class OrderRecordStore:
     `OrderRecord.replaces` is not read back: the leaf is in storage.
     """
 
-    def __init__(self, storage: Storage, prefix: str, get_format: Callable[[], int]) -> None:
+    def __init__(self, storage: Storage, prefix: str) -> None:
         self._storage = storage
         self._prefix = prefix
-        self._get_format = get_format
         self._versions: dict[str, int] = {}  # of the records that this process has read or written, by key
 
     async def write(self, record: OrderRecord) -> None:
@@ -111,22 +109,9 @@ class OrderRecordStore:
         Raises StaleVersion if another process has written one that this one has not read.
         """
         value = _record_to_json(record)
-        if record.accepted_flaws and self._get_format() >= formats.VERSION_CHECK:
+        if record.accepted_flaws:
             value["order_accepted_flaws"] = sorted(kind.value for kind in record.accepted_flaws)
-        if self._get_format() >= formats.COMPACT:
-            await self._put_with_version_check(record, value)
-            return
-        value |= {  # as nodes of the first release read it
-            "order_csr": base64.b64encode(record.csr).decode(),
-            "order_replaces": record.replaces,
-            "order_stand_in": certificate_to_json(record.fallback_request) if record.fallback_request else None,
-        }
-        try:
-            await self._put_with_version_check(record, value)
-        except RecordTooLarge:  # nodes of the first release can continue the order, but not clean up after it
-            await self._put_with_version_check(
-                record, value | {"order_traces": [], "order_traces_text": json.dumps(value["order_traces"])}
-            )
+        await self._put_with_version_check(record, value)
 
     async def _put_with_version_check(self, record: OrderRecord, value: Mapping[str, Any]) -> None:
         key = keys.ORDER.build_path(self._prefix, record.certificate.id)

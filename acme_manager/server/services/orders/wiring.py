@@ -98,7 +98,7 @@ def build_order_services(  # noqa: PLR0913 one parameter for each dependency
     open_orders = OpenOrders(
         deps=deps,
         store=store,
-        order_records=OrderRecordStore(storage, prefix, deps.ring.get_data_format),
+        order_records=OrderRecordStore(storage, prefix),
         revocations=revocation.actions,
         pending_revocations=revocation.pending,
         audit=audit,

@@ -11,7 +11,6 @@ from acme_manager.common.errors import Unavailable
 from acme_manager.common.storage import keys
 from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.health.condition import REQUESTED_RENEWAL_REASON_PREFIX
 from acme_manager.domain.orders.causes import CAA, CHALLENGE
 from acme_manager.domain.relations import HISTORY
@@ -42,7 +41,6 @@ RENEWAL_TEST_RESULTS = Declaration[RenewalTestResult](
     writes=Writes.PERIODIC,
     merge=lambda stored, shared: shared if shared.tested_at > stored.tested_at else stored,
     significant_part=lambda result: replace(result, tested_at=from_unix_milliseconds(0), version=""),
-    first_format=formats.RENEWAL_TESTS,
 )
 
 
@@ -57,8 +55,8 @@ class RenewalTestResults:
 
     @property
     def is_enabled(self) -> bool:
-        """Whether the tests are turned on, and all nodes can read their results."""
-        return self._deps.settings.common.renewal_tests and self._results.is_supported
+        """Whether the tests are turned on."""
+        return self._deps.settings.common.renewal_tests
 
     def get(self, certificate: Certificate) -> RenewalTestResult | None:
         """Return a certificate's last result, but not that of a deleted certificate with the same ID."""

@@ -28,7 +28,6 @@ from acme_manager.domain.certificates.certificate import (
 from acme_manager.domain.certificates.identity import is_replacement
 from acme_manager.domain.certificates.issued import NO_STORAGE_VERSION, IssuedCertificate, attach_previous_certificates
 from acme_manager.domain.certificates.keys import extract_leaf_public_key
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.times import to_unix_milliseconds
@@ -335,8 +334,6 @@ class RevocationService:
         `newest_record` is the content of `newest_version`, if the caller has read it. A record of an earlier release
         has no such list: then all its versions are read, once. Raises StorageUnavailable.
         """
-        if self.deps.ring.get_data_format() < formats.PREVIOUS_CERTIFICATES:  # as leaders, older nodes would drop them
-            return new_record
         id = new_record.certificate.id
         try:
             current = (

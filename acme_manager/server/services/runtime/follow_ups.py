@@ -18,7 +18,6 @@ from acme_manager.common.ports.clock import Clock
 from acme_manager.common.storage import keys
 from acme_manager.domain.access.session import compute_truncated_sha256
 from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.limits.sizes import truncate_text
 from acme_manager.domain.relations import HISTORY
 from acme_manager.server.services.collections.batch import write_batch
@@ -62,7 +61,6 @@ FOLLOW_UPS = Declaration[FollowUp](
     retention=Retention("Until dismissed, or until the version to revoke expires", FollowUp.is_expired),
     references=HISTORY,
     allows_batches=True,
-    first_format=formats.ALERT_RECORDS,
     label=lambda _key, follow_up: f"{follow_up.kind}: {follow_up.name}",
 )
 

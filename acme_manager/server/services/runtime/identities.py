@@ -16,7 +16,6 @@ from msgspec.structs import replace
 from acme_manager.common.config.model import Config, DnsCredentials, IssuerConfig
 from acme_manager.common.storage import keys
 from acme_manager.domain.access.restrictions import lists_issuer_literally
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.refs import ObjectKind, Ref, generate_uid, resolve_uid
 from acme_manager.domain.relations import HISTORY
 from acme_manager.domain.times import from_unix_milliseconds, to_unix_milliseconds
@@ -75,7 +74,6 @@ IDENTITIES = Declaration[Identity](
     sharing=ShareValues("object-identity/"),
     retention=Retention("Permanently"),
     references=HISTORY,
-    first_format=formats.OBJECT_IDENTITIES,
     label=lambda _key, identity: f"{identity.kind} {identity.name}",
     list_parts=lambda identity: (
         [("Reused names", f"{identity.kind} {identity.name}", (identity.uid, identity.inherits))]
@@ -159,8 +157,7 @@ class Identities:
 
     async def prepare_team_deletion(self, owner: str, groups: tuple[str, ...]) -> None:
         """Record that a team has existed, so that the next team with the name is a successor."""
-        if self.collection.is_supported:
-            await self._update(self.get(ObjectKind.TEAM, owner), groups=groups)
+        await self._update(self.get(ObjectKind.TEAM, owner), groups=groups)
 
     async def inherit(self, kind: ObjectKind, name: str) -> None:
         """Give an object the grants and the history of all earlier objects with its name."""
@@ -182,7 +179,7 @@ class Identities:
             changed += [Identity(kind=kind, name=name) for name in entries if table.get(_build_key(kind, name)) is None]
         by_key = {_build_key(identity.kind, identity.name): identity for identity in changed}
         readable_keys = [key for key in by_key if not self.collection.is_unreadable(key)]
-        if readable_keys and self.collection.is_supported:
+        if readable_keys:
             await self.collection.edit_many(
                 readable_keys, lambda key, stored: self._follow_config(stored or by_key[key])
             )

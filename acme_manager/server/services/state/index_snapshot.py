@@ -24,7 +24,6 @@ from acme_manager.common.ports.cluster import Cluster
 from acme_manager.common.ports.storage import Storage
 from acme_manager.common.storage import keys
 from acme_manager.common.util.concurrency import map_concurrently, run_in_thread_if
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.cluster.formats import RECORD_OWNER
 from acme_manager.server.ring.storage_guard.identity import identity_from_json
 from acme_manager.server.services.state.dirty_log import DirtyLog, filter_records_up_to_term, make_unique_record_name
@@ -175,10 +174,10 @@ class IndexSnapshot:
         )
 
     async def read_storage_identity(self) -> str:
-        """Return the identity of storage; empty if older releases can still lead the cluster."""
+        """Return the identity of storage; empty if storage has none."""
         record = (await self.storage.get(keys.IDENTITY.build_path(self.prefix))).value
         identity = None if record is None else identity_from_json(record)
-        return identity.id if identity is not None and identity.format >= formats.INDEX_SNAPSHOT else ""
+        return identity.id if identity is not None else ""
 
     async def _read_part(self, layer_id: str, number: int) -> Mapping[str, bytes]:
         record = (await self.storage.get(self.part_path(layer_id, number))).value
@@ -216,17 +215,13 @@ class IndexSnapshot:
         self._changed.difference_update(keys)
 
     async def begin_term(self) -> None:
-        """Claim the snapshot before any secret changes in this term, so that no earlier leader can replace it.
-
-        While older releases may lead, an existing snapshot is discarded, because they keep no dirty log.
-        """
+        """Claim the snapshot before any secret changes in this term, so that no earlier leader can replace it."""
         await self.dirty_log.reset(enabled=False)
         self._denied = False
-        is_supported = self.cluster.get_data_format() >= formats.INDEX_SNAPSHOT
         try:
             head = await self.storage.get_consistent(self.head_path)
-            if head.version or (is_supported and self.dirty_log.term > 1):
-                record = head.value if is_supported and head.value else _EMPTY_HEAD
+            if head.version or self.dirty_log.term > 1:
+                record = head.value or _EMPTY_HEAD
                 await self._claim_head(record, head.version)
         except StorageDenied as error:
             _log.warning(
@@ -265,9 +260,8 @@ class IndexSnapshot:
         """Write a new layer if enough has changed, and return statistics for display."""
         changes = max(len(self._changed), self.dirty_log.count) if self._layers else len(self.state.certificates)
         busy = self.has_active_jobs()
-        is_supported = not self._denied and self.cluster.get_data_format() >= formats.INDEX_SNAPSHOT
         if (
-            is_supported
+            not self._denied
             and changes >= (_MIN_CHANGES_WHEN_BUSY if busy else _MIN_CHANGES_WHEN_IDLE)
             and (identity := await self.read_storage_identity())
         ):

@@ -12,7 +12,6 @@ from contextlib import contextmanager
 from datetime import datetime
 from typing import Any, TypeVar
 
-import attrs
 import msgspec
 import trio
 from msgspec.structs import replace
@@ -83,9 +82,7 @@ class ClusterState:
         self.serials = SerialIndex(shared, self.certificates, self.get_renewal_state)
         self.namesakes = ConfusableNameIndex()
         self.certificates.add_listener(self._on_certificate_changed)
-        self.tokens = _make_json_replicated_table(
-            shared, TOKEN_PREFIX, lambda *args: self.preserve_token_read_limit(token_from_json(*args)), token_to_json
-        )
+        self.tokens = _make_json_replicated_table(shared, TOKEN_PREFIX, token_from_json, token_to_json)
         self.token_index = TokenIndex(self.tokens)
         self.directives = DirectiveSource()  # a feature replaces the source before any service is built
         self._deletion_listeners: list[Callable[[Certificate, bool], None]] = []
@@ -285,12 +282,6 @@ class ClusterState:
         if certificate is not None and certificate.fingerprint == state.leaf:
             return replace(state, leaf=certificate.fingerprint)  # the same text in memory
         return state
-
-    def preserve_token_read_limit(self, token: Token) -> Token:
-        """Return the token with its previous read limit, because a leader of the first release drops that field."""
-        current = self.tokens.get(token.id)
-        limited = token.has_restrictions and current is not None and current.limits_reading
-        return attrs.evolve(token, limits_reading=True) if limited else token
 
 
 def _make_json_replicated_table(

@@ -10,7 +10,6 @@ from acme_manager.common.portable.token_scopes import list_default_agent_scopes
 from acme_manager.domain.access.holder import MachineKind
 from acme_manager.domain.access.token import Scope, Token
 from acme_manager.domain.certificates.titles import format_certificate_title
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.request_bodies import TokenParams
 from acme_manager.server.actions.access.permissions import Viewer
 from acme_manager.server.actions.access.tokens import audit_token_change
@@ -65,9 +64,9 @@ async def submit_create_agent_token(viewer: Viewer, form: Form) -> Response:
     if params.issuers and not params.domains:
         raise InvalidRequest("allowed issuers apply only to allowed names: add names, or remove issuers", "issuers")
     if not (params.machine or params.domains or params.installs):  # an ordinary token would read all certificates
-        remedy = "create a token for each machine" if form.is_checked("copied") else "upgrade all nodes first"
         raise InvalidRequest(
-            f"a token whose secret does not rotate needs certificates or allowed names: add either, or {remedy}",
+            "a token whose secret does not rotate needs certificates or allowed names: add either, or create a token "
+            "for each machine",
             "installs",
         )
     token, bearer = await _create_token(viewer, params)
@@ -104,12 +103,11 @@ async def submit_create_acme_client(viewer: Viewer, form: Form) -> Response:
 
 
 def _parse_machine_form(viewer: Viewer, form: Form, kind: MachineKind) -> TokenParams:
-    """Return the requested token: an ordinary token if its secret must not rotate, or older nodes know no kinds."""
+    """Return the requested token: an ordinary token if its secret must not rotate."""
     params = parse_token_form(viewer, form)
-    is_supported = current_services().access.tokens.support.cluster_supports_format(formats.MACHINE_TOKENS)
     return attrs.evolve(
         params,
-        machine=kind if is_supported and not form.is_checked("copied") else "",
+        machine="" if form.is_checked("copied") else kind,
         scope=_choose_scopes(kind, params),
     )
 

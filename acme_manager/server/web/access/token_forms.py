@@ -18,7 +18,6 @@ from acme_manager.domain.access.token import (
     append_creator_to_purpose,
 )
 from acme_manager.domain.certificates.certificate import IMPORTED_ISSUER, Certificate, CertificateId
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.request_bodies import TokenParams
 from acme_manager.domain.targets.model import Guide
 from acme_manager.domain.text.comma_lists import split_comma_list
@@ -39,15 +38,9 @@ from acme_manager.server.web.rendering.page import render_page
 
 
 def get_token_form_choices(viewer: Viewer) -> dict[str, Any]:
-    """Return the template variables that say which fields and choices a token form offers."""
-    tokens = current_services().access.tokens
+    """Return the template variables that say which choices a token form offers."""
     issuers = current_services().settings.issuers
     return {
-        "supports_names": tokens.support.cluster_supports_format(formats.TOKEN_NAMES),
-        "supports_descriptions": tokens.support.cluster_supports_format(formats.PURPOSES),
-        "supports_renewal": tokens.support.cluster_supports_format(formats.RENEWED_TOKENS),
-        "supports_installs": tokens.support.cluster_supports_format(formats.TOKEN_INSTALLS),
-        "supports_machines": tokens.support.cluster_supports_format(formats.MACHINE_TOKENS),
         "issuers": sorted({*issuers, IMPORTED_ISSUER}),
         "restricted_issuers": sorted(name for name, issuer in issuers.items() if issuer.restricted),
         "owners": get_owner_choices(viewer),

@@ -25,7 +25,6 @@ from acme_manager.domain.access.token import (
 )
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.titles import reveal_hidden_whitespace
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.text.search import parse_search_terms
 from acme_manager.domain.times import parse_timestamp
 from acme_manager.server.actions.access.token_schemas import token_to_json_without_hash
@@ -240,8 +239,7 @@ def _should_offer_renewal_extension(token: Token, now: datetime) -> bool:
         return timedelta(0) < remaining <= threshold
     until = parse_timestamp(token.renewal.until) if token.renewal else None
     return (
-        current_services().access.tokens.support.cluster_supports_format(formats.RENEWED_TOKENS)
-        and token.expires != NEVER_EXPIRES
+        token.expires != NEVER_EXPIRES
         and now < parse_token_expiry(token.expires)
         and (until is None or until - now < _RENEWAL_EXTENSION_THRESHOLD)
     )

@@ -88,11 +88,7 @@ def test_records_round_trip_and_hold_no_clear_value() -> None:
     assert "token" not in secret
     assert {"id", "tokenHash", "scope", "username", "expires", "duration"} <= set(secret)
     assert "id" not in token_to_json(token)
-    updated = attrs.evolve(token, updated_at=1)
-    assert ["updated_at" in token_to_storage_record(updated, include_updated_at=dated) for dated in (True, False)] == [
-        True,
-        False,
-    ]
+    assert token_to_storage_record(attrs.evolve(token, updated_at=1))["updated_at"] == 1
     assert token_from_json("t1", secret | {"renewal": {"until": "x"}}) == token, "nothing follows from no key"
 
 

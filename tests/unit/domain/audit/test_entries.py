@@ -14,7 +14,6 @@ from acme_manager.domain.audit.chain import (
     build_audit_segment,
     hash_audit_segment,
     parse_segment_entries,
-    take_entries_fitting_segment,
 )
 from acme_manager.domain.audit.changes import describe_field_changes
 from acme_manager.domain.audit.entries import AuditRecord
@@ -111,18 +110,6 @@ def test_chain_head_is_parsed_from_stored_record() -> None:
     assert audit_head_from_json(record) == AuditChainHead(**record)
     with pytest.raises(ValueError, match="invalid head"):
         audit_head_from_json({"first": 2})
-
-
-def test_segment_size_is_limited_by_storage_string_count() -> None:
-    long, short = ([AuditRecord(at=1, **dict.fromkeys(texts, "x"))] * 2000 for texts in (("actor", "action"), ()))
-    packed = take_entries_fitting_segment(long, packed=True)
-    assert (
-        1
-        < len(take_entries_fitting_segment(long, packed=False))
-        < len(packed)
-        < len(take_entries_fitting_segment(short, packed=False))
-        < 2000
-    )
 
 
 def test_field_changes_list_only_differences() -> None:

@@ -10,7 +10,6 @@ from acme_manager.admin_cli.commands.certificates.certificate import _print_summ
 from acme_manager.admin_cli.commands.certificates.settings import CLEARABLE_SETTINGS
 from acme_manager.admin_cli.declarative.model import CERTIFICATE
 from acme_manager.domain.certificates.certificate import CERTIFICATE_FIELDS, CertificateParams, FieldChangeEffect
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.limits.sizes import get_field_size_limits
 from tests.unit.admin_cli.cli import list_options
 
@@ -36,11 +35,6 @@ SETTINGS_WITH_OWN_LAYOUT = FIRST_RELEASE_SETTINGS | {"reuse_key", "renewal_note"
 def test_every_setting_of_a_request_is_in_the_table():
     instructions = {"move_to", "reason", "revoke"}
     assert attrs.fields_dict(CertificateParams).keys() - instructions == SETTINGS.keys(), "update CERTIFICATE_FIELDS"
-
-
-def test_every_setting_after_the_first_release_has_a_minimum_format():
-    without_format = {name for name, field in SETTINGS.items() if not 0 < field.min_format <= formats.NEWEST}
-    assert without_format == FIRST_RELEASE_SETTINGS, "set min_format, or an older leader drops the value"
 
 
 def test_every_text_of_a_request_has_a_size_limit():

@@ -30,7 +30,7 @@ ADDED = {
     "\n\nclass FieldChangeEffect(enum.Enum)": '    contact: str = ""\n',
     ')\n"""Defines how the API': (
         '    CertificateField("contact", "Contact", FieldChangeEffect.METADATA_ONLY, '
-        'FieldUsage.COLUMN | FieldUsage.API_SEARCH, "Whom", min_format=formats.NEWEST),\n'
+        'FieldUsage.COLUMN | FieldUsage.API_SEARCH, "Whom"),\n'
     ),
 }
 """The lines to insert into domain/certificates/certificate.py, keyed by the text that follows them."""

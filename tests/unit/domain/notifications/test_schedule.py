@@ -22,7 +22,7 @@ from acme_manager.domain.notifications.state import (
     FailedSendAttempts,
     NotificationState,
     TrackedAlert,
-    downgrade_state_to_format_11,
+    reduce_state,
 )
 from acme_manager.domain.notifications.tracking import merge_states_from_other_nodes, track_active_alerts
 
@@ -423,7 +423,7 @@ def test_changed_address_resets_alerts_but_keeps_digest_month() -> None:
     assert here.for_address("there") == NotificationState(digest="2026-11", address="there")
 
 
-def test_downgrade_to_format_11_drops_newer_fields() -> None:
+def test_reduced_state_keeps_only_what_prevents_repetitions() -> None:
     state = next(state for state, _, _ in simulate_notifications("xxxxx"))
     problems = {key: replace(alert, within="another") for key, alert in state.problems.items()}
     full_state = replace(
@@ -434,7 +434,7 @@ def test_downgrade_to_format_11_drops_newer_fields() -> None:
         address="x",
     )
     unranked = {key: replace(alert, rank=None) for key, alert in state.problems.items()}
-    assert downgrade_state_to_format_11(full_state) == replace(state, problems=unranked)
+    assert reduce_state(full_state) == replace(state, problems=unranked)
 
 
 @pytest.mark.parametrize("delays", [(0, 60), (60, 0)])
@@ -466,7 +466,7 @@ def test_each_higher_rank_notifies_once() -> None:
     assert list(map(len, sent)) == [1, 1, 0, 0, 1, 0]
     assert len({notification.id for step in sent for notification in step}) == 3
     ((state, _, _),) = simulate_notifications("xxxx")
-    upgraded = send_each_hour(critical, critical, outage, state=downgrade_state_to_format_11(state))
+    upgraded = send_each_hour(critical, critical, outage, state=reduce_state(state))
     assert list(map(len, upgraded)) == [0, 0, 1]
 
 

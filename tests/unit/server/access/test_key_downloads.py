@@ -11,13 +11,13 @@ from acme_manager.common.config.model import ApiKey, CommonConfig
 from acme_manager.common.errors import StorageUnavailable
 from acme_manager.domain.access.token import hash_secret
 from acme_manager.domain.certificates.certificate import SERVER_OWNER
-from acme_manager.domain.cluster import formats
 from acme_manager.server.services.access.offboarding.access_history import read_access_history
 from acme_manager.server.services.certificate_store.versions import CertificateVersionStore
 from acme_manager.server.services.certificates.actions import SERVER_CALLER
 from tests.fakes.offline_ca import CA_BUNDLE, sign_csr
 from tests.unit.server.api.audit.helpers import entries, open_audited
 from tests.unit.server.api.harness import ADMIN
+from tests.unit.server.formats.old_writers import without_audit_fields
 from tests.unit.server.services.certificates.helpers import csr_for
 from tests.unit.server.services.features.imports.buyer import OWN_CSR, OWN_KEY, Buyer
 from tests.unit.server.services.harness import ALICE, certificate_params
@@ -170,11 +170,9 @@ async def test_imported_certificate_is_listed_while_its_earlier_version_is_valid
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("is_old_format", [False, True])
-async def test_replaced_and_revoked_key_is_listed_only_for_an_entry_without_the_key(monkeypatch, is_old_format):
+async def test_replaced_and_revoked_key_is_listed_only_for_an_entry_without_the_key(is_old_format):
     async with open_site() as (api, stored):
-        with monkeypatch.context() as patch:
-            if is_old_format:
-                patch.setattr(api.harness.cluster, "get_data_format", lambda: formats.AUDIT_KEY_HASHES - 1)
+        with without_audit_fields(["key_sha256"] if is_old_format else []):
             await api.client.post(KEY, json=CERTIFICATE, headers=BEN)
         edit = CERTIFICATE | {"san": "www.example.com", "revoke": True}
         await administer(api, "PUT", "/certificate?owner=alice", edit)

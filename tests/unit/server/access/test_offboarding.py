@@ -15,7 +15,7 @@ import trio.testing
 
 from acme_manager.admin_cli.commands.access.access_review import print_access_review
 from acme_manager.common.config.model import ApiKey
-from acme_manager.common.errors import AccessDenied, Conflict, LoginDenied, StorageUnavailable
+from acme_manager.common.errors import AccessDenied, LoginDenied, StorageUnavailable
 from acme_manager.common.storage import keys
 from acme_manager.common.util.concurrency import run_in_background
 from acme_manager.domain.access.approval import ApprovalParticipant
@@ -23,7 +23,6 @@ from acme_manager.domain.access.origin import CredentialOrigin, Person
 from acme_manager.domain.access.token import hash_secret
 from acme_manager.domain.audit.access_events import extract_access_events
 from acme_manager.domain.audit.entries import AuditRecord
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
 from acme_manager.server.services.access.offboarding.access_history import AccessHistory
 from acme_manager.server.services.audit.log import AuditLog
@@ -261,7 +260,7 @@ async def test_tokens_of_unknown_origin_are_named_but_stay_valid():
         assert await can_download(site, bearer)
 
 
-async def test_mistakes_change_nothing(monkeypatch):
+async def test_mistakes_change_nothing():
     async with open_site() as site:
         account_id = site.accounts[0].client.account.rpartition("/")[2]
         assert (await offboard(site))[0] == 409
@@ -271,8 +270,6 @@ async def test_mistakes_change_nothing(monkeypatch):
         assert (await offboard(site, in_use="end", preview=True))[0] == 400
         assert (await offboard(site, in_use="end", hand_over=["unknown"]))[0] == 400
         assert (await offboard(site, in_use="end", hand_over=[account_id]))[0] == 400
-        monkeypatch.setattr(site.api.harness.cluster, "get_data_format", lambda: formats.OFFBOARDED_USERS - 1)
-        assert (await offboard(site, in_use="end"))[0] == 409
         assert await site.administer("GET", "/users/offboarded") == []
         await site.check_all_credentials()
 
@@ -458,13 +455,6 @@ async def test_offboarding_lists_and_cancels_the_pending_csrs_for_a_key_of_the_p
         assert response.status_code == 200, await response.get_data()
         remaining = await site.api.services.access.offboarding.csrs.list_of_owner(TEAM)
         assert [pending.certificate.name for pending in remaining] == ["colleagues"]
-
-
-async def test_advice_during_an_upgrade_fits_the_holder_of_an_api_key(monkeypatch):
-    async with open_site() as site:
-        monkeypatch.setattr(site.api.harness.cluster, "get_data_format", lambda: formats.OFFBOARDED_USERS - 1)
-        with pytest.raises(Conflict, match="remove the key"):
-            site.api.services.access.offboarding.users.require_cluster_support(has_api_key=True)
 
 
 def test_history_has_the_imports_of_a_person_and_the_settings_that_still_exist():

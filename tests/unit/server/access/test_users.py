@@ -17,7 +17,6 @@ from acme_manager.common.config.model import ApiKey
 from acme_manager.common.errors import Unavailable
 from acme_manager.domain.access.team import Team
 from acme_manager.domain.access.token import hash_secret
-from acme_manager.domain.cluster import formats
 from acme_manager.server.acme_server import api as acme_api
 from acme_manager.server.acme_server.accounts import AcmeClientAccountStore
 from acme_manager.server.services.access.invitations import InvitationStore
@@ -371,7 +370,7 @@ async def test_one_administrator_remains():
         assert len(await list_statuses(api)) == 1
 
 
-async def test_ambiguous_names_and_mixed_versions_are_refused(monkeypatch):
+async def test_ambiguous_names_are_refused():
     async with open_api() as api:
         await invite(api, "anna")
         await call(api, "POST", "/users/offboard", {"user": "leaver", "force": True})
@@ -380,8 +379,6 @@ async def test_ambiguous_names_and_mixed_versions_are_refused(monkeypatch):
         for name in ("", "a (API key)", "a\nb", "a" * 65):
             await call(api, "POST", "/users", {"name": name}, status=400)
         await call(api, "POST", "/users", {"name": "ben", "role": "root"}, status=400)
-        monkeypatch.setattr(type(api.harness.cluster), "get_data_format", lambda _self: formats.USERS - 1)
-        assert "upgrade all nodes" in str(await call(api, "POST", "/users", {"name": "ben"}, status=409))
         assert await list_statuses(api) == {"anna": "invited"}
 
 
@@ -512,18 +509,14 @@ async def test_demotion_ends_or_hands_over_each_token(interface):
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize(
-    ("failing_step", "data_format", "is_finished"),
+    ("failing_step", "is_finished"),
     [
-        ((Tokens, "revoke_token"), formats.DEMOTIONS, True),
-        ((Tokens, "revoke_token"), formats.DEMOTIONS - 1, False),
-        ((UserManagement, "set_role"), formats.DEMOTIONS, False),
+        ((Tokens, "revoke_token"), True),
+        ((UserManagement, "set_role"), False),
     ],
 )
-async def test_leader_finishes_a_demotion_that_has_changed_the_role(
-    failing_step, data_format, is_finished, monkeypatch
-):
+async def test_leader_finishes_a_demotion_that_has_changed_the_role(failing_step, is_finished):
     async with open_api() as api:
-        monkeypatch.setattr(api.harness.cluster, "get_data_format", lambda: data_format)
         uid, _key, tokens = await add_administrator_with_tokens(api)
         with mock.patch.object(*failing_step, side_effect=Unavailable("storage is down")):
             await call(api, "POST", f"/users/{uid}/demote", {"in_use": "end"}, status=503)

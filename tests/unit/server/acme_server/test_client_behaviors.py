@@ -12,7 +12,6 @@ from acme_manager.common import errors
 from acme_manager.common.ports.issuance import IssuerMetadata
 from acme_manager.domain.acme_server.client_behaviors import UNKNOWN_CLIENT, identify_client, load_client_behaviors
 from acme_manager.domain.acme_server.client_guides import load_acme_client_guides
-from acme_manager.domain.cluster import formats
 from acme_manager.server.acme_server.clients import CA_METADATA_PREFIX
 from acme_manager.server.acme_server.problems import ACME_ERROR_PREFIX, to_acme_problem
 from tests.unit.server.acme_server.harness import AcmeTestServer, Client, csr_for, open_acme_test_server
@@ -178,14 +177,6 @@ async def test_directory_with_unknown_profiles_is_withheld_from_clients_that_kee
 
         change_issuer(server, fallback=("other",))
         assert await read_profiles(server) == (200, None)
-
-
-async def test_profiles_are_not_shared_while_older_nodes_run(monkeypatch: pytest.MonkeyPatch) -> None:
-    async with open_acme_test_server() as server:
-        monkeypatch.setattr(server.harness.cluster, "get_data_format", lambda: formats.CA_METADATA - 1)
-        server.harness.ca.said = IssuerMetadata(profiles=PROFILES)
-        assert await read_profiles(server) == (200, PROFILES)
-        assert not server.harness.cluster.items(CA_METADATA_PREFIX)
 
 
 async def test_cert_manager_moves_to_another_token_after_its_token_was_revoked() -> None:

@@ -25,7 +25,6 @@ from acme_manager.domain.access.token import Scope
 from acme_manager.domain.bulk_operations.operation import BulkOperationKind
 from acme_manager.domain.certificates.keys import KeyType, generate_private_key, parse_csr
 from acme_manager.domain.certificates.names import parse_identifier
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.limits.ca_budget import PlannedOrder
 from acme_manager.domain.limits.ca_rate_limits import TokenBucketLimit
 from acme_manager.domain.renewal.plan import AriRenewalWindow, RenewalState
@@ -93,16 +92,11 @@ async def test_weekly_order_limit_does_not_block_renewals() -> None:
         assert (response.status_code, problem_type(problem)) == (429, "rateLimited")
 
 
-async def test_a_csr_of_an_old_certbot_is_accepted_once_all_nodes_can_read_it(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_csr_of_an_old_certbot_is_accepted() -> None:
     csr = encode_base64url(old_csr("www.example.com"))
     async with open_acme_test_server() as server:
         client = await server.registered()
         _, order = await client.order("www.example.com")
-        with monkeypatch.context() as patch:
-            patch.setattr(type(server.harness.cluster), "get_data_format", lambda _: formats.ANY_CSR - 1)
-            response, problem = await client.post(order["finalize"], {"csr": csr})
-            assert (response.status_code, problem_type(problem)) == (400, "badCSR")
-            assert "nodes of an older release" in problem["detail"]
         _, order = await client.post(order["finalize"], {"csr": csr})
         assert order["status"] == "valid"
 
@@ -512,20 +506,6 @@ async def test_a_short_rsa_key_is_refused() -> None:
         client = Client(http=server.http, key=AccountKey.from_private_key(rsa.generate_private_key(65537, 1024)))
         response, problem = await client.register(await server.eab(await server.token()))
         assert (response.status_code, problem_type(problem)) == (400, "badPublicKey")
-
-
-async def test_orders_are_unavailable_while_older_nodes_can_lead(
-    monkeypatch: pytest.MonkeyPatch, autojump_clock: object
-) -> None:
-    async with open_acme_test_server() as server:
-        client = await server.registered()
-        monkeypatch.setattr(server.harness.cluster, "get_data_format", lambda: formats.ACME_CLIENTS - 1)
-        response, problem = await client.order("www.example.com")
-        assert (response.status_code, problem_type(problem), response.headers["Retry-After"]) == (
-            503,
-            "serverInternal",
-            "60",
-        )
 
 
 @pytest.mark.exhaustive

@@ -9,7 +9,6 @@ import pytest
 from acme_manager.domain.alerts.runbook import get_runbook_entry
 from acme_manager.domain.bulk_operations.operation import BulkOperationKind
 from acme_manager.domain.certificates.keys import KeyType, generate_private_key
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.request_bodies import OperationParams
 from tests.fakes.limits import LetsEncrypt
 from tests.unit.server.acme_server.harness import AcmeTestServer, Client, csr_for, open_acme_test_server
@@ -148,11 +147,3 @@ async def test_bulk_renewal_admits_one_order_of_a_looping_client() -> None:
         await server.harness.operations.start_operation(BulkOperationKind.RENEW, OperationParams(all=True), "a test")
         clock.at += timedelta(minutes=1)
         assert await renew_until_refused(client) == 1
-
-
-@pytest.mark.exhaustive
-async def test_nothing_is_counted_while_older_nodes_run(monkeypatch: pytest.MonkeyPatch) -> None:
-    async with open_acme_test_server() as server:
-        monkeypatch.setattr(type(server.harness.cluster), "get_data_format", lambda _: formats.RENEWAL_LOOPS - 1)
-        assert await renew_until_refused(await server.registered()) == MAX_ORDERS
-        assert not list(server.harness.cluster.items("acme-early-renewal/"))

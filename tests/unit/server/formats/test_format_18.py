@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
-from acme_manager.domain.cluster import formats
 from tests.unit.server.api.harness import ADMIN, open_api
 from tests.unit.server.services.stored_data import build_storage_with
 
@@ -23,7 +22,6 @@ async def call(api, method, path, body=None, *, headers=ADMIN, status=200):
 async def test_records_of_format_18_are_read_changed_and_deleted():
     storage = await build_storage_with(FORMAT_18["storage"])
     async with open_api(storage=storage) as api:
-        assert api.services.cluster.get_data_format() >= formats.ACCESS_CHANGE_LOG
         certificate = await call(api, "GET", "/certificate/test/www.shop.example", headers=TOKEN)
         assert "PRIVATE KEY" in certificate["private_key"]
         await call(api, "GET", "/certificate/metadata", headers=REVOKED_TOKEN, status=401)

@@ -7,17 +7,12 @@ import re
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-import pytest
-
 from acme_manager.domain.audit.entries import TYPED_FIELDS
 from acme_manager.domain.certificates.certificate import CertificateId
-from acme_manager.domain.cluster import formats
-from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
 from tests.unit.server.api.harness import open_api
 from tests.unit.server.api.issuers.issuer_settings import CA, send
 from tests.unit.server.services.harness import FixedClock
-from tests.unit.server.web.browser import administrator
 
 FORMAT_27 = json.loads((Path(__file__).parents[3] / "data" / "format-27.json").read_text())
 HOST_TOKEN_ID = FORMAT_27["host_token_id"]
@@ -25,20 +20,16 @@ HOST_TOKEN = {"Authorization": f"Bearer {FORMAT_27['host_bearer']}"}
 CI_TOKEN = {"Authorization": f"Bearer {FORMAT_27['bearer']}"}
 FIELDS_OF_FORMAT_28 = {"uid", "issuer_uids", "bindings", "has_read_only_bindings", *TYPED_FIELDS} - {"reason"}
 
-in_both_formats = pytest.mark.parametrize("data_format", [27, formats.NEWEST])
-
 
 @asynccontextmanager
-async def open_old_data(data_format):
+async def open_old_data():
     storage = MemoryStorage(FixedClock())
     for path, versions in FORMAT_27["storage"].items():
         for version in versions:
             storage.seed(path, version["value"])
             if version["deleted"]:
                 await storage.delete(path)
-    cluster = SingleNode()
-    cluster.get_data_format = lambda: data_format
-    async with open_api(storage=storage, cluster=cluster) as api:
+    async with open_api(storage=storage) as api:
         await api.services.access.identities.record_config()
         yield api
 
@@ -47,9 +38,8 @@ async def can_host_read(api, name):
     return (await api.client.get(f"/api/v1/certificate/{name}", headers=HOST_TOKEN)).status_code == 200
 
 
-@in_both_formats
-async def test_grants_usage_and_history_are_read(data_format):
-    async with open_old_data(data_format) as api:
+async def test_grants_usage_and_history_are_read():
+    async with open_old_data() as api:
         (download,) = api.services.activity.fetches.latest_fetches(CertificateId.from_key("shop/www"))
         assert download.by == f"token {HOST_TOKEN_ID}"
         assert await can_host_read(api, "www")
@@ -62,9 +52,8 @@ async def test_grants_usage_and_history_are_read(data_format):
         assert deletion["object"] == "shop/www"
 
 
-@in_both_formats
-async def test_fields_of_format_28_are_stored_only_after_the_upgrade(data_format):
-    async with open_old_data(data_format) as api:
+async def test_fields_of_format_28_are_added_by_changes():
+    async with open_old_data() as api:
         await send(api, "POST /certificate/rename", 200, {"id": "shop/www", "new_id": "shop/front"})
         await send(api, "POST /certificate/restore?owner=shop", 200, {"name": "www"})
         await send(api, "DELETE /issuers/ca?force=true", 204)
@@ -75,32 +64,17 @@ async def test_fields_of_format_28_are_stored_only_after_the_upgrade(data_format
         await api.harness.base.collections.flush()
 
         assert not await can_host_read(api, "www")
-        assert await can_host_read(api, "front") == (data_format > 27)
+        assert await can_host_read(api, "front")
         storage = api.harness.storage
         paths = [*await storage.list(api.harness.base.certificate_prefix), *await storage.list("tokens")]
         stored_text = json.dumps([(await storage.get(path)).value for path in paths])
         new_fields = FIELDS_OF_FORMAT_28.intersection(re.findall(r'(\w+)\\*":', stored_text))
-        if data_format == 27:
-            assert not new_fields
-        else:
-            assert new_fields >= {"uid", "issuer_uids", "bindings", "object_uid"}
+        assert new_fields >= {"uid", "issuer_uids", "bindings", "object_uid"}
 
 
-@in_both_formats
-async def test_host_token_can_be_read_edited_and_sent_back(data_format):
-    async with open_old_data(data_format) as api:
+async def test_host_token_can_be_read_edited_and_sent_back():
+    async with open_old_data() as api:
         for change, keeps_access in (({"purpose": "web"}, True), ({"domains": ["other.example.com"]}, False)):
             token = await send(api, f"GET /token/{HOST_TOKEN_ID}", 200)
             await send(api, "PUT /token", 200, token | change | {"id": HOST_TOKEN_ID, "keep_secret": True})
             assert await can_host_read(api, "www") == keeps_access
-
-
-@in_both_formats
-async def test_installs_are_offered_only_if_no_leader_would_ignore_them(data_format, autojump_clock):
-    async with open_old_data(data_format) as api:
-        body = {"username": "shop", "scope": ["read"]}
-        await send(api, "POST /token", 409 if data_format == 27 else 201, body | {"installs": ["www"]})
-        token = await send(api, "POST /token", 201, body)
-        admin = await administrator(api)
-        page = await admin.get(f"token-replace?id={token['id']}")
-        assert ("installs" in page.form("token-replace").values) == (data_format > 27)

@@ -9,18 +9,13 @@ import pytest
 
 from acme_manager.domain.audit.entries import SYSTEM_ACTOR
 from acme_manager.domain.certificates.certificate import CertificateId
-from acme_manager.domain.cluster import formats
-from tests.fakes.single_node import SingleNode
 from tests.unit.server.api.harness import open_api
 from tests.unit.server.api.hosts.migrating_host import (
     BLOG,
     SHOP,
     UNFORWARDED,
     MigratingHost,
-    install,
     list_domains,
-    make_lookup,
-    rename,
 )
 from tests.unit.server.services.harness import ALICE, certificate_params
 from tests.unit.server.services.stored_data import build_storage_with
@@ -28,11 +23,6 @@ from tests.unit.server.services.stored_data import build_storage_with
 pytestmark = pytest.mark.exhaustive
 
 RECORDED = json.loads((Path(__file__).parents[3] / "data" / "host-migrations-35.json").read_text())
-OLD_FORMAT = formats.BINDING_GRANTS - 1
-
-
-def use_format(monkeypatch, data_format):
-    monkeypatch.setattr(SingleNode, "get_data_format", lambda _: data_format)
 
 
 def get_recorded_host(api, name):
@@ -49,30 +39,26 @@ async def has_stored_grants(api):
     return any("grants" in binding for binding in (await api.harness.storage.get(path)).value["bindings"])
 
 
-@pytest.mark.parametrize("data_format", [OLD_FORMAT, formats.NEWEST])
-async def test_undo_takes_back_only_what_the_recorded_migration_has_granted(monkeypatch, data_format):
-    use_format(monkeypatch, data_format)
+async def test_undo_takes_back_only_what_the_recorded_migration_has_granted():
     async with open_api(storage=await build_storage_with(RECORDED["storage"])) as api:
         older = get_recorded_host(api, "older")
         await get_recorded_host(api, "newer").report("undone", SHOP)
         assert await older.list_readable() == [UNFORWARDED, "news", SHOP]
         await older.report("undone", BLOG, UNFORWARDED)
         assert await older.list_readable() == [UNFORWARDED, SHOP]
-        assert await has_stored_grants(api) == (data_format != OLD_FORMAT)
-        assert await read_listed_keys(api, older) == ([f"alice/test/{SHOP}"] if data_format == OLD_FORMAT else [])
+        assert await has_stored_grants(api)
+        assert await read_listed_keys(api, older) == []
         await older.report("undone", SHOP)
         assert (await older.list_readable(), list_domains(api)) == ([UNFORWARDED], [UNFORWARDED])
 
 
-@pytest.mark.parametrize("data_format", [OLD_FORMAT, formats.NEWEST])
-async def test_failure_keeps_what_a_newer_recorded_migration_uses(monkeypatch, data_format):
-    use_format(monkeypatch, data_format)
+async def test_failure_keeps_what_a_newer_recorded_migration_uses():
     async with open_api(storage=await build_storage_with(RECORDED["storage"])) as api:
         older = get_recorded_host(api, "older")
         await older.report("not_migrated", SHOP)
         assert SHOP in await older.list_readable()
         await get_recorded_host(api, "newer").report("undone", SHOP)
-        assert (SHOP in await older.list_readable()) == (data_format == OLD_FORMAT)
+        assert SHOP not in await older.list_readable()
 
 
 async def test_undo_takes_back_the_replacement_of_a_recorded_certificate():
@@ -84,19 +70,3 @@ async def test_undo_takes_back_the_replacement_of_a_recorded_certificate():
         await older.report("undone", SHOP)
         assert SHOP not in await older.list_readable()
         assert SHOP in list_domains(api)
-
-
-async def test_only_the_list_is_written_while_older_nodes_run(monkeypatch):
-    use_format(monkeypatch, OLD_FORMAT)
-    async with open_api(lookup=make_lookup()) as api:
-        first = await install(api, SHOP)
-        second = await install(api, SHOP, BLOG, bearer=first.bearer)
-        assert await read_listed_keys(api, first) == [f"alice/test/{SHOP}"]
-        assert await read_listed_keys(api, second) == [f"alice/test/{BLOG}"]
-        assert not await has_stored_grants(api)
-        await rename(api, f"alice/test/{BLOG}", "alice/news")
-        use_format(monkeypatch, formats.NEWEST)
-        await second.report("undone", SHOP, BLOG)
-        assert (await second.list_readable(), list_domains(api)) == ([SHOP], [SHOP])
-        third = await install(api, BLOG, bearer=first.bearer)
-        assert (await read_listed_keys(api, third), await has_stored_grants(api)) == ([], True)

@@ -9,7 +9,6 @@ from pathlib import Path
 import pytest
 
 from acme_manager.domain.access.team import Team
-from acme_manager.domain.cluster import formats
 from acme_manager.server.services.hosts.access.token_migration import HostTokenMigration
 from tests.unit.server.api.harness import ADMIN, open_api
 from tests.unit.server.services.harness import MovableClock
@@ -61,18 +60,6 @@ async def test_team_settings_extend_no_further_tokens(team, changed):
     async with open_api(storage=await build_storage_with(RECORDED["storage"])) as api:
         await api.services.access.teams.save_team("alice", team)
         assert await migrate(api) == changed
-
-
-async def test_new_fields_are_not_written_while_older_nodes_run(monkeypatch, autojump_clock):
-    async with open_api(storage=await build_storage_with(RECORDED["storage"])) as api:
-        monkeypatch.setattr(type(api.harness.cluster), "get_data_format", lambda _: formats.MACHINE_TOKENS - 1)
-        assert await migrate(api) == set()
-        for method, path, body in (
-            ("POST", "/token", {"username": "alice", "scope": ["read"], "machine": "agent"}),
-            ("PUT", "/team/alice", {"allow_lasting_tokens": True}),
-        ):
-            response = await api.client.open(f"/api/v1{path}", method=method, json=body, headers=ADMIN)
-            assert response.status_code == 409
 
 
 async def test_extension_readmits_expired_hosts_but_no_superseded_secret():

@@ -20,7 +20,6 @@ from acme_manager.domain.certificates.certificate import (
     stored_certificate_to_json,
 )
 from acme_manager.domain.certificates.keys import parse_csr
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.server.acme_server.accounts import AcmeClientAccountStore
 from acme_manager.server.ring.storage_guard.identity import identity_from_json
@@ -49,7 +48,7 @@ class Limited(MemoryStorage):
 async def test_records_of_the_first_release_are_read_completely() -> None:
     assert all(unpack_record(record) == record for record in FIRST_RELEASE.values())
     storage = await build_storage_with(FIRST_RELEASE)
-    made, own = await OrderRecordStore(storage, "certificates", lambda: formats.NEWEST).read_all()
+    made, own = await OrderRecordStore(storage, "certificates").read_all()
     assert own.csr == parse_csr(own.certificate.csr).der
     assert own.fallback_request == replace(own.certificate, issuer="other", dns_challenge="", http_challenge="kvring")
     assert (own.revoke, own.directive_ids, own.expected, len(own.order.traces)) == (
@@ -76,8 +75,8 @@ async def test_records_of_the_first_release_are_read_completely() -> None:
 async def test_records_of_format_6_are_read_completely_and_written_unchanged() -> None:
     storage = await build_storage_with(FORMAT_6)
     identity = identity_from_json(FORMAT_6["certificates/.acme-manager/identity"])
-    assert identity.format == formats.LEADER_HEARTBEATS
-    (order,) = await OrderRecordStore(storage, "certificates", lambda: formats.NEWEST).read_all()
+    assert identity.format == 6
+    (order,) = await OrderRecordStore(storage, "certificates").read_all()
     assert (order.certificate.domain, order.certificate.key_type) == ("open.example.test", "ec256")
     assert order.private_key.startswith("-----BEGIN")
     async with open_harness(storage, lead=False, load=False) as harness:
@@ -103,7 +102,7 @@ async def test_records_of_format_6_are_read_completely_and_written_unchanged() -
 
 async def test_records_of_format_16_are_read_whole_and_keep_their_meaning() -> None:
     identity = identity_from_json(FORMAT_16["certificates/.acme-manager/identity"])
-    assert identity.format == formats.DISCOVERY
+    assert identity.format == 16
     async with open_harness(await build_storage_with(FORMAT_16)) as harness:
         verdict = await harness.audit.verify_hash_chain()
         assert verdict.entries >= 8
@@ -126,9 +125,8 @@ async def test_records_of_format_16_are_read_whole_and_keep_their_meaning() -> N
             }
 
 
-@pytest.mark.parametrize("format", [formats.FIRST, formats.NEWEST])
 @pytest.mark.parametrize("own_key", [True, False])
-async def test_order_record_round_trips_in_every_format(format: int, own_key: bool) -> None:
+async def test_order_record_round_trips(own_key: bool) -> None:
     certificate = replace(
         CERTIFICATE,
         quoted_csr=encode_quoted_text(csr_for("example.com", "www.example.com") if own_key else ""),
@@ -144,17 +142,6 @@ async def test_order_record_round_trips_in_every_format(format: int, own_key: bo
         fallback_request=replace(certificate, issuer="other", dns_challenge="", days=3),
         order=PlacedOrder("https://ca/1", traces),
     )
-    order_records = OrderRecordStore(MemoryStorage(FixedClock()), "certificates", lambda: format)
+    order_records = OrderRecordStore(MemoryStorage(FixedClock()), "certificates")
     await order_records.write(record)
     assert await order_records.read_all() == [record]
-
-
-async def test_large_order_stores_challenge_records_separately_in_format_1() -> None:
-    traces = tuple({"type": "dns-01", "name": f"h{number}", "value": "v"} for number in range(200))
-    record = OrderRecord(certificate=CERTIFICATE, csr=b"csr", expected=0, order=PlacedOrder("https://ca/1", traces))
-    storage = Limited(FixedClock())
-    order_records = OrderRecordStore(storage, "certificates", lambda: formats.FIRST)
-    await order_records.write(record)
-    assert await order_records.read_all() == [record]
-    (key,) = await storage.list("certificates")
-    assert ((await storage.get(key)).value or {})["order_traces"] == [], "which the first release can read"

@@ -192,7 +192,7 @@ def _add_token(
         created_by=f"oidc {OWNER}",
         **fields,
     )
-    api.harness.storage.seed(f"tokens/{OWNER}/{token_id}", token_to_storage_record(token, include_updated_at=True))
+    api.harness.storage.seed(f"tokens/{OWNER}/{token_id}", token_to_storage_record(token))
     api.harness.state.tokens.publish(token_id, token)
 
 

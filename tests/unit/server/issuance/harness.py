@@ -17,7 +17,6 @@ from acme_manager.common.ports.issuance import IssuanceStep, IssuedChain, OrderR
 from acme_manager.common.ports.storage import Storage
 from acme_manager.domain.certificates.keys import KeyType, PrivateKey, create_csr, generate_private_key
 from acme_manager.domain.certificates.names import parse_identifier
-from acme_manager.domain.cluster import formats
 from acme_manager.server.issuance.account_store import AccountStorageLocation
 from acme_manager.server.issuance.issuer import AcmeIssuer, open_acme_issuer
 from tests.fakes.order import obtain
@@ -78,7 +77,6 @@ def open_test_issuer(
     registry: CollectorRegistry | None = None,
     common: CommonConfig | None = None,
     storage: Storage | None = None,
-    format: Sequence[int] = (formats.NEWEST,),
     **settings: object,
 ) -> AbstractAsyncContextManager[AcmeIssuer]:
     config = {"name": "ca", "ca_dir_url": f"{BASE}/dir", "overall_request_limit": 1000} | settings
@@ -88,7 +86,7 @@ def open_test_issuer(
         {},
         registry or CollectorRegistry(),
         FixedClock(),
-        AccountStorageLocation(storage or MemoryStorage(FixedClock()), ACCOUNT, lambda: format[0]),
+        AccountStorageLocation(storage or MemoryStorage(FixedClock()), ACCOUNT),
         http_transport=ca,
     )
 

@@ -11,7 +11,6 @@ from trio.testing import MockClock
 
 from acme_manager.common.errors import AccountRefused
 from acme_manager.common.ports.issuance import PlacedOrder
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.server.issuance.account_store import (
     AccountRegistration,
@@ -149,29 +148,18 @@ async def test_a_binding_that_the_ca_refused_can_be_corrected(autojump_clock: Mo
     assert record.keys() == {"owner", "private_key", "account", "directory", "kid", "created_at"}
 
 
-async def test_legacy_account_is_adopted_and_labelled_once_format_allows(
+async def test_account_without_an_origin_is_adopted_and_labelled(
     autojump_clock: MockClock,
 ) -> None:
     storage = new_storage()
     ca = FakeCa()
-    first = await issue_and_get_account(ca, storage, **OLD, format=[formats.INDEX_SNAPSHOT])
-    before = (await storage.get(ACCOUNT)).value
-    assert before is not None
-    assert before.keys() == {"owner", "private_key", "account"}
+    first = await issue_and_get_account(ca, storage, **OLD)
+    stored = await storage.get(ACCOUNT)
+    before = {field: stored.value[field] for field in ("owner", "private_key", "account")}
+    await storage.put(ACCOUNT, before, expected=stored.version)
     assert await issue_and_get_account(ca, storage, **OLD) == first
     assert (await storage.get(ACCOUNT)).value == before | {"directory": f"{BASE}/dir", "kid": "old"}
     assert await issue_and_get_account(ca, storage, **NEW) != first
-
-
-async def test_running_node_labels_account_after_format_upgrade(autojump_clock: MockClock) -> None:
-    storage = new_storage()
-    ca = FakeCa()
-    version = [formats.INDEX_SNAPSHOT]
-    async with open_test_issuer(ca, storage=storage, **OLD, format=version) as issuer:
-        await issuer.check_account()
-        version[0] = formats.ORIGINS
-        await issuer.check_account()
-    assert (await storage.get(ACCOUNT)).value["kid"] == "old"  # type: ignore[index]
 
 
 async def test_an_older_record_with_the_account_of_another_ca_has_only_its_key_used(autojump_clock: MockClock) -> None:

@@ -8,7 +8,7 @@ from operator import attrgetter
 
 import msgspec
 
-from acme_manager.common.errors import AccessDenied, Conflict, NotFound
+from acme_manager.common.errors import AccessDenied, NotFound
 from acme_manager.common.storage import keys
 from acme_manager.common.util.paging import SortKey
 from acme_manager.domain.access.origin import Person
@@ -16,7 +16,6 @@ from acme_manager.domain.access.session import compute_truncated_sha256
 from acme_manager.domain.access.token import has_token_expired
 from acme_manager.domain.alerts.problem import Fix, Problem
 from acme_manager.domain.alerts.severity import Severity
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.relations import HISTORY
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.server.services.collections.declaration import Declaration, Retention, ShareValues
@@ -130,15 +129,6 @@ class OffboardedUsers:
                 reason=reason,
                 severity=Severity.BAD,
                 fix=Fix("offboarding", "Review"),
-            )
-
-    def require_cluster_support(self, *, has_api_key: bool) -> None:
-        """Raise Conflict unless every node refuses offboarded users."""
-        if self._deps.ring.get_data_format() < formats.OFFBOARDED_USERS:
-            lock_out = "remove the key from common.api_keys" if has_api_key else "add the user to ui.oidc.locked_users"
-            raise Conflict(
-                "users can't be offboarded while some nodes run an older release: upgrade all nodes first. Until then, "
-                f"{lock_out}, and revoke the user's tokens"
             )
 
     async def offboard(self, name: str, by: str) -> None:

@@ -17,7 +17,6 @@ from acme_manager.domain.access.session import compute_truncated_sha256
 from acme_manager.domain.access.token import Token, remove_creator_from_purpose
 from acme_manager.domain.audit.entries import SYSTEM_ACTOR
 from acme_manager.domain.audit.subjects import AuditSubject
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.relations import UNFINISHED_WORK
 from acme_manager.domain.text.name_lists import format_truncated_name_list
@@ -87,7 +86,6 @@ PENDING_OFFBOARDINGS = Declaration[PendingOffboarding](
     sharing=None,
     retention=Retention("Until finished"),
     references=UNFINISHED_WORK,
-    first_format=formats.COLLECTIONS,
 )
 
 
@@ -140,7 +138,6 @@ class Offboarding:
     async def offboard(self, request: OffboardingRequest, record: AuditRecorder) -> OffboardingResult:
         """Offboard a person. Raises InvalidRequest, NotFound and Conflict before any change, and storage errors."""
         person = request.person
-        self.users.require_cluster_support(has_api_key=person.has_api_key)
         review = await self.reviewer.review_person(person)
         self._check_person(request, review)
         kept_ids = self._choose_credentials_to_keep(request, review.credentials)
@@ -150,7 +147,7 @@ class Offboarding:
             ended_ids=tuple(sorted(review.credentials.ids - kept_ids)),
             kept_ids=tuple(sorted(kept_ids)),
             csr_keys=tuple(certificate.key for certificate in review.pending_csrs),
-            demoted_uid=request.demoted_uid if self.deps.ring.get_data_format() >= formats.DEMOTIONS else "",
+            demoted_uid=request.demoted_uid,
         )
         async with self.pending.record(compute_truncated_sha256(person.actor_name.casefold()), pending):
             if not person.has_api_key:

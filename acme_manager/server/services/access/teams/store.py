@@ -19,7 +19,6 @@ from acme_manager.domain.access.patterns import (
 from acme_manager.domain.access.session import LoginPermissions, OidcIdentity
 from acme_manager.domain.access.team import Team, TeamSettings
 from acme_manager.domain.certificates.certificate import IMPORTED_ISSUER, RESERVED_OWNER_MESSAGE, SERVER_OWNER
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.limits.sizes import validate_field_sizes
 from acme_manager.domain.refs import ObjectKind
 from acme_manager.domain.relations import UNFINISHED_WORK, Relation
@@ -32,8 +31,6 @@ from acme_manager.server.services.collections.layouts import RecordPerKey
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 from acme_manager.server.services.runtime.identities import Identities
 from acme_manager.server.services.state.state import TEAM_PREFIX
-
-_FIRST_FORMAT_BY_FIELD = {"max_token_days": formats.TOKEN_LIFETIMES, "allow_lasting_tokens": formats.MACHINE_TOKENS}
 
 TEAMS = Declaration[Team](
     kind=keys.TEAM,
@@ -67,7 +64,6 @@ PENDING_TEAM_DELETIONS = Declaration[PendingTeamDeletion](
     sharing=None,
     retention=Retention("Until finished"),
     references=UNFINISHED_WORK,
-    first_format=formats.COLLECTIONS,
 )
 
 
@@ -151,13 +147,8 @@ class TeamStore:
             return False
 
     def validate_team(self, owner: str, team: Team, planned_issuers: Collection[str] = ()) -> None:
-        """Check that a normalized team can be stored for an owner. Raises InvalidRequest, Conflict."""
-        if self.deps.ring.get_data_format() < formats.TEAMS:
-            raise Conflict("teams can't be used while some nodes run an older release: upgrade all nodes first")
+        """Check that a normalized team can be stored for an owner. Raises InvalidRequest."""
         _validate_team_settings(owner, team)
-        for field, first_format in _FIRST_FORMAT_BY_FIELD.items():
-            if getattr(team, field) and self.deps.ring.get_data_format() < first_format:
-                raise Conflict(f"'{field}' can't be set while some nodes run an older release: upgrade all nodes first")
         current = self.deps.state.get_team(owner)
         self._check_issuers_exist(
             [pattern for pattern in team.issuers if pattern not in current.issuers], planned_issuers

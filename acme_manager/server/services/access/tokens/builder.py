@@ -7,7 +7,7 @@ from collections.abc import Collection
 import attrs
 from msgspec.structs import replace
 
-from acme_manager.common.errors import AccessDenied, Conflict, InvalidRequest
+from acme_manager.common.errors import AccessDenied, InvalidRequest
 from acme_manager.common.storage import keys
 from acme_manager.common.util.concurrency import run_in_thread_if
 from acme_manager.domain.access.origin import (
@@ -26,14 +26,12 @@ from acme_manager.domain.access.token import (
     set_machine_kind,
 )
 from acme_manager.domain.certificates.certificate import RESERVED_OWNER_MESSAGE, SERVER_OWNER
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.refs import Ref
 from acme_manager.domain.request_bodies import TokenParams
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.server.services.access.offboarding.offboarded_users import OffboardedUsers
 from acme_manager.server.services.access.restricted_keys import RestrictedKeys
 from acme_manager.server.services.access.teams.owners import OwnerDirectory
-from acme_manager.server.services.access.tokens.field_support import TokenFieldSupport
 from acme_manager.server.services.access.tokens.installs import apply_installs
 from acme_manager.server.services.access.tokens.lifetime import (
     check_member_lifetime,
@@ -56,7 +54,6 @@ from acme_manager.server.services.runtime.dependencies import NodeDeps
 from acme_manager.server.services.runtime.identities import Identities
 
 MAX_INLINE_PATTERNS = 200  # more domain patterns are validated in a thread
-_FIRST_FORMAT_BY_SCOPE = {Scope.REPORT: formats.DISCOVERY, Scope.VIEW: formats.VIEW_SCOPE}
 # These fields stay unchanged with `keep_secret`.
 _SECRET_BOUND_FIELDS = (
     "token_hash",
@@ -75,7 +72,6 @@ class TokenBuilder:
         deps: NodeDeps,
         owners: OwnerDirectory,
         users: OffboardedUsers,
-        support: TokenFieldSupport,
         lifetimes: TokenLifetimePolicy,
     ) -> None:
         self._deps = deps
@@ -87,7 +83,6 @@ class TokenBuilder:
         self._invited_users = UserDirectory(deps)
         self._identities = Identities(deps)
         self._restricted_keys = RestrictedKeys(deps)
-        self._support = support
         self._lifetimes = lifetimes
 
     async def build_token(
@@ -129,7 +124,6 @@ class TokenBuilder:
             token = attrs.evolve(token, sync_permission=old.sync_permission)
         token = apply_installs(self._deps, token, old, get_sent_installs(params, sent_fields, old))
         token = token.with_added_certificates(certificates)
-        await self._support.wait_for_field_support(installs=token.has_read_only_bindings)
         if token.has_restrictions:  # an old agent would take hidden certificates for deleted ones
             limits_reading = old is None or old.limits_reading or not old.has_restrictions
             token = attrs.evolve(token, limits_reading=limits_reading)
@@ -161,19 +155,6 @@ class TokenBuilder:
                     f"invalid 'username' parameter: '{SERVER_OWNER}' {RESERVED_OWNER_MESSAGE}", "username"
                 )
         self._owners.check_new_owner_name(params.username, "username", excluded_token_id=old.id if old else "")
-        await self._support.wait_for_field_support(
-            purpose=bool(params.purpose),
-            renewal=validity.renewable is not None,
-            name=bool(params.token_name),
-            machine=bool(params.machine),
-            installs=bool(params.installs) and not (old and old.installs == params.installs),
-        )
-        for scope, first_format in _FIRST_FORMAT_BY_SCOPE.items():
-            if scope in params.scope and not self._support.cluster_supports_format(first_format):
-                raise Conflict(
-                    f"a token can't have the scope '{scope}' while some nodes run an older release: upgrade all "
-                    "nodes first"
-                )
         return validity
 
     def reject_removed_creator(self, origin: CredentialOrigin) -> None:
@@ -190,7 +171,7 @@ class TokenBuilder:
     def record_origin(
         self, token: Token, old: Token | None, origin: CredentialOrigin, *, host: str = "", end_acme_accounts: bool
     ) -> Token:
-        """Return a token with its origin, as far as every node keeps these fields.
+        """Return a token with its origin.
 
         Raises Conflict, and AccessDenied or InvalidRequest if the person may not obtain the token's new secret.
         """
@@ -200,12 +181,7 @@ class TokenBuilder:
                 check_member_lifetime(self._state.get_team(token.username), token, self._clock.now())
                 self._lifetimes.check_lifetime(token)
                 self._restricted_keys.require_member_access(token)
-        if self._support.cluster_supports_format(formats.TOKEN_CREATORS):
-            token = attrs.evolve(token, created_by=origin.creator)
-        if end_acme_accounts:
-            self._support.require_support_for_ending_accounts()
-        if not self._support.cluster_supports_format(formats.CREDENTIAL_ORIGINS):
-            return token
+        token = attrs.evolve(token, created_by=origin.creator)
         provenance = derive_provenance(token, old, origin)
         provenance = replace(
             provenance,

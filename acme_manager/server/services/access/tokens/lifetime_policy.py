@@ -8,7 +8,6 @@ from datetime import datetime
 import attrs
 
 from acme_manager.common.errors import Conflict
-from acme_manager.domain.access.holder import MachineKind
 from acme_manager.domain.access.origin import (
     CredentialOrigin,
 )
@@ -20,12 +19,9 @@ from acme_manager.domain.access.token import (
     set_machine_kind,
     set_token_renewal_period,
 )
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.request_bodies import TokenParams
 from acme_manager.server.services.access.teams.store import TEAMS, describe_unreadable_team
-from acme_manager.server.services.access.tokens.field_support import TokenFieldSupport
 from acme_manager.server.services.access.tokens.lifetime import (
-    LEGACY_HOST_SECRET_DAYS,
     LIMITED_MACHINE_DAYS,
     allows_lasting_tokens,
     cap_token_days,
@@ -37,11 +33,10 @@ from acme_manager.server.services.runtime.dependencies import NodeDeps
 class TokenLifetimePolicy:
     """Chooses and checks the lifetimes of tokens."""
 
-    def __init__(self, deps: NodeDeps, support: TokenFieldSupport) -> None:
+    def __init__(self, deps: NodeDeps) -> None:
         self._state = deps.state
         self._clock = deps.clock
         self._teams = deps.collections.open(TEAMS, deps.state.teams)
-        self._support = support
 
     def check_lifetime(self, token: Token) -> None:
         """Raise InvalidRequest if a token exceeds the maximum token lifetime of its team. Also raises Conflict."""
@@ -54,10 +49,10 @@ class TokenLifetimePolicy:
         return cap_token_days(self._state.get_team(owner), days)
 
     def apply_default_lifetime(self, params: TokenParams, days: int, renewable_days: int = 0) -> TokenParams:
-        """Return `params` with `duration` and `renewable_for` set, as far as the team and all nodes allow."""
+        """Return `params` with `duration` and `renewable_for` set, as far as the team allows."""
         days = self.cap_token_days(params.username, days)
         renewable_days = self.cap_token_days(params.username, renewable_days)
-        is_renewable = renewable_days > days and self._support.cluster_supports_format(formats.RENEWED_TOKENS)
+        is_renewable = renewable_days > days
         return attrs.evolve(params, duration=f"{days}d", renewable_for=f"{renewable_days}d" if is_renewable else "")
 
     def may_create_lasting(self, owner: str, origin: CredentialOrigin) -> bool:
@@ -66,15 +61,7 @@ class TokenLifetimePolicy:
         return not self._teams.is_unreadable(owner) and allows_lasting_tokens(self._state.get_team(owner), origin)
 
     def apply_machine_lifetime(self, params: TokenParams, origin: CredentialOrigin) -> TokenParams:
-        """Return the request for a machine token with the default lifetime for its creator and team.
-
-        Below format 32, the result is an ordinary token, which an agent can renew.
-        """
-        if not self._support.cluster_supports_format(formats.MACHINE_TOKENS):
-            ordinary = attrs.evolve(params, machine="")
-            if params.machine == MachineKind.AGENT:
-                return self.apply_default_lifetime(ordinary, LEGACY_HOST_SECRET_DAYS, LIMITED_MACHINE_DAYS)
-            params = ordinary
+        """Return the request for a machine token with the default lifetime for its creator and team."""
         if self.may_create_lasting(params.username, origin):
             return attrs.evolve(params, duration="")
         days = self._state.get_team(params.username).max_token_days or LIMITED_MACHINE_DAYS

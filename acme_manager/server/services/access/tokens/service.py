@@ -6,7 +6,6 @@ import uuid
 from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
 from contextlib import asynccontextmanager
 from datetime import timedelta
-from functools import partial
 from itertools import islice
 from typing import Any
 
@@ -41,7 +40,6 @@ from acme_manager.domain.access.token import (
     verify_token_secret,
 )
 from acme_manager.domain.certificates.certificate import SERVER_OWNER, Certificate
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.refs import Ref
 from acme_manager.domain.relations import Relation
 from acme_manager.domain.request_bodies import TokenParams
@@ -51,7 +49,6 @@ from acme_manager.server.services.access.offboarding.offboarded_users import Off
 from acme_manager.server.services.access.teams.owners import OwnerDirectory
 from acme_manager.server.services.access.tokens.builder import TokenBuilder
 from acme_manager.server.services.access.tokens.credential_scanner import CredentialScanner
-from acme_manager.server.services.access.tokens.field_support import TokenFieldSupport
 from acme_manager.server.services.access.tokens.lifetime import (
     YEAR_DAYS,
     apply_renewal_period,
@@ -89,9 +86,8 @@ class Tokens:
         self._users = users
         self._invited_users = UserDirectory(deps)
         self._settings = deps.settings
-        self.support = TokenFieldSupport(deps)
-        self.lifetimes = TokenLifetimePolicy(deps, self.support)
-        self.builder = TokenBuilder(deps, owners, users, self.support, self.lifetimes)
+        self.lifetimes = TokenLifetimePolicy(deps)
+        self.builder = TokenBuilder(deps, owners, users, self.lifetimes)
         self.scanner = CredentialScanner(deps, self.authenticate_api_key)
         self._writer = TokenWriter(deps)
         self._names = TokenNameGuard(deps, self._writer)
@@ -215,9 +211,8 @@ class Tokens:
         """Allow a token to be renewed for `period` from now, and return the updated token.
 
         An empty period disables renewal. Raises TokenNotFound, InvalidRequest, StorageUnavailable, StorageDenied, and
-        Conflict if older nodes can't store renewals or the token has expired.
+        Conflict if the token has expired.
         """
-        await self.support.wait_for_field_support(renewal=bool(period))
         async with self.lock_token(token_id):
             token, version = await self._read_for_update(token_id)
             renewal_period = parse_renewal_period(period, bool(token.duration) or token.rules.is_lasting)
@@ -248,7 +243,6 @@ class Tokens:
                     self._users.reject_offboarded(creator.removeprefix(SSO_ACTOR_PREFIX))
             token = extend_end_date(token, None if lifetime is None else self._clock.now() + lifetime)
             self.lifetimes.check_lifetime(token)
-            await self.support.wait_for_field_support(machine=bool(token.machine))
             await self._writer.update_keeping_secret(token, version)
             return token
 
@@ -268,11 +262,10 @@ class Tokens:
             bound_uids = {binding.uid for binding in token.bindings}
             new_grants = {uid: grants for uid, grants in (grants_by_uid or {}).items() if uid not in bound_uids}
             names, issuers = build_token_patterns(*certificates)
-            if self.support.cluster_supports_format(formats.OFFBOARDED_USERS):
-                enrolled_by = _merge_unique(token.provenance.enrolled_by, tuple(origin.creator for origin in origins))
-                token = attrs.evolve(token, stored_provenance=replace(token.provenance, enrolled_by=enrolled_by))
+            enrolled_by = _merge_unique(token.provenance.enrolled_by, tuple(origin.creator for origin in origins))
+            token = attrs.evolve(token, stored_provenance=replace(token.provenance, enrolled_by=enrolled_by))
             is_requesting = not token.certificates and not {Scope.CREATE, Scope.UPDATE}.isdisjoint(token.scope)
-            if is_requesting and self.support.cluster_supports_format(formats.TOKEN_INSTALLS):
+            if is_requesting:
                 token = attrs.evolve(token, has_read_only_bindings=True, domains=token.domains or ("*",))
             if token.has_read_only_bindings:
                 token = token.with_added_bindings(map(CertificateBinding.for_certificate, certificates))
@@ -281,8 +274,8 @@ class Tokens:
                 token = attrs.evolve(token, domains=domains, issuers=_merge_unique(token.issuers, issuers))
             if token.has_copied_patterns:  # a token of an earlier release matches by name until it is bound
                 token = token.with_added_certificates(certificate.ref for certificate in certificates)
-            token = self._apply_grant_change(
-                lambda binding: binding.with_grants(new_grants.get(binding.uid, binding.grants)), token
+            token = token.with_changed_bindings(
+                lambda binding: binding.with_grants(new_grants.get(binding.uid, binding.grants))
             )
             await self._writer.update_keeping_secret(token, version)
             return token
@@ -296,15 +289,8 @@ class Tokens:
     async def change_grants(self, token_id: str, change: _BindingChange) -> None:
         """Change or remove each binding, and store any difference. Raises the errors of `grant_certificates`."""
         token = self.get_token(token_id)
-        if self._apply_grant_change(change, token).bindings != token.bindings:
-            await self.change_keeping_secret(token_id, partial(self._apply_grant_change, change))
-
-    def _apply_grant_change(self, change: _BindingChange, token: Token) -> Token:
-        """Return a token with changed bindings, which have grants only if every node preserves that field."""
-        token = token.with_changed_bindings(change)
-        if self.support.cluster_supports_format(formats.BINDING_GRANTS):
-            return token
-        return token.with_changed_bindings(lambda binding: binding.with_grants(()))
+        if token.with_changed_bindings(change).bindings != token.bindings:
+            await self.change_keeping_secret(token_id, lambda stored: stored.with_changed_bindings(change))
 
     async def change_keeping_secret(self, token_id: str, change: Callable[[Token], Token]) -> None:
         """Apply a function to the stored token, and store the result. Raises the errors of `grant_certificates`."""
@@ -402,10 +388,7 @@ class Tokens:
         if not is_same_token(published, stored):
             self._state.tokens.publish(token_id, stored)
         token = self.get_token(token_id)
-        if self.support.cluster_supports_format(
-            formats.CREDENTIAL_ORIGINS
-        ):  # migrates a record before its purpose can change
-            token = attrs.evolve(token, stored_provenance=token.provenance)
+        token = attrs.evolve(token, stored_provenance=token.provenance)
         return token, version
 
     async def matches_storage(self, token_id: str) -> bool:

@@ -24,7 +24,6 @@ from acme_manager.common.ports.storage import Storage
 from acme_manager.common.storage import keys
 from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.access.token import Token, token_from_json, token_to_storage_record
-from acme_manager.domain.cluster import formats
 from acme_manager.server.services.audit.context import get_current_change, store_audit_intent
 from acme_manager.server.services.audit.outcomes import DecisiveWrite, digest_stored_value
 from acme_manager.server.services.runtime.dependencies import NodeDeps
@@ -62,9 +61,7 @@ class TokenWriter:
         stored = await self.deps.storage.get(self.build_storage_path(token))
         with suppress(ValueError):
             if stored.value:
-                return self.deps.state.preserve_token_read_limit(
-                    token_from_json(token.id, stored.value)
-                ), stored.version
+                return token_from_json(token.id, stored.value), stored.version
         return None, stored.version
 
     async def update_keeping_secret(self, token: Token, version: int) -> None:
@@ -72,7 +69,7 @@ class TokenWriter:
 
         Raises StorageUnavailable, StorageDenied, StaleVersion.
         """
-        _announce_decisive_write(token.id, self.build_storage_path(token), version, self._encode(token))
+        _announce_decisive_write(token.id, self.build_storage_path(token), version, token_to_storage_record(token))
         async with self._record_change(token):
             await self._store(token, version)
             self.deps.state.tokens.publish(token.id, token)
@@ -88,7 +85,7 @@ class TokenWriter:
         write = UnconfirmedTokenWrite(
             old=old, old_version=old_version, new=new, version=expected + 1, term=self.deps.ring.leader_term()
         )
-        _announce_decisive_write(new.id, self.build_storage_path(new), expected, self._encode(new))
+        _announce_decisive_write(new.id, self.build_storage_path(new), expected, token_to_storage_record(new))
         async with self._record_change(new, old):
             self.unconfirmed_writes[new.id] = write
             try:
@@ -157,11 +154,7 @@ class TokenWriter:
         )
 
     async def _store(self, token: Token, expected: int) -> None:
-        await self.deps.storage.put(self.build_storage_path(token), self._encode(token), expected=expected)
-
-    def _encode(self, token: Token) -> Mapping[str, Any]:
-        can_store_timestamps = self.deps.ring.get_data_format() >= formats.RENEWED_TOKENS
-        return token_to_storage_record(token, include_updated_at=can_store_timestamps)
+        await self.deps.storage.put(self.build_storage_path(token), token_to_storage_record(token), expected=expected)
 
     def _record_change(self, token: Token, replaced: Token | None = None) -> AbstractAsyncContextManager[None]:
         paths = [self.build_storage_path(version) for version in (replaced, token) if version is not None]

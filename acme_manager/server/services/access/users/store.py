@@ -16,7 +16,6 @@ from acme_manager.common.storage import keys
 from acme_manager.domain.access.origin import Person
 from acme_manager.domain.access.session import LoginSession
 from acme_manager.domain.access.token import generate_token_secret, secret_matches_hash
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.relations import STANDALONE
 from acme_manager.domain.text.sanitize import clean_pasted_secret
@@ -109,7 +108,6 @@ USERS = Declaration[User](
     sharing=ShareValues("user/"),
     retention=Retention("Until deleted"),
     references=STANDALONE,
-    first_format=formats.USERS,
     label=lambda _uid, user: user.name,
 )
 

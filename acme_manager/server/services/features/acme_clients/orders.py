@@ -15,7 +15,6 @@ from acme_manager.domain.certificates.certificate import (
     CertificateParams,
     StoredCertificate,
 )
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.renewal.directive import NO_REQUIREMENTS
 from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.domain.times import to_unix_milliseconds
@@ -70,10 +69,8 @@ class AcmeClientOrders:
         """
         await preparse_large_san_and_csr(params)
         acme_fields: dict[str, Any] = {"acme_account": account, "acme_order": order, "acme_client": client}
-        if self.deps.ring.get_data_format() >= formats.REVOCATIONS:
-            acme_fields["acme_replaces"] = replaces
-        if self.deps.ring.get_data_format() >= formats.EXACT_EXPIRY:
-            acme_fields["acme_not_after"] = not_after
+        acme_fields["acme_replaces"] = replaces
+        acme_fields["acme_not_after"] = not_after
         return await self.certificates.validate_and_run(
             certificate_id_from_params(caller, params),
             partial(self._build_client_order_work, caller, params, acme_fields),

@@ -209,7 +209,7 @@ class ApprovalRequestQueue:
                 for other in self._entries.table.records_of_owner(queued.owner)
                 if _entry_key_for_request(other) != _entry_key_for_request(queued)
             ]
-            if self._deps.ring.get_data_format() < formats.APPROVALS or len(others) >= MAX_QUEUED_REQUESTS_PER_OWNER:
+            if len(others) >= MAX_QUEUED_REQUESTS_PER_OWNER:
                 return None
             await self._store(queued)
         self._approvals.changed.notify()  # the approval may have arrived meanwhile

@@ -18,7 +18,6 @@ from acme_manager.common.storage import keys
 from acme_manager.domain.access.approval import ALL_ISSUERS, ApprovalRequest, ApprovalStatus, derive_approval_id
 from acme_manager.domain.access.team import Team
 from acme_manager.domain.certificates.certificate import SERVER_OWNER
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.refs import ObjectKind
 from acme_manager.domain.relations import NotIndexed, Relation
 from acme_manager.domain.times import from_unix_milliseconds
@@ -86,7 +85,6 @@ LEGACY_APPROVALS = Declaration[LegacyApprovalEntry](
     ),
     references=NotIndexed("Only clusters with nodes of format 16 have these records"),
     allows_batches=True,
-    first_format=formats.COLLECTIONS,
 )
 
 

@@ -29,7 +29,6 @@ from acme_manager.domain.access.origin import CreatorRole
 from acme_manager.domain.access.team import Team
 from acme_manager.domain.access.token import Token
 from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.refs import ObjectKind
 from acme_manager.domain.relations import Relation
 from acme_manager.domain.text.name_lists import format_truncated_name_list
@@ -122,7 +121,7 @@ class Approvals:
     ) -> ApprovalPending:
         """Store approval requests, and return the requester's answer. Raises NameNotAllowed if too many are open."""
         owner = requested.owner
-        issuer = requested.issuer if self._deps.ring.get_data_format() >= formats.APPROVALS else ALL_ISSUERS
+        issuer = requested.issuer
         new_names = [name for name in names if not self._is_pending(owner, issuer, name)]
         self._check_open_request_limit(owner, new_names)
         async with write_batch() as batch:

@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 
 import attrs
-import msgspec
 import structlog
 import trio
 
@@ -28,8 +27,6 @@ from acme_manager.domain.bulk_operations.operation import (
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.confusables import format_did_you_mean
 from acme_manager.domain.certificates.keys import parse_key_type
-from acme_manager.domain.cluster import formats
-from acme_manager.domain.limits.sizes import MAX_MAP_ENTRY_BYTES
 from acme_manager.domain.request_bodies import OperationParams
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import MILLISECONDS_PER_DAY, to_unix_milliseconds
@@ -189,8 +186,7 @@ class BulkOperations:
                 raise InvalidRequest(f"there is nothing to do for this selection{explanation}{suggestion}")
             tracker.check_serials_unambiguous()
             tracker.check_target_issuer_allowed(self.authorization)
-            self._check_all_nodes_support(draft)
-            confirmed = await record_selection(self.deps, self.directives, draft, ari_candidates or selected)
+            confirmed = await record_selection(self.directives, draft, ari_candidates or selected)
             await self.deps.ring.confirm_leadership()
             if before_start is not None:
                 await before_start()
@@ -230,29 +226,6 @@ class BulkOperations:
         _log_operation_event(
             "operation done", done, removed=done.left, spared=progress.spared, seconds=done.active // 1000
         )
-
-    def _check_all_nodes_support(self, draft: BulkOperation) -> None:
-        """Raise Conflict for an operation that older nodes could not share, or would undo as leaders."""
-        features = (
-            ("moving certificates to another issuer", draft.kind is BulkOperationKind.MOVE, formats.ISSUER_MOVES),
-            ("changing the key type", bool(draft.new_key_type), formats.SCHEDULED_BULK_OPERATIONS),
-            ("spreading an operation over days", bool(draft.until), formats.SCHEDULED_BULK_OPERATIONS),
-            ("a drill", bool(draft.share), formats.SCHEDULED_BULK_OPERATIONS),
-        )
-        for feature, is_used, first_format in features:
-            if is_used and self.deps.ring.get_data_format() < first_format:
-                raise Conflict(
-                    f"{feature} is not possible until every node runs this version of ACME Manager: upgrade the other "
-                    "nodes, then retry"
-                )
-        if (
-            self.deps.ring.get_data_format() == formats.FIRST
-            and len(msgspec.json.encode(draft)) > MAX_MAP_ENTRY_BYTES // 2
-        ):
-            raise Conflict(
-                "a selection this large is not possible until every node runs this version of ACME Manager:"
-                " upgrade the other nodes and retry, or split the selection into several smaller operations"
-            )
 
     async def _store_state_change(
         self, operation_id: str, new_state: BulkOperationState, progress: BulkOperationProgress | None

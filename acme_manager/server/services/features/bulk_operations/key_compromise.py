@@ -21,7 +21,6 @@ from acme_manager.domain.bulk_operations.operation import (
     CertificateSelector,
 )
 from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.times import MILLISECONDS_PER_DAY, to_unix_milliseconds
 from acme_manager.server.services.certificates.actions import CertificateService
@@ -89,15 +88,6 @@ class KeyCompromiseActions:
         if enforce_limits:
             self._check_key_replacement_limits(draft)
         with_host_keys = [certificate for certificate in certificates if not certificate.is_key_on_server]
-        if (
-            with_host_keys
-            and reason is not RevocationReason.keyCompromise
-            and self.deps.ring.get_data_format() < formats.KEY_REPLACEMENTS
-        ):
-            raise Conflict(
-                "until every node runs this version of ACME Manager, a host's key can be replaced only with the reason"
-                " 'keyCompromise': choose that reason, or upgrade the other nodes"
-            )
         operation = await self.operations.start_emergency(draft, before_start)
         for certificate in with_host_keys:
             await self._wake_agents(certificate)
@@ -123,12 +113,6 @@ class KeyCompromiseActions:
     def _build_draft_operation(
         self, kind: BulkOperationKind, certificates: Sequence[Certificate], reason: RevocationReason, by: str
     ) -> BulkOperation:
-        # Older nodes would select all of the owner's certificates.
-        if self.deps.ring.get_data_format() < formats.SCHEDULED_BULK_OPERATIONS:
-            raise Conflict(
-                "this action is not possible until every node runs this version of ACME Manager: upgrade the other"
-                " nodes and retry, or use a bulk operation instead"
-            )
         now = to_unix_milliseconds(self.deps.clock.now())
         last_issued_at = max(certificate.issued_at for certificate in certificates)
         keys = tuple(sorted(certificate.key for certificate in certificates))

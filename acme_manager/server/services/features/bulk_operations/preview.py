@@ -209,7 +209,7 @@ class BulkOperationPreviewer:
                 *(await self._describe_version_flaws(operation, selected)),
                 *move_warnings,
                 *(await self._describe_side_effects(operation, selected, tracker.beside)),
-                *(await build_selection_warnings(deps, self.directives, operation, selected)),
+                *(await build_selection_warnings(self.directives, operation, selected)),
                 *(self._build_unknown_owner_warnings(operation) if selected else ()),
                 *self._build_general_warnings(operation, tracker, issuers, host_keys_without_client, clients),
                 *(

@@ -18,9 +18,7 @@ from acme_manager.domain.bulk_operations.confirmed_selection import (
 )
 from acme_manager.domain.bulk_operations.operation import BulkOperation
 from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.domain.cluster import formats
 from acme_manager.server.services.features.bulk_operations.directives import BulkDirectives
-from acme_manager.server.services.runtime.dependencies import NodeDeps
 
 _DIGEST_BYTES = 16
 
@@ -44,10 +42,10 @@ async def require_previewed_selection(previewed_digest: str, certificates: Itera
 
 
 async def record_selection(
-    deps: NodeDeps, directives: BulkDirectives, draft: BulkOperation, certificates: Iterable[Certificate]
+    directives: BulkDirectives, draft: BulkOperation, certificates: Iterable[Certificate]
 ) -> ConfirmedSelection | None:
     """Return the record of an operation's certificates; None if the selector lists them, or no record is possible."""
-    if draft.selector.lists_certificates or deps.ring.get_data_format() < formats.CONFIRMED_SELECTIONS:
+    if draft.selector.lists_certificates:
         return None
     if len(msgspec.json.encode(draft.selector)) > MAX_SELECTOR_BYTES_WITH_DIGESTS:
         return None
@@ -61,16 +59,16 @@ async def record_selection(
 
 
 async def build_selection_warnings(
-    deps: NodeDeps, directives: BulkDirectives, draft: BulkOperation, certificates: Iterable[Certificate]
+    directives: BulkDirectives, draft: BulkOperation, certificates: Iterable[Certificate]
 ) -> list[str]:
     """Return a warning if certificates can join an operation after its start."""
     selector = draft.selector
     has_editable_filters = (
         bool(selector.labels or selector.owners or selector.names) and not selector.lists_certificates
     )
-    if not has_editable_filters or await record_selection(deps, directives, draft, certificates) is not None:
+    if not has_editable_filters or await record_selection(directives, draft, certificates) is not None:
         return []
     return [
         "certificates that get a selected label, name or owner later will join this operation. To prevent that, "
-        f"upgrade all nodes, and select at most {MAX_CONFIRMED_CERTIFICATES:,} certificates with short filters"
+        f"select at most {MAX_CONFIRMED_CERTIFICATES:,} certificates with short filters"
     ]

@@ -18,7 +18,7 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
-from acme_manager.common.errors import Conflict, InvalidRequest, NotFound, RateLimited
+from acme_manager.common.errors import InvalidRequest, NotFound, RateLimited
 from acme_manager.common.storage import keys
 from acme_manager.common.util.concurrency import CooperativeIterator, PeriodicYielder, run_in_thread_if
 from acme_manager.common.util.paging import SortKey
@@ -26,7 +26,6 @@ from acme_manager.domain.access.filter import CertificateAccessFilter, Owner
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.names import collect_certificate_names, guess_dns_zone
 from acme_manager.domain.certificates.wildcards import get_covering_wildcard
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.discovery.discovered import (
     AGENT_SOURCE_TEMPLATE,
     ENDPOINT_REPORTER,
@@ -61,7 +60,6 @@ IGNORE_RULES = Declaration[DiscoveryIgnoreRule](
     retention=Retention("Until the ignore period ends", lambda rule, now: rule.until < int(now.timestamp())),
     references=STANDALONE,
     allows_batches=True,
-    first_format=formats.COLLECTIONS,
     label=lambda subject, rule: f"{rule.name or subject}: {rule.reason} (ignored by {rule.by})",
 )
 _MAX_INLINE_CERTIFICATES = 10  # more are parsed in a thread
@@ -96,7 +94,6 @@ OBSERVATIONS = Declaration[DiscoveredCertificate](
     ),
     references=HISTORY,
     writes=Writes.PERIODIC,
-    first_format=formats.DISCOVERY,
     merge=_merge_observations,
     is_optional=True,
 )
@@ -227,11 +224,6 @@ class DiscoveryInventory:
 
         Raises InvalidRequest, Conflict, Unavailable.
         """
-        if self.deps.ring.get_data_format() < formats.DISCOVERY:
-            raise Conflict(
-                "discovered certificates can't be submitted while some nodes run an older release: upgrade all nodes "
-                "first"
-            )
         now = self._get_unix_seconds()
         submitted = await run_in_thread_if(
             len(submission.found) > _MAX_INLINE_CERTIFICATES, parse_discovery_report, submission, owner, now, reporter
@@ -342,8 +334,6 @@ class DiscoveryInventory:
 
     async def assign_owner(self, certificate_id: str, owner: str) -> None:
         """As the leader, set or (with an empty name) remove a certificate's owner. Raises Conflict, storage errors."""
-        if self.deps.ring.get_data_format() < formats.DISCOVERY_OWNERS:
-            raise Conflict("an owner can't be assigned while some nodes run an older release: upgrade all nodes first")
         await self._change_observations(certificate_id, lambda observation: replace(observation, assigned_owner=owner))
 
     async def mark_as_replaced(self, certificate_id: str, managed_key: str) -> None:

@@ -12,7 +12,6 @@ from msgspec.structs import replace
 
 from acme_manager.common.util.concurrency import CooperativeIterator, WakeupEvent
 from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.endpoints.automatic import MonitoredName, VerifiedPort, build_name_key
 from acme_manager.domain.endpoints.automatic_rules import outlasts_site
 from acme_manager.domain.endpoints.state import EndpointState
@@ -64,8 +63,8 @@ class AutomaticEndpointUpdater:
 
     @property
     def is_enabled(self) -> bool:
-        """Whether the configuration asks for automatic endpoints, and all nodes know them."""
-        return self._deps.settings.common.automatic_endpoints and self._registry.names.is_supported
+        """Whether the configuration asks for automatic endpoints."""
+        return self._deps.settings.common.automatic_endpoints
 
     def is_site_gone(self, endpoint_key: str) -> bool:
         """Return True if no host has the site of an automatic endpoint any more. Only the leader knows."""
@@ -77,7 +76,7 @@ class AutomaticEndpointUpdater:
         names = self._registry.names
         inputs = (self.is_enabled, self._change_count, names.table.change_count)
         # An unreadable record may hold a person's removal.
-        if inputs != self._planned_inputs and names.is_supported and names.is_complete:
+        if inputs != self._planned_inputs and names.is_complete:
             stored = dict(names.table.items())
             if self.is_enabled:
                 planned = await self._plan(stored)
@@ -103,7 +102,7 @@ class AutomaticEndpointUpdater:
                 site_hosts.add_certificate(host, installed, is_outdated=is_outdated)
                 if certificate is not None:
                     deployments.append((enrolled_name, installed, certificate))
-        plan = NamePlan(site_hosts, can_store_hosts=self._deps.ring.get_data_format() >= formats.SITE_HOSTS)
+        plan = NamePlan(site_hosts)
         async for name in CooperativeIterator(await self._end_deleted_sites(stored.values(), site_hosts)):
             plan.keep(name, await self._find_certificate(name))
         held_certificate_keys = set[str]()

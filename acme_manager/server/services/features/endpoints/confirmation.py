@@ -11,9 +11,8 @@ from ipaddress import ip_address
 import attrs
 from msgspec.structs import replace
 
-from acme_manager.common.errors import AccessDenied, AddressesUnconfirmed, Conflict, InvalidRequest
+from acme_manager.common.errors import AccessDenied, AddressesUnconfirmed, InvalidRequest
 from acme_manager.common.tls_probe.handshake import is_ip_address
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.endpoints.address_policy import IpAddress, is_lan_address
 from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
 from acme_manager.domain.text.name_lists import format_truncated_name_list
@@ -100,11 +99,6 @@ class AddressConfirmations:
                 "administrators can't confirm LAN addresses on this server. To allow that, except on a development "
                 "server, set `common.admin_lan_endpoints: true` in config.yml",
                 _FIELD,
-            )
-        if self._deps.ring.get_data_format() < formats.CONFIRMED_ADDRESSES:
-            raise Conflict(
-                "LAN addresses can't be confirmed while some nodes run an older release, which would drop the "
-                "confirmation: upgrade all nodes first"
             )
 
     def _require_confirmation(

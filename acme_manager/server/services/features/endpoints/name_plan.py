@@ -28,9 +28,8 @@ from acme_manager.server.services.hosts.reports.verified_sites import parse_veri
 class NamePlan:
     """Call `keep` for every stored name, then `add_sites` for every reported certificate, and then `finish`."""
 
-    def __init__(self, site_hosts: SiteHosts, *, can_store_hosts: bool) -> None:
+    def __init__(self, site_hosts: SiteHosts) -> None:
         self._site_hosts = site_hosts
-        self._can_store_hosts = can_store_hosts
         self.names: dict[str, MonitoredName] = {}  # by key
         self.over_limit = set[tuple[str, int]]()  # the key and port of each verified site that gets no endpoint
         self._total = 0
@@ -100,8 +99,7 @@ class NamePlan:
             self._count_by_host[name.owner, counted_host] -= 1
             self._count_by_host[name.owner, enrolled_name] += 1
             counted_host = enrolled_name
-        needs_host = self._can_store_hosts and host != counted_host
-        return replace(verified, reported_by=counted_host, host=host if needs_host else "")
+        return replace(verified, reported_by=counted_host, host=host if host != counted_host else "")
 
     def _covers(self, certificate: Certificate, name: str) -> bool:
         if certificate.key not in self._names_by_certificate:

@@ -22,7 +22,6 @@ from acme_manager.domain.certificates.disclosure import KeyStatus, hash_public_k
 from acme_manager.domain.certificates.keys import UNREADABLE_X509, compute_ari_certificate_id, extract_leaf_public_key
 from acme_manager.domain.certificates.names import collect_certificate_names
 from acme_manager.domain.certificates.verdict import Verdict, VerdictCode
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.discovery.discovered import (
     ENDPOINT_REPORTER,
     ENDPOINT_SOURCE_TEMPLATE,
@@ -48,7 +47,6 @@ from acme_manager.domain.endpoints.probe_report import AddressProbeReport, Endpo
 from acme_manager.domain.endpoints.state import (
     AddressResult,
     EndpointProblem,
-    EndpointProblemCode,
     EndpointState,
     ServedCertificate,
     record_check,
@@ -126,10 +124,6 @@ class EndpointCheckRecorder:
             problems.append(build_missing_certificate_problem(endpoint.certificate))
         if self._registry.get_endpoint(endpoint.key) != endpoint:
             return
-        if self._deps.ring.get_data_format() < formats.ENDPOINT_PROBLEM_DETAILS:
-            problems = [replace(problem, addresses=(), advice_key="") for problem in problems]
-        if self._deps.ring.get_data_format() < formats.LEAKED_VERSIONS:
-            problems = list(map(_convert_for_older_nodes, problems))
         previous = self._registry.states.get(endpoint.key) or EndpointState()
         build_state = record_automatic_check if endpoint.is_automatic else record_check
         state = build_state(
@@ -290,12 +284,6 @@ class EndpointCheckRecorder:
 
 def _hash_names(owner: str, names: Iterable[str]) -> int:
     return hash((owner, frozenset(names)))
-
-
-def _convert_for_older_nodes(problem: EndpointProblem) -> EndpointProblem:
-    if problem.code is EndpointProblemCode.KEY_COMPROMISED:
-        return replace(problem, code=EndpointProblemCode.OUTDATED)
-    return problem
 
 
 def _build_address_result(probed: AddressProbeReport, result_of_chain: AddressResult | None) -> AddressResult:

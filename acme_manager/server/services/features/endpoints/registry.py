@@ -14,7 +14,6 @@ from acme_manager.common.storage import keys
 from acme_manager.common.util.concurrency import CooperativeIterator, temporarily_append
 from acme_manager.domain.access.filter import CertificateAccessFilter, ServedName
 from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.endpoints.automatic import MonitoredName
 from acme_manager.domain.endpoints.automatic_rules import serves_only_other_certificates
 from acme_manager.domain.endpoints.certificate_rules import has_current_serial
@@ -53,7 +52,6 @@ ENDPOINTS = Declaration[MonitoredEndpoint](
         Relation.ENDPOINT_EXPECTS_CERTIFICATE: lambda _key, endpoint: [endpoint.certificate],
         Relation.ENDPOINT_OF_TEAM: lambda _key, endpoint: [endpoint.owner],
     },
-    first_format=formats.MONITORED_ENDPOINTS,
     label=lambda _key, endpoint: endpoint.qualified_title,
 )
 MONITORED_NAMES = Declaration[MonitoredName](
@@ -64,7 +62,6 @@ MONITORED_NAMES = Declaration[MonitoredName](
     sharing=ShareValues("endpoint-name/"),
     retention=Retention("Until the site is deleted, or the name leaves its certificate; a person's removal is kept"),
     references=NotIndexed("The records follow their certificate, and end with the certificate"),
-    first_format=formats.AUTOMATIC_ENDPOINTS,
     label=lambda _key, name: f"{name.owner}/{name.name}",
     is_optional=True,
 )
@@ -81,7 +78,6 @@ ENDPOINT_RESULTS = Declaration[EndpointState](
         ]
     },
     writes=Writes.PERIODIC,
-    first_format=formats.COLLECTIONS,
     merge=lambda stored, shared: max(shared, stored, key=attrgetter("checked_at")),
     significant_part=lambda state: replace(
         state, due_at=0, checked_at=0, failures=min(state.failures, FAILURES_BEFORE_ALERT)

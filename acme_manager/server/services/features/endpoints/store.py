@@ -9,7 +9,6 @@ import msgspec
 from acme_manager.common.errors import Conflict
 from acme_manager.common.storage import keys
 from acme_manager.common.util.concurrency import CooperativeIterator, WakeupEvent
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.discovery.discovered import ENDPOINT_SOURCE_TEMPLATE
 from acme_manager.domain.endpoints.automatic import MonitoredName, build_name_key
 from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
@@ -41,11 +40,6 @@ class EndpointStore:
 
     def require_capacity(self, owner: str, owner_total: int, added: int) -> None:
         """Raise Conflict unless `added` endpoints can be added, after which the owner has `owner_total` endpoints."""
-        if self._deps.ring.get_data_format() < formats.MONITORED_ENDPOINTS:
-            raise Conflict(
-                "endpoints can't be added while some nodes run an older release, which would not check them: upgrade "
-                "all nodes first"
-            )
         if added and owner_total > MAX_ENDPOINTS_PER_OWNER:
             raise Conflict(f"'{owner}' can have at most {MAX_ENDPOINTS_PER_OWNER:,} endpoints: remove endpoints first")
         if added and len(self._registry.endpoints) + added > MAX_ENDPOINTS:

@@ -20,7 +20,6 @@ from acme_manager.domain.certificates.certificate import (
 from acme_manager.domain.certificates.chain import PemBundle
 from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.certificates.keys import csr_to_pem, csrs_have_same_key, extract_leaf_public_key, parse_csr
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.server.issuance.manual import MANUAL_ORDER_MESSAGE, MANUAL_REVOCATION_MESSAGE
@@ -55,8 +54,6 @@ class ManualOrders:
                 f"certificates can't be imported, because config.yml has an issuer named '{IMPORTED_ISSUER}': ask an "
                 "administrator to move its certificates to an issuer with another name, and to remove that issuer"
             )
-        if self._deps.ring.get_data_format() < formats.IMPORTED_CERTIFICATES:
-            raise Conflict("certificates can't be imported while some nodes run an older release: upgrade all nodes")
 
     def build_work(
         self, requested: Certificate, revoke: RevocationReason | None

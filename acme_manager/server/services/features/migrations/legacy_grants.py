@@ -13,7 +13,6 @@ import attrs
 from msgspec.structs import replace
 
 from acme_manager.domain.access.binding import BindingGrant
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.hosts.migration import OrderState
 from acme_manager.server.services.access.tokens.service import Tokens
 from acme_manager.server.services.features.migrations.record import Migration, Selection
@@ -32,7 +31,7 @@ class LegacyGrants:
     @property
     def is_obsolete(self) -> bool:
         """Whether bindings can store their grants."""
-        return self.tokens.support.cluster_supports_format(formats.BINDING_GRANTS)
+        return True
 
     def add(self, migration: Migration, granted: Iterable[Selection]) -> Migration:
         """Return the migration with further selections in its list. Call this before the token is changed."""

@@ -18,7 +18,6 @@ from msgspec.structs import replace
 from acme_manager.common.errors import Conflict, InvalidRequest, NotFound, RateLimited
 from acme_manager.common.storage import keys
 from acme_manager.common.util.concurrency import KeyedLocks, map_concurrently
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.hosts.migration import MigrationState
 from acme_manager.domain.limits.sizes import (
     MAX_MEMBER_PROPOSAL_BYTES,
@@ -57,7 +56,6 @@ HOST_MIGRATIONS = Declaration[Migration](
         lambda migration, now: now >= migration.expires_at,
     ),
     references=UNFINISHED_WORK,
-    first_format=formats.HOST_MIGRATIONS,
 )
 
 
@@ -79,12 +77,7 @@ class MigrationStore:
         self.changed = trio.Event()  # replaced after each change
 
     async def create_command(self, migration: Migration) -> None:
-        """Store a new install command. Raises Conflict while versions mix, and RateLimited."""
-        if not self._entries.is_supported:
-            raise Conflict(
-                "an install command needs a certificate while some nodes run an older release: choose a certificate, "
-                "or upgrade all nodes first"
-            )
+        """Store a new install command. Raises RateLimited."""
         fields = {**migration.creator_fields, MIGRATION_FIELD: msgspec.json.encode(migration).decode()}
         await self._invitations.create_invitation(migration.id, migration.owner, creator_fields=fields)
 

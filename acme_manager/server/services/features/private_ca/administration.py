@@ -18,7 +18,6 @@ from acme_manager.common.storage.pki import PkiEngine
 from acme_manager.common.util.concurrency import CooperativeIterator, WakeupEvent
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.custody import KeyHolder
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.discovery.pem_files import iter_certificates_in_text
 from acme_manager.domain.private_ca.builtin import get_newest_root
 from acme_manager.domain.private_ca.ca_hierarchy import PrivateCaAuthority, certificate_to_pem, find_root_certificates
@@ -418,11 +417,6 @@ class PrivateCaService:
         if root is None:
             raise NotFound(f"issuer '{issuer}' has no root with the SHA-256 fingerprint {normalized[:64]}")
         if not root.retired:
-            if self._deps.ring.get_data_format() < formats.RETIRED_ROOTS:
-                raise Conflict(
-                    "retiring a root needs this release on all nodes, because older nodes would still serve the "
-                    "root: upgrade all nodes first"
-                )
             if ca.built_in:
                 await self._require_newer_root(published, root)
             else:

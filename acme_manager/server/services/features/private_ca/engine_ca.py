@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
 import trio
@@ -48,7 +48,6 @@ class EnginePrivateCa:
         records: PrivateCaRecords,
         clock: Clock,
         *,
-        storage_format: Callable[[], int],
         built_in: bool,
     ) -> None:
         self.path = path
@@ -63,7 +62,6 @@ class EnginePrivateCa:
             records=records,
             publication=self._publication,
             clock=clock,
-            storage_format=storage_format,
         )
         self.recovery = RevocationRecovery(
             engine=engine, records=records, publication=self._publication, revoker=self.revoker, clock=clock

@@ -11,17 +11,15 @@ from secrets import token_hex
 import msgspec
 from cryptography import x509
 
-from acme_manager.common.errors import Conflict, InvalidRequest, StaleVersion
+from acme_manager.common.errors import InvalidRequest, StaleVersion
 from acme_manager.common.ports.storage import Storage
-from acme_manager.common.storage.keys import IDENTITY, parse_certificate_path
+from acme_manager.common.storage.keys import parse_certificate_path
 from acme_manager.common.util.concurrency import map_concurrently
 from acme_manager.domain.certificates.certificate import stored_certificate_from_json
 from acme_manager.domain.certificates.client_validation import is_issued_by
 from acme_manager.domain.certificates.keys import UNREADABLE_X509
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.private_ca.builtin import (
     get_newest_root,
-    has_policy_ca,
     import_signed_intermediate,
     list_ca_certificates,
     prepare_intermediate_csr,
@@ -32,7 +30,6 @@ from acme_manager.domain.private_ca.offline_root import (
     require_storable_size,
     validate_offline_root_import,
 )
-from acme_manager.server.ring.storage_guard.identity import identity_from_json
 from acme_manager.server.services.collections.offline import OfflineCollection
 from acme_manager.server.services.features.private_ca.declarations import (
     BUILTIN_CA,
@@ -89,13 +86,6 @@ async def import_from_offline_root(
     dropped_serials = check_dropped_revocations(stored_bundle, bundle, known_cas, confirmed_serials, now)
     if list_ca_certificates(bundle) != list_ca_certificates(stored_bundle):
         warnings = [*warnings, *verify_trial_certificate(bundle, now)]
-    if has_policy_ca(bundle):
-        identity = (await storage.get(IDENTITY.build_path(prefix))).value
-        if identity is not None and identity_from_json(identity).format < formats.POLICY_CAS:
-            raise Conflict(
-                "an intermediate below a policy CA needs this release on all nodes: upgrade all nodes, then import "
-                "the file again"
-            )
     if not dry_run:
         if dropped_serials:  # first: agents ask for these numbers as soon as they get the new CRL
             expired = ExpiredSerials(serials=" ".join(f"{serial:x}" for serial in dropped_serials), noticed_at=now)

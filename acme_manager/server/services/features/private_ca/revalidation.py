@@ -21,7 +21,6 @@ from acme_manager.domain.certificates.certificate import Certificate, StoredCert
 from acme_manager.domain.certificates.client_validation import DefectKind, validate_as_client
 from acme_manager.domain.certificates.issued import get_metadata_for_serial, list_current_and_previous_serials
 from acme_manager.domain.certificates.keys import UNREADABLE_X509
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.server.services.certificate_store.store import CertificateStore
 from acme_manager.server.services.certificate_store.versions import CertificateVersionStore, RevokedSerials
@@ -87,8 +86,7 @@ class CertificateRevalidator:
                 published = await ca.read_published()
             except (IssuanceFailed, Unavailable):  # the CA's health checks report that; earlier results stay
                 continue
-            if self._deps.ring.get_data_format() >= formats.CHAIN_DEFECTS:
-                validated_count += await self._validate_chains(ca, published, certificates)
+            validated_count += await self._validate_chains(ca, published, certificates)
             await self._apply_revocations(published, certificates, delay_seconds)
             ca_states.append(published)
         if cas and len(ca_states) == len(cas):
@@ -161,8 +159,6 @@ class CertificateRevalidator:
         defects[certificate.fingerprint, earlier_versions] = defect
 
     def _list_earlier_versions_on_hosts(self, certificate: Certificate) -> tuple[str, ...]:
-        if self._deps.ring.get_data_format() < formats.UNTRUSTED_SERIALS:
-            return ()
         current = {certificate.serial_number, certificate.fingerprint}
         return tuple(sorted(self._reports.identifiers_in_use(certificate.id) - current))
 
@@ -190,8 +186,7 @@ class CertificateRevalidator:
         return verdict.describe_defects(_CHAIN_DEFECTS)
 
     def _publish_defect(self, certificate: Certificate, defect: str) -> None:
-        if self._deps.ring.get_data_format() >= formats.UNTRUSTED_SERIALS:
-            self._revoked.record_chain_result(certificate, is_untrusted=bool(defect))
+        self._revoked.record_chain_result(certificate, is_untrusted=bool(defect))
         state = self._deps.state
         renewal = state.get_renewal_state(certificate)
         if renewal.defect != defect and self._is_current(certificate):

@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from datetime import datetime, timedelta
 
 import attrs
 import trio
 from cryptography import x509
 
-from acme_manager.common.errors import AccountRefused, Conflict, IssuanceFailed, RevocationFailed
+from acme_manager.common.errors import AccountRefused, IssuanceFailed, RevocationFailed
 from acme_manager.common.ports.clock import Clock
 from acme_manager.common.util.coalesced_call import CoalescedCall
 from acme_manager.common.util.concurrency import map_concurrently, temporarily_append
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.private_ca.ca_hierarchy import PrivateCaAuthority, certificate_to_pem
 from acme_manager.server.issuance.pki_engine import PkiEngineApi
 from acme_manager.server.services.features.private_ca.additions import store_crl_additions
@@ -54,14 +53,12 @@ class PrivateCaRevoker:
         records: PrivateCaRecords,
         publication: CaPublicationReader,
         clock: Clock,
-        storage_format: Callable[[], int],
     ) -> None:
         self._path = path
         self._engine = engine
         self._records = records
         self._publication = publication
         self._clock = clock
-        self._storage_format = storage_format
         self._waiting: list[_RevokeRequest] = []
         self._sending = trio.Semaphore(_MAX_OPEN_REVOKE_REQUESTS)
         self._publish = CoalescedCall(self._revoke_waiting_and_publish)
@@ -87,9 +84,8 @@ class PrivateCaRevoker:
         return request.was_valid
 
     async def store_copy(self, certificate: x509.Certificate, revoked_at: float) -> None:
-        """Keep a revoked certificate for restores, with the time (Unix seconds) once every node preserves the time."""
-        keeps_time = self._storage_format() >= formats.REVOCATION_TIMES
-        await self._records.add_revoked(certificate, int(revoked_at) if keeps_time else 0)
+        """Keep a revoked certificate for restores, with the time (Unix seconds)."""
+        await self._records.add_revoked(certificate, int(revoked_at))
 
     async def revoke_batch(self, certificates: Sequence[x509.Certificate]) -> PublishedCaState:
         """Revoke many certificates with one rebuild, and return the published CRLs. The engine may refuse some."""
@@ -101,12 +97,7 @@ class PrivateCaRevoker:
         return await self.rebuild_and_publish()
 
     async def revoke_serials(self, authority: PrivateCaAuthority, entries: Mapping[int, datetime]) -> None:
-        """Add serial numbers that the engine has no certificates for to the CRL of a CA. Also raises Conflict."""
-        if self._storage_format() < formats.CRL_ADDITIONS:
-            raise Conflict(
-                "revoking a serial number without its certificate needs this release on all nodes: upgrade all "
-                "nodes, or revoke the certificate by its PEM"
-            )
+        """Add serial numbers that the engine has no certificates for to the CRL of a CA."""
         try:
             await store_crl_additions(self._engine, self._records, authority, entries)
         except AccountRefused as error:

@@ -42,7 +42,6 @@ from acme_manager.domain.access.session import compute_truncated_sha256
 from acme_manager.domain.access.sync_permission import SyncPermission
 from acme_manager.domain.access.token import HOST_PURPOSE_PREFIX, Scope, Token
 from acme_manager.domain.certificates.certificate import SERVER_OWNER, Certificate, CertificateId, certificate_from_json
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.hosts.sharing import explain_unshareable, is_shareable
 from acme_manager.domain.relations import Relation
 from acme_manager.domain.request_bodies import TokenParams
@@ -137,9 +136,7 @@ class HostEnrollment:
     async def create_trust_code(
         self, owner: str, issuer: str, creator: InstallCommandCreator
     ) -> tuple[InvitationCode, datetime]:
-        """Return a code for an issuer's roots and CRLs, and its expiry time. Raises Conflict and RateLimited."""
-        if not self.tokens.support.cluster_supports_format(formats.TRUST_INSTALL_COMMANDS):
-            raise Conflict("this target is unavailable while some nodes run an older release: upgrade all nodes first")
+        """Return a code for an issuer's roots and CRLs, and its expiry time. Raises RateLimited."""
         code = InvitationCode.generate()
         fields = {**creator.to_record_fields(), TRUSTED_ISSUER_FIELD: issuer}
         return code, await self.invitations.create_invitation(code.host_id, owner, creator_fields=fields)
@@ -336,8 +333,7 @@ class HostEnrollment:
         if token.certificates:
             return token.has_read_only_bindings
         is_requesting = not {Scope.CREATE, Scope.UPDATE}.isdisjoint(token.scope)
-        is_supported = self.tokens.support.cluster_supports_format(formats.TOKEN_INSTALLS)
-        return is_requesting and is_supported and token.read_access.is_restricted
+        return is_requesting and token.read_access.is_restricted
 
     async def record_enrollment_error(self, invitation: Invitation, host: str, error: str) -> str:
         """Store why a host can't use a code yet, for the page that shows the install command.
@@ -427,7 +423,7 @@ class HostTokenBinder:
         Call this before a deletion, because a revocation destroys the record. An error does not stop the deletion.
         """
         certificate = self.deps.state.certificates.get(id.key)
-        if certificate is None or not self.tokens.support.cluster_supports_format(formats.TOKEN_INSTALLS):
+        if certificate is None:
             return
         try:
             await self._change_bound_tokens(certificate.ref.uid, partial(_record_issuer_and_names, certificate))

@@ -14,7 +14,6 @@ from acme_manager.domain.access.origin import CreatorRole, CredentialOrigin
 from acme_manager.domain.access.patterns import escape_glob_pattern
 from acme_manager.domain.access.sync_permission import SyncPermission
 from acme_manager.domain.access.token import Scope, Token, TokenProvenance, has_token_expired
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.refs import ObjectKind
 from acme_manager.server.services.access.issuance_policy import CertificateAuthorizer
 from acme_manager.server.services.access.tokens.service import Tokens
@@ -77,7 +76,7 @@ class SyncPermissions:
 
     def list_issuers(self, caller: Token) -> list[str]:
         """Return the issuers for which a person with these rights can grant the permission."""
-        if not (self._is_supported and self.deps.settings.common.server_managed_keys):
+        if not self.deps.settings.common.server_managed_keys:
             return []
         return [
             name
@@ -85,17 +84,8 @@ class SyncPermissions:
             if issuer.can_use_builtin_http01 and self.authorization.may_use_issuer(caller, name)
         ]
 
-    @property
-    def _is_supported(self) -> bool:
-        return self.tokens.support.cluster_supports_format(formats.SITE_SYNC)
-
     def build_permission(self, caller: Token, issuer: str, granted_by: CredentialOrigin) -> SyncPermission:
-        """Return the permission that a person with the rights of `caller` grants. Raises Conflict, InvalidRequest."""
-        if not self._is_supported:
-            raise Conflict(
-                "a host can't be allowed to get certificates while some nodes run an older release: upgrade all "
-                "nodes first"
-            )
+        """Return the permission that a person with the rights of `caller` grants. Raises InvalidRequest."""
         issuers = self.list_issuers(caller)
         if issuer not in issuers:
             advice = f"choose one of {', '.join(issuers)}" if issuers else f"'{caller.username}' has no such issuer"

@@ -18,7 +18,6 @@ from acme_manager.domain.access.token import (
     parse_token_expiry,
     set_machine_kind,
 )
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.server.services.access.tokens.lifetime import LEGACY_HOST_SECRET_DAYS, LIMITED_MACHINE_DAYS
 from acme_manager.server.services.access.tokens.service import Tokens
@@ -39,8 +38,6 @@ class HostTokenMigration:
 
     async def remove_default_end_dates(self) -> None:
         """Convert every token that qualifies. Raises StillStarting, StorageUnavailable, StorageDenied."""
-        if not self.tokens.support.cluster_supports_format(formats.MACHINE_TOKENS):
-            return
         async for token in CooperativeIterator(self.tokens.list_tokens()):
             if self._qualifies(token):
                 with (

@@ -36,7 +36,6 @@ from acme_manager.domain.certificates.names import collect_certificate_names
 from acme_manager.domain.certificates.serials import Serial
 from acme_manager.domain.certificates.version import is_same_version
 from acme_manager.domain.certificates.wildcards import is_name_covered
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.hosts.host_report import (
     MAX_PENDING_TIME,
     AgentHostReport,
@@ -156,18 +155,6 @@ class HostReportRegistry:
         ):
             yield
 
-    def _limit_to_data_format(self, report: AgentHostReport) -> AgentHostReport:
-        """Return the report without the fields that some nodes can't read yet."""
-        if self._shared.get_data_format() < formats.REPORTED_FACTS:
-            report = report.without_facts()
-        if self._shared.get_data_format() < formats.PENDING_DELIVERIES:
-            report = report.without_pending_deliveries()
-        if self._shared.get_data_format() < formats.AUTOMATIC_ENDPOINTS:
-            report = report.without_verified_sites()
-        if self._shared.get_data_format() < formats.REPORTED_SITES:
-            report = report.without_sites()
-        return report
-
     def _drop_sites_without_room(self, sent: HostReport, previous: HostReport | None) -> HostReport:
         """Return the report without its sites if they could get a report refused, or an offline host removed."""
         if not sent.report.sites:
@@ -191,8 +178,8 @@ class HostReportRegistry:
         `can_see` selects the certificates that `sender` may report about. The state of other certificates is kept.
         """
         validate_host_report(report)
-        is_identified = bool(report.machine_id) and self._can_track_machines()
-        report = self._limit_to_data_format(attrs.evolve(report, machine_id=""))
+        is_identified = bool(report.machine_id)
+        report = attrs.evolve(report, machine_id="")
         if can_see is not None:
             report = attrs.evolve(report, certificates=tuple(filter(can_see, report.certificates)))
         now = to_unix_milliseconds(self._clock.now())
@@ -205,20 +192,14 @@ class HostReportRegistry:
         check_report_size(sent)
         if is_identified:
             new = replace(new, setbacks=())
-        if previous is not None and sender and len(new.senders) > 1 and self._can_track_senders():
+        if previous is not None and sender and len(new.senders) > 1:
             new = track_current_senders(new, previous, sender)
         self._evict_until_report_fits(new.key, previous, owner, len(encode_host_report(new)))
         self.publish_report(new)
 
-    def _can_track_senders(self) -> bool:
-        return self._shared.get_data_format() >= formats.CURRENT_SENDERS
-
-    def _can_track_machines(self) -> bool:
-        return self._shared.get_data_format() >= formats.MACHINE_IDENTIFIERS
-
     def place_report(self, agent: Agent) -> Placement:
         """Return the row for a report about an agent's own host, which was sent with a token for a single host."""
-        if not (agent.machine_id and self._can_track_machines()):
+        if not agent.machine_id:
             return Placement(agent.host, None)
         return self.machines.place_report(agent, to_unix_milliseconds(self._clock.now()))
 

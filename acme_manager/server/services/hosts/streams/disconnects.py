@@ -20,7 +20,6 @@ from acme_manager.common.errors import AcmeManagerError, InvalidRequest, Unavail
 from acme_manager.common.ports.clock import Clock
 from acme_manager.common.ports.cluster import ClusterPort
 from acme_manager.common.util.concurrency import CooperativeIterator, WakeupEvent
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.server.services.activity.fetches import CertificateFetchLog
 from acme_manager.server.services.hosts.reports.record import HostReport
@@ -53,9 +52,8 @@ class DisconnectDetector:
         missed_checks: Mapping[str, int] = {}
         while True:
             await trio.sleep(_CHECK_INTERVAL_SECONDS)
-            if self.ring.get_data_format() >= formats.DISCONNECTED_HOSTS:
-                with suppress(Unavailable):  # the next leader takes over
-                    missed_checks = await self._check_hosts(missed_checks)
+            with suppress(Unavailable):  # the next leader takes over
+                missed_checks = await self._check_hosts(missed_checks)
 
     async def _check_hosts(self, previously_missed: Mapping[str, int]) -> Mapping[str, int]:
         """Publish the changes, and return how many checks in a row each absent host has missed."""
@@ -118,4 +116,4 @@ class DisconnectDetector:
         if host.was_refused or not host.report.crls or not self.state.loaded.is_set():
             return False
         refusal = find_refusal(host, self.state.tokens, self.clock.now())
-        return is_refused_while_running(host, refusal) and self.ring.get_data_format() >= formats.REFUSED_HOSTS
+        return is_refused_while_running(host, refusal)

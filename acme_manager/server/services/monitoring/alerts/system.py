@@ -25,7 +25,6 @@ from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.alerts.text import AlertText
 from acme_manager.domain.alerts.visibility import Reader, Subject, Visibility
 from acme_manager.domain.certificates.titles import build_page_url
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.orders.causes import PRIVATE_CA
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.text.name_lists import format_truncated_name_list
@@ -216,7 +215,6 @@ def _iter_warning_blockages(issuer: str, finding: IssuerHealth) -> Iterator[Bloc
 
 def find_failed_dns_credentials(context: SystemAlertContext) -> Iterator[Problem]:
     """Yield the DNS credentials whose failure blocks renewals."""
-    can_store_parts = context.cluster.get_data_format() >= formats.ALERT_PARTS
     for name, failures in context.dns_status.find_blocking_failures().items():
         status = max(failures.values(), key=lambda failure: failure.at)
         reason = append_error(f"The last {status.source} failed for {status.domain}.", status.error)
@@ -236,7 +234,7 @@ def find_failed_dns_credentials(context: SystemAlertContext) -> Iterator[Problem
                     explains=Symptoms(runbook_keys=_DNS_WRITE_FAILURES),
                 ),
             ),
-            silence_parts=tuple(failures) if can_store_parts else (),
+            silence_parts=tuple(failures),
             fix=_build_credentials_fix(context, name),
             defining_files=find_credentials_files(context.settings.config, [name]),
         )

@@ -24,7 +24,6 @@ from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.alerts.visibility import OwnerFilter
 from acme_manager.domain.certificates.titles import format_certificate_title
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.notifications.delivery import (
     apply_send_result,
     is_retry_delayed,
@@ -44,10 +43,8 @@ from acme_manager.domain.notifications.schedule import list_due_notifications
 from acme_manager.domain.notifications.state import (
     DIGEST_KEY,
     NotificationState,
-    downgrade_state_to_format_11,
-    downgrade_state_to_format_28,
-    downgrade_state_to_format_31,
     filter_state_by_alert,
+    reduce_state,
 )
 from acme_manager.domain.notifications.tracking import merge_states_from_other_nodes, track_active_alerts
 from acme_manager.domain.renewal.calendar import RenewalCalendar, parse_renewal_calendar
@@ -194,8 +191,6 @@ class NotificationDispatcher:
             problems, owner_filter, _list_sent_keys(state), silences, incidents=incidents
         )
         alerts = notified.alerts
-        if self.context.cluster.get_data_format() < formats.ALERT_PARTS:
-            alerts = {key: replace(alert, parts=()) for key, alert in alerts.items()}
         if owner_filter is None:
             state = merge_states_from_other_nodes(
                 state, self._published_leaderless_states(receiver), unix_now, is_leader=True
@@ -253,12 +248,8 @@ class NotificationDispatcher:
         cluster = self.context.cluster
         to_store = dict(states)
         size = len(msgspec.json.encode(msgspec.json.encode(states).decode()))
-        if cluster.get_data_format() < formats.DELIVERIES or size > _MAX_DETAILED_HISTORY_BYTES:
-            to_store = {name: downgrade_state_to_format_11(state) for name, state in states.items()}
-        elif cluster.get_data_format() < formats.ALERT_LEVELS:
-            to_store = {name: downgrade_state_to_format_28(state) for name, state in states.items()}
-        elif cluster.get_data_format() < formats.OUTAGE_REMINDERS:
-            to_store = {name: downgrade_state_to_format_31(state) for name, state in states.items()}
+        if size > _MAX_DETAILED_HISTORY_BYTES:
+            to_store = {name: reduce_state(state) for name, state in states.items()}
         if to_store == self._stored_states:
             return
         term = self._loaded_in_term
@@ -322,7 +313,7 @@ class NotificationDispatcher:
             if NO_LEADER_ALERT_KEY in state.problems
         }
         notified = {
-            name: downgrade_state_to_format_11(state)
+            name: reduce_state(state)
             for name, state in self._leaderless_states.items()
             if state.problems[NO_LEADER_ALERT_KEY].delivered
         }

@@ -14,7 +14,6 @@ import trio
 from acme_manager.common.errors import Conflict, InvalidRequest, NotFound, StorageDenied, Unavailable
 from acme_manager.common.storage import keys
 from acme_manager.common.storage.records import limit_storage_wait
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.notifications.email_settings import (
     describe_invalid_recipient,
     list_url_recipients,
@@ -22,9 +21,7 @@ from acme_manager.domain.notifications.email_settings import (
 from acme_manager.domain.notifications.receiver_urls import (
     ReceiverType,
     build_unusable_url_error,
-    get_required_data_format,
 )
-from acme_manager.server.notifiers.send import normalize_apprise_url
 from acme_manager.server.services.monitoring.notifications.stored_receiver import (
     RECEIVERS,
     StoredReceiver,
@@ -81,21 +78,11 @@ class ReceiverStore:
 
         Raises InvalidRequest, Conflict, Unavailable.
         """
-        if not self._collection.is_supported:
-            raise Conflict(
-                "receivers can't be added while some nodes run an older release, which would not notify them: upgrade "
-                "all nodes first, or add the receiver to config.yml"
-            )
         self._reject_configured_name(name)
         async with self._lock:
             stored = await self._read_for_update(name)
             receiver = build_receiver(stored)
             validate_receiver(receiver)
-            if receiver.paused and self._deps.ring.get_data_format() < formats.RECEIVER_PAUSE:
-                raise Conflict(
-                    "receivers can't be paused while some nodes run an older release, which would still notify them: "
-                    "upgrade all nodes first"
-                )
             if stored is None and len(self._collection.table) >= MAX_RECEIVERS:
                 raise InvalidRequest(f"there are already {MAX_RECEIVERS} receivers: delete one first", "name")
             has_new_url = stored is None or (stored.type, stored.to) != (receiver.type, receiver.to)
@@ -119,12 +106,7 @@ class ReceiverStore:
         return receiver
 
     async def _check_apprise_url(self, url: str) -> None:
-        """Raise Conflict or InvalidRequest unless every node can send to an allowed URL. Also raises Unavailable."""
-        if self._deps.ring.get_data_format() < get_required_data_format(normalize_apprise_url(url)):
-            raise Conflict(
-                "some nodes run an older release, which does not accept this form of URL: upgrade all nodes first, or "
-                "add the receiver to config.yml"
-            )
+        """Raise InvalidRequest unless Apprise can send to an allowed URL. Also raises Unavailable."""
         problem = describe_invalid_recipient(list_url_recipients(url))
         if problem:
             raise InvalidRequest(f"invalid 'url' parameter: {problem} Correct or remove this recipient", "url")

@@ -9,7 +9,6 @@ import msgspec
 from acme_manager.common.errors import Conflict
 from acme_manager.common.storage import keys
 from acme_manager.domain.alerts.silence import AlertSubject, Silence
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.relations import NotIndexed
 from acme_manager.server.services.collections.declaration import Declaration, Retention, ShareValues
@@ -29,7 +28,6 @@ SILENCES = Declaration[Silence](
     sharing=ShareValues("silence/"),
     retention=Retention("until the silence ends", lambda silence, now: silence.expires_at <= now),
     references=NotIndexed("A silence is not needed once the subjects of its alert are gone"),
-    first_format=formats.SILENCES,
     label=lambda _key, silence: f"{silence.id} ({silence.title})",
     is_optional=True,
 )
@@ -43,11 +41,6 @@ class Silences:
         self._ring = deps.ring
         self._identities = Identities(deps)
         self.collection = deps.collections.open(SILENCES)
-
-    @property
-    def is_supported(self) -> bool:
-        """Whether all nodes run a release that respects silences."""
-        return self.collection.is_supported
 
     def list_active(self) -> Sequence[Silence]:
         """Return the silences that have not ended, in the order of their expiry."""
@@ -65,19 +58,12 @@ class Silences:
     def resolve_refs(self, subjects: Iterable[AlertSubject]) -> tuple[Ref, ...] | msgspec.UnsetType:
         """Return the `refs` for a silence of these subjects."""
         refs = dict.fromkeys(subject.ref for subject in subjects if subject.ref is not None)
-        if not refs or not self._identities.collection.is_supported:
+        if not refs:
             return msgspec.UNSET
         return tuple(self._identities.get_ref(ref.kind, ref.name) for ref in refs)
 
     async def save(self, silence: Silence) -> None:
         """Add a silence, which replaces its owner's silence of the same alert. Raises Conflict."""
-        if not self.is_supported:
-            raise Conflict(
-                "alerts can't be silenced while some nodes run an older release, which would ignore the silence: "
-                "upgrade all nodes first"
-            )
-        if self._ring.get_data_format() < formats.ALERT_LEVELS:
-            silence = msgspec.structs.replace(silence, includes_consequences=msgspec.UNSET)
 
         def add_silence(silences: dict[str, Silence]) -> None:
             for other in list(silences.values()):

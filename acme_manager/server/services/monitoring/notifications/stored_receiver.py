@@ -12,7 +12,6 @@ from acme_manager.common.config.model import NotificationReceiver
 from acme_manager.common.errors import InvalidRequest
 from acme_manager.common.storage import keys
 from acme_manager.domain.access.patterns import validate_pattern_complexity
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.notifications.email_settings import EmailSettings, read_email_settings
 from acme_manager.domain.notifications.receiver_urls import ReceiverType, validate_receiver_url
 from acme_manager.domain.relations import NotIndexed
@@ -139,7 +138,6 @@ RECEIVERS = Declaration[StoredReceiver](
     sharing=ShareRevisions("receiver/revisions"),
     retention=Retention("until deleted"),
     references=NotIndexed("A receiver selects owners by patterns, whether or not they have a team"),
-    first_format=formats.STORED_RECEIVERS,
     has_secrets=True,
     is_optional=True,
 )

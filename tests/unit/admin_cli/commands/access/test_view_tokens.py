@@ -6,15 +6,12 @@ import click
 import pytest
 import trio
 
-from acme_manager.common.errors import Conflict
 from acme_manager.domain.access.token import Scope
-from acme_manager.domain.cluster import formats
 from tests.unit.admin_cli.cli import build_api, open_cli, work_in_empty_folder  # noqa: F401 a fixture
 from tests.unit.admin_cli.declarative.site import open_site
 from tests.unit.server.access.caller import Caller
 from tests.unit.server.access.harness import DOMAIN, HOST
 from tests.unit.server.access.principals import Principal
-from tests.unit.server.services.harness import open_harness, token_params
 from tests.unit.server.web.access.helpers import copyable_texts
 from tests.unit.server.web.browser import administrator
 
@@ -77,12 +74,3 @@ async def test_apply_creates_a_view_token_and_cannot_widen_it():
         assert await site.apply(exported) == {}
         refused = await site.run("apply", exported.replace("view", "read"), "--yes")
         assert "can't gain or lose the scope 'view'" in refused.stderr
-
-
-async def test_view_scope_waits_until_all_nodes_are_upgraded(monkeypatch):
-    async with open_harness() as harness:
-        monkeypatch.setattr(
-            harness.tokens.support, "cluster_supports_format", lambda needed: needed < formats.VIEW_SCOPE
-        )
-        with pytest.raises(Conflict, match="upgrade all nodes"):
-            await harness.tokens.create_token(token_params(scope=("view",)))

@@ -11,7 +11,6 @@ from acme_manager.admin_cli.messages.errors import ExitCode
 from acme_manager.common.config.model import DnsCredentials
 from acme_manager.common.errors import InvalidRequest, IssuanceFailed, NameNotAllowed
 from acme_manager.domain.access.token import Scope
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
 from acme_manager.domain.request_bodies import PreflightResult
 from acme_manager.server.http01.reachability import ReachabilityResult
@@ -69,7 +68,7 @@ async def test_move_warns_keeps_the_id_and_can_be_undone(interface):
             assert site.find().actual_issuer == site.find().next_issuer == issuer
 
 
-async def test_refused_move_changes_nothing(monkeypatch):
+async def test_refused_move_changes_nothing():
     async with open_harness(fallback={"second": second_ca()}) as harness:
         move = certificate_params(move_to="second")
         with raises_invalid_field("move_to"):
@@ -80,9 +79,6 @@ async def test_refused_move_changes_nothing(monkeypatch):
         for issuer in ("missing", "imported", "bare"):
             with pytest.raises(InvalidRequest):
                 await harness.certificates.update(ALICE, certificate_params(move_to=issuer))
-        monkeypatch.setattr(formats, "MOVE_BY_EDIT", formats.NEWEST + 1)
-        with pytest.raises(InvalidRequest, match="older release"):
-            await harness.certificates.update(ALICE, move)
         assert harness.state.certificates.get(before.key) == before
 
 

@@ -7,7 +7,6 @@ import pytest
 
 from acme_manager.domain.access.team import Team
 from acme_manager.domain.access.token import hash_secret
-from acme_manager.domain.cluster import formats
 from tests.unit.server.api.harness import ADMIN, open_api
 from tests.unit.server.services.stored_data import build_storage_with
 
@@ -43,16 +42,6 @@ async def test_older_token_is_migrated_before_its_description_changes(fields, or
         assert status == 200
     stored = (await storage.get("tokens/shop/old")).value["provenance"]
     assert (stored["origin"], stored.get("granted_issuers", []), stored.get("host", "")) == (origin, granted, host)
-
-
-async def test_origins_are_not_written_while_older_nodes_run(monkeypatch):
-    async with open_api() as api:
-        monkeypatch.setattr(type(api.harness.cluster), "get_data_format", lambda _: formats.CREDENTIAL_ORIGINS - 1)
-        _, token = await call(api, "POST", "/token", {"username": "shop", "scope": ["read"]})
-        status, problem = await call(api, "POST", f"/token/{token['id']}/rotate?end_acme_accounts=true")
-        assert (status, "upgrade all nodes" in problem["detail"]) == (409, True)
-        assert (await call(api, "POST", f"/token/{token['id']}/rotate"))[0] == 200
-        assert "provenance" not in (await api.harness.storage.get(f"tokens/shop/{token['id']}")).value
 
 
 async def test_token_with_an_unknown_issuer_gets_a_warning():

@@ -8,9 +8,7 @@ import attrs
 import pytest
 
 from acme_manager.common.config.stored_issuer import IssuerParams, build_issuer_config
-from acme_manager.common.storage import keys
 from acme_manager.domain.access.token import Scope
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.imports.requests import CsrParams
 from acme_manager.domain.refs import ObjectKind
 from tests.unit.admin_cli.cli import open_cli
@@ -98,18 +96,6 @@ async def test_other_spelling_of_an_issuer_inherits_no_grant():
         await send(api, "DELETE /issuers/CA", 204)
         await send(api, "PUT /issuers/ca", 201, SAME_CA)
         assert await request_with_new_key(api, token, "POST", "new.example.com") == 403
-
-
-async def test_no_identity_is_stored_while_an_older_release_runs(monkeypatch):
-    async with open_api() as api:
-        monkeypatch.setattr(api.harness.base.ring, "get_data_format", lambda: formats.OBJECT_IDENTITIES - 1)
-        for _ in range(2):
-            await send(api, "PUT /issuers/ca", 201, SAME_CA)
-            await send(api, "PUT /team/shop", 204, {"issuers": ["ca"]})
-            assert "issuer_uids" not in str(await api.harness.storage.get(keys.TEAM.build_path("certificates", "shop")))
-            await send(api, "DELETE /team/shop", 204)
-            await send(api, "DELETE /issuers/ca", 204)
-        assert not await api.harness.storage.list(keys.OBJECT_IDENTITY.build_path("certificates"))
 
 
 @pytest.mark.exhaustive

@@ -6,9 +6,8 @@ import attrs
 import pytest
 
 from acme_manager.domain.access.origin import CredentialOrigin
-from acme_manager.domain.access.token import NEVER_EXPIRES, Scope, token_to_storage_record
+from acme_manager.domain.access.token import NEVER_EXPIRES, Scope
 from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.domain.cluster import formats
 from tests.fakes.storage import MemoryStorage
 from tests.unit.server.api.audit.helpers import audited, entries
 from tests.unit.server.api.harness import ADMIN, open_api
@@ -109,18 +108,6 @@ async def test_rotation_is_audited_and_honours_if_match():
         await rotate(api, token)
         assert api.services.access.tokens.get_token(token.id).created_by == "API key"
         assert ("token.rotate", token.id, 200) in {(e["action"], e["object"], e["status"]) for e in await entries(api)}
-
-
-async def test_the_creator_is_not_stored_while_older_nodes_run(monkeypatch):
-    async with open_api() as api:
-        monkeypatch.setattr(api.harness.cluster, "get_data_format", lambda: formats.TOKEN_CREATORS - 1)
-        token, _ = await api.services.access.tokens.create_token(
-            RESTRICTED, origin=CredentialOrigin.for_administrator("oidc anna")
-        )
-        assert (await rotate(api, token)).status_code == 200
-        assert "created_by" not in token_to_storage_record(token) | token_to_storage_record(
-            api.services.access.tokens.get_token(token.id)
-        )
 
 
 @pytest.mark.parametrize(("old_name", "new_name", "detail"), [("", "ci", "none → ci"), ("ci", "", "ci → none")])

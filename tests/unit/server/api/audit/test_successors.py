@@ -2,21 +2,29 @@
 
 from __future__ import annotations
 
+from contextlib import contextmanager, nullcontext
 from datetime import timedelta
 
 import pytest
 
 from acme_manager.domain.audit.entries import TYPED_FIELDS, audit_entry_to_json
 from acme_manager.domain.certificates.certificate import CertificateId
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.refs import ObjectKind, Ref
 from tests.unit.server.api.audit.helpers import audited, entries, open_audited
 from tests.unit.server.api.harness import Api, open_api
 from tests.unit.server.api.search.helpers import call
+from tests.unit.server.formats.old_writers import without_audit_fields, without_uids
 from tests.unit.server.services.harness import MovableClock
 
-OLD = formats.AUDIT_SUBJECTS - 1
-NEW = formats.AUDIT_SUBJECTS
+
+@contextmanager
+def without_identities():
+    with without_uids(), without_audit_fields(TYPED_FIELDS):
+        yield
+
+
+OLD = without_identities
+NEW = nullcontext
 
 
 async def request_www(api: Api, domain: str) -> None:
@@ -25,17 +33,14 @@ async def request_www(api: Api, domain: str) -> None:
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize(("first_format", "second_format"), [(OLD, OLD), (OLD, NEW), (NEW, NEW)])
-async def test_successor_reveals_no_entry_of_a_deleted_certificate(
-    first_format: int, second_format: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_successor_reveals_no_entry_of_a_deleted_certificate(first_format, second_format) -> None:
     async with open_audited() as api:
-        monkeypatch.setattr(api.harness.cluster, "get_data_format", lambda: first_format)
-        await request_www(api, "checkout.example")
-        deleted = api.harness.state.certificates.get("alice/www")
-        await call(api, "DELETE", "certificate/www?owner=alice")
-        monkeypatch.setattr(api.harness.cluster, "get_data_format", lambda: second_format)
-        await request_www(api, "blog.example")
-        monkeypatch.setattr(api.harness.cluster, "get_data_format", lambda: NEW)
+        with first_format():
+            await request_www(api, "checkout.example")
+            deleted = api.harness.state.certificates.get("alice/www")
+            await call(api, "DELETE", "certificate/www?owner=alice")
+        with second_format():
+            await request_www(api, "blog.example")
         api.harness.audit.record_action(action="certificate.revoke", subject=deleted)
         deleted_count = 3 if second_format == NEW else 0  # with a shared UID, the entries may be the successor's
         for domain, count in (("blog.example", 1), ("checkout.example", deleted_count)):
@@ -60,10 +65,9 @@ async def test_history_has_only_the_own_requests_from_before_the_issuance() -> N
         assert "checkout" not in str(await entries(api, "", api.token(domains=("blog.example",), limits_reading=True)))
 
 
-async def test_history_spans_renames_before_and_after_the_upgrade(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_history_spans_renames_before_and_after_the_upgrade() -> None:
     async with open_audited() as api:
-        with monkeypatch.context() as patch:
-            patch.setattr(api.harness.cluster, "get_data_format", lambda: OLD)
+        with without_identities():
             await request_www(api, "a.example")
             await call(api, "POST", "certificate/rename", json={"id": "alice/www", "new_id": "alice/second"})
         await call(api, "POST", "certificate/rename", json={"id": "alice/second", "new_id": "alice/third"})

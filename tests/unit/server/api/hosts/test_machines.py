@@ -11,11 +11,9 @@ import trio
 from msgspec.structs import replace
 
 from acme_manager.domain.alerts.runbook import get_runbook_entry
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 from acme_manager.domain.hosts.machine_id import derive_machine_id
 from acme_manager.domain.times import format_rfc3339
-from acme_manager.server.services.hosts.reports.record import encode_host_report
 from tests.unit.server.api.audit.helpers import audited
 from tests.unit.server.api.harness import ADMIN, Api, open_api
 from tests.unit.server.api.hosts.disconnects import run_detector
@@ -314,19 +312,6 @@ async def test_hosts_with_a_shared_token_are_listed_by_name():
         group = [first, attrs.evolve(first, host="b"), attrs.evolve(first, machine_id=SECOND_ID)]
         await report_in_turn(*group * 3)
         assert await list_hosts(original.api) == {"a": "ok", "b": "ok", "web": "ok"}
-
-
-async def test_machines_are_recorded_only_once_all_nodes_support_them(monkeypatch):
-    async with open_api() as api:
-        with monkeypatch.context() as patch:
-            patch.setattr(api.harness.cluster, "get_data_format", lambda: formats.MACHINE_IDENTIFIERS - 1)
-            original = await enroll(api)
-            computers = [original, attrs.evolve(original, machine_id=SECOND_ID)] * 2
-            await report_in_turn(*computers)
-            (row,) = api.services.hosts.reports.all_reports().values()
-            assert b"machine" not in encode_host_report(row)
-        await report_in_turn(*computers)
-        assert len(await list_hosts(api)) == 2
 
 
 async def test_renamed_host_keeps_its_destinations_and_endpoints():

@@ -13,7 +13,6 @@ import trio.testing
 from acme_manager.common.config.known_cas import KNOWN_CAS
 from acme_manager.common.errors import DomainValidationFailed, IssuerRateLimited, IssuerUnavailable, StorageUnavailable
 from acme_manager.domain.certificates.certificate import SERVER_OWNER, CertificateId
-from acme_manager.domain.cluster import formats
 from acme_manager.server.services.certificates.choices import RequestChoiceService
 from tests.unit.server.api.audit.helpers import audited, entries
 from tests.unit.server.api.harness import ADMIN, open_api
@@ -374,16 +373,12 @@ async def test_unused_command_is_listed_and_can_be_cancelled():
         assert "was cancelled" in (await host.submit(propose(SHOP), expect=409))["detail"]
 
 
-async def test_older_agents_and_nodes_get_advice(monkeypatch):
+async def test_older_agents_get_advice():
     async with open_api() as api:
         host = await MigratingHost.create(api.client)
         response = await api.client.post("/api/v1/invitation/host", json={"code": host.code, "host": "web-1"})
         assert response.status_code == 409
         assert b"upgrades an older agent" in await response.get_data()
-        monkeypatch.setattr(api.harness.cluster, "get_data_format", lambda: formats.HOST_MIGRATIONS - 1)
-        response = await api.client.post("/api/v1/migrations", json={"owner": "alice", "issuer": "test"}, headers=ADMIN)
-        assert response.status_code == 409
-        assert b"upgrade all nodes" in await response.get_data()
 
 
 async def test_lock_out_ends_all_migrations_of_the_host():

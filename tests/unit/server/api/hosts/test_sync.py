@@ -10,7 +10,6 @@ from msgspec.structs import replace
 
 from acme_manager.common.errors import DomainValidationFailed, IssuanceFailed, OperationInProgress
 from acme_manager.domain.access.token import Scope
-from acme_manager.domain.cluster import formats
 from acme_manager.server.services.certificates.deletion import DeletionService
 from acme_manager.server.services.features.migrations import store
 from tests.unit.server.api.audit.helpers import audited, entries
@@ -459,15 +458,6 @@ async def test_only_the_enrolled_host_can_sync():
         await SyncingHost(api, "clone", host.bearer).submit(propose(BLOG), expect=409)
         bearer = api.token(Scope.READ, machine="agent")["Authorization"].removeprefix("Bearer ")
         await SyncingHost(api, "web", bearer).submit(propose(BLOG), uses_permission=False, expect=403)
-
-
-async def test_sync_stores_nothing_while_versions_mix(monkeypatch):
-    async with open_sync_api() as api:
-        host = await SyncingHost.enroll(api, "web", SHOP, permission=None)
-        monkeypatch.setattr(api.harness.cluster, "get_data_format", lambda: formats.SITE_SYNC - 1)
-        assert (await host.examine())["issuer"] == "test"
-        sync = await host.submit(propose(BLOG), uses_permission=False, expect=409)
-        await sync.send("status", 404)
 
 
 async def test_certificate_of_an_expired_migration_without_grants_counts_as_ordered_for_the_host():

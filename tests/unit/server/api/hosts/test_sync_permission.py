@@ -14,9 +14,7 @@ from acme_manager.admin_cli.prompts import sync_permission
 from acme_manager.common.errors import AccessDenied, NameNotAllowed
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.refs import ObjectKind
-from tests.fakes.single_node import SingleNode
 from tests.unit.admin_cli import small_site
 from tests.unit.server.access.credential_model import GROUP, ISSUER, PROTECTED_CERTIFICATE, TEAM, Site
 from tests.unit.server.acme_server.harness import open_acme_test_server
@@ -207,16 +205,6 @@ async def test_issuer_without_the_responder_and_a_missing_choice_are_refused():
         await change_permission(api, 400)
         body = {"owner": "alice", "issuer": "bare", "allow_sync": True}
         assert (await api.client.post("/api/v1/migrations", json=body, headers=ADMIN)).status_code == 400
-
-
-async def test_nothing_is_offered_or_stored_while_versions_mix(monkeypatch):
-    monkeypatch.setattr(SingleNode, "get_data_format", lambda _: formats.SITE_SYNC - 1)
-    async with open_api(lookup=make_lookup()) as api:
-        await report(api, (await install(api, SHOP)).bearer)
-        assert "upgrade all nodes" in await change_permission(api, 409, allow_sync=True, issuer="test")
-        body = {"owner": "alice", "issuer": "test", "allow_sync": True}
-        assert (await api.client.post("/api/v1/migrations", json=body, headers=ADMIN)).status_code == 409
-        assert "allow_sync" not in (await (await administrator(api)).get("host-add")).body
 
 
 @asynccontextmanager

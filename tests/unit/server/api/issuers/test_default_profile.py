@@ -10,7 +10,6 @@ from msgspec.structs import replace
 
 from acme_manager.common.config.known_cas import KNOWN_CAS
 from acme_manager.domain.certificates.certificate import CertificateId
-from acme_manager.domain.cluster import formats
 from tests.unit.server.api.harness import open_api
 from tests.unit.server.api.issuers.issuer_settings import CA, send
 from tests.unit.server.services.harness import ALICE, MovableClock, certificate_params
@@ -81,13 +80,10 @@ async def test_change_names_the_certificates_that_exceed_the_limits_of_the_defau
         assert "only 25 names with the issuer's default profile 'tlsserver'" in saved["warning"]
 
 
-async def test_default_is_refused_for_the_private_ca_and_while_versions_mix(monkeypatch):
+async def test_default_is_refused_for_the_private_ca():
     async with open_api_with_profiles() as api:
         private = {"type": "vault-pki", "role": "servers", "default_profile": "tlsserver"}
         assert "'default_profile' is only valid for an ACME CA" in await send(api, "PUT /issuers/own", 400, private)
-        monkeypatch.setattr(api.harness.cluster, "get_data_format", lambda: formats.DEFAULT_PROFILES - 1)
-        assert "older release" in await send(api, "PUT /issuers/ca", 409, WITH_DEFAULT)
-        await send(api, "PUT /issuers/ca", 200, CA | {"description": "Public"})
 
 
 @pytest.mark.exhaustive

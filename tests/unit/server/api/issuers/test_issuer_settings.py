@@ -14,7 +14,6 @@ from acme_manager.common.config.stored_entries import with_stored_entries
 from acme_manager.common.storage import keys
 from acme_manager.domain.alerts.runbook import get_runbook_entry
 from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.hosts.host_report import AgentHostReport
 from acme_manager.domain.hosts.installed_crl import InstalledCrl
 from tests.unit.server.api.audit.helpers import audited, entries
@@ -128,12 +127,9 @@ async def test_file_entries_are_read_only_and_override_stored_entries():
         assert settings.issuers["ca"] == from_file
 
 
-async def test_nothing_is_stored_while_versions_mix_and_nothing_is_used_if_restricted_to_the_file(monkeypatch):
+async def test_no_stored_entry_is_used_if_restricted_to_the_file():
     async with open_api() as api:
         await send(api, "PUT /issuers/ca", 201, CA)
-        monkeypatch.setattr(api.harness.cluster, "get_data_format", lambda: formats.STORED_ISSUERS - 1)
-        assert "older release" in await send(api, "PUT /issuers/other", 409, CA)
-        assert "older release" in await send(api, "PUT /dns/credentials/zone", 409, DNS)
     async with open_api(storage=api.harness.storage, common=CommonConfig(issuers_from_file_only=True)) as api:
         await send(api, "GET /issuers/ca", 404)
         assert "issuers_from_file_only" in await send(api, "PUT /dns/credentials/zone", 409, DNS)
@@ -236,15 +232,11 @@ async def test_damaged_record_is_repaired_from_memory_and_does_not_stop_a_leader
         await send(api, "GET /issuers/ca", 200)
 
 
-async def test_default_issuer_applies_only_to_new_requests_that_omit_the_issuer(monkeypatch):
+async def test_default_issuer_applies_only_to_new_requests_that_omit_the_issuer():
     request = "POST /certificate?owner=alice"
     body = {"domain": "www.example.com"}
     async with open_api() as api:
-        with monkeypatch.context() as patch:
-            patch.setattr(api.harness.cluster, "get_data_format", lambda: formats.DEFAULT_ISSUER - 1)
-            await send(api, "PUT /issuers/ca", 201, CA)
-            assert "older release" in await send(api, "PUT /issuers/ca/default", 409)
-            assert "default_issuer" not in (await api.harness.storage.get(RECORD_PATH)).value["record"]
+        await send(api, "PUT /issuers/ca", 201, CA)
         await send(api, request, 400, body)
         await send(api, "PUT /issuers/missing/default", 404)
         await send(api, "PUT /issuers/ca/default", 204)

@@ -29,7 +29,6 @@ from acme_manager.common.errors import (
     WrongStorage,
 )
 from acme_manager.domain.access.token import hash_secret
-from acme_manager.domain.cluster import formats
 from acme_manager.server.http_server.app import ApiLimits
 from acme_manager.server.http_server.forwarding import held_requests
 from acme_manager.server.http_server.forwarding.forward import FORWARDER_EXTENSION, ForwardingTimeouts
@@ -282,26 +281,6 @@ async def test_api_key_on_a_route_where_an_older_leader_needs_a_token_requires_u
     assert response.status_code == 503
     assert "upgrade all nodes" in response.json()["detail"]
     assert token_only.status_code == 401
-
-
-async def test_token_purpose_is_not_forwarded_to_older_leader(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(
-        "acme_manager.server.services.access.tokens.field_support._FORMAT_UPGRADE_TIMEOUT_SECONDS", QUICK
-    )
-    recorder, token = Recorder(), {"username": "bob", "scope": ["read"]}
-    async with (
-        serving(recorder.app) as leader,
-        open_server(replaced={"cluster": Follower(leader.url)}) as server,
-        server.client() as client,
-    ):
-        monkeypatch.setattr(server.api.harness.cluster, "get_data_format", lambda: formats.PURPOSES - 1)
-        for change in (client.post, client.put):
-            response = await change("/api/v1/token", json={**token, "purpose": "Anna, laptop"}, headers=ADMIN)
-            assert (response.status_code, "upgrade all nodes" in response.json()["detail"]) == (409, True)
-            assert not recorder.bodies
-        assert (await client.post("/api/v1/token", json=token, headers=ADMIN)).status_code == 200
 
 
 async def test_oversized_body_is_rejected_before_forwarding() -> None:

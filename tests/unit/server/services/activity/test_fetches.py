@@ -9,7 +9,6 @@ from trio.testing import MockClock
 
 from acme_manager.common.config.model import CommonConfig
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.server.services.activity.fetches import USAGE, CertificateFetchLog
 from acme_manager.server.services.state.state import ClusterState
@@ -158,9 +157,8 @@ async def test_last_three_callers_are_retained_and_replayed_records_are_ignored(
     assert site.writes == before
 
 
-@pytest.mark.parametrize(("data_format", "limit"), [(27, 3), (formats.CALLERS_PER_PROGRAM, 12)])
-async def test_full_record_may_have_dropped_callers(data_format, limit, monkeypatch) -> None:
-    monkeypatch.setattr(Seat, "get_data_format", lambda _seat: data_format, raising=False)
+async def test_full_record_may_have_dropped_callers() -> None:
+    limit = 12
     site = Site()
     for count in range(1, 15):
         fetch(site.leader, program=f"script-{count}")

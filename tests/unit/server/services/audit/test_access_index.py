@@ -19,7 +19,6 @@ from acme_manager.domain.access.origin import Person
 from acme_manager.domain.audit.actions import TRANSFER_TARGET_PREFIX
 from acme_manager.domain.audit.entries import AuditRecord
 from acme_manager.domain.audit.search import AuditSearchCriteria
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.server.services.access.offboarding.access_history import read_access_history
 from acme_manager.server.services.audit import access_index
@@ -40,10 +39,11 @@ def small_pages(monkeypatch):
 
 
 @asynccontextmanager
-async def indexing_leader(storage=None, downloads=0, data_format=formats.NEWEST):
-    cluster = SingleNode()
-    cluster.get_data_format = lambda: data_format
-    async with leader(cluster, storage) as current, run_in_background(current.audit.access_index.maintain):
+async def indexing_leader(storage=None, downloads=0, *, keeps_index=True):
+    async with (
+        leader(SingleNode(), storage) as current,
+        run_in_background(current.audit.access_index.maintain if keeps_index else trio.sleep_forever),
+    ):
         for number in range(downloads):
             current.does(f"web/{number}", actor="token t", action="key.download")
             await trio.sleep(4)
@@ -82,7 +82,7 @@ async def assert_equals_full_scan(history, storage):
 
 
 async def run_random_term(rng, storage, day):
-    async with indexing_leader(storage, data_format=rng.choice([29, 30, 30])) as current:
+    async with indexing_leader(storage, keeps_index=rng.choice([False, True, True])) as current:
         current.clock.at += timedelta(days=day)
         for _ in range(rng.randrange(3, 10)):
             fields = {
@@ -136,7 +136,7 @@ async def test_history_equals_a_full_scan_after_random_faults(seed, autojump_clo
 
 
 async def test_page_of_another_history_is_ignored_and_replaced(autojump_clock):
-    async with indexing_leader(downloads=4) as other, indexing_leader(data_format=29) as old:
+    async with indexing_leader(downloads=4) as other, indexing_leader(keeps_index=False) as old:
         for number in range(4):
             old.does(f"shop/{number}", actor="token t", action="key.download")
             await trio.sleep(4)
@@ -148,10 +148,10 @@ async def test_page_of_another_history_is_ignored_and_replaced(autojump_clock):
 
 
 async def test_old_log_is_indexed_after_the_upgrade(autojump_clock):
-    async with indexing_leader(downloads=21, data_format=29) as current:
+    async with indexing_leader(downloads=21, keeps_index=False) as current:
         storage = current.storage
         assert not await storage.list(INDEX)
-        current.cluster.get_data_format = lambda: formats.ACCESS_INDEX
+    async with indexing_leader(storage):
         await trio.sleep(11)
     storage.reads = 0
     history = await review(storage)
@@ -188,7 +188,7 @@ async def test_one_purge_removes_all_expired_entries_from_storage_and_the_map(au
 
 @pytest.mark.parametrize("segment", [1, 3, 6])
 async def test_missing_segment_makes_the_history_incomplete(segment, autojump_clock):
-    async with indexing_leader(downloads=6, data_format=29) as old:
+    async with indexing_leader(downloads=6, keeps_index=False) as old:
         await old.storage.purge(f"{FOLDER}/000000/{segment:09d}")
     async with indexing_leader(old.storage):
         history = await review(old.storage)
@@ -229,11 +229,11 @@ async def test_verification_finds_a_changed_page(change, autojump_clock):
         assert path in chain_break.words
 
 
-@pytest.mark.parametrize("data_format", [29, 30])
-async def test_repeated_downloads_count_once_and_keep_the_earliest(data_format, autojump_clock, monkeypatch):
+@pytest.mark.parametrize("keeps_index", [False, True])
+async def test_repeated_downloads_count_once_and_keep_the_earliest(keeps_index, autojump_clock, monkeypatch):
     monkeypatch.setattr(access_index, "_MAX_SCAN_EVENTS", 6)
     monkeypatch.setattr(access_index, "_READ_BATCH_SEGMENTS", 1)
-    async with indexing_leader(data_format=data_format) as current:
+    async with indexing_leader(keeps_index=keeps_index) as current:
         now = to_unix_milliseconds(current.clock.at)
         download = AuditRecord(at=now, actor="token t", action="key.download", object="web/a", key_sha256="old")
         others = [attrs.evolve(download, key_sha256="new"), attrs.evolve(download, actor="token u")]

@@ -6,7 +6,6 @@ from datetime import timedelta
 from functools import partial
 from unittest.mock import AsyncMock, Mock
 
-import msgspec
 import pytest
 import trio
 import trio.testing
@@ -15,7 +14,6 @@ from acme_manager.common.errors import NameOnHold
 from acme_manager.common.storage import keys
 from acme_manager.common.util.clock import SystemClock
 from acme_manager.domain.access.token import Token
-from acme_manager.domain.cluster import formats
 from acme_manager.server.cli.data import storage as storage_commands
 from acme_manager.server.services.backup.inventory import describe_token
 from acme_manager.server.services.backup.restore_record import record_restore_under_running_nodes
@@ -125,12 +123,10 @@ async def test_snapshot_with_the_open_review_of_a_backup_holds_later_revocations
     await restore(await create_backup_bytes(storage), storage, replacing=True)
     if noticed_by == "command":
         later = SystemClock().now() + timedelta(hours=1)
-        await record_restore_under_running_nodes(storage, "certificates", later, formats.NEWEST)
+        await record_restore_under_running_nodes(storage, "certificates", later)
     async with open_buyer(storage=storage) as buyer:
         handler = buyer.api.services.features.private_cas._recovered_revocations
         if noticed_by == "leader":
-            review = handler.restore_reviews.require_open_review()
-            assert b"rollback" not in msgspec.json.encode(review.with_rollback(formats.ROLLBACK_REVIEWS - 1))
             await handler.restore_reviews.record_rollback([], [])
         await handler.hold_restored_certificates([int(issued["serial"], 16)], are_all_after_backup=False)
         assert handler.restore_reviews.list_held_certificates() == ["alice/shop"]

@@ -24,10 +24,10 @@ from acme_manager.common.storage import keys
 from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.certificates.certificate import CertificateId, StoredCertificate
 from acme_manager.domain.certificates.issued import list_current_and_previous_serials
-from acme_manager.domain.cluster import formats
 from acme_manager.server.services.certificate_store.archive import compute_deletion_id
 from tests.fakes.ca import MemoryCa
 from tests.fakes.storage import MemoryStorage
+from tests.unit.server.formats.old_writers import without_archive
 from tests.unit.server.services.backup.helpers import STORAGE_PREFIXES, create_backup_bytes, restore
 from tests.unit.server.services.certificates.helpers import read_page
 from tests.unit.server.services.harness import (
@@ -179,10 +179,9 @@ async def test_deleted_certificates_agree_with_a_model(seed: int) -> None:
             await model.verify(harness)
 
 
-async def test_certificate_that_an_earlier_release_deleted_survives_the_reuse_of_its_id(monkeypatch) -> None:
+async def test_certificate_that_an_earlier_release_deleted_survives_the_reuse_of_its_id() -> None:
     async with open_harness() as harness:
-        with monkeypatch.context() as mixed_cluster:
-            mixed_cluster.setattr(harness.cluster, "get_data_format", lambda: formats.CERTIFICATE_ARCHIVE - 1)
+        with without_archive():
             first = await request(harness, WWW)
             await harness.removal.delete(WWW, revoke=False)
             assert await harness.services.certificates.restoration.restore(WWW, ALICE) == first

@@ -2,26 +2,22 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
+
 import attrs
 import pytest
 from msgspec.structs import replace
 
 from acme_manager.common.errors import CertificateNotFound
 from acme_manager.domain.certificates.certificate import CertificateId, StoredCertificate
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.server.services.certificate_store.archive import compute_deletion_id
 from acme_manager.server.services.certificate_store.shared_names import find_shared_names
+from tests.unit.server.formats.old_writers import without_archive, without_uids
 from tests.unit.server.services.harness import ALICE, Harness, certificate_params, open_harness
 
 WWW = CertificateId("alice", name="www")
 BLOG = attrs.evolve(ALICE, domains=("blog.example",), limits_reading=True)
-BEFORE_ARCHIVE = formats.CERTIFICATE_ARCHIVE - 1
-BEFORE_UIDS = formats.OBJECT_IDENTITIES - 1
-
-
-def use_format(harness: Harness, data_format: int) -> None:
-    harness.cluster.get_data_format = lambda: data_format
 
 
 async def create_and_renew(harness: Harness, domain: str) -> list[StoredCertificate]:
@@ -44,20 +40,19 @@ def assert_revoked(harness: Harness, versions: list[StoredCertificate]) -> None:
 @pytest.mark.parametrize(
     ("deleted_in", "created_in"),
     [
-        (BEFORE_ARCHIVE, BEFORE_ARCHIVE),
-        (BEFORE_UIDS, BEFORE_UIDS),
-        (BEFORE_UIDS, formats.NEWEST),
-        (formats.NEWEST, formats.NEWEST),
+        (without_archive, without_archive),
+        (without_uids, without_uids),
+        (without_uids, nullcontext),
+        (nullcontext, nullcontext),
     ],
 )
 async def test_successor_neither_lists_nor_revokes_a_hidden_certificate(deleted_in, created_in, is_deleted_first):
     async with open_harness() as harness:
-        use_format(harness, deleted_in)
-        await create_deleted(harness, "checkout.example")
-        use_format(harness, created_in)
-        own = await create_and_renew(harness, "blog.example")
-        assert bool(own[0].certificate.uid) == (created_in == formats.NEWEST)
-        use_format(harness, formats.NEWEST)
+        with deleted_in():
+            await create_deleted(harness, "checkout.example")
+        with created_in():
+            own = await create_and_renew(harness, "blog.example")
+        assert bool(own[0].certificate.uid) == (created_in == nullcontext)
         listed = await harness.certificates.list_versions(WWW)
         assert {version.serial for version in listed} == {stored.certificate.serial for stored in own}
         assert len(harness.certificates.get_visible_attempts(WWW, BLOG.read_access)) == len(own)
@@ -71,12 +66,12 @@ async def test_successor_neither_lists_nor_revokes_a_hidden_certificate(deleted_
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("data_format", [BEFORE_UIDS, formats.NEWEST])
+@pytest.mark.parametrize("data_format", [without_uids, nullcontext])
 async def test_deleted_certificate_is_revoked_by_its_deletion_id(data_format):
     async with open_harness() as harness:
-        use_format(harness, data_format)
-        deleted = await create_deleted(harness, "checkout.example")
-        await create_and_renew(harness, "blog.example")
+        with data_format():
+            deleted = await create_deleted(harness, "checkout.example")
+            await create_and_renew(harness, "blog.example")
         deletion_id = compute_deletion_id(deleted[-1].certificate)
         with pytest.raises(CertificateNotFound):
             await harness.removal.revoke_deleted(WWW, deletion_id, BLOG, None)
@@ -94,10 +89,9 @@ async def test_key_compromise_includes_the_certificate_that_was_replaced():
 
 async def test_old_certificates_with_one_id_get_different_uids_and_keep_their_versions():
     async with open_harness() as harness:
-        use_format(harness, BEFORE_UIDS)
-        deleted = await create_deleted(harness, "blog.example")
-        successor = (await create_and_renew(harness, "blog.example"))[-1].certificate
-        use_format(harness, formats.NEWEST)
+        with without_uids():
+            deleted = await create_deleted(harness, "blog.example")
+            successor = (await create_and_renew(harness, "blog.example"))[-1].certificate
         moves = harness.services.certificate_moves
         renamed = await moves.move(successor, replace(successor, name="new"), preview=False)
         restored = await harness.services.certificates.restoration.restore(WWW, ALICE)
@@ -107,10 +101,10 @@ async def test_old_certificates_with_one_id_get_different_uids_and_keep_their_ve
         assert_revoked(harness, deleted)
 
 
-@pytest.mark.parametrize("data_format", [BEFORE_UIDS, formats.NEWEST])
+@pytest.mark.parametrize("data_format", [without_uids, nullcontext])
 async def test_transferred_certificate_shares_no_name_with_itself(data_format):
     async with open_harness() as harness:
-        use_format(harness, data_format)
-        issued = (await harness.certificates.request(ALICE, certificate_params())).certificate
-        moved = await harness.services.certificate_moves.move(issued, replace(issued, owner="bob"), preview=False)
+        with data_format():
+            issued = (await harness.certificates.request(ALICE, certificate_params())).certificate
+            moved = await harness.services.certificate_moves.move(issued, replace(issued, owner="bob"), preview=False)
         assert not await find_shared_names(harness.state, [issued, moved])

@@ -11,9 +11,8 @@ import pytest
 from acme_manager.common.ports.storage import VersionedValue
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.certificates.issued import list_current_and_previous_serials
-from acme_manager.domain.cluster import formats
-from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
+from tests.unit.server.formats.old_writers import without_version_lists
 from tests.unit.server.services.harness import (
     ALICE,
     FixedClock,
@@ -25,15 +24,6 @@ from tests.unit.server.services.harness import (
 
 EXAMPLE = CertificateId("alice", "test", "example.com")
 KEY = "certificates/alice/test/example.com"
-
-
-class Mixed(SingleNode):
-    """A cluster in which an older release may still run."""
-
-    reads = formats.INDEX_SNAPSHOT
-
-    def get_data_format(self) -> int:
-        return self.reads
 
 
 async def make(harness: Harness, number: int) -> list[str]:
@@ -56,16 +46,16 @@ async def secret(harness: Harness) -> dict[str, Any]:
 
 
 @pytest.mark.exhaustive
-async def test_old_record_gains_its_version_list_once_all_nodes_are_upgraded() -> None:
-    cluster = Mixed()
-    async with open_harness(cluster=cluster) as harness:
-        made = [
-            (await harness.certificates.request(ALICE, certificate_params())).certificate.serial,
-            *await make(harness, 4),
-        ]
+async def test_old_record_gains_its_version_list_with_its_next_change() -> None:
+    with without_version_lists():
+        async with open_harness() as harness:
+            made = [
+                (await harness.certificates.request(ALICE, certificate_params())).certificate.serial,
+                *await make(harness, 4),
+            ]
+    async with open_harness(harness.storage, ca=harness.ca) as harness:
         assert {"others", "issued"}.isdisjoint(await secret(harness))
         assert (known_serials(harness), await valid(harness)) == (made[-1:], set(made))
-        cluster.reads = formats.NEWEST
         await harness.certificates.update(ALICE, certificate_params(labels="team=web"))
         assert sorted(known_serials(harness)) == sorted(made)
         made += await make(harness, 12)

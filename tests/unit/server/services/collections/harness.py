@@ -12,7 +12,6 @@ import msgspec
 from acme_manager.common.config.model import CommonConfig
 from acme_manager.common.errors import StaleVersion, StorageUnavailable
 from acme_manager.common.storage import keys
-from acme_manager.domain.cluster import formats
 from acme_manager.server.services.collections.batch import write_batch
 from acme_manager.server.services.collections.declaration import Declaration, Retention, ShareValues
 from acme_manager.server.services.collections.layouts import RecordPerKey
@@ -45,7 +44,6 @@ def declare_notes(rule: keys.OnRestore = keys.OnRestore.KEEP, **options: Any) ->
         "layout": RecordPerKey(),
         "sharing": ShareValues("note/"),
         "retention": Retention("while not negative", lambda note, _now: note.number < 0),
-        "first_format": formats.COLLECTIONS,
         "merge": lambda *notes: max(notes, key=lambda note: note.number),
     }
     return Declaration(**defaults | options)

@@ -173,9 +173,13 @@ async def test_only_expiry_removes_a_fact_and_its_tombstone_is_purged_later(stor
 
 
 async def test_entries_wait_in_the_map_until_all_nodes_are_upgraded(storage, monkeypatch):
-    node = Node(declare_notes(layout=GrowingShards(), allows_batches=True), storage, {"note/a": b'{"number":1}'})
+    node = Node(
+        declare_notes(layout=GrowingShards(), allows_batches=True, first_format=formats.NEWEST),
+        storage,
+        {"note/a": b'{"number":1}'},
+    )
     with monkeypatch.context() as patch:
-        patch.setattr(node.cluster, "get_data_format", lambda: formats.COLLECTIONS - 1)
+        patch.setattr(node.cluster, "get_data_format", lambda: formats.NEWEST - 1)
         await node.lead()
         await node.save("b", Note(2))
         await node.registry.catch_up()

@@ -9,10 +9,8 @@ from random import Random
 import pytest
 
 from acme_manager.domain.access.token import Scope
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.deployments.downloads import MAX_PLACES_PER_CERTIFICATE
 from acme_manager.domain.notifications.messages import RESOLVED_ID_SUFFIX
-from acme_manager.server.services.activity.fetches import USAGE
 from tests.support.admin_cli import run_cli
 from tests.unit.server.api.socket_server import serving
 from tests.unit.server.services.deployments.site import DOMAIN, AcmeClient, open_site
@@ -259,21 +257,14 @@ async def test_only_a_download_of_the_key_is_followed(reuses_key):
 
 async def test_downloads_from_before_the_upgrade_are_listed_without_reminders():
     cluster = Ring()
-    cluster.get_data_format = lambda: formats.DOWNLOADED_COPIES - 1
     async with open_site(cluster=cluster) as site:
         await site.create()
-        await site.download(409, place="NAS")
-        await site.download()
-        await site.fetch()
-        assert cluster.get("download-place/alice/www") is None
-        assert not any(fetch.key_copy for fetch in USAGE.decode("", cluster.get("fetch/alice/www")))
         old = site.certificate
         fields = f'{old.issued_at},{old.issued_at},"{old.uid}"'
         format_32 = f'[["token a","192.0.2.1","curl/8",{fields}],["API key","192.0.2.2","manual-download",{fields}]]'
         cluster.put("fetch/alice/www", format_32.encode())
         site.wait(days=60)
         await site.renew()
-        cluster.get_data_format = lambda: formats.DOWNLOADED_COPIES
         site.wait(days=25)
         assert list((await site.list_places()).values()) == ["Earlier version", "Earlier version"]
         assert await site.notify() == []

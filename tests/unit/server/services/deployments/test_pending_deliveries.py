@@ -6,7 +6,6 @@ from datetime import timedelta
 
 import pytest
 
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.times import format_rfc3339
 from acme_manager.server.services.hosts.reports.record import decode_host_report, encode_host_report
 from tests.unit.server.services.deployments.site import Host, Site, open_site
@@ -44,10 +43,8 @@ async def test_alert_waits_for_the_deadline(situation) -> None:
         assert "Deploying" not in (await site.list_places()).values()
 
 
-@pytest.mark.parametrize("reason", ["revoked", "wrong clock", "older nodes"])
-async def test_alert_does_not_wait(reason, monkeypatch) -> None:
-    if reason == "older nodes":
-        monkeypatch.setattr(formats, "PENDING_DELIVERIES", formats.NEWEST + 1)
+@pytest.mark.parametrize("reason", ["revoked", "wrong clock"])
+async def test_alert_does_not_wait(reason) -> None:
     async with open_site() as site:
         await report_pending(site, hours=400 if reason == "wrong clock" else 5)
         if reason == "revoked":

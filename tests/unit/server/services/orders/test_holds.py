@@ -19,11 +19,11 @@ from acme_manager.common.errors import (
 from acme_manager.common.util.concurrency import run_in_background
 from acme_manager.domain.bulk_operations.operation import BulkOperationKind
 from acme_manager.domain.certificates.certificate import stored_certificate_to_json
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
 from acme_manager.domain.request_bodies import OperationParams
 from acme_manager.server.services.collections.batch import write_batch
 from acme_manager.server.services.issuers.ca_identity import identify_ca
+from tests.unit.server.formats.old_writers import without_ca_ids
 from tests.unit.server.services.certificates.helpers import csr_for
 from tests.unit.server.services.features.imports.buyer import open_buyer
 from tests.unit.server.services.harness import ALICE, open_harness
@@ -197,10 +197,9 @@ async def test_bulk_preview_names_a_compromised_key_and_a_changed_ca(autojump_cl
 
 
 @pytest.mark.parametrize("url", ["https://acme-v02.api.letsencrypt.org/acme/cert/1", "vault:pki/servers/01:02"])
-async def test_format_25_has_no_ca_and_is_protected_by_its_download_url(monkeypatch, url):
+async def test_version_without_a_ca_is_protected_by_its_download_url(url):
     async with open_harness() as harness:
-        with monkeypatch.context() as patch:
-            patch.setattr(harness.cluster, "get_data_format", lambda: formats.VERSION_CHECK - 1)
+        with without_ca_ids():
             first = await harness.certificates.request(ALICE, shop_params())
         assert {"ca", "primary_ca"}.isdisjoint(stored_certificate_to_json(first))
         await harness.certificates.modify_record(SHOP, lambda stored: attrs.evolve(stored, url=url))
@@ -209,10 +208,10 @@ async def test_format_25_has_no_ca_and_is_protected_by_its_download_url(monkeypa
             await harness.certificates.renew(SHOP, "due")
 
 
-async def test_format_25_renews_at_its_issuer_and_then_has_its_ca(monkeypatch):
+async def test_version_without_a_ca_renews_at_its_issuer_and_then_has_its_ca():
     async with open_harness() as former:
-        monkeypatch.setattr(former.cluster, "get_data_format", lambda: formats.VERSION_CHECK - 1)
-        await former.certificates.request(ALICE, shop_params())
+        with without_ca_ids():
+            await former.certificates.request(ALICE, shop_params())
     async with open_harness(former.storage) as harness:
         assert (await harness.certificates.renew(SHOP, "due")).certificate.ca.startswith("ca.test#")
 

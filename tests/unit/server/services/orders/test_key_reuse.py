@@ -4,11 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from acme_manager.common.errors import InvalidRequest
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
 from acme_manager.domain.request_bodies import RevocationReason
-from tests.fakes.single_node import SingleNode
 from tests.unit.server.api.harness import open_api
 from tests.unit.server.services.harness import ALICE, certificate_params, open_harness
 
@@ -72,14 +69,3 @@ async def test_agent_can_ask_to_keep_the_key_while_its_token_exists():
         assert (await certificates.renew(first.certificate.id, "test")).private_key == first.private_key
         api.harness.state.tokens.remove(ALICE.id)
         assert (await certificates.renew(first.certificate.id, "test")).private_key != first.private_key
-
-
-async def test_setting_waits_until_all_nodes_are_upgraded():
-    class MixedCluster(SingleNode):
-        def get_data_format(self):
-            return formats.DISCOVERY
-
-    async with open_harness(cluster=MixedCluster()) as harness:
-        with pytest.raises(InvalidRequest, match="upgrade all nodes first"):
-            await harness.certificates.request(ALICE, certificate_params(reuse_key=True))
-        await harness.certificates.request(ALICE, certificate_params())

@@ -103,20 +103,18 @@ async def test_expiry_is_notified_with_the_pause():
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize(
-    ("fields", "data_format", "message"),
+    ("fields", "message"),
     [
-        ({"imported": True}, 30, "imported"),
-        ({"acme_account": "1"}, 30, "ACME client"),
-        ({"owner": SERVER_OWNER, "name": API_CERTIFICATE_NAME}, 30, "server's own"),
-        ({}, 29, "upgrade all nodes"),
+        ({"imported": True}, "imported"),
+        ({"acme_account": "1"}, "ACME client"),
+        ({"owner": SERVER_OWNER, "name": API_CERTIFICATE_NAME}, "server's own"),
     ],
 )
-async def test_pause_is_refused(fields, data_format, message):
+async def test_pause_is_refused(fields, message):
     async with open_renewing() as renewing:
         harness = renewing.harness
         stored = await harness.certificates.request(ALICE, certificate_params())
         certificate = replace(stored.certificate, **{"name": "other", "uid": "", **fields})
         await harness.services.orders.store.write(attrs.evolve(stored, certificate=certificate), expected=0)
-        harness.cluster.get_data_format = lambda: data_format
         with pytest.raises(InvalidRequest, match=message):
             await harness.certificates.set_renewal_paused(None, certificate.id, paused=True)

@@ -13,7 +13,6 @@ from msgspec.structs import replace
 from acme_manager.common.config.model import CommonConfig
 from acme_manager.common.errors import AcmeDirectoryUnavailable, AcmeProblemDocument, DnsFailed, DomainValidationFailed
 from acme_manager.domain.alerts.runbook import get_runbook_entry
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.hosts.facts import ServiceFault, ServiceFaultCode
 from acme_manager.domain.hosts.host_report import AgentHostReport, ServedCertificateProbe
 from acme_manager.domain.hosts.sites import SYNC_COMMAND
@@ -665,14 +664,6 @@ async def test_setting_turns_the_tests_off():
         world.dns.asked.clear()
         assert await world.wait(DAY) == 0
         assert world.dns.asked == []
-
-
-async def test_nothing_is_recorded_while_an_older_node_is_in_the_cluster(world):
-    with mock.patch.object(world.api.services.cluster, "get_data_format", return_value=formats.RENEWAL_TESTS - 1):
-        assert await world.wait(DAY) == 0
-        await world.host.run_cli(f"certificate renew {KEY} --dry-run")
-        assert world.result is None
-    assert await world.wait(HOUR) == 1
 
 
 @pytest.mark.parametrize("addresses", [[STRANGER], []], ids=["maintenance page", "no address"])

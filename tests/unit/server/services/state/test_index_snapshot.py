@@ -19,7 +19,6 @@ from acme_manager.common.errors import (
 )
 from acme_manager.common.util.concurrency import run_in_background
 from acme_manager.domain.certificates.certificate import CertificateId
-from acme_manager.domain.cluster import formats
 from acme_manager.server.services.state import index_snapshot as module
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
@@ -139,7 +138,6 @@ async def spoil(storage: MemoryStorage, folder: str, /, **fields: object) -> Non
         lambda storage: spoil(storage, f"{FOLDER}/changes", secrets=None),
         lambda storage: spoil(storage, IDENTITY),
         lambda storage: identify(storage, id="made anew"),
-        lambda storage: identify(storage, format=formats.INDEX_SNAPSHOT - 1),
     ],
 )
 async def test_untrustworthy_snapshot_is_replaced(
@@ -300,18 +298,6 @@ async def test_an_order_that_is_resumed_does_not_hide_the_certificate_that_it_re
         assert len(labels_by_key(harness)) == 20
 
 
-async def test_mixed_version_cluster_writes_no_snapshot_or_dirty_log(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    storage = MemoryStorage(FixedClock())
-    await identify(storage, format=formats.INDEX_SNAPSHOT - 1)
-    async with leading(storage) as harness:
-        monkeypatch.setattr(harness.cluster, "get_data_format", lambda: formats.INDEX_SNAPSHOT - 1)
-        await harness.certificates.request(ALICE, certificate_params())
-        await harness.reconciler.snapshot.update_if_worthwhile()
-        assert await storage.list(FOLDER) == []
-
-
 async def test_few_changes_cost_little_however_many_certificates_there_are(monkeypatch: pytest.MonkeyPatch) -> None:
     storage, written = await storage_with_snapshot(100), list[int]()
     pack = module.pack_snapshot_part
@@ -390,9 +376,7 @@ async def test_secret_changes_without_certificate_changes_do_not_grow_the_snapsh
         assert await storage.list(f"{FOLDER}/changes") == []
 
 
-async def test_policy_without_the_snapshot_path_blocks_nothing_during_an_upgrade(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+async def test_policy_without_the_snapshot_path_blocks_nothing() -> None:
     class Guarded(MemoryStorage):
         async def _history(self, key: str) -> Any:
             if key.startswith(FOLDER):
@@ -402,9 +386,6 @@ async def test_policy_without_the_snapshot_path_blocks_nothing_during_an_upgrade
     storage = Guarded(FixedClock())
     await identify(storage)
     async with leading(storage) as harness:
-        with monkeypatch.context() as earlier:
-            earlier.setattr(harness.cluster, "get_data_format", lambda: formats.INDEX_SNAPSHOT - 1)
-            await harness.reconciler.snapshot.begin_term()
         await harness.certificates.request(ALICE, certificate_params(name="n1"))
         with capture_logs() as logs:
             await harness.reconciler.snapshot.update_if_worthwhile()
@@ -413,19 +394,6 @@ async def test_policy_without_the_snapshot_path_blocks_nothing_during_an_upgrade
     async with open_harness(storage, load=False) as harness:
         await preload(harness).load_from_storage()
         assert labels_by_key(harness) == {"alice/n1": "a=b"}
-
-
-async def test_snapshot_is_discarded_after_an_older_release_has_led(monkeypatch: pytest.MonkeyPatch) -> None:
-    storage = await storage_with_snapshot()
-    async with leading(storage) as harness:
-        with monkeypatch.context() as mixed:
-            mixed.setattr(harness.cluster, "get_data_format", lambda: formats.INDEX_SNAPSHOT - 1)
-            await harness.reconciler.snapshot.begin_term()
-            await relabel(harness, "n1", "a=b")  # without a dirty log entry
-    storage.read.clear()
-    async with leading(storage, 2) as harness:
-        assert len(secrets_read(storage)) == 20
-        assert labels_by_key(harness)["alice/n1"] == "a=b"
 
 
 async def test_certificate_is_unchanged_if_the_dirty_log_write_fails() -> None:

@@ -6,7 +6,6 @@ import attrs
 import pytest
 
 from acme_manager.domain.access.token import FULL_ACCESS_SCOPES, NEVER_EXPIRES, Scope, parse_token_expiry
-from acme_manager.domain.cluster import formats
 from tests.unit.server.acme_server.harness import open_acme_test_server
 from tests.unit.server.api.harness import Api, open_api
 from tests.unit.server.services.harness import ALICE, MovableClock, certificate_params
@@ -76,7 +75,7 @@ async def test_installation_tab_gives_a_rotating_secret_to_no_script():
         ({"allow_lasting_tokens": True, "max_token_days": 30}, 30, 30, 30),
     ],
 )
-async def test_default_lifetime(settings, administrator_days, member_days, member_days_without_rotation, monkeypatch):
+async def test_default_lifetime(settings, administrator_days, member_days, member_days_without_rotation):
     async with member(attrs.evolve(TEAM, **settings)) as site:
         api = site.api
         admin = await administrator(api)
@@ -92,10 +91,6 @@ async def test_default_lifetime(settings, administrator_days, member_days, membe
         assert await create(admin, copied="on") == ("", administrator_days)
         assert await create(site.browser) == ("agent", member_days)
         assert await create(site.browser, copied="on") == ("", member_days_without_rotation)
-        monkeypatch.setattr(api.harness.cluster, "get_data_format", lambda: formats.MACHINE_TOKENS - 1)
-        assert await create(admin) == ("", administrator_days)
-        assert await create(site.browser) == ("", member_days_without_rotation)
-        assert "upgrade all nodes" in (await submit(admin, "agent-token-create?username=shop")).wrong()["installs"]
 
 
 @pytest.mark.exhaustive

@@ -6,7 +6,6 @@ import pytest
 
 from acme_manager.domain.access.origin import CredentialOrigin
 from acme_manager.domain.access.token import Scope
-from acme_manager.domain.cluster import formats
 from tests.unit.server.api.audit.helpers import audited, entries
 from tests.unit.server.api.harness import ADMIN, open_api
 from tests.unit.server.services.harness import token_params
@@ -91,7 +90,7 @@ async def test_a_report_token_submits_discovered_certificates_and_nothing_else()
 
 
 @pytest.mark.exhaustive
-async def test_no_new_secret_outlasts_the_maximum_token_lifetime_of_its_team(monkeypatch):
+async def test_no_new_secret_outlasts_the_maximum_token_lifetime_of_its_team():
     async with member() as site:
         api, tokens = site.api, site.api.services.access.tokens
         older, _ = await tokens.create_token(token_params(username="shop", duration="1y"))
@@ -100,9 +99,6 @@ async def test_no_new_secret_outlasts_the_maximum_token_lifetime_of_its_team(mon
         async def as_administrator(method, path, **body):
             return (await api.client.open(f"/api/v1/{path}", method=method, json=body, headers=ADMIN)).status_code
 
-        with monkeypatch.context() as mixed:
-            mixed.setattr(api.harness.cluster, "get_data_format", lambda: formats.TOKEN_LIFETIMES - 1)
-            assert await as_administrator("PUT", "team/shop", groups=[GROUP], max_token_days=30) == 409
         assert await as_administrator("PUT", "team/shop", groups=[GROUP], max_token_days=30) == 204
         assert await as_administrator("PUT", "team/shop", groups=[GROUP]) == 204, "the limit stays"
 

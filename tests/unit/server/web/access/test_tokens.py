@@ -10,7 +10,6 @@ import attrs
 import pytest
 
 from acme_manager.domain.access.token import NEVER_EXPIRES, Scope, Token, hash_secret, token_to_storage_record
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.times import format_go_time
 from tests.fakes.storage import MemoryStorage
 from tests.unit.server.api.harness import Api, open_api
@@ -38,12 +37,9 @@ def store_token(api: Api, id: str, expires: str = NEVER_EXPIRES) -> Token:
 
 
 @pytest.mark.exhaustive
-async def test_a_new_token_works_and_is_shown_once(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_new_token_works_and_is_shown_once() -> None:
     async with open_api() as api:
         admin = await administrator(api)
-        with monkeypatch.context() as older:
-            older.setattr(api.harness.cluster, "get_data_format", lambda: formats.PURPOSES - 1)
-            assert "purpose" not in (await admin.get("token-create")).form("token-create").values
         form = (await admin.get("token-create")).form("token-create")
         assert form.values["scope"] == "read"
         limits = {"scope": ("read", "create"), "domains": "*.a.example, b.example"}

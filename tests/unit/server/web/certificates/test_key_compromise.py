@@ -5,7 +5,6 @@ import pytest
 from acme_manager.common.config.model import CommonConfig
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.bulk_operations.operation import BulkOperationKind
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.server.services.features.bulk_operations.key_compromise import MAX_KEY_REPLACEMENTS_PER_DAY
 from tests.integration.site import csr_for
@@ -81,7 +80,7 @@ async def test_only_callers_that_ask_for_it_are_refused_a_key_that_was_revoked_w
 
 
 @pytest.mark.exhaustive
-async def test_a_token_replaces_only_keys_within_its_rights_and_only_a_few_times_a_day(monkeypatch):
+async def test_a_token_replaces_only_keys_within_its_rights_and_only_a_few_times_a_day():
     async with open_api() as api:
 
         async def replace(headers, **fields):
@@ -94,9 +93,6 @@ async def test_a_token_replaces_only_keys_within_its_rights_and_only_a_few_times
         assert await replace(api.token(Scope.UPDATE, domains=("other.example",), limits_reading=True)) == 404
         assert await replace(api.token(), end_tokens=["t"]) == 400
         assert await replace(api.token(), reason="certificateHold") == 400
-        with monkeypatch.context() as older:
-            older.setattr(api.harness.cluster, "get_data_format", lambda: formats.KEY_REPLACEMENTS - 1)
-            assert await replace(api.token(), reason="superseded") == 409
         assert api.services.features.bulk.operations.list_operations() == []
 
         for _ in range(MAX_KEY_REPLACEMENTS_PER_DAY):

@@ -4,7 +4,6 @@ from datetime import timedelta
 
 import pytest
 
-from acme_manager.domain.cluster import formats
 from acme_manager.server.services.activity.fetches import USAGE
 from tests.unit.server.acme_server.harness import open_acme_test_server
 from tests.unit.server.api.harness import ADMIN, open_api
@@ -81,7 +80,7 @@ async def test_lasting_tokens_of_scripts_are_shown_only_to_those_who_manage_them
         assert site.api.services.activity.fetches.last_token_activity("t-shop-"), "the web UI counts as a use"
 
 
-async def test_acme_requests_count_as_use_but_not_as_an_api_client(monkeypatch):
+async def test_acme_requests_count_as_use_but_not_as_an_api_client():
     async with open_acme_test_server(serve=False, clock=MovableClock()) as server:
         fetches = server.harness.services.activity.fetches
         clock = server.harness.base.clock
@@ -96,8 +95,5 @@ async def test_acme_requests_count_as_use_but_not_as_an_api_client(monkeypatch):
             assert fetches.last_token_use(token.id) is None
             return (fetches.last_token_activity(token.id) - NOW).days
 
-        with monkeypatch.context() as mixed:
-            mixed.setattr(server.harness.cluster, "get_data_format", lambda: formats.MACHINE_TOKENS - 1)
-            assert await request_on(30) == 0, "an earlier release would take the record for an API client"
         assert await request_on(60) == 60
         assert await request_on(120) == 60, "a refused request is no use"

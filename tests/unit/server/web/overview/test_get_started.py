@@ -8,7 +8,6 @@ import pytest
 from acme_manager.common.config.model import DnsCredentials
 from acme_manager.common.errors import IssuerUnavailable
 from acme_manager.domain.certificates.certificate import API_CERTIFICATE_NAME
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
 from acme_manager.server.services.certificates.actions import SERVER_CALLER
 from tests.unit.server.api.harness import ADMIN, Api, open_api
@@ -99,21 +98,11 @@ async def test_heartbeat_step_is_open_until_a_url_is_set_and_follows_a_dismissal
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize(
-    ("steps", "data_format", "status"),
-    [
-        ([], formats.NEWEST, 400),
-        (["dns", "typo"], formats.NEWEST, 400),
-        (["dns"], formats.DISMISSED_CHECKLIST_STEPS - 1, 409),
-    ],
-)
-async def test_refused_dismissal_changes_nothing(
-    steps: list[str], data_format: int, status: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.mark.parametrize("steps", [[], ["dns", "typo"]])
+async def test_refused_dismissal_changes_nothing(steps: list[str]) -> None:
     async with open_api() as api:
-        monkeypatch.setattr(type(api.harness.cluster), "get_data_format", lambda _cluster: data_format)
         response = await api.client.post("/api/v1/get-started", json={"steps": steps}, headers=ADMIN)
-        assert response.status_code == status
+        assert response.status_code == 400
         assert await get_next_step(await administrator(api)) == "Add DNS credentials"
 
 

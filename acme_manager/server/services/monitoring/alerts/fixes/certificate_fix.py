@@ -10,7 +10,6 @@ from acme_manager.domain.alerts.explanation import ISSUER_ALERT_PREFIX, is_cause
 from acme_manager.domain.alerts.problem import Blockage, Fix, FixStep, Problem
 from acme_manager.domain.alerts.visibility import Subject
 from acme_manager.domain.certificates.custody import CertificateAction, Renewer
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.health.condition import (
     REQUESTED_RENEWAL_REASON_PREFIX,
     BlockingSetting,
@@ -85,7 +84,7 @@ class CertificateFixes:
             finding = self._findings.get(case.issuer)
             return failed_at is not None and finding is not None and finding.ok and finding.since > failed_at
         context = self._context
-        if condition.runbook_key != "credentials" or context.cluster.get_data_format() < formats.DNS_ZONE_FAILURES:
+        if condition.runbook_key != "credentials":
             return False
         statuses = [context.dns_status.get_status(name) for name in list_required_credentials(context, case.about)]
         # A renewal records a rejection, and only a change of the credentials removes their status.

@@ -9,7 +9,6 @@ import trio
 from acme_manager.common.errors import Conflict
 from acme_manager.domain.access.origin import CredentialOrigin
 from acme_manager.domain.access.token import estimate_renewal_period, token_from_json
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.request_bodies import TokenParams
 from tests.support.expected_errors import raises_invalid_field
 from tests.unit.server.services.harness import open_harness, token_params
@@ -91,12 +90,3 @@ async def test_invalid_names_are_refused():
         for name in ("CI", "a/b", "..", "-x", "a b", "ci\n", "x" * 64):
             with raises_invalid_field("token_name"):
                 await harness.tokens.create_token(token_params(token_name=name))
-
-
-async def test_names_require_all_nodes_to_be_upgraded(monkeypatch, autojump_clock):
-    async with open_harness() as harness:
-        monkeypatch.setattr(type(harness.base.ring), "get_data_format", lambda _: formats.TOKEN_NAMES - 1)
-        with pytest.raises(Conflict, match="given a name while some nodes run an older release"):
-            await harness.tokens.create_token(token_params(token_name="ci"))
-        token, _ = await harness.tokens.create_token(token_params())
-        assert "token_name" not in (await harness.storage.get(f"tokens/bob/{token.id}")).value

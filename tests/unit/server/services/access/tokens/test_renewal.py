@@ -9,7 +9,6 @@ import pytest
 
 from acme_manager.common.errors import Conflict, InvalidRequest, NotAuthenticated, StorageUnavailable, TokenNotFound
 from acme_manager.domain.access.token import Token, encode_bearer_token, hash_secret, token_to_storage_record
-from acme_manager.domain.cluster import formats
 from acme_manager.server.services.monitoring.alerts.system import Alert
 from tests.fakes.storage import MemoryStorage
 from tests.support.expected_errors import raises_invalid_field
@@ -132,18 +131,6 @@ async def test_an_unusable_time_is_refused(renewable_for: str, text: str) -> Non
         assert refused.value.where == "renewable_for"
 
 
-async def test_mixed_version_cluster_disables_renewal_and_writes_old_records(
-    monkeypatch: pytest.MonkeyPatch, autojump_clock: None
-) -> None:
-    async with open_harness() as harness:
-        monkeypatch.setattr(harness.cluster, "get_data_format", lambda: formats.RENEWED_TOKENS - 1)
-        token, _ = await harness.tokens.create_token(token_params(duration="90d"))
-        assert "updated_at" not in ((await harness.storage.get(f"tokens/bob/{token.id}")).value or {})
-        for call in (harness.tokens.create_token(RENEWABLE), harness.tokens.set_renewal_period(token.id, "1y")):
-            with pytest.raises(Conflict, match="upgrade all nodes first"):
-                await call
-
-
 async def test_short_lived_token_raises_no_alert_after_a_cluster_restart() -> None:
     clock = MovableClock()
     async with open_harness(MemoryStorage(clock), clock=clock) as harness:
@@ -157,9 +144,7 @@ async def test_short_lived_token_raises_no_alert_after_a_cluster_restart() -> No
                 duration=duration,
                 expires=ends_in(duration),
             )
-            await harness.storage.put(
-                f"tokens/eve/{duration}", token_to_storage_record(old, include_updated_at=False), expected=0
-            )
+            await harness.storage.put(f"tokens/eve/{duration}", token_to_storage_record(old), expected=0)
     async with open_harness(harness.storage, clock=clock) as again:
         assert [again.tokens.get_token(token.id) for token in made] == made
         assert again.tokens.authenticate(encode_bearer_token("41d", "s")).updated_at == 0

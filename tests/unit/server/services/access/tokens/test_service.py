@@ -6,12 +6,9 @@ from datetime import timedelta
 from typing import Any
 
 import pytest
-import trio
 
-from acme_manager.common.errors import Conflict, InvalidRequest, NotAuthenticated, StorageUnavailable, TokenNotFound
+from acme_manager.common.errors import InvalidRequest, NotAuthenticated, StorageUnavailable, TokenNotFound
 from acme_manager.domain.access.token import Scope, decode_bearer_token, hash_secret
-from acme_manager.domain.cluster import formats
-from tests.fakes.clock import elapsed
 from tests.fakes.storage import MemoryStorage
 from tests.unit.server.services.harness import Harness, MovableClock, open_harness, token_params
 
@@ -52,22 +49,6 @@ async def test_a_revoked_token_is_gone_with_its_history() -> None:
             with pytest.raises(TokenNotFound):
                 await call
         assert await harness.storage.list_versions(f"tokens/bob/{token.id}") == []
-
-
-async def test_token_purpose_requires_all_nodes_to_be_upgraded(
-    monkeypatch: pytest.MonkeyPatch, autojump_clock: trio.abc.Clock
-) -> None:
-    async with open_harness() as harness:
-        monkeypatch.setattr(
-            harness.cluster, "get_data_format", lambda: formats.PURPOSES - 1 if elapsed() < 60 else formats.PURPOSES
-        )
-        token, _ = await harness.tokens.create_token(token_params())
-        with pytest.raises(Conflict, match="upgrade all nodes first"):
-            await harness.tokens.replace_token(token_params(id=token.id, purpose="Anna, laptop"))
-        assert harness.tokens.get_token(token.id) == token
-        await trio.sleep(59 - elapsed())
-        token, _ = await harness.tokens.create_token(token_params(purpose="Anna, laptop"))
-        assert token.purpose == "Anna, laptop", "as a new cluster takes a moment to find out"
 
 
 async def unavailable(_key: str) -> None:

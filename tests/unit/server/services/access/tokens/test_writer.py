@@ -187,22 +187,6 @@ async def test_token_that_cannot_be_published_is_not_stored() -> None:
         assert works(harness, old)
 
 
-async def test_leader_of_the_first_release_does_not_drop_token_restrictions() -> None:
-    async with open_harness() as harness:
-        token, _ = await harness.tokens.create_token(token_params(domains=("a.*",)))
-        assert token.limits_reading
-        key, as_before = f"tokens/bob/{token.id}", attrs.evolve(token, limits_reading=False)
-        # The old leader publishes the token without the fields that it does not know.
-        harness.state.tokens.publish(token.id, as_before)
-        assert harness.tokens.get_token(token.id).limits_reading
-        # The old leader replaces a token in the same way.
-        await harness.storage.put(key, token_to_storage_record(as_before), expected=1)
-        await harness.reconciler.resync()
-        assert harness.tokens.get_token(token.id).limits_reading
-    async with open_harness(harness.storage) as restarted:
-        assert restarted.tokens.get_token(token.id).limits_reading
-
-
 async def test_tokens_keep_read_access_until_restricted() -> None:
     async with open_harness() as harness:
         first = Token(id="t1", token_hash="0" * 64, username="bob", scope=(), domains=("a.*",))

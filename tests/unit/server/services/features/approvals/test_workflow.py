@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from datetime import timedelta
 
 import attrs
@@ -278,29 +277,6 @@ async def test_records_of_format_16_keep_their_meaning():
             ("no.pay.example", ""): ApprovalStatus.DENIED,
             ("open.pay.example", "test"): ApprovalStatus.PENDING,
         }
-
-
-async def test_only_the_old_format_is_written_while_older_nodes_run(monkeypatch):
-    async with open_harness() as harness:
-        monkeypatch.setattr(harness.cluster, "get_data_format", lambda: 16)
-        teams, approvals = harness.services.access.teams, harness.services.features.approvals
-        for team in ("pay", "security"):
-            await teams.save_team(team, PROTECTING)
-        request_id = await ask(harness)
-        assert json.loads(harness.cluster.get(f"asked/alice/{NAME}"))["by"] == ALICE.id
-        assert (
-            await harness.services.features.queued_requests.add(
-                ALICE, None, certificate_params(domain=NAME), [request_id]
-            )
-            is None
-        )
-        await approvals.approve(request_id, member_of("pay"))
-        await ask(harness)
-        await approvals.approve(request_id, member_of("security"))
-        assert teams.get_team("alice").approved_names == (NAME,)
-        assert not harness.cluster.items("approval/")
-        await teams.save_team("alice", Team())
-        assert statuses(harness) == {}
 
 
 async def test_request_is_stored_before_the_requester_is_told():

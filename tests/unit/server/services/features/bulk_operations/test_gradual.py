@@ -9,13 +9,11 @@ import trio
 from msgspec.structs import replace
 
 from acme_manager.common.config.model import CommonConfig
-from acme_manager.common.errors import Conflict, InvalidRequest
+from acme_manager.common.errors import InvalidRequest
 from acme_manager.domain.bulk_operations.operation import BulkOperationKind, BulkOperationState, get_key_type
 from acme_manager.domain.certificates.certificate import encode_quoted_text
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.request_bodies import OperationParams, RenewParams
 from acme_manager.server.services.hosts.reports.registry import HOSTS_WORKER
-from tests.fakes.single_node import SingleNode
 from tests.unit.server.services.certificates.helpers import csr_for
 from tests.unit.server.services.features.bulk_operations.harness import Operating, open_operating
 from tests.unit.server.services.harness import ALICE, certificate_params
@@ -135,18 +133,12 @@ async def test_gradual_replacement_respects_renewal_hours_by_default(autojump_cl
         assert left(operating) == 0
 
 
-async def test_gradual_replacement_requires_upgraded_nodes_and_valid_parameters(
+async def test_gradual_replacement_requires_valid_parameters(
     autojump_clock: trio.abc.Clock,
 ) -> None:
-    class Older(SingleNode):
-        def get_data_format(self) -> int:
-            return formats.SCHEDULED_BULK_OPERATIONS - 1
 
-    async with open_operating(cluster=Older()) as operating:
+    async with open_operating() as operating:
         await operating.make(1)
-        for params in ({"new_key_type": "ec384"}, {"days": 2}):
-            with pytest.raises(Conflict, match="until every node runs this version"):
-                await operating.start(all=True, **params)
         for kind, invalid_params in (
             ("renew", {"days": 2}),
             ("replace", {"days": 91}),

@@ -11,10 +11,9 @@ from msgspec.structs import replace
 
 from acme_manager.common.config.known_cas import KNOWN_CAS
 from acme_manager.common.config.model import CommonConfig, IssuerConfig
-from acme_manager.common.errors import AcmeProblemDocument, Conflict, InvalidRequest, IssuanceFailed
+from acme_manager.common.errors import AcmeProblemDocument, InvalidRequest, IssuanceFailed
 from acme_manager.domain.bulk_operations.operation import BulkOperationKind, BulkOperationState
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.request_bodies import OperationParams, RenewParams
 from acme_manager.domain.versions.model import TRUST_FLAWS
 from acme_manager.server.services.features.bulk_operations.preview import build_issuer_move_warnings
@@ -137,20 +136,15 @@ async def test_certificates_are_renewed_where_they_are_while_the_ca_that_they_mo
         assert operating.certificates[0].issued_by == "second"
 
 
-async def test_invalid_or_premature_move_is_refused(autojump_clock: trio.abc.Clock) -> None:
-    class Older(SingleNode):
-        def get_data_format(self) -> int:
-            return formats.ISSUER_MOVES - 1
+async def test_invalid_move_is_refused(autojump_clock: trio.abc.Clock) -> None:
 
-    async with open_operating(fallback={"second": second_ca()}, cluster=Older()) as operating:
+    async with open_operating(fallback={"second": second_ca()}) as operating:
         await operating.make(1)
         for params, words in (({}, "none was given"), ({"to": "secnd"}, "did you mean 'second'")):
             with pytest.raises(InvalidRequest, match=words):
                 await operating.start("move", all=True, **params)
         with raises_invalid_field("to"):
             await operating.start("renew", all=True, to="second")
-        with pytest.raises(Conflict, match="until every node runs this version"):
-            await operating.start("move", all=True, to="second")
 
 
 @pytest.mark.exhaustive

@@ -9,7 +9,6 @@ import trio
 from acme_manager.domain.bulk_operations.confirmed_selection import MAX_CONFIRMED_BYTES, MAX_SELECTOR_BYTES_WITH_DIGESTS
 from acme_manager.domain.bulk_operations.operation import BulkOperationKind
 from acme_manager.domain.certificates.certificate import CertificateId
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.limits.sizes import KIB, MAX_SECRET_BYTES
 from acme_manager.domain.request_bodies import OperationParams
 from acme_manager.server.services.features.bulk_operations import selection
@@ -41,17 +40,13 @@ async def test_later_edits_change_nothing_about_the_selection(autojump_clock: tr
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("obstacle", ["size", "older nodes"])
 async def test_preview_warns_if_the_selection_cannot_be_recorded(
-    autojump_clock: trio.abc.Clock, monkeypatch: pytest.MonkeyPatch, obstacle: str
+    autojump_clock: trio.abc.Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with open_operating() as operating:
         harness = operating.renewing.harness
         await operating.make(2, labels="old=yes")
-        if obstacle == "size":
-            monkeypatch.setattr(selection, "MAX_CONFIRMED_BYTES", 8)
-        else:
-            monkeypatch.setattr(harness.cluster, "get_data_format", lambda: formats.CONFIRMED_SELECTIONS - 1)
+        monkeypatch.setattr(selection, "MAX_CONFIRMED_BYTES", 8)
         preview = await harness.operations.preview_operation(BulkOperationKind.REVOKE, OperationParams(labels=("old",)))
         assert "will join this operation" in " ".join(preview.warnings)
         assert (await operating.start("revoke", labels=("old",))).confirmed is None

@@ -11,10 +11,9 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from acme_manager.common.errors import Conflict, InvalidRequest, RateLimited, StillStarting
+from acme_manager.common.errors import InvalidRequest, RateLimited, StillStarting
 from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAccessFilter
 from acme_manager.domain.access.team import Team
-from acme_manager.domain.cluster.formats import SCHEDULED_BULK_OPERATIONS
 from acme_manager.domain.discovery.discovered import (
     WEB_UI_REPORTER,
     DiscoveredCertificateStatus,
@@ -177,17 +176,6 @@ async def test_dismissing_a_host_removes_its_discoveries() -> None:
             harness.services.hosts.reports.reports_of_host("alice", "web1")
         )
         assert [*await states(seen)] == ["b"]
-
-
-async def test_discovery_requires_all_nodes_to_be_upgraded(monkeypatch: pytest.MonkeyPatch) -> None:
-    async with seeing() as (harness, seen, _):
-        monkeypatch.setattr(harness.cluster, "get_data_format", lambda: SCHEDULED_BULK_OPERATIONS)
-        with pytest.raises(Conflict):
-            await seen.record_submission("alice", build_report("nmap", (LEAF, "")))
-        with pytest.raises(Conflict):
-            await harness.tokens.create_token(token_params(scope=("report",)))
-        await harness.base.collections.flush()
-        assert not await harness.storage.list("certificates/.acme-manager/sightings")
 
 
 async def test_certificates_are_not_marked_unmanaged_before_state_is_loaded() -> None:

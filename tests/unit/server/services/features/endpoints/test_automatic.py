@@ -9,7 +9,6 @@ from unittest import mock
 import pytest
 from structlog.testing import capture_logs
 
-from acme_manager.domain.cluster import formats
 from acme_manager.server.services.monitoring.alerts.notified_alerts import select_notified_alerts
 from tests.unit.admin_cli.declarative.site import Site
 from tests.unit.server.access.credential_model import bearer_headers
@@ -283,14 +282,9 @@ async def test_manual_endpoint_has_precedence_and_a_removal_lasts():
         assert list(await shop.check()) == [f"{SHOP}:8443"]
 
 
-async def test_endpoints_need_the_setting_and_upgraded_nodes():
+async def test_endpoints_need_the_setting():
     async with open_shop() as shop:
-        cluster = shop.monitor.api.harness.cluster
-        with mock.patch.object(cluster, "get_data_format", return_value=formats.AUTOMATIC_ENDPOINTS - 1):
-            await shop.report(f"www.{SHOP}:443", check="127.0.0.1:587")
-            assert not await shop.check()
-            assert b"verified_sites" not in cluster.get("report/alice/web1")
-        # The stored report is now that of an earlier agent.
+        await shop.report(check="127.0.0.1:587")
         assert (await shop.check())[f"{SHOP}:587"]["starttls"] == "smtp"
         shop.services.hosts.reports.collection.remove("alice/web1")
         configure_common(shop.services, automatic_endpoints=False)

@@ -19,7 +19,6 @@ from acme_manager.domain.alerts.runbook import get_runbook_entry
 from acme_manager.domain.certificates.client_validation import TrustStore
 from acme_manager.domain.certificates.disclosure import hash_public_key
 from acme_manager.domain.certificates.keys import extract_leaf_public_key
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.endpoints.address_policy import LOOPBACK_ONLY
 from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
 from acme_manager.domain.endpoints.probe_report import AddressProbeReport, EndpointProbeReport
@@ -456,21 +455,14 @@ async def test_imported_certificate_with_a_leaked_key_is_a_risk_before_its_repla
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize(
-    ("data_format", "code"),
-    [(formats.LEAKED_VERSIONS, "endpoint_key_compromised"), (formats.LEAKED_VERSIONS - 1, "endpoint_outdated")],
-)
-async def test_unmanaged_certificate_with_a_leaked_key_is_a_risk(
-    monkeypatch: pytest.MonkeyPatch, data_format: int, code: str
-) -> None:
+async def test_unmanaged_certificate_with_a_leaked_key_is_a_risk() -> None:
     async with open_monitor() as monitor:
-        monkeypatch.setattr(monitor.api.harness.cluster, "get_data_format", lambda: data_format)
         buyer = Buyer(monitor.api, monitor.api.token())
         await buyer.upload(sign_csr(OWN_CSR), CA_BUNDLE, OWN_KEY)  # the key of the endpoint's certificate
         await monitor.add()
         assert await monitor.run_checks(minutes=1) == HEALTHY
         await buyer.send("POST", "certificate/replace-key", 202, name="shop")
-        assert await monitor.run_checks(hours=1) == ("at_risk", [code])
+        assert await monitor.run_checks(hours=1) == ("at_risk", ["endpoint_key_compromised"])
 
 
 async def test_wrong_name_does_not_count_against_the_default_certificate_of_a_service() -> None:

@@ -5,13 +5,11 @@ from __future__ import annotations
 from ipaddress import ip_address
 from unittest import mock
 
-import msgspec
 import pytest
 from structlog.testing import capture_logs
 
 from acme_manager.common.config.model import CommonConfig
 from acme_manager.common.errors import Conflict
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
 from tests.unit.admin_cli.declarative.site import Site
 from tests.unit.server.api.socket_server import serving
@@ -83,14 +81,6 @@ async def test_only_lan_addresses_can_be_confirmed():
         assert all(map(services.checker.get_address_policy(tampered).explain_refusal, map(ip_address, addresses)))
         with pytest.raises(Conflict):
             await services.store.save("alice", [tampered])
-
-
-async def test_confirmation_waits_for_older_nodes_and_leaves_old_records_unchanged(monkeypatch):
-    old_record = b'{"owner":"alice","host":"nas.test","port":443}'
-    assert msgspec.json.encode(msgspec.json.decode(old_record, type=MonitoredEndpoint)) == old_record
-    async with open_monitor(common=COMMON) as monitor:
-        monkeypatch.setattr(monitor.api.harness.cluster, "get_data_format", lambda: formats.CONFIRMED_ADDRESSES - 1)
-        await monitor.add(confirmed_addresses=[NAS], status=409)
 
 
 @pytest.mark.exhaustive

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 from datetime import timedelta
-from unittest import mock
 
 import pytest
 
-from acme_manager.domain.cluster import formats
 from tests.unit.server.services.features.endpoints.monitoring import SHOP, issue_chain
 from tests.unit.server.services.features.endpoints.shop import (
     HTTPS,
@@ -114,11 +112,6 @@ async def test_endpoint_follows_its_site_to_another_host(monkeypatch):
         await shop.report(PREVIEW, host="web2")
         await shop.check()
         await shop.report(served=None)
-        cluster = shop.monitor.api.harness.cluster
-        with mock.patch.object(cluster, "get_data_format", return_value=formats.SITE_HOSTS - 1):
-            await shop.report(HTTPS, PREVIEW, host="web2")
-            await shop.check()
-            assert get_site_host() == "web1", "the limit of web2 is reached, and older nodes know no other field"
         await shop.report(HTTPS, PREVIEW, f"other.{SHOP}:443", host="web2")
         await shop.check()
         assert get_site_host() == "web2"

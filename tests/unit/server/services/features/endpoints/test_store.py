@@ -133,13 +133,6 @@ async def test_endpoint_that_is_removed_during_its_check_leaves_no_state(autojum
         assert not list(monitor.api.harness.cluster.items("endpoint"))
 
 
-async def test_nothing_is_stored_while_older_nodes_run(monkeypatch: pytest.MonkeyPatch) -> None:
-    async with open_monitor() as monitor:
-        monkeypatch.setattr(monitor.api.harness.cluster, "get_data_format", lambda: 21)
-        assert "upgrade all nodes" in (await monitor.add(status=409))["detail"]
-        assert not await monitor.api.harness.storage.list("certificates/.acme-manager/endpoints")
-
-
 async def test_limits_apply_per_owner_and_removals_give_no_new_checks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("acme_manager.server.services.features.endpoints.store.MAX_ENDPOINTS_PER_OWNER", 1)
     monkeypatch.setattr("acme_manager.server.services.features.endpoints.budget._MAX_CHECKS_PER_PERIOD", 2)

@@ -12,7 +12,6 @@ from acme_manager.common.config.model import CommonConfig
 from acme_manager.common.errors import IssuanceFailed
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.certificates.keys import extract_csr_public_key, key_to_pem
-from acme_manager.domain.cluster import formats
 from acme_manager.server.services.certificate_store import pending_csrs
 from acme_manager.server.services.certificate_store.versions import RevokedSerials
 from acme_manager.server.services.collections.batch import write_batch
@@ -313,15 +312,6 @@ async def test_certificates_that_share_a_leaked_key_are_marked(reason, is_bulk):
         assert await list_marked_names() == expected
         await buyer.upload(sign_csr(await buyer.get_csr(name="twin")), name="twin")
         assert await list_marked_names() == expected - {"twin"}
-
-
-async def test_nothing_is_stored_while_older_nodes_run(monkeypatch):
-    async with open_buyer() as buyer:
-        monkeypatch.setattr(buyer.api.harness.cluster, "get_data_format", lambda: formats.IMPORTED_CERTIFICATES - 1)
-        await buyer.send("POST", "csrs", 409, **NAMES)
-        await buyer.send("POST", "certificate", 409, **HOST_REQUEST, csr=OWN_CSR)
-        await buyer.send("POST", "certificate", 400, **NAMES, issuer="test", renewal_note="Ask Pat")
-        await buyer.upload(sign_csr(OWN_CSR), CA_BUNDLE, status=409)
 
 
 async def test_configured_issuer_with_the_built_in_name_keeps_working():

@@ -87,7 +87,7 @@ async def test_certificate_of_the_root_is_never_revoked_in_the_engine():
     revoked = make_ca("Revoked", root).certificate
     engine = AsyncMock()
     clock = MagicMock(certainly_passed_time=lambda: NOW)
-    ca = EnginePrivateCa("pki", engine, AsyncMock(), clock, storage_format=MagicMock(), built_in=True)
+    ca = EnginePrivateCa("pki", engine, AsyncMock(), clock, built_in=True)
     ca.recovery = AsyncMock()
     ca.recovery.read_complete_publication.return_value = PublishedCaState(
         authorities=[PrivateCaAuthority(issuer_id="root", certificate=root.certificate)],

@@ -10,7 +10,6 @@ import pytest
 from acme_manager.agent.run.report import _encode_within_limit
 from acme_manager.common.errors import InvalidRequest
 from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.hosts.host_report import (
     AgentHostReport,
     InstalledCertificate,
@@ -58,15 +57,6 @@ def test_unknown_sites_differ_from_no_sites_and_each_change_is_stored(reports):
         body = json.dumps(host_report_to_json(attrs.evolve(REPORT, sites=sites))).encode()
         reports.accept_report("alice", decode_json_body(body, AgentHostReport))
         assert get_stored_sites(reports) == sites
-
-
-def test_sites_are_stored_only_once_every_node_can_read_them(cluster, reports, monkeypatch):
-    with monkeypatch.context() as patch:
-        patch.setattr(cluster, "get_data_format", lambda: formats.REPORTED_SITES - 1)
-        reports.accept_report("alice", attrs.evolve(REPORT, sites=(SITE,), omitted_sites=1))
-        assert b"sites" not in encode_host_report(reports.all_reports()["alice/web1"])
-    reports.accept_report("alice", REPORT.with_sites([SITE]))
-    assert get_stored_sites(reports) == (SITE,)
 
 
 def test_agent_stays_within_the_limits_and_keeps_urgent_sites():

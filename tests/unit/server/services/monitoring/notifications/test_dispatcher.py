@@ -17,7 +17,6 @@ from acme_manager.domain.access.token import Token
 from acme_manager.domain.alerts.active_alert import summarize_problem
 from acme_manager.domain.alerts.problem import Problem
 from acme_manager.domain.alerts.visibility import Reader
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
 from acme_manager.domain.notifications.messages import RESOLVED_ID_SUFFIX, Notification
 from acme_manager.server.notifiers.send import NotificationDeliveryReport, NotificationFailed, RecipientDeliveryFailure
@@ -243,17 +242,12 @@ async def test_next_leader_redelivers_only_to_receivers_that_missed_a_notificati
         now.harness.issuer_health.record_check("test", NoQuorum("connection refused"))
         first = make_dispatcher(now.harness)
         await now.after(first)
-        with monkeypatch.context() as older:
-            older.setattr(now.harness.cluster, "get_data_format", lambda: formats.DELIVERIES - 1)
-            await now.after(first, minutes=15)
-            stored = (await now.harness.storage.get_consistent(KEY)).value
-        assert stored is not None
-        assert json.loads(stored["ledgers"])["hook"].keys() == {"problems", "digest"}  # nodes of version 11 may lead
+        await now.after(first, minutes=15)
         assert (
             now.harness.services.monitoring.notifier.get_last_attempt("hook").warning == "joe@x.example: 451 greylisted"
         )
         failed.clear()
-        await now.after(first, seconds=1)  # too early, but all nodes can read the pending deliveries
+        await now.after(first, seconds=1)  # too early
         assert got == ["all"]
         await now.after(make_dispatcher(now.harness), minutes=1)
         await now.after(make_dispatcher(now.harness), hours=2)

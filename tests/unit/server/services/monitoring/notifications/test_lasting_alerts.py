@@ -8,7 +8,6 @@ import pytest
 
 from acme_manager.common.errors import CertificateRejected, StorageDenied
 from acme_manager.common.storage.keys import OnRestore
-from acme_manager.domain.cluster import formats
 from acme_manager.server.notifiers.send import NotificationDeliveryReport, RecipientDeliveryFailure
 from acme_manager.server.services.activity.notification_attempts import NOTIFICATION_ATTEMPTS
 from acme_manager.server.services.monitoring.alerts.rules.delivery_alerts import DELIVERY_ALERT_KEY
@@ -51,10 +50,9 @@ async def test_follow_up_is_notified_and_lasts_until_an_administrator_dismisses_
         assert "problem.dismiss" in repr(await entries(site.api))
 
 
-async def test_each_further_follow_up_is_notified_and_expires_also_while_versions_mix(monkeypatch):
+async def test_each_further_follow_up_is_notified_and_expires(monkeypatch):
     async with open_site(monkeypatch) as site:
         harness = site.api.harness
-        monkeypatch.setattr(harness.cluster, "get_data_format", lambda: formats.ALERT_RECORDS - 1)
         for name in ("first", "second"):
             await harness.base.follow_ups.record(
                 FollowUpKind.MANUAL_REVOCATION, name, "Happened", expires_at=NOW + timedelta(hours=1)
@@ -66,19 +64,14 @@ async def test_each_further_follow_up_is_notified_and_expires_also_while_version
         assert not await site.call("GET", "alerts?q=Happened")
 
 
-@pytest.mark.parametrize("data_format", [formats.ALERT_RECORDS - 1, formats.ALERT_RECORDS])
-async def test_follow_up_survives_a_change_of_leader_and_is_stored_once_the_format_allows(monkeypatch, data_format):
+async def test_follow_up_survives_a_change_of_leader_and_a_restart():
     storage = FaultyStorage()
     first = Node(FOLLOW_UPS, storage)
-    with monkeypatch.context() as patch:
-        patch.setattr(type(first.cluster), "get_data_format", lambda _: data_format)
-        await first.lead()
-        await FollowUps(first.registry, first.deps.clock).record(FollowUpKind.LEAKED_KEY, "shop", "Happened")
-        second = await Node(FOLLOW_UPS, storage, first.copy_map()).lead()
-        await second.registry.catch_up()
-        assert len(second.collection.table) == 1
-        assert bool(await second.collection.stored.read_all_or_skip()) == (data_format == formats.ALERT_RECORDS)
+    await first.lead()
+    await FollowUps(first.registry, first.deps.clock).record(FollowUpKind.LEAKED_KEY, "shop", "Happened")
+    second = await Node(FOLLOW_UPS, storage, first.copy_map()).lead()
     await second.registry.catch_up()
+    assert len(second.collection.table) == 1
     restarted = await Node(FOLLOW_UPS, storage).lead()
     assert [follow_up.name for _, follow_up in restarted.collection.table.items()] == ["shop"]
 

@@ -9,8 +9,7 @@ import attrs
 import pytest
 
 from acme_manager.common.config.model import CommonConfig
-from acme_manager.common.errors import Conflict, InvalidRequest, StorageUnavailable
-from acme_manager.domain.cluster import formats
+from acme_manager.common.errors import InvalidRequest, StorageUnavailable
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
 from acme_manager.domain.notifications.receiver_urls import ReceiverType
 from acme_manager.domain.times import format_rfc3339
@@ -146,15 +145,6 @@ async def test_record_of_format_25_is_read_and_forbidden_records_are_skipped() -
     assert (await nodes.storage.get(PATH)).value == record | {"digest": False, "revision": saved.revision}
 
 
-async def test_receivers_are_refused_while_older_nodes_run(monkeypatch: pytest.MonkeyPatch) -> None:
-    nodes = Nodes()
-    monkeypatch.setattr(nodes.seats[0], "get_data_format", lambda: formats.STORED_RECEIVERS - 1)
-    with pytest.raises(Conflict, match="upgrade all nodes first"):
-        await nodes.leader.save_receiver("chat", lambda _: CHAT)
-    assert await nodes.leader.refresh()
-    assert (await nodes.storage.list("certificates"), nodes.shared.items("")) == ([], [])
-
-
 async def test_apprise_checks_only_new_urls() -> None:
     nodes = Nodes()
     unusable = attrs.evolve(CHAT, to="ntfys://example.com/unusable")
@@ -167,24 +157,6 @@ async def test_apprise_checks_only_new_urls() -> None:
     record = await nodes.storage.get(PATH)  # an earlier release has saved the URL
     await nodes.storage.put(PATH, {**record.value, "to": unusable.to}, expected=record.version)
     await nodes.leader.save_receiver("chat", lambda current: attrs.evolve(current, min_severity="critical"))
-
-
-@pytest.mark.parametrize(
-    ("url", "data_format"),
-    [
-        ("https://discord.com/api/webhooks/1/a", formats.NATIVE_RECEIVER_URLS),
-        ("workflows://example.com/a/b?tenantId=c", formats.NATIVE_RECEIVER_URLS),
-        ("azure://acme@example.com/tenant/client/secret", formats.MICROSOFT_365_RECEIVERS),
-    ],
-)
-async def test_url_that_older_nodes_reject_is_saved_only_after_the_upgrade(url: str, data_format: int) -> None:
-    nodes = Nodes()
-    with pytest.MonkeyPatch.context() as mixed_cluster:
-        mixed_cluster.setattr(nodes.seats[0], "get_data_format", lambda: data_format - 1)
-        await nodes.leader.save_receiver("chat", lambda _: CHAT)
-        with pytest.raises(Conflict, match="upgrade all nodes first"):
-            await nodes.leader.save_receiver("chat", lambda _: attrs.evolve(CHAT, to=url))
-    await nodes.leader.save_receiver("chat", lambda _: attrs.evolve(CHAT, to=url))
 
 
 async def test_receiver_for_critical_alerts_is_notified_once_an_alert_becomes_critical() -> None:
@@ -214,15 +186,9 @@ async def test_receiver_for_critical_alerts_is_notified_once_an_alert_becomes_cr
         assert await dispatch_after(3, expires_in_hours=100) == [title], "a warning again, but not resolved"
 
 
-async def test_pause_needs_format_31_and_reaches_followers() -> None:
+async def test_pause_reaches_followers() -> None:
     nodes = Nodes()
     paused = attrs.evolve(CHAT, paused=True)
-    with pytest.MonkeyPatch.context() as mixed_cluster:
-        mixed_cluster.setattr(nodes.seats[0], "get_data_format", lambda: formats.RECEIVER_PAUSE - 1)
-        await nodes.leader.save_receiver("chat", lambda _: CHAT)
-        with pytest.raises(Conflict, match="upgrade all nodes first"):
-            await nodes.leader.save_receiver("chat", lambda _: paused)
-        assert "paused" not in (await nodes.storage.get(PATH)).value
     await nodes.leader.save_receiver("chat", lambda _: paused)
     assert await nodes.follower.refresh()
     assert nodes.follower.list_receivers()[0].paused

@@ -8,7 +8,6 @@ from datetime import datetime, timedelta
 import attrs
 import pytest
 
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
 from acme_manager.server.services.monitoring.notifications import silences
 from tests.unit.server.services.monitoring.notifications.site import (
@@ -167,15 +166,12 @@ async def test_owner_learns_only_the_expiry_of_an_administrators_silence(monkeyp
 
 
 @pytest.mark.exhaustive
-async def test_silence_needs_valid_input_upgraded_nodes_and_room(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_silence_needs_valid_input_and_room(monkeypatch: pytest.MonkeyPatch) -> None:
     async with open_site(monkeypatch) as site:
         for domain in ("a.shop.test", "a.blog.test"):
             await site.set_level("alice", domain, FAILING)
         for invalid in ({"duration": "31d"}, {"duration": "0"}, {"duration": "x"}, {"reason": " "}, {"until": "1h"}):
             await site.silence("shop.test", status=400, **invalid)
-        with monkeypatch.context() as patch:
-            patch.setattr(site.api.harness.cluster, "get_data_format", lambda: formats.SILENCES - 1)
-            await site.silence("shop.test", status=409)
         assert await site.call("GET", "silences") == []
         for limit in ("MAX_SILENCES_PER_OWNER", "MAX_SUBJECTS_PER_OWNER"):
             with monkeypatch.context() as patch:

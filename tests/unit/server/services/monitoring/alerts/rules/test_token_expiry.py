@@ -16,9 +16,9 @@ from prometheus_client import CollectorRegistry
 
 from acme_manager.domain.access.token import FULL_ACCESS_SCOPES, Token, encode_bearer_token
 from acme_manager.domain.alerts.alert import Alert
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.times import format_rfc3339, to_unix_milliseconds
 from acme_manager.server.services.collections.collection import Collection
+from acme_manager.server.services.hosts.reports import registry
 from acme_manager.server.services.hosts.reports.record import encode_host_report
 from acme_manager.server.services.hosts.streams.disconnects import DisconnectDetector
 from acme_manager.server.services.hosts.streams.presence import HostPresence
@@ -329,7 +329,7 @@ async def test_all_senders_of_an_earlier_release_count_until_the_next_report(mon
         token, old_bearer = await site.create_token()
         _, new_bearer = await site.create_token("")
         with monkeypatch.context() as patch:
-            patch.setattr(site.harness.cluster, "get_data_format", lambda: formats.CURRENT_SENDERS - 1)
+            patch.setattr(registry, "track_current_senders", lambda report, *_: report)
             await site.report(old_bearer)
             await site.report(new_bearer)
         (host,) = site.harness.services.hosts.reports.all_reports().values()
