@@ -315,8 +315,8 @@ class PreflightResult(msgspec.Struct, frozen=True, kw_only=True):
     `has_external_redirect` means that an HTTP-01 request is redirected to a host or port that only the CA follows.
     `has_passed_lookups` means that the result is unknown only because the DNS provider can't be tested without a write.
     `names` are the names that the result is about, and `runbook_key` is the entry for the cause of an HTTP-01 failure.
-    `reached_addresses` have passed an HTTP-01 request to this server, and `failed_address` has given a wrong answer.
-    `hosts` are the enrolled hosts that have probably given that answer. With `is_own_host`, an enrolled host did.
+    `reached_addresses` have passed an HTTP-01 request to this server, and the open `failed_address` has not.
+    `hosts` are the enrolled hosts that have probably answered there. With `is_own_host`, an enrolled host did.
     `closed_addresses` are the probed addresses, if none of them has accepted a connection on port 80. Beside
     `reached_addresses`, they are the closed addresses from which a CA would not fall back to IPv4.
     `host` is an enrolled host, as `<owner>/<name>`, and `command` is the command from `remedy` to run on that host.

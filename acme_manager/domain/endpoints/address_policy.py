@@ -49,7 +49,7 @@ class AddressPolicy(msgspec.Struct, frozen=True, kw_only=True):
         The text omits the address, which would tell users what an internal name resolves to.
         """
         destination = _find_destination(address)
-        if _is_forbidden(address):
+        if is_forbidden_address(address):
             return "link-local, multicast, unspecified and cloud metadata addresses are never checked"
         if any(destination in network for network in self.networks):
             return ""
@@ -72,10 +72,11 @@ def is_forbidden_network(network: IpNetwork) -> bool:
 
 def is_lan_address(address: IpAddress) -> bool:
     """Return True for an address in a private network, which an administrator can confirm for an endpoint."""
-    return not _is_forbidden(address) and any(address in network for network in _LAN_NETWORKS)
+    return not is_forbidden_address(address) and any(address in network for network in _LAN_NETWORKS)
 
 
-def _is_forbidden(address: IpAddress) -> bool:
+def is_forbidden_address(address: IpAddress) -> bool:
+    """Return True for an address that no policy can allow."""
     has_zone = isinstance(address, IPv6Address) and address.scope_id is not None
     destination = _find_destination(address)
     return has_zone or any(destination in network for network in _FORBIDDEN_NETWORKS)

@@ -22,10 +22,11 @@ MAX_NAMES_PER_VERIFICATION = 250
 class NameStatus(enum.StrEnum):
     """Where the server's HTTP request for a name has arrived.
 
-    - `reaches_host`: this host has answered at every address of the name.
-    - `shared`: this host has answered at some addresses, and another machine at others.
+    - `reaches_host`: this host has answered every request that a CA could send for the name.
+    - `shared`: this host has answered some requests, and something else has answered others.
     - `elsewhere`: only other machines have answered, or a site without a challenge route.
-    - `unreachable`: an address has not answered, which may be a fault of the server's own network.
+    - `unreachable`: where the name leads is unknown, for example after a failed lookup, no answer, an error page or a
+      redirect to another name. The cause may be in the server's own network.
     - `missing`: the name has no address at which the issuer's CA could validate the name.
     - `not_allowed`: the owner may not have the name, so the server has sent no request.
     - `not_checked`: the server has sent no request for another reason, for example for a wildcard.

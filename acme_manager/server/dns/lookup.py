@@ -147,6 +147,19 @@ class ResolvedRecords(msgspec.Struct, frozen=True):
     data: tuple[Rdata, ...]
 
 
+class ResolvedAddresses(msgspec.Struct, frozen=True, kw_only=True):
+    """A name's addresses. `name` owns the records, and may be the end of a CNAME chain."""
+
+    name: str
+    ipv6: Sequence[str]
+    ipv4: Sequence[str]
+
+    @property
+    def all(self) -> Sequence[str]:
+        """The addresses in the order in which a CA prefers them."""
+        return [*self.ipv6, *self.ipv4]
+
+
 class DnsLookup:
     """Makes all DNS queries about names. The single instance of a process caches zones and servers, never records."""
 
@@ -218,6 +231,29 @@ class DnsLookup:
 
         end, response = await self._follow_cname_chain(name, query_name)
         return ResolvedRecords(end, get_answer_records(response, end, record_type))
+
+    async def fetch_addresses(self, name: str) -> ResolvedAddresses:
+        """Return the addresses to which a CA may connect for a name. Raises DnsFailed.
+
+        If the zone's own servers can't be found or reached, the resolvers' answer has to do. Some resolvers answer no
+        queries for SOA records.
+        """
+        try:
+            ipv6_records = await self.fetch_records(name, AAAA)
+            ipv4_records = await self.fetch_records(name, A)
+        except DnsFailed:
+            if not self.get_query_settings(name).ask_authoritative:
+                raise
+            ipv6_records = ResolvedRecords(name, await self.fetch_records_from_resolvers(name, AAAA))
+            ipv4_records = ResolvedRecords(name, await self.fetch_records_from_resolvers(name, A))
+        # Name servers rotate the records, which must not look like a changed result.
+        return ResolvedAddresses(
+            name=ipv4_records.name, ipv6=sorted(map(str, ipv6_records.data)), ipv4=sorted(map(str, ipv4_records.data))
+        )
+
+    async def list_addresses(self, name: str) -> Sequence[str]:
+        """Return the addresses from `fetch_addresses`, IPv6 first. Raises DnsFailed."""
+        return (await self.fetch_addresses(name)).all
 
     async def fetch_records_from_resolvers(self, name: str, record_type: RdataType) -> tuple[Rdata, ...]:
         """Return the records of one type that clients get from the resolvers, following CNAMEs. Raises DnsFailed."""

@@ -1,36 +1,28 @@
-"""Checks whether port 80 of a domain reaches this server, as a CA's http-01 validation requires, or one host."""
+"""Checks whether a CA's HTTP-01 requests for a name would reach this server."""
 
 from __future__ import annotations
 
-import errno
-import socket
-from collections.abc import Awaitable, Callable, Sequence
-from http import HTTPStatus
-from ipaddress import IPv4Address, IPv6Address, ip_address
-from typing import Protocol
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 
 import attrs
-import httpx
-import trio
 
 from acme_manager.common.errors import ChallengeNotFound
 from acme_manager.common.net.http01 import PROBE_TOKEN, RELAY_WITHOUT_SERVER
-from acme_manager.common.net.pool import HttpConnectionPool, read_response_body
-from acme_manager.common.net.tls import create_unverified_tls_context
 from acme_manager.common.util.concurrency import map_concurrently
 from acme_manager.domain.alerts.runbook import get_runbook_entry
 from acme_manager.domain.orders.validation_advice import Http01Fault
-from acme_manager.server.http01.external_store import WELL_KNOWN
+from acme_manager.server.http01.ca_request import (
+    ChallengeRequest,
+    RedirectTargets,
+    RequestEnd,
+    RequestOutcome,
+    has_route,
+    is_ipv6,
+)
 
-_PROBE_TIMEOUT_SECONDS = 4.0  # addresses are probed concurrently
-_CONNECT_TIMEOUT_SECONDS = 3.5  # tells a port that drops packets from a slow web server
 _MAX_ADDRESSES = 4
-_MAX_REDIRECTS = 5
-_MAX_RESPONSE_BYTES = 64 * 1024
-_MAX_DISPLAYED_PATH_CHARACTERS = 100
-_NO_ANSWER = "does not answer requests from this server"
 _GATEWAY_ERRORS = frozenset({502, 503, 504})
-_NO_IPV6_ERRORS = frozenset({errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL, errno.ENETUNREACH})
+_OWN_RESPONSE = str(ChallengeNotFound(PROBE_TOKEN))
 
 
 @attrs.frozen
@@ -40,10 +32,11 @@ class ReachabilityResult:
     ok: bool | None
     detail: str
     fault: Http01Fault | None = None
+    advice: str = ""  # for a failure that has no `fault`
     final_url: str = ""  # of a probe that has not reached this server
-    has_external_redirect: bool = False
-    server_lacks_ipv6: bool = False  # so the address was not probed
-    failed_address: str = ""  # has given a wrong answer
+    has_external_redirect: bool = False  # that the probe has not followed
+    redirects_to_other_port: bool = False
+    failed_address: str = ""  # has accepted the connection, but has not passed the request to this server
     reached_addresses: tuple[str, ...] = ()  # have passed the request to this server
     closed_addresses: tuple[str, ...] = ()  # have accepted no connection on port 80; see PreflightResult
 
@@ -55,183 +48,118 @@ class ReachabilityResult:
             return advice[0].lower() + advice[1:].removesuffix(".")
         if self.ok:
             return ""
-        return f'request that URL from outside your network: the answer must be "{ChallengeNotFound(PROBE_TOKEN)}"'
+        return self.advice or f'request that URL from outside your network: the answer must be "{_OWN_RESPONSE}"'
+
+    def for_private_ca(self) -> ReachabilityResult:
+        """Return the result for a redirect to another port, if the CA is not bound by the rules of public CAs."""
+        return attrs.evolve(self, ok=None, fault=None, has_external_redirect=True)
 
 
 ReachabilityCheck = Callable[[str, Sequence[str]], Awaitable[ReachabilityResult]]
+ReachabilityProbe = Callable[[str, Sequence[str], RedirectTargets], Awaitable[ReachabilityResult]]
 
 
-class ChallengeWithValue(Protocol):
-    """A `token` that only one host answers with `value`."""
+async def check_http01_reachability(
+    domain: str, addresses: Sequence[str], redirect_targets: RedirectTargets
+) -> ReachabilityResult:
+    """Request a challenge at the first addresses of a domain, as a CA does. `addresses` start with IPv6.
 
-    @property
-    def token(self) -> str:
-        """The last part of the requested path."""
-
-    @property
-    def value(self) -> str:
-        """The body of the host's response."""
-
-
-NameChallengeProbe = Callable[[str, str, ChallengeWithValue], Awaitable[ReachabilityResult]]
-
-
-@attrs.frozen(kw_only=True)
-class _Expectation:
-    """The token that a probe requests, the test for the response's status and body, and the words for both results."""
-
-    token: str
-    is_met: Callable[[int, bytes], bool]
-    success: str
-    failure: str
-
-
-_OWN_RESPONDER = _Expectation(
-    token=PROBE_TOKEN,
-    is_met=lambda _status, body: str(ChallengeNotFound(PROBE_TOKEN)).encode() in body,
-    success="reaches this server",
-    failure="does not forward the request to this server, but answers",
-)
-
-
-async def check_http01_reachability(domain: str, addresses: Sequence[str]) -> ReachabilityResult:
-    """Request a challenge at the first addresses of a domain, as a CA does.
-
-    The check fails if any address reaches another server. Otherwise it succeeds if any address reaches this server.
-    A success lists the closed addresses, because only earlier tests can tell whether this server should reach them.
+    The check succeeds if every address that accepts a connection reaches this server. A success lists the closed
+    addresses, because only earlier tests can tell whether this server should reach them.
     """
-    probed = addresses[:_MAX_ADDRESSES]
-    results = await map_concurrently(lambda address: _probe_http01_address(domain, address, _OWN_RESPONDER), probed)
-    by_address = dict(zip(probed, results, strict=True))
-    if all(result.closed_addresses for result in results):
-        routed = [address for address in probed if _find_route_error(address) is None]
+    probed = _select_probed_addresses(addresses)
+    ipv6_address = next((address for address in probed if is_ipv6(address) and has_route(address)), "")
+
+    async def send_request(address: str) -> RequestOutcome:
+        request = ChallengeRequest(
+            name=domain,
+            token=PROBE_TOKEN,
+            address=address,
+            preferred_address="" if is_ipv6(address) else ipv6_address,
+            redirect_targets=redirect_targets,
+        )
+        return await request.send()
+
+    outcomes = dict(zip(probed, await map_concurrently(send_request, probed), strict=True))
+    results = {address: _evaluate_outcome(address, outcome) for address, outcome in outcomes.items()}
+    opened = [address for address in probed if outcomes[address].end not in {RequestEnd.CLOSED, RequestEnd.NOT_SENT}]
+    closed = [address for address in probed if outcomes[address].end is RequestEnd.CLOSED]
+    if not opened:
+        routed = list(filter(has_route, closed))
         if not routed:  # the fault is in this server's own network
-            return attrs.evolve(results[0], closed_addresses=())
+            return results[probed[0]]
         # IPv4 addresses come last. More sites and servers have working IPv4 than IPv6.
-        return attrs.evolve(by_address[routed[-1]], closed_addresses=tuple(probed))
-    address = next(
-        address for verdict in (False, True, None) for address in probed if by_address[address].ok is verdict
-    )
-    closed = [address for address in probed if by_address[address].closed_addresses]
-    return attrs.evolve(
-        by_address[address],
-        failed_address=address if by_address[address].ok is False else "",
-        reached_addresses=tuple(address for address in probed if by_address[address].ok),
-        closed_addresses=_select_blocking_addresses(closed, addresses) if by_address[address].ok else (),
-    )
+        return attrs.evolve(results[routed[-1]], closed_addresses=tuple(closed))
+    address = next(address for verdict in (False, None, True) for address in opened if results[address].ok is verdict)
+    result = results[address]
+    if result.ok:
+        result = attrs.evolve(result, closed_addresses=_select_blocking_addresses(closed, addresses))
+    elif _fails_only_over_ipv6(outcomes[address], outcomes):
+        result = _describe_ipv6_failure(result, outcomes[address])
+    return attrs.evolve(result, reached_addresses=tuple(address for address in probed if results[address].ok))
+
+
+def _select_probed_addresses(addresses: Sequence[str]) -> Sequence[str]:
+    """Return the first addresses. They include an IPv4 address if the name has any, because a CA falls back to it."""
+    ipv6_addresses = list(filter(is_ipv6, addresses))
+    ipv4_addresses = [address for address in addresses if not is_ipv6(address)]
+    max_ipv6_count = _MAX_ADDRESSES - 1 if ipv4_addresses else _MAX_ADDRESSES
+    return [*ipv6_addresses[:max_ipv6_count], *ipv4_addresses][:_MAX_ADDRESSES]
 
 
 def _select_blocking_addresses(closed: Sequence[str], addresses: Sequence[str]) -> tuple[str, ...]:
     """Return the closed addresses that can fail a validation. A CA falls back from IPv6 to IPv4, but no further."""
-    has_ipv4 = any(ip_address(address).version == 4 for address in addresses)
-    without_fallback = [address for address in closed if ip_address(address).version == 4 or not has_ipv4]
-    return tuple(address for address in without_fallback if _find_route_error(address) is None)
+    has_ipv4 = not all(map(is_ipv6, addresses))
+    return tuple(address for address in closed if not (has_ipv4 and is_ipv6(address)) and has_route(address))
 
 
-async def probe_name_challenge(domain: str, address: str, challenge: ChallengeWithValue) -> ReachabilityResult:
-    """Request a host's challenge at one address of a domain. The probe succeeds only for exactly the right value."""
-    if parse_unmapped_address(address).version == 6 and _lacks_ipv6_route(address):
-        detail = f"{address} was not checked, because the server has no IPv6 connectivity"
-        return ReachabilityResult(None, detail, Http01Fault.UNREACHABLE, server_lacks_ipv6=True)
-    expectation = _Expectation(
-        token=challenge.token,
-        is_met=lambda status, body: status == HTTPStatus.OK and body == challenge.value.encode(),
-        success="reaches this host",
-        failure="reaches another host or a site without the challenge route, which answers",
+def _fails_only_over_ipv6(failure: RequestOutcome, outcomes: Mapping[str, RequestOutcome]) -> bool:
+    """Return True if a request has got no answer over IPv6, although an IPv4 address has sent a response."""
+    has_ipv4_response = any(
+        not is_ipv6(address) and (outcome.end is RequestEnd.ANSWERED or outcome.is_redirected)
+        for address, outcome in outcomes.items()
     )
-    return await _probe_http01_address(domain, address, expectation)
+    return failure.end is RequestEnd.NO_ANSWER and is_ipv6(failure.address) and has_ipv4_response
 
 
-def parse_unmapped_address(address: str) -> IPv4Address | IPv6Address:
-    """Parse an address. An IPv4-mapped IPv6 address becomes the IPv4 address, to which a connection would go."""
-    parsed_address = ip_address(address)
-    return getattr(parsed_address, "ipv4_mapped", None) or parsed_address
+def _describe_ipv6_failure(result: ReachabilityResult, failure: RequestOutcome) -> ReachabilityResult:
+    """Return a failure. A timeout stays unknown, because this server's own IPv6 connectivity may be broken."""
+    situation = "after a redirect" if failure.is_redirected else "once a connection is open"
+    return attrs.evolve(
+        result,
+        ok=None if failure.is_timeout else False,
+        detail=f"{result.detail}; a CA does not fall back to IPv4 {situation}",
+        fault=None,
+        advice=f"make the web server answer at {failure.address} as it does over IPv4, or delete that AAAA record",
+    )
 
 
-def _lacks_ipv6_route(address: str) -> bool:
-    error = _find_route_error(address)
-    return error is not None and error.errno in _NO_IPV6_ERRORS
+def _evaluate_outcome(address: str, outcome: RequestOutcome) -> ReachabilityResult:
+    """Return the result of the request that has started at an address."""
+    unknown = ReachabilityResult(None, outcome.problem, final_url=outcome.url, failed_address=address)
+    match outcome.end:
+        case RequestEnd.ANSWERED if _OWN_RESPONSE.encode() in outcome.body:
+            return ReachabilityResult(True, f"{address} reaches this server")
+        case RequestEnd.ANSWERED:
+            detail, fault = _describe_wrong_answer(outcome)
+            return attrs.evolve(unknown, ok=False, detail=detail, fault=fault)
+        case RequestEnd.NOT_SENT | RequestEnd.CLOSED:
+            return attrs.evolve(unknown, fault=Http01Fault.UNREACHABLE, failed_address="")
+        case RequestEnd.NO_ANSWER:
+            return attrs.evolve(unknown, fault=Http01Fault.REDIRECTED if outcome.is_redirected else None)
+        case RequestEnd.NOT_FOLLOWED:
+            return attrs.evolve(unknown, has_external_redirect=True)
+        case RequestEnd.TOKEN_LOST | RequestEnd.BAD_REDIRECT | RequestEnd.OTHER_PORT:
+            is_other_port = outcome.end is RequestEnd.OTHER_PORT
+            return attrs.evolve(unknown, ok=False, fault=Http01Fault.REDIRECTED, redirects_to_other_port=is_other_port)
 
 
-def _find_route_error(address: str) -> OSError | None:
-    """Ask this machine's routing table. Connecting a UDP socket sends nothing, so no peer can influence the result."""
-    family = socket.AF_INET6 if ":" in address else socket.AF_INET
-    try:
-        with socket.socket(family, socket.SOCK_DGRAM) as udp_socket:
-            udp_socket.connect((address, 80))
-    except OSError as error:
-        return error
-    return None
-
-
-async def _probe_http01_address(domain: str, address: str, expectation: _Expectation) -> ReachabilityResult:
-    parsed_address = parse_unmapped_address(address)
-    if parsed_address.is_link_local or parsed_address.is_multicast or parsed_address.is_unspecified:
-        return ReachabilityResult(None, f"a CA can't connect to the address {address}", Http01Fault.UNREACHABLE)
-    host = f"[{domain}]" if ":" in domain else domain
-    url = httpx.URL(f"http://{host}/{WELL_KNOWN}/{expectation.token}")
-    connections = HttpConnectionPool(create_unverified_tls_context(), max_connections=1, idle_timeout=0)
-    is_redirected = False
-
-    def describe_failure(ok: bool | None, detail: str, fault: Http01Fault) -> ReachabilityResult:
-        if is_redirected:
-            detail = f"after a redirect to port {443 if url.scheme == 'https' else 80}, {detail}"
-            if fault not in {Http01Fault.ROUTE_FAILS, Http01Fault.RELAY_CUT_OFF}:
-                fault = Http01Fault.REDIRECTED
-        return ReachabilityResult(ok, detail, fault, _format_url(url))
-
-    with trio.move_on_after(_PROBE_TIMEOUT_SECONDS):
-        try:
-            for _ in range(_MAX_REDIRECTS):
-                headers = {"Host": url.netloc.decode("ascii")}
-                extensions = {"sni_hostname": domain, "timeout": {"connect": _CONNECT_TIMEOUT_SECONDS}}
-                request = httpx.Request("GET", url.copy_with(host=address), headers=headers, extensions=extensions)
-                response = await connections.handle_async_request(request)
-                body = await read_response_body(response, _MAX_RESPONSE_BYTES)
-                if not response.has_redirect_location:
-                    status = response.status_code
-                    if expectation.is_met(status, body or b""):
-                        return ReachabilityResult(True, f"{address} {expectation.success}")
-                    return describe_failure(False, *_describe_wrong_answer(address, status, body, expectation))
-                url = url.join(response.headers["location"])
-                # A CA would follow the redirect, but this probe does not.
-                if url.host != domain or url.port is not None:
-                    return _evaluate_external_redirect(address, url, expectation.token)
-                is_redirected = True
-        except (httpx.TransportError, httpx.InvalidURL) as error:
-            result = describe_failure(None, _describe_request_error(address, error), Http01Fault.UNREACHABLE)
-            is_closed = isinstance(error, httpx.ConnectError | httpx.ConnectTimeout) and not is_redirected
-            return attrs.evolve(result, closed_addresses=(address,) if is_closed else ())
-        detail = f"{address} redirects the challenge request too many times"
-        return ReachabilityResult(False, detail, Http01Fault.REDIRECTED, _format_url(url))
-    return describe_failure(None, f"{address} {_NO_ANSWER}", Http01Fault.UNREACHABLE)
-
-
-def _evaluate_external_redirect(address: str, target: httpx.URL, token: str) -> ReachabilityResult:
-    """Return the result for a redirect to another name or port. No target can answer a challenge without its token."""
-    detail = f"{address} redirects the challenge request to {target.scheme}://{target.netloc.decode('ascii')}"
-    if token in str(target):
-        return ReachabilityResult(None, detail, final_url=_format_url(target), has_external_redirect=True)
-    detail += " without the challenge token"
-    return ReachabilityResult(False, detail, Http01Fault.REDIRECTED, _format_url(target))
-
-
-def _describe_request_error(address: str, error: Exception) -> str:
-    if isinstance(error, httpx.ConnectTimeout):
-        return f"{address} {_NO_ANSWER}"
-    return f"this server can't connect to {address}: {error}"
-
-
-def _describe_wrong_answer(
-    address: str, status: int, body: bytes | None, expectation: _Expectation
-) -> tuple[str, Http01Fault]:
-    if body == RELAY_WITHOUT_SERVER:
-        return f"the relay at {address} can't reach this server", Http01Fault.RELAY_CUT_OFF
-    fault = Http01Fault.ROUTE_FAILS if status in _GATEWAY_ERRORS else Http01Fault.NO_ROUTE
-    return f"{address} {expectation.failure} with status {status}", fault
-
-
-def _format_url(url: httpx.URL) -> str:
-    """Return a URL for display, without the credentials and the query that a redirect may contain."""
-    path = url.raw_path.partition(b"?")[0].decode("ascii")
-    return f"{url.scheme}://{url.netloc.decode('ascii')}{path[:_MAX_DISPLAYED_PATH_CHARACTERS]}"
+def _describe_wrong_answer(outcome: RequestOutcome) -> tuple[str, Http01Fault]:
+    prefix = "after a redirect, " if outcome.is_redirected else ""
+    if outcome.body == RELAY_WITHOUT_SERVER:
+        return f"{prefix}the relay at {outcome.address} can't reach this server", Http01Fault.RELAY_CUT_OFF
+    answer = f"does not forward the request to this server, but answers with status {outcome.status}"
+    fault = Http01Fault.REDIRECTED if outcome.is_redirected else Http01Fault.NO_ROUTE
+    if outcome.status in _GATEWAY_ERRORS:
+        fault = Http01Fault.ROUTE_FAILS
+    return f"{prefix}{outcome.address} {answer}", fault

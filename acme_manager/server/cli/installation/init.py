@@ -8,6 +8,7 @@ import sys
 from base64 import b64encode
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from functools import partial
 from pathlib import Path
 from shlex import quote
 from typing import NoReturn
@@ -53,6 +54,7 @@ from acme_manager.server.cli.installation.init_questions import (
 )
 from acme_manager.server.cli.installation.init_stored_entries import build_initial_entries
 from acme_manager.server.dns.lookup import DnsLookup
+from acme_manager.server.http01.ca_request import RedirectTargets
 from acme_manager.server.http01.external_store import HTTP01
 from acme_manager.server.http01.reachability import check_http01_reachability
 from acme_manager.server.ring.settings import list_remote_member_hosts
@@ -593,7 +595,9 @@ def require_names_reach_this_server(config: Config, names: Sequence[str]) -> Non
     identifiers = list(map(parse_identifier, names))
     # Stored DNS credentials are known only to the running server.
     dns_hint = "If the server has DNS credentials for all names, it uses DNS-01 instead"
-    for result in trio.run(check_challenge_addresses, lookup, identifiers, HTTP01, None, check_http01_reachability):
+    redirect_targets = RedirectTargets.from_config(lookup.list_addresses, config.common)
+    probe = partial(check_http01_reachability, redirect_targets=redirect_targets)
+    for result in trio.run(check_challenge_addresses, lookup, identifiers, HTTP01, None, probe):
         if result.ok is False and issuer is not None:
             raise make_flag_error(
                 "--server-domain",

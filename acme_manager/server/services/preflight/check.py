@@ -146,7 +146,7 @@ class SkippedChallengeMonitor:
                     ordered.identifiers,
                     self.deps.issuers,
                     self.dns,
-                    probe_http01=self.deps.context.probe_http01,
+                    probe_http01=self.deps.probe_http01,
                 )
             except AcmeManagerError as error:
                 _log.debug("challenge not checked", key=key, error=str(error))

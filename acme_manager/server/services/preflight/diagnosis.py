@@ -34,7 +34,7 @@ async def add_http01_diagnosis(
     findings: list[PreflightResult] = []
 
     async def check_name(identifier: Identifier) -> None:
-        probe = deps.context.probe_http01
+        probe = deps.probe_http01
         findings.extend(await check_challenge_addresses(deps.solvers.lookup, [identifier], HTTP01_CHECK, None, probe))
 
     with trio.move_on_after(_DIAGNOSIS_TIMEOUT_SECONDS), suppress(AcmeManagerError):
@@ -42,12 +42,12 @@ async def add_http01_diagnosis(
         if responder in BUILTIN_RESPONDERS:
             await map_concurrently(check_name, ordered.identifiers, max_concurrency=_MAX_CONCURRENT_PROBES)
     current = deps.state.certificates.get(ordered.key)
-    if current is not None:
-        findings = await responders.explain(current, findings)
+    findings.sort(key=lambda finding: finding.names)
+    explained = findings if current is None else await responders.explain(current, findings)
     # The CA takes another network path: a port that only this server can't reach does not explain a wrong answer.
     could_ca_connect = not is_connection_problem(error.problem)
-    for finding in sorted(findings, key=lambda finding: finding.names):
-        is_wrong_answer = finding.ok is False and not finding.closed_addresses
+    for probed, finding in zip(findings, explained, strict=True):
+        is_wrong_answer = probed.ok is False
         # The CA has found an address, so a name without one is a matter of this server's own DNS.
         if finding.runbook_key not in {"", Http01Fault.NO_ADDRESS} and is_wrong_answer == could_ca_connect:
             error.runbook_key = finding.runbook_key

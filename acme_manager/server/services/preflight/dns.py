@@ -8,7 +8,7 @@ from ipaddress import ip_network
 
 import dns.rdtypes.ANY.CAA
 import trio
-from dns.rdatatype import AAAA, CAA, A
+from dns.rdatatype import CAA
 from msgspec.structs import replace
 
 from acme_manager.common.config.http_stores import BUILTIN_RESPONDERS
@@ -31,7 +31,8 @@ from acme_manager.server.dns.challenge import (
 from acme_manager.server.dns.lookup import DnsLookup, ResolvedRecords
 from acme_manager.server.dns.preflight import HostedZoneCache, check_dns01_prerequisites, check_dns_persist_records
 from acme_manager.server.dns.solver_factory import DnsSolverFactory
-from acme_manager.server.http01.reachability import ReachabilityCheck, parse_unmapped_address
+from acme_manager.server.http01.ca_request import parse_unmapped_address
+from acme_manager.server.http01.reachability import ReachabilityCheck, ReachabilityResult
 from acme_manager.server.services.issuers.issuers import IssuerRegistry
 from acme_manager.server.services.issuers.solvers import NO_CHALLENGE
 from acme_manager.server.services.preflight.request import (
@@ -168,19 +169,16 @@ async def check_challenge_addresses(
                 )
             return name, await probe_addresses(name, [name], f"the CA connects to this address on port {port}")
         try:
-            ipv6_records = await lookup.fetch_records(name, AAAA)
-            ipv4_records = await lookup.fetch_records(name, A)
+            resolved = await lookup.fetch_addresses(name)
         except DnsFailed as error:
             return name, PreflightResult(check=method, ok=None, detail=str(error))
-        # Name servers rotate the records, which must not look like a changed result.
-        addresses = [*sorted(map(str, ipv6_records.data)), *sorted(map(str, ipv4_records.data))]
+        addresses = resolved.all
         if not addresses:
             detail = "the name has neither an A nor an AAAA record, so the CA can't connect to it"
-            target = ipv4_records.name  # the end of any CNAME chain
             remedy = (
-                f"add an A or AAAA record for {target} with the address of the server that answers the challenge, "
-                "or use DNS-01, which needs DNS credentials for the zone. If the name is misspelled or retired, "
-                "remove the name from the certificate"
+                f"add an A or AAAA record for {resolved.name} with the address of the server that answers the "
+                "challenge, or use DNS-01, which needs DNS credentials for the zone. If the name is misspelled or "
+                "retired, remove the name from the certificate"
             )
             return name, PreflightResult(
                 check=method, ok=False, detail=detail, remedy=remedy, runbook_key=Http01Fault.NO_ADDRESS.value
@@ -192,7 +190,7 @@ async def check_challenge_addresses(
             remedy = "use a DNS-01 challenge (dns_challenge), unless the name has a public address in public DNS"
             return name, PreflightResult(check=method, ok=None, detail=detail, remedy=remedy)
         ipv6_hint = ""
-        if ipv6_records.data and ipv4_records.data:
+        if resolved.ipv6 and resolved.ipv4:
             ipv6_hint = " (the CA prefers IPv6, so the IPv6 address must reach the same server)"
         detail = f"the CA connects to {', '.join(addresses)} on port {port}{ipv6_hint}"
         return name, await probe_addresses(name, addresses, detail)
@@ -202,22 +200,30 @@ async def check_challenge_addresses(
             return PreflightResult(check=method, ok=True, detail=detail)
         probed = await probe_http01(name, addresses)
         final_urls[name] = probed.final_url
-        return PreflightResult(
-            check=method,
-            ok=probed.ok,
-            detail=f"{detail}; {probed.detail}",
-            remedy=probed.remedy,
-            has_external_redirect=probed.has_external_redirect,
-            runbook_key=probed.fault.value if probed.fault else "",
-            reached_addresses=probed.reached_addresses,
-            failed_address=probed.failed_address,
-            closed_addresses=probed.closed_addresses,
-        )
+        return await _convert_probe_result(probed, method, detail, issuer)
 
     results = await map_concurrently(
         check_addresses_of_name, list(identifiers), max_concurrency=_MAX_CONCURRENT_LOOKUPS
     )
     return merge_results_by_name(_add_final_urls(results, final_urls))
+
+
+async def _convert_probe_result(
+    probed: ReachabilityResult, method: str, detail: str, issuer: IssuerMetadataCache | None
+) -> PreflightResult:
+    if probed.redirects_to_other_port and await is_public_ca(issuer) is False:
+        probed = probed.for_private_ca()
+    return PreflightResult(
+        check=method,
+        ok=probed.ok,
+        detail=f"{detail}; {probed.detail}",
+        remedy=probed.remedy,
+        has_external_redirect=probed.has_external_redirect,
+        runbook_key=probed.fault.value if probed.fault else "",
+        reached_addresses=probed.reached_addresses,
+        failed_address=probed.failed_address,
+        closed_addresses=probed.closed_addresses,
+    )
 
 
 def _add_final_urls(
@@ -249,8 +255,7 @@ async def resolve_addresses(lookup: DnsLookup, identifier: Identifier) -> Sequen
     """Return the addresses to which a CA may connect for a name, IPv6 first. Raises DnsFailed."""
     if identifier.type is IdentifierType.IP:
         return [identifier.value]
-    answers = [await lookup.fetch_records(identifier.value, record_type) for record_type in (AAAA, A)]
-    return [str(address) for answer in answers for address in answer.data]
+    return await lookup.list_addresses(identifier.value)
 
 
 _MAX_CONCURRENT_LOOKUPS = 16

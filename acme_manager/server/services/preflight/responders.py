@@ -62,6 +62,8 @@ class ChallengeResponders:
                 explained.append(await self._explain_closed_port(certificate, finding, working_addresses))
             elif finding.ok is False:
                 explained.append(await self._explain_failure(certificate, finding, working_addresses))
+            elif finding.failed_address and reached_before:
+                explained.append(await self._explain_lost_answer(certificate, finding, working_addresses))
             else:
                 explained.append(finding)
         return explained
@@ -97,13 +99,18 @@ class ChallengeResponders:
     async def _explain_closed_port(
         self, certificate: Certificate, finding: PreflightResult, working_addresses: Collection[str]
     ) -> PreflightResult:
-        """Return a failure for names that earlier tests have reached, unless more than port 80 is unreachable.
+        known_addresses = (address for address in finding.closed_addresses if address in working_addresses)
+        finding = replace(finding, failed_address=next(known_addresses, finding.closed_addresses[-1]))
+        return await self._explain_lost_answer(certificate, finding, working_addresses)
+
+    async def _explain_lost_answer(
+        self, certificate: Certificate, finding: PreflightResult, working_addresses: Collection[str]
+    ) -> PreflightResult:
+        """Turn an unknown result into a failure, for names that earlier tests have reached.
 
         If the CA is unreachable too, this server may have lost its network. If the agents are gone too, their hosts are
         down or cut off. Both cases have their own alerts, so the result stays unknown.
         """
-        known_addresses = (address for address in finding.closed_addresses if address in working_addresses)
-        finding = replace(finding, failed_address=next(known_addresses, finding.closed_addresses[-1]))
         finding = await self._explain_failure(certificate, finding, working_addresses)
         ca_health = self.issuer_health.get(certificate.next_issuer)
         is_ca_unreachable = ca_health is not None and not ca_health.directory

@@ -36,5 +36,5 @@ def build_preflight_checker(
         revoked=revoked,
         authorization=authorization,
         host_names=host_names,
-        probe_http01=deps.context.probe_http01,
+        probe_http01=deps.probe_http01,
     )

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 
 import attrs
 import msgspec
@@ -20,14 +20,12 @@ from acme_manager.common.util.clock import SystemClock
 from acme_manager.common.util.concurrency import WakeupEvent
 from acme_manager.common.util.pauses import PauseDetector
 from acme_manager.common.util.systemd import SystemdNotifier
+from acme_manager.domain.endpoints.address_policy import LOOPBACK_ONLY
 from acme_manager.server.dns.plugin import DnsPluginDescriptionCache
 from acme_manager.server.dns.solver_factory import DnsSolverFactory
-from acme_manager.server.http01.reachability import (
-    NameChallengeProbe,
-    ReachabilityCheck,
-    check_http01_reachability,
-    probe_name_challenge,
-)
+from acme_manager.server.http01.ca_request import RedirectTargets
+from acme_manager.server.http01.name_challenge import NameChallengeProbe, probe_name_challenge
+from acme_manager.server.http01.reachability import ReachabilityProbe, ReachabilityResult, check_http01_reachability
 from acme_manager.server.notifiers.send import is_usable_apprise_url
 from acme_manager.server.services.collections.registry import CollectionRegistry
 from acme_manager.server.services.issuers.health import IssuerHealthRegistry
@@ -60,7 +58,7 @@ class NodeContext(msgspec.Struct, frozen=True, kw_only=True):
     pauses: PauseDetector = msgspec.field(default_factory=PauseDetector)
     upgrade_backup_made: trio.Event = msgspec.field(default_factory=trio.Event)  # in the earlier storage format
     is_usable_apprise_url: Callable[[str], Awaitable[bool]] = is_usable_apprise_url  # starts a process
-    probe_http01: ReachabilityCheck = check_http01_reachability
+    probe_http01: ReachabilityProbe = check_http01_reachability
     probe_name_challenge: NameChallengeProbe = probe_name_challenge
 
     @classmethod
@@ -138,3 +136,10 @@ class NodeDeps:
     def token_prefix(self) -> str:
         """The storage path of tokens."""
         return self.settings.vault.token_prefix
+
+    async def probe_http01(self, name: str, addresses: Sequence[str]) -> ReachabilityResult:
+        """Check whether a CA's HTTP-01 requests at a name's addresses would reach this server."""
+        redirect_targets = RedirectTargets.from_config(self.solvers.lookup.list_addresses, self.settings.common)
+        if self.context.flags.dev:
+            redirect_targets = attrs.evolve(redirect_targets, policy=LOOPBACK_ONLY)
+        return await self.context.probe_http01(name, addresses, redirect_targets)

@@ -15,7 +15,7 @@ from trio.testing import MockClock
 from acme_manager.common.config.model import DnsConfig, DnsZone
 from acme_manager.common.errors import DnsFailed
 from acme_manager.server.dns.lookup import DnsLookup
-from acme_manager.server.dns.query import DnsServer, NoDnsResponse, has_route
+from acme_manager.server.dns.query import DnsQueryRejected, DnsServer, NoDnsResponse, has_route
 from tests.fakes.clock import elapsed
 from tests.fakes.zones import ServedLookup
 
@@ -70,6 +70,21 @@ _acme-challenge.one CNAME one.wild.test.
         "circle.test": "a CNAME b\nb CNAME a",
     }
     assert await ServedLookup({"example.test": zone, **others}).find_txt_record_targets(name) == tuple(targets)
+
+
+async def test_addresses_need_no_soa_record(monkeypatch: pytest.MonkeyPatch) -> None:
+    lookup = ServedLookup({"example.test": "www A 192.0.2.8\nwww A 192.0.2.7\nwww AAAA 2001:db8::1"})
+    query_resolvers = lookup._query_resolvers
+
+    async def refuse_soa_queries(name: str, record_type: RdataType, *servers: Any) -> Message:
+        if record_type == RdataType.SOA:
+            raise DnsQueryRejected("the resolver returns NOTIMP")
+        return await query_resolvers(name, record_type, *servers)
+
+    monkeypatch.setattr(lookup, "_query_resolvers", refuse_soa_queries)
+    with pytest.raises(DnsFailed, match="NOTIMP"):
+        await lookup.fetch_records("www.example.test", RdataType.A)
+    assert await lookup.list_addresses("www.example.test") == ["2001:db8::1", "192.0.2.7", "192.0.2.8"]
 
 
 class OneFamilyUnreachableLookup(ServedLookup):

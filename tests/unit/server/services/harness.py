@@ -28,6 +28,7 @@ from acme_manager.server.acme_server.clients import AcmeClientRegistry
 from acme_manager.server.dns.metrics import DnsMetrics
 from acme_manager.server.dns.plugin import DnsPluginDescriptionCache
 from acme_manager.server.dns.solver_factory import DnsSolverFactory
+from acme_manager.server.http01.name_challenge import ChallengeAnswer, Responder
 from acme_manager.server.http01.reachability import ReachabilityResult
 from acme_manager.server.services.access.teams.owners import OwnerDirectory
 from acme_manager.server.services.access.tokens.service import Tokens
@@ -113,16 +114,16 @@ def unreachable_dns(**options: Any) -> DnsSolverFactory:
     return DnsSolverFactory(DnsConfig(resolvers=(("127.0.0.1", 1),)), {}, DnsMetrics(CollectorRegistry()), **options)
 
 
-async def fake_http01_probe(name: str, addresses: Sequence[str]) -> ReachabilityResult:
+async def fake_http01_probe(name: str, addresses: Sequence[str], redirect_targets: object) -> ReachabilityResult:
     """Simulate the HTTP-01 probe without contacting any address."""
     if "elsewhere" in name:
         return ReachabilityResult(False, "it leads to another one", Http01Fault.NO_ROUTE)
     return ReachabilityResult(True, f"{addresses[-1]} leads to this server")
 
 
-async def fake_name_challenge_probe(name: str, address: str, _challenge: object) -> ReachabilityResult:
+async def fake_name_challenge_probe(name: str, address: str, _challenge: object) -> ChallengeAnswer:
     """Simulate the request for a host's challenge. Every name without "elsewhere" reaches the host that asks."""
-    return ReachabilityResult("elsewhere" not in name, f"{address} has answered")
+    return ChallengeAnswer(Responder.OTHER if "elsewhere" in name else Responder.HOST, f"{address} has answered")
 
 
 async def always_healthy() -> None:

@@ -299,7 +299,7 @@ class MigrationPlanner:
             self.authorization.authorize_certificate(caller, request.certificate)
         except NameNotAllowed:  # the server connects only to authorized names
             return names
-        results = await self._check_names(names, self.deps.context.probe_http01)
+        results = await self._check_names(names, self.deps.probe_http01)
         return [name for name in names if name not in results or not results[name].ok]
 
     async def _check_names(

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import secrets
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 
 import attrs
@@ -38,8 +38,9 @@ from acme_manager.domain.hosts.sync import (
     NameVerification,
     NameVerificationParams,
 )
-from acme_manager.server.http01.reachability import ReachabilityResult
+from acme_manager.server.dns.challenge import MAX_DNS_NAME_LENGTH
 from acme_manager.server.services.access.issuance_policy import CertificateAuthorizer
+from acme_manager.server.services.hosts.access.host_proof import HostProof
 from acme_manager.server.services.hosts.access.sync_permissions import SyncPermissions
 from acme_manager.server.services.preflight.dns import is_private_address, is_public_ca, resolve_addresses
 from acme_manager.server.services.preflight.request import IssuerMetadataCache
@@ -59,9 +60,6 @@ _TIMEOUT_SECONDS = 25.0  # for all names of a request
 _RANDOM_BYTES = 32
 _ALL_TOKENS = ""
 _KNOWN_PUBLIC_CA_HOSTS = frozenset(extract_acme_host(ca.ca_dir_url) for ca in KNOWN_CAS.values())
-_TIMED_OUT = NameResult(
-    status=NameStatus.NOT_CHECKED, detail=f"the server could not check the name within {_TIMEOUT_SECONDS:g} s"
-)
 
 
 @attrs.frozen(kw_only=True)
@@ -100,14 +98,20 @@ class NameVerifier:
         """Return where each name leads. Raises InvalidRequest, RateLimited, and Conflict for an unknown challenge."""
         if len(params.names) > MAX_NAMES_PER_VERIFICATION:
             raise InvalidRequest(f"'names' can have at most {MAX_NAMES_PER_VERIFICATION} names", "names")
-        results = dict.fromkeys(params.names, _TIMED_OUT)
-        self._count_names(host_token.id, max(len(results), 1))
-        challenge = self._use_challenge(host_token.id, params.token) if params.token else None
+        if any(len(name) > MAX_DNS_NAME_LENGTH for name in params.names):
+            raise InvalidRequest(f"each name in 'names' can have at most {MAX_DNS_NAME_LENGTH} characters", "names")
+        self._count_names(host_token.id, max(len(set(params.names)), 1))
+        proof = None
+        if params.token:
+            challenge = self._use_challenge(host_token.id, params.token)
+            proof = HostProof(self._deps.context.probe_name_challenge, challenge)
         permit = await self._find_permit(host_token)
+        timed_out = _build_unknown_result(permit, f"the server could not check the name within {_TIMEOUT_SECONDS:g} s")
+        results = dict.fromkeys(params.names, timed_out)
 
         async def check_name(name: str) -> None:
             async with self._name_slots:
-                results[name] = await self._check_name(name, permit, challenge)
+                results[name] = await self._check_name(name, permit, proof)
 
         with trio.move_on_after(_TIMEOUT_SECONDS):
             await map_concurrently(check_name, list(results), max_concurrency=_MAX_CONCURRENT_NAMES_PER_REQUEST)
@@ -158,7 +162,7 @@ class NameVerifier:
         is_public = is_known_ca or await is_public_ca(IssuerMetadataCache(self._deps.issuers, issuer))
         return _Permit(acting_token=acting_token, issuer=issuer, is_public_ca=is_public)
 
-    async def _check_name(self, name: str, permit: _Permit | None, challenge: NameChallenge | None) -> NameResult:
+    async def _check_name(self, name: str, permit: _Permit | None, proof: HostProof | None) -> NameResult:
         try:
             identifier = parse_identifier(name, "names")
             if identifier.wildcard or identifier.type not in {IdentifierType.DNS, IdentifierType.IP}:
@@ -168,13 +172,15 @@ class NameVerifier:
             addresses = await resolve_addresses(self._deps.solvers.lookup, identifier)
         except NameNotAllowed as error:
             return NameResult(status=NameStatus.NOT_ALLOWED, detail=str(error))
-        except (InvalidRequest, DnsFailed) as error:
+        except InvalidRequest as error:
             return NameResult(status=NameStatus.NOT_CHECKED, detail=str(error))
+        except DnsFailed as error:
+            return _build_unknown_result(permit, f"the server's DNS lookup has failed: {error}")
         if not addresses:
             return NameResult(status=NameStatus.MISSING, detail="the name has neither an A nor an AAAA record")
         if permit is None:  # such a host may ask for any name, so it doesn't learn the addresses
             return NameResult(status=NameStatus.NOT_CHECKED, detail="this host has no permission to verify names")
-        return await self._check_addresses(identifier.value, addresses, permit, challenge)
+        return await self._check_addresses(identifier.value, addresses, permit, proof)
 
     def _authorize_name(self, permit: _Permit, identifier: Identifier) -> None:
         """Raise NameNotAllowed unless the owner may have a name. Quotas and approvals are left to the order."""
@@ -182,12 +188,12 @@ class NameVerifier:
         self._authorization.check_limits_of_new_issuer(permit.acting_token, certificate)
 
     async def _check_addresses(
-        self, name: str, addresses: Sequence[str], permit: _Permit, challenge: NameChallenge | None
+        self, name: str, addresses: Sequence[str], permit: _Permit, proof: HostProof | None
     ) -> NameResult:
         private_addresses = list(filter(is_private_address, addresses))
         if private_addresses and permit.is_public_ca is None:
             detail = f"the issuer '{permit.issuer}' is unavailable, and may be unable to reach {private_addresses[0]}"
-            return NameResult(status=NameStatus.NOT_CHECKED, detail=detail)
+            return _build_unknown_result(permit, detail)
         if permit.is_public_ca:
             addresses = [address for address in addresses if address not in private_addresses]
         if not addresses:
@@ -197,27 +203,15 @@ class NameVerifier:
             return NameResult(status=NameStatus.MISSING, detail=detail)
         if len(addresses) > _MAX_ADDRESSES_PER_NAME:
             detail = f"the name has more than {_MAX_ADDRESSES_PER_NAME} addresses"
-            return NameResult(status=NameStatus.NOT_CHECKED, detail=detail)
-        if challenge is None:
+            return _build_unknown_result(permit, detail)
+        if proof is None:
             return NameResult(status=NameStatus.NOT_CHECKED, detail=f"the name resolves to {', '.join(addresses)}")
-        probe = self._deps.context.probe_name_challenge
-        probes = await map_concurrently(lambda address: probe(name, address, challenge), addresses)
-        return NameResult(status=_combine_probes(probes), detail="; ".join(probe.detail for probe in probes))
+        return await proof.check_name(name, addresses)
 
 
-def _combine_probes(probes: Collection[ReachabilityResult]) -> NameStatus:
-    """Return the status of a name from the probes of all its addresses.
-
-    On a server without IPv6, the IPv4 addresses decide. A host that answers at all of them could validate the name at
-    any CA that uses IPv4.
-    """
-    probes = [probe for probe in probes if not probe.server_lacks_ipv6]
-    has_own_answer = any(probe.ok for probe in probes)
-    if any(probe.ok is False or probe.has_external_redirect for probe in probes):
-        return NameStatus.SHARED if has_own_answer else NameStatus.ELSEWHERE
-    if has_own_answer and all(probe.ok for probe in probes):
-        return NameStatus.REACHES_HOST
-    return NameStatus.UNREACHABLE
+def _build_unknown_result(permit: _Permit | None, detail: str) -> NameResult:
+    """Return the result of a failed check. A host without the permission needs no check, because a person confirms."""
+    return NameResult(status=NameStatus.UNREACHABLE if permit else NameStatus.NOT_CHECKED, detail=detail)
 
 
 def _normalize_name(name: str) -> str:

@@ -46,7 +46,7 @@ async def open_site():
     [("closed", True, "auto"), ("closed", False, ""), ("open", True, ""), ("redirected", True, "")],
 )
 async def test_dns_credentials_replace_unreachable_http01(monkeypatch, interface, port_80, dns_works, expected):
-    async def probe(_name, _addresses):
+    async def probe(_name, _addresses, _redirect_targets):
         if port_80 == "redirected":
             return ReachabilityResult(None, "redirected", has_external_redirect=True)
         return (

@@ -12,7 +12,7 @@ from msgspec.structs import force_setattr
 from acme_manager.domain.access.origin import CreatorRole, CredentialOrigin
 from acme_manager.domain.access.sync_permission import SyncPermission
 from acme_manager.domain.access.token import decode_bearer_token
-from acme_manager.server.http01.reachability import ReachabilityResult
+from acme_manager.server.http01.name_challenge import ChallengeAnswer, Responder
 from tests.unit.server.api.harness import Api, open_api
 from tests.unit.server.api.hosts.migrating_host import MigratingHost, make_lookup, propose, read_json
 
@@ -99,7 +99,7 @@ class SyncingHost:
 
     async def verify(self, *names) -> None:
         async def probe(name, _address, _challenge):
-            return ReachabilityResult(name in self.answered_names, "answered")
+            return ChallengeAnswer(Responder.HOST if name in self.answered_names else Responder.OTHER, "answered")
 
         force_setattr(self.api.harness.base.context, "probe_name_challenge", probe)
         token = (await self.post("/sync/challenge"))["token"]

@@ -29,8 +29,7 @@ from acme_manager.domain.access.sync_permission import SyncPermission
 from acme_manager.domain.access.team import Team
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.hosts.sync import MAX_NAMES_PER_VERIFICATION, NameChallenge
-from acme_manager.server.http01 import reachability
-from acme_manager.server.http01.reachability import ReachabilityResult
+from acme_manager.server.http01.name_challenge import ChallengeAnswer, Responder, probe_name_challenge
 from acme_manager.server.services.hosts.access import name_verifier
 from tests.fakes.ca import MemoryCa
 from tests.fakes.dns import MemoryLookup
@@ -91,13 +90,13 @@ def set_probe(api, probe):
     force_setattr(api.services.hosts.name_verifier._deps.context, "probe_name_challenge", probe)
 
 
-def record_probes(api, results=None):
-    """Simulate the probes with the results by address, and return the list of probed addresses."""
-    addresses = []
+def record_probes(api):
+    """Let every probe reach the host, and return the set of probed addresses."""
+    addresses = set()
 
     async def probe(_name, address, _challenge):
-        addresses.append(address)
-        return (results or {}).get(address, ReachabilityResult(True, "ok"))
+        addresses.add(address)
+        return ChallengeAnswer(Responder.HOST, "ok")
 
     set_probe(api, probe)
     return addresses
@@ -124,7 +123,7 @@ async def open_network(api, tmp_path):
         token = (await stream.receive_some()).split()[1].rpartition(b"/")[2]
         await stream.send_all(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%s" % (len(token), token))
 
-    set_probe(api, reachability.probe_name_challenge)
+    set_probe(api, probe_name_challenge)
     async with reserve_address(), trio.open_nursery() as nursery:
         for address, host in zip(addresses, "ab", strict=False):
             relay = RelayListener(ask_responder, enable_relay(tmp_path / host))
@@ -184,7 +183,7 @@ async def test_agent_sends_batches_and_asks_for_no_probe_without_its_relay(tmp_p
         host = Host(api)
         await host.post("verification", 400, names=names)
         results = await host.run_agent(tmp_path, names)
-        assert (results[names[0]].status, results[names[-1]].status, probed) == ("not_checked", "missing", [])
+        assert (results[names[0]].status, results[names[-1]].status, probed) == ("not_checked", "missing", set())
 
 
 async def test_agent_replaces_a_challenge_that_the_server_has_lost(tmp_path, monkeypatch):
@@ -243,9 +242,9 @@ async def test_server_probes_only_allowed_names_for_a_host_with_the_permission()
         await api.services.access.teams.save_team("alice", Team(names=("*.example.com",)))
         probed = record_probes(api)
         names = (NAME, "other.test", "*.example.com", "not a name", "broken.example.com")
-        assert await Host(api).verify(*names) == ["reaches_host", "not_allowed", *["not_checked"] * 3]
+        assert await Host(api).verify(*names) == ["reaches_host", "not_allowed", *["not_checked"] * 2, "unreachable"]
         assert await Host(api, "bob", None).verify(NAME, "gone.test") == ["not_checked", "missing"]
-        assert probed == [PUBLIC]
+        assert probed == {PUBLIC}
 
 
 async def test_only_public_addresses_count_for_a_public_ca():
@@ -262,30 +261,32 @@ async def test_only_public_addresses_count_for_a_public_ca():
             raise IssuerUnavailable("down", 5)
 
         ca.fetch_metadata = fail
-        assert await host.verify("inner.test") == ["not_checked"]
-        assert (probed, host.list_unverified("inner.test")) == ([PUBLIC], ["inner.test"])
+        assert await host.verify("inner.test") == ["unreachable"]
+        assert (probed, host.list_unverified("inner.test")) == ({PUBLIC}, ["inner.test"])
 
 
-@pytest.mark.parametrize(
-    ("ipv6_result", "statuses"),
-    [
-        (ReachabilityResult(None, "", server_lacks_ipv6=True), ["reaches_host", "unreachable"]),
-        (ReachabilityResult(None, "no answer"), ["unreachable", "unreachable"]),
-        (ReachabilityResult(None, "", has_external_redirect=True), ["shared", "elsewhere"]),
-    ],
-)
-async def test_ipv6_address_is_ignored_only_on_a_server_without_ipv6(ipv6_result, statuses):
-    records = {"dual.test A": [PUBLIC], "dual.test AAAA": ["2001:db8::1"], "six.test AAAA": ["2001:db8::1"]}
-    async with open_api(lookup=MemoryLookup(records)) as api:
-        record_probes(api, {"2001:db8::1": ipv6_result})
-        assert await Host(api).verify("dual.test", "six.test") == statuses
+async def test_failed_lookup_is_unknown_and_has_its_reason():
+    lookup = MemoryLookup({})
+    lookup.failing.add(NAME)
+    async with open_api(lookup=lookup) as api:
+        result = (await Host(api).post("verification", names=[NAME]))["names"][NAME]
+        assert result["status"] == "unreachable"
+        assert result["detail"] == f"the server's DNS lookup has failed: {NAME} can't be looked up"
+        assert await Host(api, "bob", None).verify(NAME) == ["not_checked"]
+
+
+async def test_oversized_name_is_refused_and_not_repeated():
+    async with open_api() as api:
+        problem = await Host(api).post("verification", 400, names=[NAME, "a" * 254])
+        assert "at most 253 characters" in problem["detail"]
+        assert "aaa" not in str(problem)
 
 
 async def test_silent_name_holds_back_no_other_name(autojump_clock):
     lookup = MemoryLookup({f"{NAME} A": [PUBLIC]})
     lookup.silent.add("slow.test")
     async with open_api(lookup=lookup) as api:
-        assert await Host(api).verify("slow.test", NAME) == ["not_checked", "reaches_host"]
+        assert await Host(api).verify("slow.test", NAME) == ["unreachable", "reaches_host"]
 
 
 async def test_rate_is_limited_for_each_token_and_for_the_server(mock_clock, monkeypatch):

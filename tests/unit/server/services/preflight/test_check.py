@@ -4,6 +4,7 @@ import base64
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from datetime import timedelta
+from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
@@ -12,6 +13,7 @@ import pytest
 import trio
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding
+from msgspec.structs import replace
 from structlog.testing import capture_logs
 
 from acme_manager.common.errors import ConfigInvalid, DnsFailed, IssuerUnavailable, ValidationError
@@ -312,6 +314,20 @@ async def test_http_01_shows_the_addresses_that_the_ca_will_contact(preflight_se
         (False, "nowhere.test: the name has neither an A nor an AAAA record, so the CA can't connect to it"),
         (True, "192.0.2.7: the CA connects to this address on port 80; 192.0.2.7 leads to this server"),
     ]
+
+
+@pytest.mark.parametrize(("caa_identities", "ok"), [(("ca.test",), False), ((), None)])
+async def test_redirect_to_another_port_fails_only_at_a_public_ca(caa_identities, ok):
+    async def probe(_name, _addresses):
+        return ReachabilityResult(False, "redirects to port 8443", redirects_to_other_port=True)
+
+    async def get_metadata_or_error():
+        return replace(MemoryCa().said, caa_identities=caa_identities)
+
+    lookup = MemoryLookup({"a.example.com A": ["192.0.2.1"]})
+    issuer = SimpleNamespace(get_metadata_or_error=get_metadata_or_error)
+    (result,) = await check_challenge_addresses(lookup, [parse_identifier("a.example.com")], "http-01", issuer, probe)
+    assert (result.ok, result.has_external_redirect) == (ok, ok is None)
 
 
 async def test_equal_probe_results_are_merged_with_one_final_url():

@@ -11,7 +11,14 @@ import pytest
 from msgspec.structs import replace
 
 from acme_manager.common.config.model import CommonConfig
-from acme_manager.common.errors import AcmeDirectoryUnavailable, AcmeProblemDocument, DnsFailed, DomainValidationFailed
+from acme_manager.common.errors import (
+    AcmeDirectoryUnavailable,
+    AcmeProblemDocument,
+    ChallengeNotFound,
+    DnsFailed,
+    DomainValidationFailed,
+)
+from acme_manager.common.net.http01 import PROBE_TOKEN, RELAY_WITHOUT_SERVER
 from acme_manager.domain.alerts.runbook import get_runbook_entry
 from acme_manager.domain.hosts.facts import ServiceFault, ServiceFaultCode
 from acme_manager.domain.hosts.host_report import AgentHostReport, ServedCertificateProbe
@@ -22,7 +29,8 @@ from acme_manager.domain.notifications.state import NotificationState
 from acme_manager.domain.notifications.tracking import track_active_alerts
 from acme_manager.domain.orders.validation_advice import Http01Fault
 from acme_manager.server.dns.preflight import HostedZoneCache
-from acme_manager.server.http01.reachability import ReachabilityResult, check_http01_reachability
+from acme_manager.server.http01.ca_request import ChallengeRequest, RequestEnd, RequestOutcome
+from acme_manager.server.http01.reachability import check_http01_reachability
 from acme_manager.server.services.preflight.results import RENEWAL_TEST_RESULTS
 from tests.fakes.dns import MemoryLookup
 from tests.unit.server.api.harness import Api, open_api
@@ -41,10 +49,11 @@ STRANGER = "198.51.100.1"
 PRUNE_ON_HOST = f"from the web server of web1. Then run on that host {SYNC_COMMAND} --prune"
 HOUR = timedelta(hours=1)
 DAY = timedelta(days=1)
-WORKS = ReachabilityResult(True, "reached")
-NO_ROUTE = ReachabilityResult(False, "status 404", Http01Fault.NO_ROUTE)
-TIMEOUT = ReachabilityResult(None, "no answer", Http01Fault.UNREACHABLE)
-CLOSED = ReachabilityResult(None, "connection refused", Http01Fault.UNREACHABLE, closed_addresses=(HOST,))
+WORKS = RequestOutcome(end=RequestEnd.ANSWERED, address="", url="", body=str(ChallengeNotFound(PROBE_TOKEN)).encode())
+NO_ROUTE = attrs.evolve(WORKS, status=404, body=b"")
+RELAY_CUT_OFF = attrs.evolve(WORKS, status=502, body=RELAY_WITHOUT_SERVER)
+CLOSED = attrs.evolve(WORKS, end=RequestEnd.CLOSED, problem="connection refused")
+INCONCLUSIVE = attrs.evolve(WORKS, end=RequestEnd.NOT_SENT, problem="not checked")
 
 
 @attrs.frozen
@@ -52,7 +61,7 @@ class World:
     api: Api
     clock: MovableClock
     dns: MemoryLookup
-    answers: dict[str, ReachabilityResult]  # by address
+    answers: dict[str, RequestOutcome]  # by address
     host: SiteHost
 
     @property
@@ -106,13 +115,13 @@ async def open_world(**options):
     dns = MemoryLookup({f"{name} A": [HOST] for name in (DOMAIN, WWW)}, ["example.com"])
     answers = {HOST: WORKS}
 
-    async def probe_address(_name, address, _expectation):
-        return answers.get(address, NO_ROUTE)
+    async def send_request(request):
+        return attrs.evolve(answers.get(request.address, NO_ROUTE), address=request.address)
 
     with (
         mock.patch("tests.unit.server.services.harness.fake_http01_probe", check_http01_reachability),
-        mock.patch("acme_manager.server.http01.reachability._probe_http01_address", probe_address),
-        mock.patch("acme_manager.server.http01.reachability._find_route_error", return_value=None),
+        mock.patch.object(ChallengeRequest, "send", send_request),
+        mock.patch("acme_manager.server.http01.ca_request._find_route_error", return_value=None),
     ):
         async with open_api(clock=clock, lookup=dns, **options) as api:
             await api.harness.certificates.request(ALICE, certificate_params(domain=DOMAIN, san=WWW))
@@ -155,8 +164,8 @@ async def test_repeated_failure_puts_the_certificate_at_risk_until_a_manual_test
     ("records", "answer", "runbook_key", "first_advice"),
     [
         ({}, NO_ROUTE, "host without route", SYNC_COMMAND),
-        ({}, attrs.evolve(NO_ROUTE, fault=Http01Fault.ROUTE_FAILS), "relay down", "on web1 sudo systemctl"),
-        ({}, attrs.evolve(NO_ROUTE, fault=Http01Fault.RELAY_CUT_OFF), "relay without server", "from web1 to"),
+        ({}, attrs.evolve(NO_ROUTE, status=502), "relay down", "on web1 sudo systemctl"),
+        ({}, RELAY_CUT_OFF, "relay without server", "from web1 to"),
         ({f"{WWW} A": [STRANGER]}, WORKS, "name moved", PRUNE_ON_HOST),
         ({f"{WWW} A": []}, WORKS, "no address", PRUNE_ON_HOST),
         ({f"{WWW} A": [STRANGER], f"{DOMAIN} A": [STRANGER]}, WORKS, "name moved", PRUNE_ON_HOST),
@@ -211,7 +220,7 @@ async def test_site_that_moves_to_a_host_without_the_certificate_names_only_a_ho
 
 
 async def test_relay_that_cannot_reach_the_server_is_listed_below_its_offline_host(world):
-    world.answers[HOST] = attrs.evolve(NO_ROUTE, fault=Http01Fault.RELAY_CUT_OFF)
+    world.answers[HOST] = RELAY_CUT_OFF
     assert await world.wait_for_alerts()
     await world.wait(8 * DAY)
     world.api.services.hosts.reports.mark_offline_hosts()
@@ -304,7 +313,7 @@ async def test_failed_renewal_is_retried_once_when_its_failed_test_passes(world,
     for _ in range(4):
         world.record_failed_validation(world.host.certificate)
     assert not await is_due_after_test()
-    world.answers[HOST] = TIMEOUT
+    world.answers[HOST] = INCONCLUSIVE
     assert not await is_due_after_test()
     world.answers[HOST] = NO_ROUTE
     assert not await is_due_after_test()
@@ -358,12 +367,12 @@ async def test_name_that_only_public_dns_has_stays_quiet_beside_a_working_name(w
 
 async def test_unknown_result_raises_no_alert_and_ends_an_alert_only_in_a_manual_test(world):
     await world.wait(HOUR)
-    world.answers[HOST] = TIMEOUT
+    world.answers[HOST] = INCONCLUSIVE
     assert await world.wait_for_alerts() == []
     assert world.result.outcome == "unknown"
     world.answers[HOST] = NO_ROUTE
     assert await world.wait_for_alerts()
-    world.answers[HOST] = TIMEOUT
+    world.answers[HOST] = INCONCLUSIVE
     for _ in range(3):
         assert await world.wait(HOUR) == 1
         assert await world.list_alerts()
@@ -406,7 +415,7 @@ async def test_closed_port_at_one_of_two_reached_addresses_alerts_until_the_addr
     world.answers[SECOND_HOST] = WORKS
     await world.host.download_from(SECOND_HOST)
     await world.wait(HOUR)
-    world.answers[SECOND_HOST] = attrs.evolve(CLOSED, closed_addresses=(SECOND_HOST,))
+    world.answers[SECOND_HOST] = CLOSED
     for _ in range(2):
         (alert,) = await world.wait_for_alerts()
         assert f"{SECOND_HOST} no longer accepts" in alert.detail
@@ -419,13 +428,13 @@ async def test_closed_port_at_one_of_two_reached_addresses_alerts_until_the_addr
     assert world.result.addresses[WWW] == (HOST,)
 
 
-@pytest.mark.parametrize(("address", "first_answer"), [("2001:db8::1", WORKS), (SECOND_HOST, TIMEOUT)])
+@pytest.mark.parametrize(("address", "first_answer"), [("2001:db8::1", WORKS), (SECOND_HOST, INCONCLUSIVE)])
 async def test_closed_ipv6_or_never_reached_address_passes_beside_a_working_address(world, address, first_answer):
     record = f"{WWW} AAAA" if ":" in address else f"{WWW} A"
     world.dns.records_of[record] = [*world.dns.records_of.get(record, ()), address]
     world.answers[address] = first_answer
     await world.wait(HOUR)
-    world.answers[address] = attrs.evolve(CLOSED, closed_addresses=(address,))
+    world.answers[address] = CLOSED
     assert await world.wait_for_alerts() == []
     assert world.result.outcome == "passed"
 
@@ -439,7 +448,7 @@ async def test_wrong_answer_at_a_formerly_working_address_names_a_proxy_as_a_cau
 
 async def test_closed_port_alerts_with_the_host_and_a_manual_test_agrees(world):
     world.dns.records_of[f"{WWW} AAAA"] = ["2001:db8::1"]
-    world.answers["2001:db8::1"] = attrs.evolve(CLOSED, closed_addresses=("2001:db8::1",))  # has never worked
+    world.answers["2001:db8::1"] = CLOSED  # has never worked
     await world.wait(HOUR)
     world.answers[HOST] = CLOSED
     (alert,) = await world.wait_for_alerts()
@@ -676,3 +685,16 @@ async def test_name_that_has_left_the_host_stays_in_use_while_the_host_serves_th
         update = f"certificate update {KEY} --remove-domain {WWW} --yes --skip-checks"
         assert "add --allow-in-use" in await world.host.run_cli(update)
         assert "Updated" in await world.host.run_cli(f"{update} --allow-in-use")
+
+
+@pytest.mark.parametrize("end", [RequestEnd.NO_ANSWER, RequestEnd.NOT_FOLLOWED])
+async def test_unknown_result_alerts_only_for_a_name_that_a_test_has_reached(world, end):
+    unknown = attrs.evolve(WORKS, end=end, problem="the real reason")
+    world.answers[HOST] = unknown
+    assert await world.wait_for_alerts() == []
+    assert world.result.outcome == "unknown"
+    world.answers[HOST] = WORKS
+    await world.wait(DAY)
+    world.answers[HOST] = unknown
+    assert len(await world.wait_for_alerts()) == 1
+    assert "the real reason" in world.result.failures[0].detail

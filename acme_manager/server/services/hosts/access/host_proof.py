@@ -1,0 +1,98 @@
+"""Decides whether a name reaches one host, from the answers to that host's challenge at all addresses of the name."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Sequence
+
+import attrs
+import trio
+
+from acme_manager.common.util.concurrency import map_concurrently
+from acme_manager.domain.hosts.sync import NameChallenge, NameResult, NameStatus
+from acme_manager.server.http01.ca_request import is_ipv6
+from acme_manager.server.http01.name_challenge import ChallengeAnswer, NameChallengeProbe, Responder
+
+_REQUESTS_PER_BURST = 7  # at once, so that a load balancer shows its other machines
+_MAX_BURSTS = 4  # for a name whose answers are uniform, at an address where other names get mixed answers
+_MAX_SAMPLED_NAMES = 8  # for each address and kind of answer, while no answers are mixed
+_MAX_CONCURRENT_SAMPLES = 4  # for each address and kind of answer
+_ANSWERING_RESPONDERS = frozenset({Responder.HOST, Responder.OTHER, Responder.REDIRECT})
+
+
+@attrs.define
+class _Samples:
+    """The names whose requests were repeated after the same kind of first answer at one address."""
+
+    count: int = 0
+    slots: trio.Semaphore = attrs.field(factory=lambda: trio.Semaphore(_MAX_CONCURRENT_SAMPLES))
+
+
+class HostProof:
+    """Checks names with one challenge.
+
+    One answer does not show a load balancer, so requests are repeated. To keep a host with many sites fast, the repeats
+    at an address end after a few names, unless a name has got mixed answers there.
+    """
+
+    def __init__(self, probe: NameChallengeProbe, challenge: NameChallenge) -> None:
+        self._probe = probe
+        self._challenge = challenge
+        self._samples = defaultdict[tuple[str, Responder], _Samples](_Samples)
+        self._mixed_addresses = set[str]()
+
+    async def check_name(self, name: str, addresses: Sequence[str]) -> NameResult:
+        """Return where a name leads, from the answers at all of its addresses."""
+        answer_lists = await map_concurrently(lambda address: self._collect_answers(name, address), addresses)
+        answers = [
+            (address, answer)
+            for address, answer_list in zip(addresses, answer_lists, strict=True)
+            for answer in answer_list
+        ]
+        details = dict.fromkeys(answer.detail for _, answer in answers)
+        return NameResult(status=_combine_answers(answers), detail="; ".join(details))
+
+    async def _collect_answers(self, name: str, address: str) -> Sequence[ChallengeAnswer]:
+        async def send_request(_number: int) -> ChallengeAnswer:
+            return await self._probe(name, address, self._challenge)
+
+        first = await send_request(0)
+        if first.responder not in _ANSWERING_RESPONDERS:
+            return [first]
+        samples = self._samples[address, first.responder]
+        async with samples.slots:
+            if samples.count >= _MAX_SAMPLED_NAMES and address not in self._mixed_addresses:
+                return [first]
+            answers = [first]
+            for _ in range(_MAX_BURSTS):
+                burst = await map_concurrently(send_request, range(_REQUESTS_PER_BURST))
+                # A site's rate limit may refuse the repeated requests.
+                answers += [answer for answer in burst if answer.responder in _ANSWERING_RESPONDERS]
+                is_mixed = any(answer.responder is not first.responder for answer in answers)
+                if is_mixed:
+                    self._mixed_addresses.add(address)
+                if is_mixed or address not in self._mixed_addresses:
+                    break
+            samples.count += 1
+        return answers
+
+
+def _combine_answers(answers: Sequence[tuple[str, ChallengeAnswer]]) -> NameStatus:
+    """Return the status of a name from the answers at its addresses.
+
+    IPv4 alone decides on a server without IPv6, and wherever a CA would fall back to IPv4. A host that answers at all
+    IPv4 addresses could validate the name at any CA that uses IPv4.
+    """
+    has_ipv4 = any(not is_ipv6(address) for address, _ in answers)
+    can_fall_back = has_ipv4 and not any(answer.is_redirected for _, answer in answers)
+    responders = {
+        answer.responder
+        for address, answer in answers
+        if not (can_fall_back and answer.responder is Responder.CLOSED and is_ipv6(address))
+    }
+    responders.discard(Responder.NOT_ROUTABLE)
+    if responders == {Responder.HOST}:
+        return NameStatus.REACHES_HOST
+    if Responder.HOST in responders and responders & {Responder.OTHER, Responder.REDIRECT}:
+        return NameStatus.SHARED
+    return NameStatus.ELSEWHERE if responders == {Responder.OTHER} else NameStatus.UNREACHABLE
