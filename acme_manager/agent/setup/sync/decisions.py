@@ -21,10 +21,9 @@ _PRUNE_ADVICE = f"run `{SYNC_COMMAND}` on a terminal, or add --prune"
 _DEPARTED_NAME_ADVICE = (
     f"The next renewal may fail. {_PROXY_ADVICE} To drop the name, remove the name from its site, and {_PRUNE_ADVICE}."
 )
-_ABSENT_ADVICE = (
-    "Once the name points here, run this command again. If the CA can validate the name anyway, or for a private "
-    f"CA, run `{SYNC_COMMAND} --propose NAME`."
-)
+_PROPOSE_ADVICE = f"If the CA can validate the name anyway, or for a private CA, run `{SYNC_COMMAND} --propose NAME`."
+_ABSENT_ADVICE = f"Once the name points here, run this command again. {_PROPOSE_ADVICE}"
+_UNKNOWN_ADVICE = f"Fix that cause, and run this command again. {_PROPOSE_ADVICE}"
 
 
 @attrs.frozen
@@ -127,9 +126,12 @@ class TaskReview:
         """
         checks = self._checks
         if not self._options.always_proposes:
-            absent = checks.select(self.task.added_names, NameStatus.UNREACHABLE, NameStatus.NOT_ALLOWED)
-            for name in [*checks.list_departed(self.task.added_names), *absent]:
+            self.remove_forbidden_names()
+            for name in checks.list_departed(self.task.added_names):
                 self._skip_added_name(name, f"does not point to this host: {checks.describe(name)}. {_ABSENT_ADVICE}")
+            for name in checks.select(self.task.added_names, NameStatus.UNREACHABLE):
+                message = f"could not be verified: {checks.describe(name)}. {_UNKNOWN_ADVICE}"
+                self._skip_added_name(name, message, is_failure=True)
         departed = checks.list_departed(self.task.kept_names)
         if not departed or (self._options.always_proposes and self.task.needs_order):
             return

@@ -99,7 +99,7 @@ class SyncNotice:
 
     subjects: Sequence[str]
     message: str
-    is_failure: bool = False  # a site that reaches this host stays without its certificate
+    is_failure: bool = False  # a site that may reach this host stays without its certificate
 
 
 @attrs.frozen(kw_only=True)

@@ -52,6 +52,17 @@ def test_name_that_does_not_point_here_holds_back_no_other_name(status) -> None:
     assert (result.task.names, result.task.confirmation_reason, list_subjects(result)) == ([WWW], "", [APEX])
 
 
+def test_unknown_result_is_a_failure_with_its_real_reason() -> None:
+    results = {APEX: NameResult(status=NameStatus.UNREACHABLE, detail="the server's DNS lookup has failed")}
+    result = TaskReview(build_task(added_names=[APEX]), NameChecks(results), WITH_YES)
+
+    result.apply_examination(PERMITTED)
+
+    (notice,) = result.notices
+    assert notice.message.startswith("could not be verified: the server's DNS lookup has failed.")
+    assert (notice.is_failure, result.task.needs_order) == (True, False)
+
+
 def test_name_without_a_route_is_verified_only_after_the_route_is_added() -> None:
     result = review(build_task(added_names=[APEX]), {APEX: NameStatus.ELSEWHERE}, unrouted=[APEX])
 
