@@ -36,6 +36,8 @@ _NON_BLANK_LINE = re.compile(r"\S(?:[^\n]*\S)?")
 class SiteBlock:
     """A `server` of nginx, a virtual host of Apache, a site of Caddy, or a `bind` or `crt-list` file of HAProxy.
 
+    A snippet, which is a file with a certificate and without sites, is one block too.
+
     The offsets of the block and of its children refer to `file_text`, and exclude the white space around them.
     """
 
@@ -110,22 +112,33 @@ def parse_sites(web_server: str, path: Path, text: str) -> Sequence[SiteBlock]:
 def _parse_nginx(path: Path, text: str) -> Iterator[SiteBlock]:
     directives = nginx_config.parse_nginx_config(text, path)
     http = [child for directive in directives if directive.name == "http" for child in directive.children]
-    for block in (*directives, *http):
-        if block.name == "server" and block.body_start:
-            names = frozenset(nginx_config.list_server_names(block))
-            yield SiteBlock(block=block, file_text=text, addresses=frozenset(nginx.read_listens(block)), names=names)
+    servers = [block for block in (*directives, *http) if block.name == "server" and block.body_start]
+    for block in servers:
+        names = frozenset(nginx_config.list_server_names(block))
+        yield SiteBlock(block=block, file_text=text, addresses=frozenset(nginx.read_listens(block)), names=names)
+    if not servers:
+        yield from _parse_snippet(path, text, directives)
 
 
 def _parse_apache(path: Path, text: str) -> Iterator[SiteBlock]:
-    for block in walk_directives(apache_config.parse_apache_config(text, path)):
-        if block.name == "virtualhost":
-            children = [_trim(child, text) for child in block.children]
-            yield SiteBlock(
-                block=_trim(replace(block, children=children), text),
-                file_text=text,
-                addresses=frozenset(apache.list_addresses(block, ANY_PORT)),
-                names=frozenset(apache_config.list_server_names(block)),
-            )
+    directives = list(walk_directives(apache_config.parse_apache_config(text, path)))
+    virtual_hosts = [block for block in directives if block.name == "virtualhost"]
+    for block in virtual_hosts:
+        children = [_trim(child, text) for child in block.children]
+        yield SiteBlock(
+            block=_trim(replace(block, children=children), text),
+            file_text=text,
+            addresses=frozenset(apache.list_addresses(block, ANY_PORT)),
+            names=frozenset(apache_config.list_server_names(block)),
+        )
+    if not virtual_hosts:  # a snippet's lines may be inside `<IfModule>`
+        yield from _parse_snippet(path, text, [_trim(line, text) for line in directives if not line.body_start])
+
+
+def _parse_snippet(path: Path, text: str, directives: Sequence[Directive]) -> Iterator[SiteBlock]:
+    if any(directive.name in _CERTIFICATE_DIRECTIVES for directive in directives):
+        block = Directive(["snippet"], path, 0, len(text), directives)
+        yield SiteBlock(block=block, file_text=text, addresses=frozenset([(str(path), ANY_PORT)]))
 
 
 def _parse_haproxy(path: Path, text: str) -> Iterator[SiteBlock]:

@@ -34,6 +34,7 @@ from acme_manager.agent.setup.web_servers.redirects import (
 )
 from acme_manager.agent.setup.web_servers.routing import ANY_HOSTS, Address, Listener
 from acme_manager.agent.setup.web_servers.sites import EditableSite, SiteEdit, SiteFinder, build_site_listeners
+from acme_manager.agent.setup.web_servers.snippets import find_editable_snippets
 from acme_manager.agent.web_config.apache import (
     APACHE_PROCESS_NAMES,
     find_inherited_name,
@@ -185,9 +186,8 @@ def _plan_edits(files: ConfigFiles, new: NewCertificate) -> WebServerConfigChang
     edits, change = NamePlanner(sites, new, index_sites).plan()
     editor = _VirtualHostEditor(files, server_root, directives, sites, new)
     replacements = defaultdict(list)
-    for edit in edits:
-        for path, replacement in editor.list_replacements(edit):
-            replacements[path].append(replacement)
+    for path, replacement in editor.list_replacements(edits):
+        replacements[path].append(replacement)
     modules = list_modules_to_enable(["ssl"]) if edits or change.previous else []
     redirects, redirect_warnings = RedirectPlanner(sites, directives, new, edits).plan(change.left_out)
     warnings = [*change.warnings, *redirect_warnings]
@@ -277,8 +277,38 @@ class _VirtualHostEditor(msgspec.Struct, frozen=True):
     sites: Sequence[EditableSite]
     new: NewCertificate
 
-    def list_replacements(self, edit: SiteEdit) -> Iterator[tuple[Path, Replacement]]:
-        """Yield the changes for one edit, each with its file."""
+    def list_replacements(self, edits: Sequence[SiteEdit]) -> Iterator[tuple[Path, Replacement]]:
+        """Yield the changes for these edits, each with its file."""
+        snippets = find_editable_snippets(
+            self.files,
+            _locate_main_file(self.files),
+            edits,
+            self.new,
+            file_directives=_FILE_DIRECTIVES,
+            list_references=lambda: _read_with_start_options(read_apache_configuration, self.files).references,
+        )
+        finished_sites = set[EditableSite]()
+        for snippet, users in snippets.items():
+            replacements = self._edit_snippet(snippet, users[0])
+            yield from ((snippet, replacement) for replacement in replacements)
+            finished_sites.update(edit.site for edit in users if replacements)
+        for edit in edits:
+            if edit.site not in finished_sites:
+                yield from self._edit_site(edit)
+
+    def _edit_snippet(self, snippet: Path, edit: SiteEdit) -> Sequence[Replacement]:
+        """Return the changes in the included file that has a site's certificate; none if the file is a template."""
+        text = self.files.read_text(snippet)
+        first, *others = (directive for directive in edit.site.block.children if directive.name in _FILE_DIRECTIVES)
+        if any("$" in text[directive.start : directive.end] for directive in (first, *others)):
+            return []
+        line = text[first.start : first.end]
+        indentation = line.removesuffix(line.lstrip())
+        lines = "".join(f"{indentation}{line.strip()}\n" for line in self._format_file_lines(edit).splitlines())
+        deletions = (Replacement(directive.start, directive.end, "") for directive in others)
+        return [Replacement(first.start, first.end, lines), *deletions]
+
+    def _edit_site(self, edit: SiteEdit) -> Iterator[tuple[Path, Replacement]]:
         site = edit.site
         block = site.block
         text = self.files.read_text(block.path)

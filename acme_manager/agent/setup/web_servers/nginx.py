@@ -32,6 +32,7 @@ from acme_manager.agent.setup.web_servers.sites import (
     find_default_site,
     group_by_address,
 )
+from acme_manager.agent.setup.web_servers.snippets import find_editable_snippets
 from acme_manager.agent.web_config.commands import CONFIG_TEST_COMMANDS
 from acme_manager.agent.web_config.files import ConfigFiles
 from acme_manager.agent.web_config.model import (
@@ -39,6 +40,7 @@ from acme_manager.agent.web_config.model import (
     HTTP_PORT,
     HTTPS_PORT,
     Directive,
+    FileReference,
     list_arguments,
     split_host_and_port,
 )
@@ -79,19 +81,35 @@ def _locate_configuration() -> tuple[Path, Path]:
     return prefix, prefix / options.get("conf-path", _DEFAULT_MAIN_FILE)
 
 
-def _list_code_files(files: ConfigFiles) -> Iterator[Path]:
-    prefix, main_file = _locate_configuration()
+def _walk_configuration(files: ConfigFiles, main_file: Path) -> Iterator[Directive]:
+    """Yield the directives of all files, also those outside `http`."""
     visited = {main_file}
     pending = list(parse_nginx_config(files.read_text(main_file), main_file))
     while pending:
         directive = pending.pop()
         pending += directive.children
-        if directive.name in _CODE_DIRECTIVES:
-            yield prefix / directive.words[-1]
-        elif directive.name == "include":
+        yield directive
+        if directive.name == "include":
             for path in set(files.expand(main_file.parent / directive.words[-1])) - visited:
                 visited.add(path)
                 pending += parse_nginx_config(files.read_text(path), path)
+
+
+def _list_code_files(files: ConfigFiles) -> Iterator[Path]:
+    prefix, main_file = _locate_configuration()
+    for directive in _walk_configuration(files, main_file):
+        if directive.name in _CODE_DIRECTIVES:
+            yield prefix / directive.words[-1]
+
+
+def _list_references(files: ConfigFiles, main_file: Path) -> Iterator[FileReference]:
+    """Yield the references of the sites, and the includes that the reading of sites skips, such as in `stream`."""
+    references = read_nginx_sites(files, main_file).references
+    yield from references
+    known = {(reference.directive.path, reference.directive.start) for reference in references}
+    for directive in _walk_configuration(files, main_file):
+        if directive.name == "include" and (directive.path, directive.start) not in known:
+            yield FileReference(directive, main_file.parent / directive.words[-1], None)
 
 
 def read_listens(block: Directive) -> Mapping[Address, set[str]]:
@@ -172,12 +190,29 @@ def _plan_edits(files: ConfigFiles, new: NewCertificate) -> WebServerConfigChang
     inherited_pairs = _list_file_pairs(http)
     sites = _list_sites(files, http, main_file.parent)
     edits, change = NamePlanner(sites, new, index_sites).plan()
+    snippets = find_editable_snippets(
+        files,
+        main_file,
+        edits,
+        new,
+        file_directives=_FILE_DIRECTIVES,
+        list_references=lambda: _list_references(files, main_file),
+    )
+    snippets_by_site = {edit.site: snippet for snippet, group in snippets.items() for edit in group}
+    replacements = defaultdict(list)
     texts = {}
     for edit in edits:
         block = edit.site.block
         existing = zip(_list_file_pairs(block.children) or inherited_pairs, edit.previous, strict=False)
         pairs = [new.paths, *(pair for pair, certificate in existing if certificate.is_retained)]
-        texts[edit.site] = _BlockEditor(files, main_file.parent, http, edit).render(pairs)
+        editor = _BlockEditor(files, main_file.parent, http, edit)
+        snippet = snippets_by_site.get(edit.site)
+        if snippet is None:
+            texts[edit.site] = editor.render(pairs)
+            continue
+        texts[edit.site] = editor.switch_stapling_chain(_read_block(files, edit.site), new.paths[0])
+        if edit is max(snippets[snippet], key=lambda user: _verifies_clients(user.site, http)):  # the strictest user
+            replacements[snippet].append(editor.edit_snippet(snippet, pairs))
     for address, site in _find_overtaken_defaults(sites, edits):
         texts[site] = _declare_default(texts.get(site) or _read_block(files, site), site.block.path, address)
     redirects, warnings = RedirectPlanner(sites, http, new, edits).plan(change.left_out)
@@ -185,7 +220,6 @@ def _plan_edits(files: ConfigFiles, new: NewCertificate) -> WebServerConfigChang
         text = texts.get(redirect.site) or _read_block(files, redirect.site)
         block = parse_nginx_config(text, redirect.site.block.path)[0]
         texts[redirect.site] = apply_replacements(text, [redirect.plan_replacement(text, block, _format_redirect)])
-    replacements = defaultdict(list)
     for site, text in texts.items():
         replacements[site.block.path].append(Replacement(site.block.start, site.block.end, text))
     warnings = [*change.warnings, *(redirect.note for redirect in redirects), *warnings]
@@ -211,6 +245,11 @@ def _format_redirect(names_pattern: str) -> Sequence[str]:
 def _list_file_pairs(directives: Sequence[Directive]) -> Sequence[Sequence[str]]:
     """Return each certificate file with its key file. nginx matches certificates and keys by their order."""
     return list(zip(*(list_arguments(directives, name) for name in _FILE_DIRECTIVES), strict=False))
+
+
+def _verifies_clients(site: EditableSite, http: Sequence[Directive]) -> bool:
+    own_modes = list_arguments(site.block.children, _VERIFY_CLIENT_DIRECTIVE)
+    return any(mode != "off" for mode in own_modes or list_arguments(http, _VERIFY_CLIENT_DIRECTIVE))
 
 
 def _find_overtaken_defaults(
@@ -257,6 +296,14 @@ class _BlockEditor(msgspec.Struct, frozen=True):
             else self._insert_lines(text, _derive_tls_listen_lines(site, self.edit.https_hosts))
         )
 
+    def edit_snippet(self, snippet: Path, pairs: Sequence[Sequence[str]]) -> Replacement:
+        """Return the new text of the included file that has the site's certificate."""
+        text = self.files.read_text(snippet)
+        start = "server {\n"
+        end = "\n}"
+        block = self._set_files(start + text.replace("\r\n", "\n") + end, pairs)
+        return Replacement(0, len(text), block.removeprefix(start).removesuffix(end))
+
     def _spell_names(self, names: Sequence[str]) -> Sequence[str]:
         """Return the names as the block spells them, because case matters in regular expressions."""
         spellings = {word.lower(): word for word in list_arguments(self.edit.site.block.children, "server_name")}
@@ -287,15 +334,14 @@ class _BlockEditor(msgspec.Struct, frozen=True):
             text = strip_certbot_comments(text)
         text = self._set_directives(text, _KEY_DIRECTIVE, [[key] for _, key in pairs])
         text = self._set_directives(text, _CERTIFICATE_DIRECTIVE, [[certificate] for certificate, _ in pairs])
-        return self._switch_stapling_chain(text, pairs[0][0])
+        return self.switch_stapling_chain(text, pairs[0][0])
 
-    def _switch_stapling_chain(self, text: str, new_file: str) -> str:
+    def switch_stapling_chain(self, text: str, new_file: str) -> str:
         """Give the new chain to the block's own `ssl_trusted_certificate`, if that line has a replaced chain.
 
         In a site that verifies clients, the line also decides which clients are trusted, and so stays.
         """
-        own_modes = list_arguments(self.edit.site.block.children, _VERIFY_CLIENT_DIRECTIVE)
-        if any(mode != "off" for mode in own_modes or list_arguments(self.http, _VERIFY_CLIENT_DIRECTIVE)):
+        if _verifies_clients(self.edit.site, self.http):
             return text
         replaced_files = [certificate.path for certificate in self.edit.previous if not certificate.is_retained]
         replacements = [
@@ -322,7 +368,7 @@ class _BlockEditor(msgspec.Struct, frozen=True):
         return apply_replacements(text, replacements)
 
     def _inline_includes(self, text: str, directives: Sequence[Directive], name: str) -> str:
-        """Replace the includes that have a directive of this name by their text: other sites may share the files."""
+        """Replace the includes that have a directive of this name by their text: other sites still need the files."""
         replacements = []
         for directive in directives:
             if directive.name != "include":
