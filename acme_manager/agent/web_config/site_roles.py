@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from itertools import pairwise
+from pathlib import Path
 
-from acme_manager.agent.web_config.model import Directive, list_arguments, walk_directives
+from acme_manager.agent.web_config.model import Directive, list_arguments
+from acme_manager.domain.certificates.wildcards import is_name_covered
 
 _NAME_DIRECTIVES = ("server_name", "servername", "serveralias")
 _HTTPS_HOST = re.compile(r"https://(?:([\w.-]+)|[$%]\{?(?:host|http_host|server_name)\b)", re.IGNORECASE)
+_HTTP_HOST = re.compile(r"http://(?:([\w.-]+)|[$%])", re.IGNORECASE)  # a variable or a capture may be any name
+_PROXY_FLAG = re.compile(r"^\[(?:.*,)?(?:P|proxy)[,\]]", re.IGNORECASE)
 _REDIRECT_DIRECTIVES = frozenset(
     {"return", "rewrite", "rewriterule", "redirect", "redirectmatch", "redirectpermanent", "redirecttemp"}
 )
@@ -94,11 +98,26 @@ def is_apache_https_redirect(block: Directive, names: Collection[str]) -> bool:
     return False
 
 
-def has_redirect_to_own_name(block: Directive, names: Collection[str]) -> bool:
-    """Return True if a site redirects any request to one of its own names, with the fixed scheme `http` or `https`."""
-    redirects = (directive for directive in walk_directives(block.children) if directive.name in _REDIRECT_DIRECTIVES)
-    words = (word for directive in redirects for word in directive.words[1:])
-    return any(_leads_to_own_name(word.replace("http://", "https://", 1), names) for word in words)
+def has_redirect_to_own_name(directives: Iterable[Directive], names: Collection[str]) -> bool:
+    """Return True if a directive redirects to one of a site's own names, with the fixed scheme `http` or `https`."""
+    targets = (target.replace("http://", "https://", 1) for _, target in _list_redirect_targets(directives))
+    return any(_leads_to_own_name(target, names) for target in targets)
+
+
+def find_redirect_to_http(directives: Iterable[Directive], names: Collection[str]) -> Path | None:
+    """Return the file of the first directive that may redirect to one of a site's own names over HTTP."""
+    for directive, target in _list_redirect_targets(directives):
+        host = _HTTP_HOST.match(target)
+        if host and (host[1] is None or is_name_covered(names, host[1].lower())):
+            return directive.path
+    return None
+
+
+def _list_redirect_targets(directives: Iterable[Directive]) -> Iterator[tuple[Directive, str]]:
+    for directive in directives:
+        is_proxy_rule = directive.name == "rewriterule" and _PROXY_FLAG.search(directive.words[-1])
+        if directive.name in _REDIRECT_DIRECTIVES and not is_proxy_rule:
+            yield from ((directive, word) for word in directive.words[1:])
 
 
 def has_fixed_http_scheme(block: Directive) -> bool:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import re
 from unittest.mock import Mock
 
 import attrs
@@ -17,6 +19,7 @@ from acme_manager.agent.setup.sites.restore import plan_site_restoration
 from acme_manager.agent.setup.transaction import comparison
 from acme_manager.agent.setup.transaction.interruption import defer_interruption
 from acme_manager.agent.setup.web_server_facts import WebServerFacts
+from acme_manager.agent.setup.web_servers.change import ConfigFileEdit
 from acme_manager.agent.setup.web_servers.detection import get_web_server_name
 from acme_manager.domain.certificates.client_validation import TrustStore
 from tests.integration.agent.routed_host import APACHE_MODULES, CHALLENGE, OTHER_CHALLENGE, Host, get, write_edits
@@ -28,7 +31,7 @@ from tests.unit.agent.setup.recorded_changes import apply_recorded_edits
 NEW = "new.example.test"
 WWW = "www.new.example.test"
 DEFAULT = "default.example.test"
-MARKER = "acme-manager redirect"
+INCLUDE_LINE = re.compile(r"acme-manager/\S*redirect")
 NGINX = """user root;
 pid FOLDER/pid;
 events {}
@@ -146,7 +149,7 @@ async def test_redirect_keeps_the_url_and_spares_challenges_and_proxies(kind, is
         assert await get("http", NEW, "/page") == (200, "content")
         assert await get_location(NEW, **{"X-Forwarded-Proto": "https"}) == 200
         assert await get_location(NEW, **{"X-Forwarded-Proto": "http"}) == f"https://{NEW}/page"
-        assert await get_location(WWW.upper()) == f"https://{WWW}/page"
+        assert (await get_location(f"{WWW.upper()}:80")).lower() == f"https://{WWW}/page"
         assert await get_location(DEFAULT) == 200
         assert await get_location(WWW, CHALLENGE) == 200
         assert await get_location(WWW, f"{OTHER_CHALLENGE}?acme-manager=pass") == 200
@@ -167,7 +170,8 @@ async def test_default_site_redirects_only_the_names_that_have_the_certificate(k
     write_edits(host.plan_undo().edits)
     async with host.running():
         assert [await get_location(name) for name in (DEFAULT, WWW)] == [200, 200]
-    assert MARKER not in host.server.config.read_text()
+    assert not INCLUDE_LINE.search(host.server.config.read_text())
+    assert not list(tmp_path.glob("acme-manager/*redirect*"))
 
 
 @each_web_server
@@ -187,9 +191,11 @@ def test_undo_removes_the_redirect_also_after_edits(kind, later_edit, tmp_path, 
         host.edit("/private", "/secret")
         expected = expected.replace("/private", "/secret")
     elif later_edit == "redirect":
-        host.edit("301", "308")
+        file = tmp_path / "acme-manager/redirect-to-https.conf"
+        file.write_text(file.read_text().replace("301", "308"))
     write_edits(host.plan_undo().edits)
     assert host.server.config.read_text() == expected
+    assert not list(tmp_path.glob("acme-manager/*"))
 
 
 @each_web_server
@@ -199,7 +205,7 @@ def test_site_gets_no_redirect_unasked_or_if_it_already_has_tls(kind, tmp_path, 
     host.file = tmp_path / "agent/other.pem"
     host.apply(host.plan(NEW))
     assert "other.pem" in host.server.config.read_text()
-    assert MARKER not in host.server.config.read_text()
+    assert not INCLUDE_LINE.search(host.server.config.read_text())
 
 
 @pytest.mark.parametrize("later_edit", ["nothing", "other site", "same site"])
@@ -246,7 +252,7 @@ def test_site_where_a_redirect_is_unsafe_gets_tls_and_a_warning(kind, old, new, 
     assert f"no redirect to HTTPS is added for {NEW}" in warning
     assert reason in warning
     assert host.file in change.served_files
-    assert MARKER not in change.edits[0].after
+    assert not INCLUDE_LINE.search(change.edits[0].after)
 
 
 @pytest.mark.parametrize(("kind", "page"), [("nginx", "index.html"), ("nginx", "other"), ("apache2", "other")])
@@ -283,4 +289,110 @@ def test_switch_announces_the_redirect_and_omits_it_for_a_staging_ca(is_staging,
     options = switching.SwitchOptions(redirects_to_https=True)
     switch = switching.plan_site_switch(host.driver, enrollment, entry, host.places, options, ())
     assert note in "".join(switch.notes)
-    assert (MARKER in switch.change.edits[0].after) is not is_staging
+    assert bool(INCLUDE_LINE.search(switch.change.edits[0].after)) is not is_staging
+
+
+@each_web_server
+def test_site_gets_one_line_with_its_own_indentation_and_line_ends(kind, tmp_path, monkeypatch):
+    host = RedirectingHost(kind, tmp_path, monkeypatch)
+    host.server.config.write_bytes(host.original.replace("    ", "  ").replace("\n", "\r\n").encode())
+    without_redirect = host.plan(NEW, redirects=False).edits[0].after.splitlines()
+    text = host.plan(NEW).edits[0].after
+    (line,) = (line for line in text.splitlines() if line not in without_redirect)
+    assert re.fullmatch(r"  (include |IncludeOptional \S+/)acme-manager/redirect-to-https\*\.conf;?", line)
+    assert text.count("\n") == text.count("\r\n")
+
+
+@each_web_server
+async def test_default_site_with_many_names_redirects_each_name(kind, tmp_path, monkeypatch):
+    host = RedirectingHost(kind, tmp_path, monkeypatch, "http {", "http { server_names_hash_bucket_size 512;")
+    names = [f"customer-{number}.{'a' * 50}.example.test" for number in range(150)]
+    host.add_name(DEFAULT, " ".join(names))
+    host.apply(host.plan(DEFAULT, *names))
+    async with host.running():
+        for name in (DEFAULT, *names[::10], names[-1]):
+            assert await get_location(name) == f"https://{name}/page"
+        assert await get_location(ADDRESS) == 200
+
+
+@pytest.mark.parametrize("name", [NEW, DEFAULT])
+async def test_alias_keeps_its_name_with_canonical_names(name, tmp_path, monkeypatch):
+    host = RedirectingHost("apache2", tmp_path, monkeypatch, "ServerName a\n", "ServerName a\nUseCanonicalName On\n")
+    host.add_name(name, f"{WWW} other.example.test" if name == DEFAULT else WWW)
+    host.apply(host.plan(name, WWW))
+    async with host.running():
+        assert await get_location(WWW) == f"https://{WWW}/page"
+        assert await get_location("other.example.test") == 200
+
+
+BACK_TO_HTTP = "RewriteEngine on\nRewriteCond %{HTTPS} on\nRewriteRule ^ http://%{HTTP_HOST}%{REQUEST_URI} [R=301]\n"
+OVERRIDES = "<Directory />\nAllowOverride All\n</Directory>"
+
+
+@pytest.mark.parametrize(
+    ("kind", "line", "file", "rule", "may_loop"),
+    [
+        ("nginx", "location /a { include one; }", "two", "if ($https) { return 301 http://$host$uri; }", True),
+        ("nginx", "location /a { include one; }", "two", "return 301 http://elsewhere.example.test;", False),
+        ("apache2", OVERRIDES, "www/old/deep/.htaccess", BACK_TO_HTTP, True),
+        ("apache2", OVERRIDES, ".htaccess", f"<IfModule a>\nRedirect /a http://{NEW}/b\n</IfModule>", True),
+        ("apache2", f"{OVERRIDES}\nAlias /a FOLDER/other", "other/.htaccess", BACK_TO_HTTP, True),
+        ("apache2", f"{OVERRIDES}\nAccessFileName .rules", "www/.rules", BACK_TO_HTTP, True),
+        ("apache2", OVERRIDES, "www/.htaccess", BACK_TO_HTTP.replace("http://", "https://"), False),
+        ("apache2", OVERRIDES, "www/.htaccess", "RewriteRule ^ http://%{HTTP_HOST}:3000/ [L,P]", False),
+        ("apache2", OVERRIDES, "www/.htaccess", "</Unbalanced>", False),
+        ("apache2", OVERRIDES, "other/.htaccess", BACK_TO_HTTP, False),
+        ("apache2", OVERRIDES.replace("All\n", "None\n"), "www/.htaccess", BACK_TO_HTTP, False),
+    ],
+)
+def test_site_whose_other_files_lead_back_to_http_gets_no_redirect(
+    kind, line, file, rule, may_loop, tmp_path, monkeypatch
+):
+    anchor = "location /private" if kind == "nginx" else "RewriteRule ^ /disabled"
+    root = "" if kind == "nginx" else "DocumentRoot FOLDER/www\n"
+    host = RedirectingHost(kind, tmp_path, monkeypatch, anchor, f"{root}{line}\n{anchor}")
+    (tmp_path / "one").write_text("location /a/b { include two; }")
+    (tmp_path / "www/old/deep").mkdir(parents=True)
+    (tmp_path / "www/cycle").symlink_to(tmp_path / "www")
+    os.mkfifo(tmp_path / "www/old/.htaccess")
+    (tmp_path / "other").mkdir()
+    (tmp_path / file).write_text(rule)
+    change = host.plan(NEW)
+    assert host.file in change.served_files
+    assert bool(INCLUDE_LINE.search(change.edits[0].after)) is not may_loop
+    assert (f"a rule in {tmp_path / file} redirects to HTTP," in change.warnings[0]) is may_loop
+
+
+MARKED_REDIRECT = """    # BEGIN acme-manager redirect to HTTPS
+    # Only for: default.example.test
+    set $acme_manager_request "$server_port $http_x_forwarded_proto $host$request_uri";
+    if ($acme_manager_request ~ "^80 (http)? (default[.]example[.]test)/(?![.]well-known/acme-challenge/)") {
+        return 301 https://$host$request_uri;
+    }
+    # END acme-manager redirect to HTTPS
+"""
+
+
+@pytest.mark.parametrize("is_edited", [False, True])
+async def test_marked_redirect_of_an_earlier_release_is_extended_and_undone(is_edited, tmp_path, monkeypatch):
+    host = RedirectingHost(
+        "nginx", tmp_path, monkeypatch, "{ listen ADDRESS:80; server_name", "{\nlisten ADDRESS:80; server_name"
+    )
+    (edit,) = host.plan(DEFAULT, redirects=False).edits
+    anchor = f"listen {ADDRESS}:80; server_name {DEFAULT}"
+    after = edit.after.replace(anchor, MARKED_REDIRECT + anchor)
+    apply_recorded_edits(
+        host.places, "nginx", [ConfigFileEdit(path=edit.path, before=edit.before, after=after)], [str(host.file)]
+    )
+    assert not host.plan(DEFAULT).edits
+    host.add_name(DEFAULT, WWW)
+    host.apply(host.plan(DEFAULT, WWW))
+    async with host.running():
+        assert [await get_location(name) for name in (DEFAULT, WWW)] == [
+            f"https://{DEFAULT}/page",
+            f"https://{WWW}/page",
+        ]
+    if is_edited:
+        host.edit("return 301", "return 308")
+    write_edits(host.plan_undo().edits)
+    assert host.server.config.read_text() == host.original.replace(DEFAULT, f"{DEFAULT} {WWW}")

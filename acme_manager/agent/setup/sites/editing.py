@@ -15,7 +15,7 @@ from acme_manager.agent.setup.sites.blocks import (
 )
 from acme_manager.agent.setup.sites.originals import ChangedSite, DeletedSite, subtract_directives
 from acme_manager.agent.setup.web_servers.change import Replacement, get_newline
-from acme_manager.agent.setup.web_servers.redirects import plan_redirect_removal
+from acme_manager.agent.setup.web_servers.redirect_files import plan_redirect_removal
 from acme_manager.agent.web_config.model import Directive
 
 _TLS_TUNING = re.compile(r"ssl(?!.*(?:verify|require))\w+|http2|protocols")  # but no access rule

@@ -31,7 +31,11 @@ from acme_manager.agent.setup.web_servers.change import (
     apply_replacements,
     explain_generated_file,
 )
-from acme_manager.agent.setup.web_servers.redirects import plan_redirect_removal
+from acme_manager.agent.setup.web_servers.redirect_files import (
+    is_redirect_file,
+    list_unused_redirect_files,
+    plan_redirect_removal,
+)
 from acme_manager.agent.web_config.model import HTTPS_PORT
 from acme_manager.domain.certificates.wildcards import is_name_covered
 
@@ -88,6 +92,8 @@ def plan_site_restoration(
     lost_names = former_https_names - _select_https_names(_count_endpoints(configuration.list_sites()))
     _remove_stranded_redirects(configuration, lost_names.union(names_without_https))
     configuration.update(reconcile_early_includes(configuration.texts))
+    unused_files = list_unused_redirect_files(configuration.texts, configuration.texts.values())
+    configuration.update(dict.fromkeys(unused_files, ""))
     edits = [
         ConfigFileEdit(path=path, before=facts.texts.get(path, ""), after=text)
         for path, text in configuration.texts.items()
@@ -170,7 +176,7 @@ class _Reversal:
             self._configuration.update({path: texts.get(path, "") for path in self._configuration.texts})
             return
         self._apply_replacements()
-        self._delete_unused_files(path for path, text in restored_texts.items() if not text)
+        self._delete_unused_files(path for path, text in restored_texts.items() if not (text or is_redirect_file(path)))
 
     def _refuse_sites_of_killed_command(self) -> None:
         saved = self._command.saved

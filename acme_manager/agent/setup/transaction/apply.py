@@ -106,8 +106,8 @@ class WebServerTransaction:
 
     @property
     def _ordered_edits(self) -> Sequence[ConfigFileEdit]:
-        """The edits with the copies first, so that a killed command leaves no site that names a missing file."""
-        return sorted(self.change.edits, key=lambda edit: edit.copied_from is None)
+        """The edits with new files first and deletions last, so that no site names a missing file after a kill."""
+        return sorted(self.change.edits, key=lambda edit: (bool(edit.before), not edit.after))
 
     @property
     def _ports(self) -> Collection[int]:

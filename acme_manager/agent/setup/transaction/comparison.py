@@ -19,6 +19,7 @@ from acme_manager.agent.setup.transaction.losses import (
     describe_lost_trust,
     describe_unrestored_visit,
 )
+from acme_manager.agent.setup.transaction.redirect_visits import RedirectFollower
 from acme_manager.agent.setup.transaction.visits import Visit, visit_plain_site, visit_tls_site
 from acme_manager.agent.setup.web_servers.routing import Address, NameOutcome
 from acme_manager.common.errors import Conflict
@@ -97,6 +98,7 @@ class SiteComparison:
         self._interruption = interruption
         self._accepts_rejection = accepts_rejection
         self._before: Visits = {}
+        self._redirects = RedirectFollower(outcomes, listening, interruption)
 
     async def record_baseline(self) -> None:
         """Record what clients get before the change. Raises Conflict if a site would lose a trusted certificate."""
@@ -104,6 +106,7 @@ class SiteComparison:
         self._before = await self._visit(
             [outcome for outcome in reachable if _REQUESTABLE_NAME.fullmatch(outcome.name)]
         )
+        await self._redirects.record_baseline()
         losses = _group_messages(
             (outcome, describe_lost_trust(self._judge.judge(old, outcome.name), self._judge.judge(new, outcome.name)))
             for outcome, visit in self._before.items()
@@ -128,6 +131,8 @@ class SiteComparison:
                 varying |= {outcome for outcome in retried if retried[outcome].location != after[outcome].location}
                 after |= retried
                 losses = self._find_losses(after, varying)
+        if not (losses or self._accepts_rejection):
+            losses = await self._redirects.find_losses(RETRY_DELAYS_SECONDS)
         comparer = VisitComparer(self._before, after, self._judge, self._leaves)
         return ComparisonResult(
             losses=_group_messages(losses.items()),

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Collection
 from contextlib import suppress
+from functools import partial
 from http import HTTPStatus
 
 import attrs
@@ -93,6 +94,19 @@ async def visit_tls_site(target: ProbeTarget, name: str, expected_key_types: Col
     if len(visit.list_key_types(name)) > 1:  # HAProxy chooses differently if a client offers only one TLS version
         with suppress(TlsUnavailable, ProbeInconclusive, *UNREADABLE_X509):
             visit.browser_key_type = (await fetch_served_certificate(target, name)).key_type
+    return visit
+
+
+async def visit_https_start_page(target: ProbeTarget, name: str) -> Visit:
+    """Request the start page with the first TLS version that the site accepts."""
+    visit = Visit()
+    request = partial(_request_start_page, target=target, name=name, visit=visit)
+    for client, version in TLS_VERSIONS.items():
+        try:
+            visit.leaves[client], _ = await inspect_handshake(target, name, version, request)
+            break
+        except (TlsUnavailable, *UNREADABLE_X509) as error:
+            visit.errors[client] = str(error)
     return visit
 
 

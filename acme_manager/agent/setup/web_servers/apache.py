@@ -7,6 +7,7 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase
 from functools import lru_cache, partial
+from itertools import chain
 from pathlib import Path
 from typing import TypeVar
 
@@ -27,14 +28,12 @@ from acme_manager.agent.setup.web_servers.change import (
 )
 from acme_manager.agent.setup.web_servers.key_types import NewCertificate
 from acme_manager.agent.setup.web_servers.name_planner import NamePlanner
-from acme_manager.agent.setup.web_servers.redirects import (
-    RedirectPlanner,
-    describe_missing_redirect,
-    read_redirected_names,
-)
-from acme_manager.agent.setup.web_servers.routing import ANY_HOSTS, Address, Listener
+from acme_manager.agent.setup.web_servers.redirect_files import FOLDER_NAME, RedirectFiles
+from acme_manager.agent.setup.web_servers.redirects import RedirectContext, RedirectPlanner, describe_missing_redirect
+from acme_manager.agent.setup.web_servers.routing import ANY_HOSTS, Address, Listener, find_listening_host
 from acme_manager.agent.setup.web_servers.sites import EditableSite, SiteEdit, SiteFinder, build_site_listeners
 from acme_manager.agent.setup.web_servers.snippets import find_editable_snippets
+from acme_manager.agent.web_config.access_files import read_access_files
 from acme_manager.agent.web_config.apache import (
     APACHE_PROCESS_NAMES,
     find_inherited_name,
@@ -50,6 +49,8 @@ from acme_manager.agent.web_config.commands import CONFIG_TEST_COMMANDS
 from acme_manager.agent.web_config.files import ConfigFiles
 from acme_manager.agent.web_config.model import (
     ANY_ADDRESS,
+    ANY_IPV4_ADDRESS,
+    ANY_IPV6_ADDRESS,
     HTTP_PORT,
     HTTPS_PORT,
     Directive,
@@ -57,7 +58,7 @@ from acme_manager.agent.web_config.model import (
     split_host_and_port,
     walk_directives,
 )
-from acme_manager.agent.web_config.site_roles import is_apache_https_redirect, is_catch_all
+from acme_manager.agent.web_config.site_roles import find_redirect_to_http, is_apache_https_redirect, is_catch_all
 from acme_manager.common.installation.host_commands import find_executable, run_host_command
 from acme_manager.common.net.http01 import ACME_CHALLENGE_PATH
 from acme_manager.domain.hosts.service_snippets import APACHE
@@ -124,6 +125,7 @@ def list_editable_sites(
 ) -> Sequence[EditableSite]:
     """Return the virtual hosts among the directives of a whole configuration."""
     tls_sites = {id(site.block): site for site in list_tls_sites(directives, server_root)}
+    redirect_files = _describe_redirect_files(files)
     sites = []
     for block in directives:
         if block.name != "virtualhost":
@@ -146,7 +148,7 @@ def list_editable_sites(
             inherited_name=find_inherited_name(directives) if inherits_name else "",
             is_catch_all=is_catch_all(block),
             redirects_to_https=is_apache_https_redirect(block, names),
-            redirected_names=read_redirected_names(text, block, names),
+            redirect=redirect_files.read_redirect(block, names),
             obstacle=obstacle,
         )
         sites.append(site)
@@ -189,21 +191,24 @@ def _plan_edits(files: ConfigFiles, new: NewCertificate) -> WebServerConfigChang
     for path, replacement in editor.list_replacements(edits):
         replacements[path].append(replacement)
     modules = list_modules_to_enable(["ssl"]) if edits or change.previous else []
-    redirects, redirect_warnings = RedirectPlanner(sites, directives, new, edits).plan(change.left_out)
-    warnings = [*change.warnings, *redirect_warnings]
+    context = _build_redirect_context(files, directives, server_root, sites)
+    planner = RedirectPlanner(context, new, edits)
+    planner.plan_certificate(change.left_out)
+    redirects = planner.redirects
+    warnings = [*change.warnings, *planner.notes]
     try:
         modules = [*modules, *(list_modules_to_enable(["rewrite"]) if redirects else ())]
     except WebServerRefused as refusal:
-        warnings += (describe_missing_redirect(redirect.names, str(refusal)) for redirect in redirects)
-        redirects = ()
-    for redirect in redirects:
-        block = redirect.site.block
-        replacements[block.path].append(redirect.plan_replacement(files.read_text(block.path), block, _format_redirect))
-        warnings.append(redirect.note)
+        warnings = [*change.warnings, describe_missing_redirect(new.names, str(refusal))]
+        redirects = {}
+    for site, redirect in redirects.items():
+        text = files.read_text(site.block.path)
+        replacements[site.block.path] += context.redirect_files.plan_include_line(text, site.block, redirect)
+    redirect_edits = context.redirect_files.plan_file_edits(redirects.values())
     if "rewrite" in modules:
         warnings.append(REWRITE_MODULE_WARNING.format(purpose="the redirect to HTTPS"))
     file_edits = _guard_included_files(files, build_file_edits(files, replacements))
-    return msgspec.structs.replace(change, edits=file_edits, modules=modules, warnings=warnings)
+    return msgspec.structs.replace(change, edits=[*file_edits, *redirect_edits], modules=modules, warnings=warnings)
 
 
 def _guard_included_files(files: ConfigFiles, edits: Sequence[ConfigFileEdit]) -> Sequence[ConfigFileEdit]:
@@ -217,19 +222,64 @@ def _guard_included_files(files: ConfigFiles, edits: Sequence[ConfigFileEdit]) -
     return merge_edits([*edits, *(guard for guard in guards if guard.after != guard.before)])
 
 
+def read_redirect_context(files: ConfigFiles) -> RedirectContext:
+    """Return what the redirects to HTTPS depend on. Raises WebConfigUnreadable."""
+    directives, server_root = read_configuration(files)
+    return _build_redirect_context(files, directives, server_root, list_editable_sites(files, directives, server_root))
+
+
+def _build_redirect_context(
+    files: ConfigFiles, directives: Sequence[Directive], server_root: Path, sites: Sequence[EditableSite]
+) -> RedirectContext:
+    inherited = [directive for directive in directives if directive.name != "virtualhost"]
+
+    def search_site(site: EditableSite, names: Collection[str]) -> Path | None:
+        sections = [directive for directive in inherited if directive.children]
+        rules = chain(site.block.children, sections, read_access_files(site.block, inherited, server_root))
+        return find_redirect_to_http(walk_directives(rules), names)
+
+    return RedirectContext(
+        redirect_files=_describe_redirect_files(files),
+        sites=sites,
+        inherited=inherited,
+        index_sites=index_sites,
+        find_redirect_to_http=search_site,
+        find_closed_host=partial(_find_host_without_port_443, inherited),
+    )
+
+
+def _find_host_without_port_443(directives: Sequence[Directive], site_host: str) -> str:
+    """Return an address of a virtual host at which `Listen` opens port 80, but not port 443; otherwise nothing."""
+    hosts_by_port = defaultdict[int, list[str]](list)
+    for directive in directives:
+        if directive.name == "listen":
+            host, port = split_host_and_port(directive.words[1], 0)
+            is_dual_stack = host in {"", ANY_ADDRESS, ANY_IPV6_ADDRESS}
+            hosts_by_port[port] += [ANY_IPV4_ADDRESS, ANY_IPV6_ADDRESS] if is_dual_stack else [host]
+    hosts = hosts_by_port[HTTP_PORT] if site_host == ANY_ADDRESS else [site_host]
+    return next((host for host in hosts if not find_listening_host(host, hosts_by_port[HTTPS_PORT])), "")
+
+
+def _describe_redirect_files(files: ConfigFiles) -> RedirectFiles:
+    folder = _locate_main_file(files).parent / FOLDER_NAME  # a relative path would start at /srv/www on SUSE
+    return RedirectFiles(
+        files=files, folder=folder, include_prefix=f"IncludeOptional {folder}/", format_rule=_format_redirect
+    )
+
+
 def _format_redirect(names_pattern: str) -> Sequence[str]:
     """Return the redirect for port 80, except for challenges, and for requests that have reached a proxy with TLS.
 
     Unlike a conditional `Redirect`, a rewrite rule applies before a site asks for a password. The engine is switched on
     only for the redirected requests, because it would activate the site's disabled rules. The path is taken from the
-    request line, which keeps its encoding.
+    request line, which keeps its encoding. With `UseCanonicalName`, SERVER_NAME would not be the requested name.
     """
     challenges = ACME_CHALLENGE_PATH.replace(".", "[.]")
     conditions = [
         f"%{{SERVER_PORT}} -eq {HTTP_PORT}",
         "%{HTTP:X-Forwarded-Proto} in {'', 'http'}",
         f"%{{THE_REQUEST}} =~ m#^[A-Z]+ (?!{challenges})/#",
-        *([f"%{{SERVER_NAME}} =~ m#^({names_pattern})$#"] if names_pattern else []),
+        *([f"%{{HTTP_HOST}} =~ m#^({names_pattern})[.]?(:[0-9]+)?$#i"] if names_pattern else []),
     ]
     expression = " && ".join(conditions)
     return [
@@ -239,8 +289,8 @@ def _format_redirect(names_pattern: str) -> Sequence[str]:
         "    </If>",
         "    RewriteCond %{HTTPS} =off",
         f'    RewriteCond expr "{expression}"',
-        '    RewriteCond %{THE_REQUEST} "^[A-Z]+ ([^? ]+)"',
-        "    RewriteRule ^ https://%{SERVER_NAME}%1 [R=301,NE,END]",
+        '    RewriteCond "%{HTTP_HOST} %{THE_REQUEST}" "^([^: ]+)[^ ]* [A-Z]+ ([^? ]+)"',
+        "    RewriteRule ^ https://%1%2 [R=301,NE,END]",
         "</IfModule>",
     ]
 

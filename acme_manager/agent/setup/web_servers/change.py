@@ -83,11 +83,14 @@ def apply_replacements(text: str, replacements: Iterable[Replacement]) -> str:
 def build_file_edits(
     files: ConfigFiles, replacements_by_file: Mapping[Path, Iterable[Replacement]]
 ) -> Sequence[ConfigFileEdit]:
-    """Return the edits that make these replacements, omitting files that are unchanged."""
+    """Return the edits that make these replacements, with each file's own line ends. Omits unchanged files."""
     edits = []
     for path, replacements in replacements_by_file.items():
         before = files.read_text(path) if files.exists(path) else ""
-        edits.append(ConfigFileEdit(path=path, before=before, after=apply_replacements(before, replacements)))
+        after = apply_replacements(before, replacements)
+        if 0 < before.count("\r\n") == before.count("\n"):
+            after = after.replace("\r\n", "\n").replace("\n", "\r\n")
+        edits.append(ConfigFileEdit(path=path, before=before, after=after))
     return [edit for edit in edits if edit.after != edit.before]
 
 

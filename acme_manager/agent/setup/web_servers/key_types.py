@@ -75,6 +75,7 @@ class NewCertificate:
     replaces_exact: bool = False
     replaces_other_key_type: bool = False
     redirects_to_https: bool = False  # in the sites that get TLS, and for the names that certbot's redirect lacks
+    names_with_closed_https_port: Collection[str] = ()  # for the server; their redirects have to wait
     earlier: Sequence[NewCertificate] = ()  # that the same change installs
     dropped_names: Collection[str] = ()  # that a person has given up, so that they need no certificate
     _certificates_by_file: dict[Path, SiteCertificate] = attrs.field(factory=dict, init=False)

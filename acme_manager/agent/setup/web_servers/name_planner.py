@@ -6,8 +6,9 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 
 from acme_manager.agent.setup.web_servers.change import WebServerConfigChange, WebServerRefused
+from acme_manager.agent.setup.web_servers.ipv6_clients import may_have_ipv6_clients
 from acme_manager.agent.setup.web_servers.key_types import NameMatch, NewCertificate, SiteCertificate, find_best_match
-from acme_manager.agent.setup.web_servers.routing import ANY_HOSTS
+from acme_manager.agent.setup.web_servers.routing import ANY_HOSTS, list_hosts_behind
 from acme_manager.agent.setup.web_servers.sites import (
     EditableSite,
     SiteEdit,
@@ -15,7 +16,7 @@ from acme_manager.agent.setup.web_servers.sites import (
     find_default_site,
     group_by_address,
 )
-from acme_manager.agent.web_config.model import HTTPS_PORT
+from acme_manager.agent.web_config.model import ANY_ADDRESS, HTTPS_PORT
 from acme_manager.agent.web_config.site_roles import has_fixed_http_scheme
 from acme_manager.domain.certificates.wildcards import get_covering_wildcard, is_name_covered
 
@@ -34,6 +35,7 @@ class NamePlanner:
         self._tls_defaults = {address: find_default_site(group, address) for address, group in tls_groups.items()}
         self._https_defaults = {host: site for (host, port), site in self._tls_defaults.items() if port == HTTPS_PORT}
         self._http_defaults = [find_default_site(group, address) for address, group in http_groups.items()]
+        self._http_hosts = {host for host, _ in http_groups}
         self._tls_names = {name for site in sites if site.tls_addresses for name in site.names}
         self._http_names = {name for site in sites if site.http_addresses for name in site.names}
 
@@ -180,6 +182,32 @@ class NamePlanner:
         kept = filter(new.match, unlisted)  # a wildcard in the copy would take these names
         return SiteEdit(site=site, site_names=[*remaining, *kept], copy_names=names, previous=previous)
 
+    def _choose_https_hosts(self, site: EditableSite) -> Sequence[str]:
+        """Return the addresses at which a site on port 80 gets port 443.
+
+        A TLS site with a specific address hides the sites for any address, so the site needs that address too.
+        """
+        joinable = [host for host, default in self._https_defaults.items() if not default.proxy_addresses]
+        hosts = [
+            host
+            for site_host, _ in site.http_addresses
+            for host in list_hosts_behind(site_host, self._http_hosts, joinable)
+        ]
+        if any(":" in host for host in hosts) and self._must_keep_ipv6_closed():
+            hosts = [host for host in hosts if ":" not in host]
+        return list(dict.fromkeys(hosts))
+
+    def _must_keep_ipv6_closed(self) -> bool:
+        """Return True if clients of the other sites may fall back to IPv4, as they do while the IPv6 port is closed."""
+        if not self._https_defaults or any(":" in host for host in self._https_defaults):
+            return False
+        names = self._tls_names - {"localhost"}
+        for default in self._https_defaults.values():
+            for certificate in self._read_certificates(default):
+                if certificate.is_usable:
+                    names.update(certificate.names or ["*"])
+        return ANY_ADDRESS in self._https_defaults or may_have_ipv6_clients(names)
+
     def _add_tls(self, site: EditableSite, names: Sequence[str], *, is_only_site: bool) -> SiteEdit:
         """Return the edit for a site on port 80. Raises WebServerRefused."""
         for name in (name for name in site.names if name not in names):
@@ -190,10 +218,7 @@ class NamePlanner:
                 raise WebServerRefused(
                     f"the site on port 80 in {site.block.path} also has the name {name}, which already has a TLS site"
                 )
-        hosts = list(dict.fromkeys(host for host, _ in site.http_addresses))
-        if self._https_defaults and not any(":" in host for host in self._https_defaults):
-            # Clients of the other sites fall back to IPv4 only as long as the IPv6 port is closed.
-            hosts = [host for host in hosts if ":" not in host]
+        hosts = self._choose_https_hosts(site)
         if not hosts:
             raise WebServerRefused("the first TLS site with an IPv6 address would get the other sites' IPv6 clients")
         new_hosts = set(hosts) - self._https_defaults.keys() - ANY_HOSTS

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 
 import msgspec
@@ -22,7 +22,8 @@ from acme_manager.agent.setup.web_servers.change import (
 from acme_manager.agent.setup.web_servers.host_files import is_chain_of
 from acme_manager.agent.setup.web_servers.key_types import NewCertificate
 from acme_manager.agent.setup.web_servers.name_planner import NamePlanner
-from acme_manager.agent.setup.web_servers.redirects import RedirectPlanner, read_redirected_names
+from acme_manager.agent.setup.web_servers.redirect_files import FOLDER_NAME, RedirectFiles
+from acme_manager.agent.setup.web_servers.redirects import RedirectContext, RedirectPlanner
 from acme_manager.agent.setup.web_servers.routing import Address, Listener
 from acme_manager.agent.setup.web_servers.sites import (
     EditableSite,
@@ -37,6 +38,7 @@ from acme_manager.agent.web_config.commands import CONFIG_TEST_COMMANDS
 from acme_manager.agent.web_config.files import ConfigFiles
 from acme_manager.agent.web_config.model import (
     ANY_IPV4_ADDRESS,
+    ANY_IPV6_ADDRESS,
     HTTP_PORT,
     HTTPS_PORT,
     Directive,
@@ -52,6 +54,7 @@ from acme_manager.agent.web_config.nginx import (
     read_nginx_sites,
 )
 from acme_manager.agent.web_config.site_roles import (
+    find_redirect_to_http,
     is_catch_all,
     is_nginx_https_redirect,
     list_names_without_certbot_redirect,
@@ -83,14 +86,19 @@ def _locate_configuration() -> tuple[Path, Path]:
 
 def _walk_configuration(files: ConfigFiles, main_file: Path) -> Iterator[Directive]:
     """Yield the directives of all files, also those outside `http`."""
-    visited = {main_file}
-    pending = list(parse_nginx_config(files.read_text(main_file), main_file))
+    return _walk_with_includes(files, main_file.parent, parse_nginx_config(files.read_text(main_file), main_file))
+
+
+def _walk_with_includes(files: ConfigFiles, folder: Path, directives: Sequence[Directive]) -> Iterator[Directive]:
+    """Yield some directives, their descendants, and those of all included files. Relative paths start at `folder`."""
+    visited = set[Path]()
+    pending = list(directives)
     while pending:
         directive = pending.pop()
-        pending += directive.children
         yield directive
+        pending += directive.children
         if directive.name == "include":
-            for path in set(files.expand(main_file.parent / directive.words[-1])) - visited:
+            for path in set(files.expand(folder / directive.words[-1])) - visited:
                 visited.add(path)
                 pending += parse_nginx_config(files.read_text(path), path)
 
@@ -124,8 +132,18 @@ def _list_sites(files: ConfigFiles, http: Sequence[Directive], folder: Path) -> 
     servers = [(block, read_listens(block)) for block in http if block.name == "server"]
     all_tls_addresses = {address for _, listens in servers for address in listens if "ssl" in listens[address]}
     inherited_files = list_arguments(http, _CERTIFICATE_DIRECTIVE)
+    dual_stack_ports = {
+        port for _, listens in servers for (_, port), options in listens.items() if "ipv6only=off" in options
+    }
+    has_implied_ipv4 = HTTP_PORT in dual_stack_ports and HTTPS_PORT not in dual_stack_ports
+    redirect_files = _describe_redirect_files(files, folder)
     sites = []
     for block, listens in servers:
+        http_addresses = [
+            address for address in listens if address[1] == HTTP_PORT and address not in all_tls_addresses
+        ]
+        if has_implied_ipv4 and (ANY_IPV6_ADDRESS, HTTP_PORT) in http_addresses:  # port 443 needs two sockets
+            http_addresses.append((ANY_IPV4_ADDRESS, HTTP_PORT))
         paths = list_arguments(block.children, _CERTIFICATE_DIRECTIVE) or inherited_files
         rejects_clients = "on" in list_arguments(block.children, "ssl_reject_handshake")
         names = list(dict.fromkeys(list_server_names(block)))
@@ -138,13 +156,11 @@ def _list_sites(files: ConfigFiles, http: Sequence[Directive], folder: Path) -> 
             tls_addresses=[address for address in listens if address in all_tls_addresses],
             certificate_files=[] if rejects_clients else [folder / path for path in paths],
             default_addresses=[address for address in listens if listens[address] & _DEFAULT_SERVER_OPTIONS],
-            http_addresses=[
-                address for address in listens if address[1] == HTTP_PORT and address not in all_tls_addresses
-            ],
+            http_addresses=http_addresses,
             proxy_addresses=[address for address in listens if "proxy_protocol" in listens[address]],
             is_catch_all=is_catch_all(block),
             redirects_to_https=is_nginx_https_redirect(block, names),
-            redirected_names=read_redirected_names(files.read_text(block.path), block, names),
+            redirect=redirect_files.read_redirect(block, names),
             rejected_names=list_names_without_certbot_redirect(block, names),
             obstacle=obstacle,
         )
@@ -215,15 +231,52 @@ def _plan_edits(files: ConfigFiles, new: NewCertificate) -> WebServerConfigChang
             replacements[snippet].append(editor.edit_snippet(snippet, pairs))
     for address, site in _find_overtaken_defaults(sites, edits):
         texts[site] = _declare_default(texts.get(site) or _read_block(files, site), site.block.path, address)
-    redirects, warnings = RedirectPlanner(sites, http, new, edits).plan(change.left_out)
-    for redirect in redirects:
-        text = texts.get(redirect.site) or _read_block(files, redirect.site)
-        block = parse_nginx_config(text, redirect.site.block.path)[0]
-        texts[redirect.site] = apply_replacements(text, [redirect.plan_replacement(text, block, _format_redirect)])
+    context = _build_redirect_context(files, main_file.parent, http, sites)
+    planner = RedirectPlanner(context, new, edits)
+    planner.plan_certificate(change.left_out)
+    for site, redirect in planner.redirects.items():
+        text = texts.get(site) or _read_block(files, site)
+        block = parse_nginx_config(text, site.block.path)[0]
+        texts[site] = apply_replacements(text, context.redirect_files.plan_include_line(text, block, redirect))
     for site, text in texts.items():
         replacements[site.block.path].append(Replacement(site.block.start, site.block.end, text))
-    warnings = [*change.warnings, *(redirect.note for redirect in redirects), *warnings]
-    return msgspec.structs.replace(change, edits=build_file_edits(files, replacements), warnings=warnings)
+    file_edits = [
+        *build_file_edits(files, replacements),
+        *context.redirect_files.plan_file_edits(planner.redirects.values()),
+    ]
+    return msgspec.structs.replace(change, edits=file_edits, warnings=[*change.warnings, *planner.notes])
+
+
+def read_redirect_context(files: ConfigFiles) -> RedirectContext:
+    """Return what the redirects to HTTPS depend on. Raises WebConfigUnreadable."""
+    _, main_file = _locate_configuration()
+    http = read_nginx_http_context(files, main_file)
+    return _build_redirect_context(files, main_file.parent, http, _list_sites(files, http, main_file.parent))
+
+
+def _build_redirect_context(
+    files: ConfigFiles, folder: Path, http: Sequence[Directive], sites: Sequence[EditableSite]
+) -> RedirectContext:
+    def search_site(site: EditableSite, names: Collection[str]) -> Path | None:
+        return find_redirect_to_http(_walk_with_includes(files, folder, site.block.children), names)
+
+    return RedirectContext(
+        redirect_files=_describe_redirect_files(files, folder),
+        sites=sites,
+        inherited=http,
+        index_sites=index_sites,
+        find_redirect_to_http=search_site,
+    )
+
+
+def _describe_redirect_files(files: ConfigFiles, folder: Path) -> RedirectFiles:
+    return RedirectFiles(
+        files=files,
+        folder=folder / FOLDER_NAME,
+        include_prefix=f"include {FOLDER_NAME}/",
+        include_suffix=";",
+        format_rule=_format_redirect,
+    )
 
 
 def _read_block(files: ConfigFiles, site: EditableSite) -> str:

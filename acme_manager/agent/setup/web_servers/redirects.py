@@ -1,89 +1,63 @@
-"""Decides which sites of nginx or Apache get the redirect to HTTPS, and finds that redirect in a site's text.
+"""Decides which names of nginx or Apache get the redirect to HTTPS, and which names have to wait for it.
 
-Comments mark the lines of a redirect. A redirect lists no names, so that it also applies to a name that is added later.
-The exception is a site that also answers for names without the certificate. Its list grows with the certificate.
+A name waits while some of its visitors could not follow the redirect: its site lacks port 443 at an address where the
+site has port 80, or the server has found port 443 closed.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from functools import cached_property
+from pathlib import Path
 
 import attrs
 
-from acme_manager.agent.setup.web_servers.change import Replacement
+from acme_manager.agent.setup.web_servers.change import ConfigFileEdit, build_file_edits
 from acme_manager.agent.setup.web_servers.key_types import NewCertificate
-from acme_manager.agent.setup.web_servers.sites import EditableSite, SiteEdit, find_default_site, group_by_address
-from acme_manager.agent.web_config.model import Directive, walk_directives
+from acme_manager.agent.setup.web_servers.redirect_files import RedirectFiles, SiteRedirect, is_redirect_file
+from acme_manager.agent.setup.web_servers.routing import find_listening_host, list_hosts_behind
+from acme_manager.agent.setup.web_servers.sites import (
+    EditableSite,
+    SiteEdit,
+    SiteIndexer,
+    find_default_site,
+    group_by_address,
+)
+from acme_manager.agent.web_config.model import HTTP_PORT, HTTPS_PORT, Directive, walk_directives
 from acme_manager.agent.web_config.site_roles import has_redirect_to_own_name
+from acme_manager.domain.certificates.wildcards import is_name_covered
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 
-_BEGIN_MARKER = "# BEGIN acme-manager redirect to HTTPS"
-_END_MARKER = "# END acme-manager redirect to HTTPS"
-_NAMES_LABEL = "# Only for: "
-_MARKED_LINES = re.compile(
-    rf"[ \t]*{_BEGIN_MARKER}(?:(?!{_BEGIN_MARKER}).)*?{_END_MARKER}[^\n]*\n?",
-    re.DOTALL,
-)
-_NAMES_COMMENT = re.compile(rf"{_NAMES_LABEL}(.*)")
-_REST_OF_LINE = re.compile(r"[ \t]*(?:#[^\n]*)?\r?\n")
-_INDENTATION = re.compile(r"^[ \t]+(?=\S)", re.MULTILINE)
 _LISTABLE_NAME = re.compile(r"(?:\*\.)?[a-z0-9.-]+")
 _PROXY_DIRECTIVES = frozenset({"set_real_ip_from", "remoteipheader"})
 _LOOPBACK_HOSTS = frozenset({"127.0.0.1", "::1", "localhost"})
 
 
 @attrs.frozen(kw_only=True)
-class SiteRedirect:
-    """The redirect that a site on port 80 gets for some `names`. Unless `lists_names`, these are all its names."""
+class RedirectContext:
+    """What the redirects depend on in one configuration. `inherited` are the directives around the sites.
+
+    `find_redirect_to_http` returns a file with a rule that sends a site's visitors back to HTTP, if there is any.
+    `find_closed_host` returns an address behind a site's address at which the web server opens port 80, but not 443.
+    """
+
+    redirect_files: RedirectFiles
+    sites: Sequence[EditableSite]
+    inherited: Sequence[Directive]
+    index_sites: SiteIndexer
+    find_redirect_to_http: Callable[[EditableSite, Collection[str]], Path | None]
+    find_closed_host: Callable[[str], str] = lambda _host: ""
+
+
+@attrs.frozen(kw_only=True)
+class MissingRedirect:
+    """Names with the agent's certificate that are due for a redirect. `obstacle` is what a person has to fix first."""
 
     site: EditableSite
     names: Sequence[str]
-    lists_names: bool
-
-    @property
-    def note(self) -> str:
-        """The sentence for the plan."""
-        names = format_truncated_name_list(self.names)
-        return f"HTTP requests for {names} will be redirected to HTTPS. Visitors must be able to reach port 443."
-
-    def plan_replacement(self, text: str, block: Directive, format_rule: Callable[[str], Iterable[str]]) -> Replacement:
-        """Return what puts the redirect at the top of a block in a text, or in the place of an earlier redirect.
-
-        `format_rule` gets a regular expression for the listed names, which is empty if the redirect lists none.
-        """
-        listed = self.names if self.lists_names else ()
-        pattern = "|".join(name.replace(".", "[.]").replace("*", "[^./]+") for name in listed)
-        comments = [_NAMES_LABEL + " ".join(listed)] if listed else []
-        indented = _INDENTATION.search(text, block.body_start, block.end)
-        indentation = indented[0] if indented else "    "
-        newline = "\r\n" if "\r\n" in text else "\n"
-        lines = (_BEGIN_MARKER, *comments, *format_rule(pattern), _END_MARKER)
-        marked = "".join(f"{indentation}{line}{newline}" for line in lines)
-        earlier = _MARKED_LINES.search(text, block.start, block.end)
-        if earlier:
-            return Replacement(earlier.start(), earlier.end(), marked)
-        offset = block.body_start
-        if text.endswith("\n", 0, offset):
-            return Replacement(offset, offset, marked)
-        rest_of_line = _REST_OF_LINE.match(text, offset)
-        if rest_of_line:
-            return Replacement(rest_of_line.end(), rest_of_line.end(), marked)
-        return Replacement(offset, offset, newline + marked)
-
-
-def read_redirected_names(text: str, block: Directive, site_names: Sequence[str]) -> Sequence[str]:
-    """Return the names for which a block in a text has the agent's redirect."""
-    marked = _MARKED_LINES.search(text, block.start, block.end) if _BEGIN_MARKER in text else None
-    if marked is None:
-        return ()
-    listed = _NAMES_COMMENT.search(marked[0])
-    return listed[1].split() if listed else site_names
-
-
-def plan_redirect_removal(text: str, block: Directive) -> Sequence[Replacement]:
-    """Return the deletion of the agent's redirect from a block in a text, whatever the marked lines now are."""
-    return [Replacement(*marked.span(), "") for marked in _MARKED_LINES.finditer(text, block.start, block.end)]
+    obstacle: str = ""
 
 
 def describe_missing_redirect(names: Sequence[str], reason: str) -> str:
@@ -92,51 +66,155 @@ def describe_missing_redirect(names: Sequence[str], reason: str) -> str:
 
 
 class RedirectPlanner:
-    """Plans the redirects that go with the edits for one certificate. `inherited` are the directives around sites."""
+    """Plans the redirects of one configuration, which the `edits` are about to give the certificate `new`.
 
-    def __init__(
-        self,
-        sites: Sequence[EditableSite],
-        inherited: Sequence[Directive],
-        new: NewCertificate,
-        edits: Sequence[SiteEdit],
-    ) -> None:
-        self._sites = sites
-        self._inherited = inherited
+    `redirects` has the new state of each site that changes, and `notes` has the sentences for the plan.
+    """
+
+    def __init__(self, context: RedirectContext, new: NewCertificate, edits: Sequence[SiteEdit] = ()) -> None:
+        self._context = context
+        self._sites = context.sites
         self._new = new
         self._edits = edits
-        self._default_sites = {
-            find_default_site(group, address)
-            for address, group in group_by_address(sites).items()
-            if address in group[0].http_addresses
-        }
+        self._groups = group_by_address(context.sites)
+        self.redirects: dict[EditableSite, SiteRedirect] = {}
+        self.notes: list[str] = []
 
-    def plan(self, left_out: Collection[str]) -> tuple[Sequence[SiteRedirect], Sequence[str]]:
-        """Return the redirects to write, and a warning for each site that can't get the requested redirect."""
-        redirects = list(self._extend_redirects(left_out))
-        warnings = []
+    def plan_certificate(self, left_out: Collection[str]) -> None:
+        """Redirect the sites that get TLS, and add the new certificate's names to the existing redirects."""
+        names_by_site = dict(self._list_extensions(left_out))
         for edit in self._edits:
-            if not (edit.https_hosts and self._new.redirects_to_https) or edit.site.redirected_names:
+            site = edit.site
+            if not (edit.https_hosts and self._new.redirects_to_https) or site.redirect.names:
                 continue
             names = self._select_covered_names(edit.site_names) or self._select_covered_names(self._new.names)
-            obstacle = self._explain_obstacle(edit.site)
+            obstacle = self._explain_obstacle(site, names)
             if obstacle:
-                warnings.append(describe_missing_redirect(names, f"the site in {edit.site.block.path} {obstacle}"))
+                self.notes.append(describe_missing_redirect(names, obstacle))
             elif names:
-                redirects.append(self._build_redirect(edit.site, names))
-        return redirects, warnings
+                names_by_site[site] = names
+        for site, names in names_by_site.items():
+            self._add_or_postpone(site, names)
 
-    def _extend_redirects(self, left_out: Collection[str]) -> Iterator[SiteRedirect]:
-        """Yield a redirect for each site where the agent's or certbot's redirect lacks a name with HTTPS."""
-        tls_names = {name for site in self._sites if site.tls_addresses for name in site.names}
-        tls_names.update(name for edit in self._edits for name in (*edit.site_names, *edit.copy_names))
+    def list_missing_redirects(self) -> Iterator[MissingRedirect]:
+        """Yield the names that wait for their redirect, or that get status 404 from certbot's redirect."""
         for site in self._sites:
-            if site.obstacle or not (site.redirected_names or self._may_complete_certbot_redirect(site)):
+            waiting = [name for name in site.redirect.waiting_names if name in site.names or site.is_catch_all]
+            rejected = site.rejected_names if site.http_addresses and not site.obstacle else ()
+            names = [
+                name
+                for name in dict.fromkeys([*waiting, *filter(_LISTABLE_NAME.fullmatch, rejected)])
+                if name not in site.redirect.names and self._has_managed_certificate(name)
+            ]
+            if not names:
                 continue
-            served = [name for name in self._select_covered_names(site.names) if name in tls_names]
-            added = [name for name in served if name not in site.redirected_names and name not in left_out]
-            if any(site.redirected_names or name in site.rejected_names for name in added):
-                yield self._build_redirect(site, [*site.redirected_names, *added])
+            loop = self._explain_loop(site, names)
+            names_by_obstacle = defaultdict[str, list[str]](list)
+            for name in names:
+                names_by_obstacle[loop or self._explain_missing_listener(site, name)].append(name)
+            for obstacle, group in names_by_obstacle.items():
+                yield MissingRedirect(site=site, names=group, obstacle=obstacle)
+
+    def list_names_without_port_80(self) -> Iterator[tuple[EditableSite, Sequence[str]]]:
+        """Yield each site on port 80 that lacks names of its TLS site, with those names."""
+        finders = [self._context.index_sites(group) for group in self._http_groups.values()]
+        if any(site.redirects_to_https and not site.names for site in self._default_sites):
+            return
+
+        def find_http_site(name: str) -> EditableSite | None:
+            return next(filter(None, (find_site(name) for find_site in finders)), None)
+
+        for tls_site in self._sites:
+            if not _list_https_hosts(tls_site) or tls_site.http_addresses:
+                continue
+            http_sites = {name: find_http_site(name) for name in tls_site.names if _LISTABLE_NAME.fullmatch(name)}
+            site = next(filter(None, http_sites.values()), None)
+            if site is None or (site in self._default_sites and not site.redirects_to_https):
+                continue  # a default site with content also answers for the other names
+            names = [name for name in http_sites if not http_sites[name] and self._has_managed_certificate(name)]
+            if names:
+                yield site, names
+
+    def add(self, site: EditableSite, names: Sequence[str], waiting_names: Sequence[str] = ()) -> None:
+        """Plan a site's redirect for some more names."""
+        redirect_files = self._context.redirect_files
+        own_file = site.redirect.file if site.redirect.file != redirect_files.shared_file else None
+        present = site.redirect
+        if own_file:  # a copy of the site may include the same file
+            present = next((other for other in reversed(self.redirects.values()) if other.file == own_file), present)
+        names = list(dict.fromkeys([*present.names, *names]))
+        waiting = [name for name in dict.fromkeys([*present.waiting_names, *waiting_names]) if name not in names]
+        has_other_names = any(name not in names or "*" in name for name in site.names)  # `*` matches several labels
+        is_for_other_sites = site.is_catch_all or site in self._default_sites or self._file_users[own_file] > 1
+        redirect = SiteRedirect(
+            names=names, waiting_names=waiting, lists_names=bool(has_other_names or waiting or is_for_other_sites)
+        )
+        file = own_file or redirect_files.shared_file
+        if redirect.lists_names and not own_file:
+            planned = [other.file for other in self.redirects.values() if other.file]
+            file = redirect_files.choose_site_file(redirect, [*planned, *filter(None, self._file_users)])
+        self.redirects.pop(site, None)
+        self.redirects[site] = attrs.evolve(redirect, file=file)
+
+    def plan_own_edits(self) -> Sequence[ConfigFileEdit]:
+        """Return the edits for the planned redirects in a configuration whose sites get no other edit."""
+        redirect_files = self._context.redirect_files
+        replacements = defaultdict(list)
+        for site, redirect in self.redirects.items():
+            text = redirect_files.files.read_text(site.block.path)
+            replacements[site.block.path] += redirect_files.plan_include_line(text, site.block, redirect)
+        site_edits = build_file_edits(redirect_files.files, replacements)
+        return [*site_edits, *redirect_files.plan_file_edits(self.redirects.values())]
+
+    @cached_property
+    def _http_groups(self) -> Mapping[tuple[str, int], Sequence[EditableSite]]:
+        return {address: group for address, group in self._groups.items() if address in group[0].http_addresses}
+
+    @cached_property
+    def _default_sites(self) -> Collection[EditableSite]:
+        return {find_default_site(group, address) for address, group in self._http_groups.items()}
+
+    @cached_property
+    def _file_users(self) -> Counter[Path | None]:
+        return Counter(site.redirect.file for site in self._sites if site.redirect.file)
+
+    @cached_property
+    def _https_sites_by_name(self) -> Mapping[str, Sequence[EditableSite]]:
+        """The sites on port 443. The empty name has the sites for unlisted names."""
+        sites_by_name = defaultdict(list)
+        for site in filter(_list_https_hosts, self._sites):
+            for name in (*site.names, *([""] if site.is_catch_all else [])):
+                sites_by_name[name].append(site)
+        return sites_by_name
+
+    def _list_https_sites(self, name: str) -> Sequence[EditableSite]:
+        return self._https_sites_by_name.get(name) or self._https_sites_by_name.get("", ())
+
+    def _has_managed_certificate(self, name: str) -> bool:
+        files = (file for site in self._list_https_sites(name) for file in site.certificate_files)
+        certificates = map(self._new.read_certificate, files)
+        return any(certificate.managed and is_name_covered(certificate.names, name) for certificate in certificates)
+
+    def _list_extensions(self, left_out: Collection[str]) -> Iterator[tuple[EditableSite, Sequence[str]]]:
+        """Yield each site where the agent's or certbot's redirect lacks names with HTTPS, with those names."""
+        edited_names = {name for edit in self._edits for name in (*edit.site_names, *edit.copy_names)}
+        for site in self._sites:
+            known = {*site.redirect.names, *site.redirect.waiting_names}
+            if site.obstacle or not (known or self._may_complete_certbot_redirect(site)):
+                continue
+            added = [
+                name
+                for name in self._select_covered_names(site.names)
+                if (name in edited_names or name in self._https_sites_by_name)
+                and not (name in known or name in left_out)
+            ]
+            if not any(known or name in site.rejected_names for name in added):
+                continue
+            loop = self._explain_loop(site, added)
+            if loop:
+                self.notes.append(describe_missing_redirect(added, loop))
+            else:
+                yield site, added
 
     def _may_complete_certbot_redirect(self, site: EditableSite) -> bool:
         return bool(self._new.redirects_to_https and site.rejected_names and site.http_addresses)
@@ -144,23 +222,81 @@ class RedirectPlanner:
     def _select_covered_names(self, names: Iterable[str]) -> Sequence[str]:
         return [name for name in names if _LISTABLE_NAME.fullmatch(name) and self._new.match(name)]
 
-    def _build_redirect(self, site: EditableSite, names: Sequence[str]) -> SiteRedirect:
-        has_other_names = any(name not in names or "*" in name for name in site.names)  # `*` matches several labels
-        lists_names = has_other_names or site.is_catch_all or site in self._default_sites
-        return SiteRedirect(site=site, names=names, lists_names=lists_names)
+    def _add_or_postpone(self, site: EditableSite, names: Sequence[str]) -> None:
+        names_by_condition = defaultdict[str, list[str]](list)
+        for name in names:
+            condition = ""
+            if self._explain_missing_listener(site, name):
+                condition = " once the site has port 443 at all its addresses"
+            elif name in self._new.names_with_closed_https_port:
+                condition = " once the server can reach port 443"
+            names_by_condition[condition].append(name)
+        for condition, group in names_by_condition.items():
+            self.notes.append(
+                f"HTTP requests for {format_truncated_name_list(group)} will be redirected to HTTPS{condition}."
+            )
+        ready = names_by_condition[""]
+        self.add(site, ready, [name for name in names if name not in ready])
 
-    def _explain_obstacle(self, site: EditableSite) -> str:
+    def _explain_missing_listener(self, site: EditableSite, name: str) -> str:
+        """Return where a name's visitors would not find its site on port 443; empty if they find it everywhere."""
+        gains_tls = (edit for edit in self._edits if edit.site is site or name in edit.site_names)
+        own_hosts = {host for edit in gains_tls for host in edit.https_hosts}
+        tls_sites = self._https_sites_by_name.get(name, ()) if own_hosts else self._list_https_sites(name)
+        own_hosts.update(host for tls_site in tls_sites for host in _list_https_hosts(tls_site))
+        own_hosts.update(
+            host for edit in self._edits if name in edit.copy_names for host in _list_https_hosts(edit.site)
+        )
+        https_hosts = {*own_hosts, *(host for host, port in self._groups if port == HTTPS_PORT)}
+        http_hosts = {host for host, port in self._groups if port == HTTP_PORT}
+        for site_host, _ in site.http_addresses:
+            closed_host = self._context.find_closed_host(site_host)
+            if closed_host:
+                address = _format_https_address(closed_host)
+                return f"the web server does not listen on {address}. Add that address to its `Listen` lines"
+            for host in list_hosts_behind(site_host, http_hosts, https_hosts):
+                if find_listening_host(host, https_hosts) not in own_hosts:
+                    address = _format_https_address(host)
+                    advice = "Add that address to the name's TLS site"
+                    if not find_listening_host(host, https_hosts):
+                        advice += ", and to all other TLS sites whose names point there"
+                    return f"the site in {site.block.path} has no HTTPS at {address}. {advice}"
+        return ""
+
+    def _explain_obstacle(self, site: EditableSite, names: Sequence[str]) -> str:
         """Return why a redirect could form a loop or break a site; empty if the redirect is safe."""
-        directives = list(walk_directives(site.block.children))
+        directives = [
+            directive for directive in walk_directives(site.block.children) if not is_redirect_file(directive.path)
+        ]
         is_behind_proxy = (
             site.proxy_addresses
             or all(host in _LOOPBACK_HOSTS for host, _ in site.http_addresses)
-            or any(directive.name in _PROXY_DIRECTIVES for directive in (*self._inherited, *directives))
+            or any(directive.name in _PROXY_DIRECTIVES for directive in (*self._context.inherited, *directives))
         )
+        subject = f"the site in {site.block.path}"
         if is_behind_proxy:
-            return "is behind a proxy, where the redirect could form a loop. Have the proxy redirect to HTTPS"
-        if has_redirect_to_own_name(site.block, site.names):
-            return "has its own redirect, and the two could form a loop"
+            return (
+                f"{subject} is behind a proxy, where the redirect could form a loop. Have the proxy redirect to HTTPS"
+            )
+        if has_redirect_to_own_name(directives, site.names):
+            return f"{subject} has its own redirect, and the two could form a loop"
         if any(name.startswith("~") for name in site.names):
-            return "has a regular expression as a name, whose captures the redirect would reset"
+            return f"{subject} has a regular expression as a name, whose captures the redirect would reset"
+        return self._explain_loop(site, names)
+
+    def _explain_loop(self, site: EditableSite, names: Sequence[str]) -> str:
+        """Return which file sends the names' visitors from HTTPS back to HTTP; empty if there is no such file."""
+        tls_sites = [tls_site for name in names for tls_site in self._https_sites_by_name.get(name, ())]
+        for serving_site in dict.fromkeys([site, *tls_sites]):
+            file = self._context.find_redirect_to_http(serving_site, {*site.names, *names})
+            if file:
+                return f"a rule in {file} redirects to HTTP, and the two redirects could form a loop"
         return ""
+
+
+def _list_https_hosts(site: EditableSite) -> Sequence[str]:
+    return [host for host, port in site.tls_addresses if port == HTTPS_PORT]
+
+
+def _format_https_address(host: str) -> str:
+    return f"[{host}]:{HTTPS_PORT}" if ":" in host else f"{host}:{HTTPS_PORT}"

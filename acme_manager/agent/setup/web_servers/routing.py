@@ -143,12 +143,22 @@ def _complete_prefix_patterns(site_names: Iterable[str], new_names: Iterable[str
     return {name.replace("*", label) for name in new_names if name.startswith("*.") for label in labels}
 
 
+def find_listening_host(host: str, listening_hosts: Collection[str]) -> str:
+    """Return which of the addresses on one port gets the connections to an address; empty if none gets them."""
+    candidates = (host, ANY_IPV6_ADDRESS if ":" in host else ANY_IPV4_ADDRESS, ANY_ADDRESS)
+    return next((candidate for candidate in candidates if candidate in listening_hosts), "")
+
+
+def list_hosts_behind(host: str, listening_hosts: Collection[str], candidates: Iterable[str]) -> Sequence[str]:
+    """Return one of the addresses on a port, followed by the specific `candidates` whose connections it also gets."""
+    others = set(candidates) - ANY_HOSTS - {host}
+    return [host, *sorted(other for other in others if find_listening_host(other, listening_hosts) == host)]
+
+
 def _find_listener(listeners: Mapping[Address, Listener], address: Address) -> Listener:
     host, port = address
-    for candidate in (host, ANY_IPV6_ADDRESS if ":" in host else ANY_IPV4_ADDRESS, ANY_ADDRESS):
-        if (candidate, port) in listeners:
-            return listeners[candidate, port]
-    return _NO_LISTENER
+    listening_hosts = [other_host for other_host, other_port in listeners if other_port == port]
+    return listeners.get((find_listening_host(host, listening_hosts), port), _NO_LISTENER)
 
 
 def sort_by_client_preference(certificates: Iterable[SiteCertificate]) -> tuple[SiteCertificate, ...]:
@@ -161,12 +171,15 @@ def format_outcome_notes(outcomes: Sequence[NameOutcome], new: SiteCertificate) 
     served_names = {outcome.name for outcome in outcomes if outcome.gets_file(new.path)}
     outcomes = [outcome for outcome in outcomes if outcome.has_tls]
     https_names = {outcome.name for outcome in outcomes if outcome.was_covered or outcome.is_covered}
+    other_https_names = https_names - served_names
     changed = []
     kept = []
     for outcome in sorted(outcomes, key=lambda outcome: outcome.name == UNKNOWN_NAME):
         label = f"  {outcome.name or 'names without a site'} on port {outcome.address[1]}"
         is_requested = outcome.name in new.names and outcome.gets_file(new.path)
         is_first_default = not (outcome.before or outcome.gains_site or outcome.name in https_names)
+        if outcome.is_new_address and ":" in outcome.address[0] and outcome.name in other_https_names:
+            continue  # the port is opened for IPv6 only if such a name has no IPv6 address
         if outcome.before == outcome.after:
             if outcome.name not in served_names and is_name_covered(new.names, outcome.name):
                 kept.append(f"{label}: {_format_files(outcome.after, new)}")

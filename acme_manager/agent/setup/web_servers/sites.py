@@ -9,6 +9,7 @@ from pathlib import Path
 import msgspec
 
 from acme_manager.agent.setup.web_servers.key_types import NewCertificate, SiteCertificate
+from acme_manager.agent.setup.web_servers.redirect_files import SiteRedirect
 from acme_manager.agent.setup.web_servers.routing import Address, Listener
 from acme_manager.agent.web_config.model import Directive
 from acme_manager.domain.certificates.wildcards import get_covering_wildcard
@@ -27,7 +28,7 @@ class EditableSite(msgspec.Struct, frozen=True, kw_only=True, eq=False):
     inherited_name: str = ""
     is_catch_all: bool = False  # has content for names that the site does not list
     redirects_to_https: bool = False  # with TLS, the site would redirect to itself
-    redirected_names: Sequence[str] = ()  # for which the agent has added a redirect from port 80 to HTTPS
+    redirect: SiteRedirect = SiteRedirect()  # that the agent has added, from port 80 to HTTPS
     rejected_names: Sequence[str] = ()  # that get status 404, because certbot's redirect lists only the other names
     obstacle: str = ""  # why the site can't be edited
 
@@ -108,7 +109,7 @@ def build_site_listeners(
             site_files=[(site.names, site.block.path) for site in group],
         )
         if address in group[0].http_addresses:
-            redirected_names = frozenset(name for site in group for name in site.redirected_names)
+            redirected_names = frozenset(name for site in group for name in site.redirect.names)
             listeners[address] = build_listener(site_names, has_tls=False, redirected_names=redirected_names)
             continue
         default = find_default_site(group, address)
