@@ -301,6 +301,7 @@ def test_site_gets_one_line_with_its_own_indentation_and_line_ends(kind, tmp_pat
     (line,) = (line for line in text.splitlines() if line not in without_redirect)
     assert re.fullmatch(r"  (include |IncludeOptional \S+/)acme-manager/redirect-to-https\*\.conf;?", line)
     assert text.count("\n") == text.count("\r\n")
+    assert set(re.findall(r"^([ \t]*)(?:ssl_|SSL|Server[NA]\w+ new)", text, re.MULTILINE)) == {"  "}
 
 
 @each_web_server

@@ -16,13 +16,12 @@ from acme_manager.agent.setup.challenges.model import (
     RoutePlacement,
     RouteRequest,
 )
-from acme_manager.agent.setup.web_servers.change import ConfigFileEdit, Replacement
+from acme_manager.agent.setup.web_servers.change import ConfigFileEdit, Replacement, get_body_indentation
 from acme_manager.agent.setup.web_servers.sites import EditableSite, SiteIndexer, find_default_site, group_by_address
 from acme_manager.agent.web_config.files import ConfigFiles
 from acme_manager.agent.web_config.model import HTTP_PORT, HTTPS_PORT, Directive, FileReference
 from acme_manager.agent.web_config.site_roles import is_generated_file
 
-_INDENTATION = re.compile(r"^[ \t]+(?=\S)", re.MULTILINE)
 _ROUTE_FILE_HEADER = (
     "# The HTTP-01 challenge route of ACME Manager's agent. Each install command writes this file again.\n"
     "# The relay redirects the tokens of other ACME clients to a marked URL, which is left to the site.\n"
@@ -136,9 +135,8 @@ class RoutedSites:
     def _insert_line(self, placement: RoutePlacement, block: Directive) -> None:
         """Insert the line. Repeated insertions into the same block count once."""
         text = self._files.read_text(block.path)
-        indentation = _INDENTATION.search(text, block.body_start, block.end)
         line = self._route_file.include_line
-        placement.insert(block.path, text, block.body_start, [line], indentation[0] if indentation else "    ")
+        placement.insert(block.path, text, block.body_start, [line], get_body_indentation(text, block))
 
     def _has_route(self, site: EditableSite) -> bool:
         return (site.block.path, site.block.start) in self._routed_positions

@@ -24,6 +24,7 @@ from acme_manager.agent.setup.web_servers.change import (
     apply_replacements,
     build_file_edits,
     explain_generated_file,
+    get_body_indentation,
     merge_edits,
 )
 from acme_manager.agent.setup.web_servers.key_types import NewCertificate
@@ -363,14 +364,16 @@ class _VirtualHostEditor(msgspec.Struct, frozen=True):
         block = site.block
         text = self.files.read_text(block.path)
         start_tag = text[block.start : block.body_start]
+        tag_indentation = start_tag[: start_tag.index("<")]
         body_end = text.rindex("\n", 0, block.end - 1) + 1
         body = text[block.body_start : body_end]
         new_body = self._format_file_lines(edit) + self._remove_directives(body, block.path, _FILE_DIRECTIVES)
         names = edit.copy_names
         if not site.tls_addresses:
             hosts = (f"[{host}]" if ":" in host else host for host in edit.https_hosts)
-            start_tag = f"<VirtualHost {' '.join(f'{host}:{HTTPS_PORT}' for host in hosts)}>\n"
-            new_body = self._remove_directives(new_body, block.path, {"sslengine"}) + "\tSSLEngine on\n"
+            start_tag = f"{tag_indentation}<VirtualHost {' '.join(f'{host}:{HTTPS_PORT}' for host in hosts)}>\n"
+            new_body = self._remove_directives(new_body, block.path, {"sslengine"})
+            new_body += self._indent(["SSLEngine on"], block)
             names = self.new.names if site.is_catch_all and edit.site_names == site.names else edit.site_names
         elif not names:
             yield block.path, Replacement(block.body_start, body_end, new_body)
@@ -379,15 +382,15 @@ class _VirtualHostEditor(msgspec.Struct, frozen=True):
             yield block.path, Replacement(block.body_start, body_end, self._set_names(body, block, edit.site_names))
         new_body = self._set_names(new_body, block, names)  # also drops a port, which Apache would use in redirects
         placer = CopyPlacer(self.files, self.global_directives, self.sites, self.new)
-        yield block.path, placer.place(f"{start_tag}{new_body}</VirtualHost>\n", edit, names)
+        yield block.path, placer.place(f"{start_tag}{new_body}{tag_indentation}</VirtualHost>\n", edit, names)
 
     def _format_file_lines(self, edit: SiteEdit) -> str:
         block = edit.site.block
         scope = block.children if list_arguments(block.children, "sslcertificatefile") else self.global_directives
-        lines = f"\tSSLCertificateFile {self.new.paths[0]}\n\tSSLCertificateKeyFile {self.new.paths[1]}\n"
+        lines = [f"SSLCertificateFile {self.new.paths[0]}", f"SSLCertificateKeyFile {self.new.paths[1]}"]
         has_global_chain = bool(list_arguments(self.global_directives, "sslcertificatechainfile"))
         if has_global_chain:  # the virtual host would send that chain in place of the new certificate's chain
-            lines += f"\tSSLCertificateChainFile {self.new.paths[0]}\n"
+            lines.append(f"SSLCertificateChainFile {self.new.paths[0]}")
         for index, certificate in enumerate(edit.previous):
             if not certificate.is_retained:
                 continue
@@ -399,14 +402,18 @@ class _VirtualHostEditor(msgspec.Struct, frozen=True):
                 )
             keys = list_arguments(scope, "sslcertificatekeyfile")
             key = keys[index] if index < len(keys) else certificate.path  # Apache matches them by their order
-            lines += f'\tSSLCertificateFile "{certificate.path}"\n\tSSLCertificateKeyFile "{key}"\n'
-        return lines
+            lines += [f'SSLCertificateFile "{certificate.path}"', f'SSLCertificateKeyFile "{key}"']
+        return self._indent(lines, block)
+
+    def _indent(self, lines: Sequence[str], block: Directive) -> str:
+        indentation = get_body_indentation(self.files.read_text(block.path), block)
+        return "".join(f"{indentation}{line}\n" for line in lines)
 
     def _set_names(self, body: str, block: Directive, names: Sequence[str]) -> str:
         # Only an alias can be a pattern, and without a ServerName, the virtual host would take the machine's name.
         server_name = next((name for name in names if not is_name_pattern(name)), re.sub(r"[*?]", "wildcard", names[0]))
-        aliases = "".join(f"\tServerAlias {name}\n" for name in names if name != server_name)
-        return f"\tServerName {server_name}\n{aliases}{self._remove_directives(body, block.path, _NAME_DIRECTIVES)}"
+        lines = [f"ServerName {server_name}", *(f"ServerAlias {name}" for name in names if name != server_name)]
+        return self._indent(lines, block) + self._remove_directives(body, block.path, _NAME_DIRECTIVES)
 
     def _remove_directives(self, text: str, path: Path, names: Collection[str]) -> str:
         """Return the text without these directives. An include that has any is replaced by the rest of its text."""

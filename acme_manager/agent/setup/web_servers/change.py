@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from difflib import unified_diff
 from pathlib import Path
@@ -18,7 +19,7 @@ from acme_manager.agent.setup.web_servers.routing import (
     compare_listeners,
 )
 from acme_manager.agent.web_config.files import ConfigFiles
-from acme_manager.agent.web_config.model import ServerSites
+from acme_manager.agent.web_config.model import Directive, ServerSites
 from acme_manager.agent.web_config.site_roles import is_generated_file
 from acme_manager.common.errors import AcmeManagerError, Conflict
 from acme_manager.common.installation.host_commands import SYSTEMD_RUNTIME_DIR, find_executable, run_host_command
@@ -26,6 +27,8 @@ from acme_manager.domain.certificates.wildcards import is_name_covered
 from acme_manager.domain.hosts.service_snippets import WebServerSnippet
 
 _SYSTEMD_UNIT_DIR = Path("/usr/lib/systemd/system")
+_DIRECTIVE_INDENTATION = re.compile(r"^[ \t]*(?=[^\s#}])(?!</)", re.MULTILINE)
+_DEFAULT_INDENTATION = "    "
 RELOAD_IF_RUNNING = "try-reload-or-restart"  # a stopped web server reads its files when it starts
 
 
@@ -68,6 +71,12 @@ class Replacement(msgspec.Struct, frozen=True):
 def get_newline(text: str) -> str:
     """Return the line end that a file's text uses."""
     return "\r\n" if "\r\n" in text else "\n"
+
+
+def get_body_indentation(text: str, block: Directive) -> str:
+    """Return the indentation of the directives in a block of a text."""
+    indentation = _DIRECTIVE_INDENTATION.search(text, block.body_start, block.end)
+    return indentation[0] if indentation else _DEFAULT_INDENTATION
 
 
 def apply_replacements(text: str, replacements: Iterable[Replacement]) -> str:

@@ -15,7 +15,7 @@ from textwrap import wrap
 
 import attrs
 
-from acme_manager.agent.setup.web_servers.change import ConfigFileEdit, Replacement
+from acme_manager.agent.setup.web_servers.change import ConfigFileEdit, Replacement, get_body_indentation
 from acme_manager.agent.web_config.files import ConfigFiles
 from acme_manager.agent.web_config.model import Directive
 
@@ -37,7 +37,6 @@ _BEGIN_MARKER = "# BEGIN acme-manager redirect to HTTPS"
 _END_MARKER = "# END acme-manager redirect to HTTPS"
 _MARKED_LINES = re.compile(rf"[ \t]*{_BEGIN_MARKER}(?:(?!{_BEGIN_MARKER}).)*?{_END_MARKER}[^\n]*\n?", re.DOTALL)
 _REST_OF_LINE = re.compile(r"[ \t]*(?:#[^\n]*)?\r?\n")
-_INDENTATION = re.compile(r"^[ \t]+(?=\S)", re.MULTILINE)
 _DIRECTIVE_LINE = re.compile(r"^[ \t]*[^#\s]", re.MULTILINE)
 
 
@@ -114,8 +113,7 @@ class RedirectFiles:
         """Return what gives a block in a text the line that includes a redirect, unless the block has that line."""
         file = redirect.file
         assert file is not None
-        indentation = _INDENTATION.search(text, block.body_start, block.end)
-        line = f"{indentation[0] if indentation else '    '}{self.format_include_line(file)}\n"
+        line = f"{get_body_indentation(text, block)}{self.format_include_line(file)}\n"
         earlier = _INCLUDE_LINE.search(text, block.start, block.end)
         if earlier:
             return [] if earlier["stem"] == file.stem else [Replacement(*earlier.span(), line)]

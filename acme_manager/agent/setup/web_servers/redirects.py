@@ -14,7 +14,7 @@ from pathlib import Path
 
 import attrs
 
-from acme_manager.agent.setup.web_servers.change import ConfigFileEdit, build_file_edits
+from acme_manager.agent.setup.web_servers.change import ConfigFileEdit, Replacement, build_file_edits
 from acme_manager.agent.setup.web_servers.key_types import NewCertificate
 from acme_manager.agent.setup.web_servers.redirect_files import RedirectFiles, SiteRedirect, is_redirect_file
 from acme_manager.agent.setup.web_servers.routing import find_listening_host, list_hosts_behind
@@ -159,7 +159,7 @@ class RedirectPlanner:
     def plan_own_edits(self) -> Sequence[ConfigFileEdit]:
         """Return the edits for the planned redirects in a configuration whose sites get no other edit."""
         redirect_files = self._context.redirect_files
-        replacements = defaultdict(list)
+        replacements = defaultdict[Path, list[Replacement]](list)
         for site, redirect in self.redirects.items():
             text = redirect_files.files.read_text(site.block.path)
             replacements[site.block.path] += redirect_files.plan_include_line(text, site.block, redirect)

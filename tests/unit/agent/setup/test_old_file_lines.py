@@ -117,7 +117,7 @@ SSLCertificateChainFile @/a/chain.pem
 """
     configure(tmp_path, {"httpd.conf": configuration})
     (edit,) = apache.WEB_SERVER.plan_change(NEW).edits
-    assert "\tSSLCertificateChainFile /new.pem\n" in edit.after
+    assert "\n  SSLCertificateChainFile /new.pem\n" in edit.after
     edit.path.write_text(edit.after)
     (line,) = describe(tmp_path, "apache")
     assert line.startswith("/httpd.conf:1: replace /a/chain.pem")

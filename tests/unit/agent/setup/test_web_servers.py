@@ -234,7 +234,7 @@ def test_apache_gets_a_tls_copy_of_the_site_and_later_new_files(
     site.write_text(site.read_text() + "<VirtualHost 127.0.0.9:80>\n</VirtualHost>\n")
     applied(plan(apache, ["*.a.test"], files))
     run([control_program, "-t"])
-    assert "\tServerName wildcard.a.test\n\tServerAlias *.a.test\n" in site.read_text()
+    assert "    ServerName wildcard.a.test\n    ServerAlias *.a.test\n" in site.read_text()
     assert not plan(apache, ["*.a.test"], files).edits
     site.write_text(
         site.read_text()
