@@ -22,7 +22,7 @@ from acme_manager.agent.setup.enrollment.enroller import HostEnroller
 from acme_manager.agent.setup.install_session import InstallSession
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.installation.service_lookup import SERVICE_COMMAND
-from acme_manager.agent.setup.journal.requests import InstallRequest, MigrationRequest
+from acme_manager.agent.setup.journal.requests import HostRequest, InstallRequest
 from acme_manager.agent.setup.journal.store import Journal
 from acme_manager.agent.setup.targets.dialogue import list_setup_targets
 from acme_manager.agent.setup.web_servers.change import WebServerDriver
@@ -134,7 +134,7 @@ def _set_up_host(flags: SetupFlags) -> int:
         return _install(places, dialogue, flags, None)
 
 
-def _find_request_to_retry(places: AgentInstallation) -> InstallRequest | MigrationRequest:
+def _find_request_to_retry(places: AgentInstallation) -> InstallRequest | HostRequest:
     request = Journal(places).find_open_request()
     if request is None:
         raise Conflict(

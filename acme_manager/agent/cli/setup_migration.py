@@ -24,7 +24,7 @@ from acme_manager.agent.setup.enrollment.enroller import HostEnroller
 from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.inventory.renewals import advise_stopping
-from acme_manager.agent.setup.journal.requests import MigrationRequest
+from acme_manager.agent.setup.journal.requests import HostRequest
 from acme_manager.agent.setup.migration.proposal import describe_overridden_reasons, describe_proposal
 from acme_manager.agent.setup.migration.results import CertificateOutcome, list_outcomes, report_outcomes
 from acme_manager.agent.setup.migration.session import MigrationSession
@@ -45,7 +45,7 @@ _HEARTBEAT_ADVICE = (
 
 
 def migrate_host(
-    places: AgentInstallation, prompter: SettingPrompter, flags: SetupFlags, retried: MigrationRequest | None
+    places: AgentInstallation, prompter: SettingPrompter, flags: SetupFlags, retried: HostRequest | None
 ) -> int:
     """Start or continue a migration, and return the exit code. Raises AcmeManagerError."""
     enrollment_token = ""

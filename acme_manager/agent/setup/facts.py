@@ -27,7 +27,7 @@ from acme_manager.agent.setup.inventory.renewals import (
 )
 from acme_manager.agent.setup.inventory.survey import HostSurvey
 from acme_manager.agent.setup.journal.changes import ChangeRecord
-from acme_manager.agent.setup.journal.requests import MigrationRequest
+from acme_manager.agent.setup.journal.requests import HostRequest
 from acme_manager.agent.setup.journal.store import Journal
 from acme_manager.agent.setup.old_clients import StopPlan, examine_stops, list_valid_names
 from acme_manager.agent.setup.sites.switching import AgentConfigs, SiteSwitch, render_agent_configs
@@ -63,9 +63,9 @@ class HostFacts:
         return Journal(self.places).list_changes()
 
     @cached_property
-    def migrations(self) -> Mapping[str, MigrationRequest]:
-        """The journal's migrations, by ID."""
-        return Journal(self.places).index_migrations()
+    def host_requests(self) -> Mapping[str, HostRequest]:
+        """The requests of the journal's migrations and syncs, by ID."""
+        return Journal(self.places).index_host_requests()
 
     @cached_property
     def was_package_installed_by_script(self) -> bool:

@@ -14,10 +14,10 @@ def list_left_out_names(facts: HostFacts) -> Collection[str]:
     The most recent decision about a name counts.
     """
     names = set[str]()
-    for migration in reversed(list(facts.migrations.values())):
-        if migration.selections or migration.is_declined:
-            names.update(name for candidate in migration.candidates.values() for name in candidate.names)
-            names.difference_update(name for selection in migration.selections.values() for name in selection.names)
+    for request in reversed(list(facts.host_requests.values())):
+        if request.selections or request.is_declined:
+            names.update(name for candidate in request.candidates.values() for name in candidate.names)
+            names.difference_update(name for selection in request.selections.values() for name in selection.names)
     removed_identities = {record.metadata.removed_identity for record in facts.changes} - {""}
     for binding in list_bindings(facts.changes):
         if binding.identity in removed_identities:

@@ -15,15 +15,15 @@ import trio
 
 from acme_manager.agent.operations.access_release import HostAccess, describe_remaining_access
 from acme_manager.agent.server.errors import ServerUnavailable
-from acme_manager.agent.setup.apply.migration_undo import abandon_undo, confirm_undo, list_undone_migrations
 from acme_manager.agent.setup.apply.model import Confirmation, Output
+from acme_manager.agent.setup.apply.request_undo import abandon_undo, confirm_undo, list_undone_requests
 from acme_manager.agent.setup.enrollment.enroller import HostEnroller
 from acme_manager.agent.setup.facts import HostFacts
+from acme_manager.agent.setup.host_request_client import HostRequestClient, has_request_ended
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.journal.pending import PendingChange, SavedConnection
-from acme_manager.agent.setup.journal.requests import MigrationRequest
+from acme_manager.agent.setup.journal.requests import HostRequest
 from acme_manager.agent.setup.journal.store import Journal
-from acme_manager.agent.setup.migration_client import MigrationClient, has_request_ended
 from acme_manager.agent.setup.plan.planner import HostPlan
 from acme_manager.agent.setup.plan.retirement import plan_retirement
 from acme_manager.agent.state.model import EntriesByIdentity
@@ -36,13 +36,13 @@ _UNKNOWN_TOKEN_ID = "TOKEN"  # noqa: S105 a placeholder in advice
 
 
 def record_pending_change(
-    facts: HostFacts, plan: HostPlan, removal: MigrationRequest | None, output: Output
+    facts: HostFacts, plan: HostPlan, removal: HostRequest | None, output: Output
 ) -> PendingChange:
     """Record what a plan's removals need from the server, before the agent's files change. Raises OSError."""
     journal = Journal(facts.places)
     change = PendingChange(id=secrets.token_hex(_ID_BYTES))
     if removal and removal.removed_uids:
-        journal.save_migration(removal)
+        journal.save_host_request(removal)
         change.removal_id = removal.id
     removed = plan.retirement.removed
     obstacle = plan.retirement.access_obstacle
@@ -56,7 +56,7 @@ def record_pending_change(
     elif removed:
         entries = _read_state_entries(facts)
         change.released_uids = {identity: entries[identity].uid if identity in entries else "" for identity in removed}
-    undone_ids = {record.metadata.migration for record in plan.desired.undone}
+    undone_ids = {record.metadata.request_id for record in plan.desired.undone}
     for earlier in journal.list_pending_changes():
         earlier.connection = earlier.connection or change.connection
         if earlier.removal_id in undone_ids:
@@ -70,7 +70,7 @@ def complete_pending_change(facts: HostFacts, plan: HostPlan, change: PendingCha
     """Record that the host's part of a plan is done. `facts` are from before the plan. Raises OSError."""
     desired = plan.desired
     change.description = desired.command.description if desired.command else desired.undo_description
-    change.undone_migrations = list_undone_migrations(facts, desired.undone)
+    change.undone_requests = list_undone_requests(facts, desired.undone)
     journal = Journal(facts.places)
     journal.save_pending_change(change)
     if desired.undone:  # an undo also fails for an earlier command's change
@@ -101,11 +101,11 @@ def describe_discarding(facts: HostFacts, changes: Sequence[PendingChange]) -> I
     """Yield what may remain on the server without the requests of these changes."""
     for change in changes:
         yield f"\nThe server has not confirmed {change.title}."
-        removal = facts.migrations.get(change.removal_id)
+        removal = facts.host_requests.get(change.removal_id)
         names = list(removal.removed_uids) if removal else []
-        for undone in change.undone_migrations:
-            migration = facts.migrations.get(undone.id)
-            names += [selection.names[0] for selection in migration.selections.values()] if migration else []
+        for undone in change.undone_requests:
+            request = facts.host_requests.get(undone.id)
+            names += [selection.names[0] for selection in request.selections.values()] if request else []
         if names:
             yield f"The server may keep the certificates for {', '.join(names)} as they are. Edit or delete them there."
         if change.released_uids:
@@ -117,7 +117,7 @@ def discard_pending_changes(places: AgentInstallation) -> None:
     """Remove all pending changes from the journal, without a request. Raises OSError."""
     journal = Journal(places)
     for change in journal.list_pending_changes():
-        for undone in change.undone_migrations:
+        for undone in change.undone_requests:
             abandon_undo(places, undone)
         journal.save_pending_change(PendingChange(id=change.id))
 
@@ -139,24 +139,24 @@ class _ChangeConfirmation:
             change.removal_id = ""
             journal.save_pending_change(change)
         printed = set[str]()
-        while change.undone_migrations:
-            lines = confirm_undo(self.places, change.undone_migrations[0], change.connection)
+        while change.undone_requests:
+            lines = confirm_undo(self.places, change.undone_requests[0], change.connection)
             self.output(line for line in lines if line not in printed)
             printed.update(lines)
-            del change.undone_migrations[0]
+            del change.undone_requests[0]
             journal.save_pending_change(change)
-        if change.released_uids:  # last, because the server finds a migration's certificates by their grants
+        if change.released_uids:  # last, because the server finds a request's certificates by their grants
             self._release_access()
             change.released_uids = {}
             journal.save_pending_change(change)
 
     def _submit_removal(self) -> None:
         facts = HostFacts(self.places)
-        request = facts.migrations.get(self.change.removal_id)
+        request = facts.host_requests.get(self.change.removal_id)
         if request is None or not request.removed_uids.keys().isdisjoint(_list_entries(facts)):
             return  # the command was killed before it removed the entries
         try:
-            status = MigrationClient.create(self.places, request).submit_sync(HostProposal())
+            status = HostRequestClient.create(self.places, request).submit_sync(HostProposal())
         except AcmeManagerError as error:
             if not has_request_ended(error):
                 raise

@@ -261,7 +261,7 @@ class Deployment:
         failed = [result for result in self._results if result.failure and result.binding.order and result.is_in_use]
         command = self._plan.desired.command
         if failed and command:
-            self._is_start_due |= remove_unused_entries(self._observe(), command.migration, failed)
+            self._is_start_due |= remove_unused_entries(self._observe(), command.request_id, failed)
 
     def _start_agent(self) -> None:
         """Have the agent verify and report the changes after the sites' transaction, and start its service."""
@@ -316,7 +316,7 @@ class Deployment:
 def _start_result(item: BindingPlan) -> BindingResult:
     order = item.binding.order
     names = tuple(item.binding.enrollment.names)
-    record = RecordedBinding(names=names, migration_key=order.selection.key if order else "")
+    record = RecordedBinding(names=names, request_key=order.selection.key if order else "")
     return BindingResult(plan=item, record=record, failure=str(item.refusal or ""))
 
 

@@ -1,4 +1,4 @@
-"""Removes what a migration has added for the certificates that it could not deploy, unless something uses it."""
+"""Removes what a host request has added for the certificates that it could not deploy, unless something uses it."""
 
 from __future__ import annotations
 
@@ -10,20 +10,20 @@ from acme_manager.agent.setup.apply.agent_files import forget_removed_entry
 from acme_manager.agent.setup.apply.model import BindingResult
 from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.installation.config_editor import ConfigEditor
-from acme_manager.agent.setup.journal.changes import index_migration_bindings
+from acme_manager.agent.setup.journal.changes import index_request_bindings
 
 
-def remove_unused_entries(facts: HostFacts, migration_id: str, failed: Sequence[BindingResult]) -> bool:
+def remove_unused_entries(facts: HostFacts, request_id: str, failed: Sequence[BindingResult]) -> bool:
     """Find out whether each failed binding is in use, and return True if an entry was removed. Raises OSError.
 
-    An earlier run of the migration may have added the entry, and may have switched sites or services.
+    An earlier run of the host request may have added the entry, and may have switched sites or services.
     """
     places = facts.places
     config = places.load_config(pull_only=True)
-    recorded = index_migration_bindings(facts.changes, migration_id)
+    recorded = index_request_bindings(facts.changes, request_id)
     removed = []
     for result in failed:
-        binding = recorded[result.record.migration_key]
+        binding = recorded[result.record.request_key]
         result.is_in_use = _is_in_use(facts, config, binding.identity)
         if binding.adds_entry and not result.is_in_use and binding.identity:
             removed.append(binding.identity)
@@ -35,7 +35,7 @@ def remove_unused_entries(facts: HostFacts, migration_id: str, failed: Sequence[
     for identity in removed if places.config.exists() else ():
         forget_removed_entry(config.common, identity)
     is_empty = len(existing) == len(config.certificates) and not config.trust_exports
-    if is_empty and _has_created_config(facts, migration_id):
+    if is_empty and _has_created_config(facts, request_id):
         places.config.unlink(missing_ok=True)
         places.token.unlink(missing_ok=True)  # the server revokes a token without certificates
     return bool(existing)
@@ -50,10 +50,10 @@ def _is_in_use(facts: HostFacts, config: AgentConfig, identity: str) -> bool:
     return facts.find_readers(get_certificate_paths(config.common, identity).list_public_paths()).may_be_in_use
 
 
-def _has_created_config(facts: HostFacts, migration_id: str) -> bool:
+def _has_created_config(facts: HostFacts, request_id: str) -> bool:
     config_file = facts.places.config.absolute()
     return any(
         str(config_file) in record.metadata.own and record.read_saved_copies(config_file)[0] is None
         for record in facts.changes
-        if record.metadata.migration == migration_id
+        if record.metadata.request_id == request_id
     )

@@ -10,7 +10,7 @@ from acme_manager.agent.setup.desired.model import Binding
 from acme_manager.agent.setup.enrollment.enroller import HostEnroller
 from acme_manager.agent.setup.inventory.model import ClientCertificate
 from acme_manager.agent.setup.journal.changes import RecordedBinding
-from acme_manager.agent.setup.journal.requests import MigrationRequest
+from acme_manager.agent.setup.journal.requests import HostRequest
 from acme_manager.agent.setup.plan.bindings import BindingPlan
 from acme_manager.agent.setup.plan.routes import RouteAddition
 from acme_manager.agent.setup.targets.model import TargetResult
@@ -24,7 +24,7 @@ Output = Callable[[Iterable[str]], None]
 class ServerSession:
     """The requests with which a command gets its certificates. Methods raise AcmeManagerError and OSError."""
 
-    def __init__(self, host: HostEnroller, removal: MigrationRequest | None = None) -> None:
+    def __init__(self, host: HostEnroller, removal: HostRequest | None = None) -> None:
         self.host = host
         self.removal = removal  # has the server delete the certificates of the removed entries
 

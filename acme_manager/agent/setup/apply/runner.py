@@ -20,8 +20,8 @@ from acme_manager.agent.setup.apply.confirmation import (
     record_pending_change,
 )
 from acme_manager.agent.setup.apply.deployment import Deployment
-from acme_manager.agent.setup.apply.migration_undo import restore_removed_certificates
 from acme_manager.agent.setup.apply.model import HostResult, Output, ServerSession
+from acme_manager.agent.setup.apply.request_undo import restore_removed_certificates
 from acme_manager.agent.setup.apply.routes import add_missing_routes, remove_routes
 from acme_manager.agent.setup.apply.services import verify_restored_services
 from acme_manager.agent.setup.apply.sites import restore_sites

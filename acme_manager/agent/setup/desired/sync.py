@@ -12,11 +12,11 @@ from acme_manager.domain.text.name_lists import format_truncated_name_list
 
 
 def build_state_with_certificates(
-    bindings: Sequence[Binding], migration_id: str, group: str, *, keeps_site_files: bool
+    bindings: Sequence[Binding], request_id: str, group: str, *, keeps_site_files: bool
 ) -> DesiredState:
     """Return the state in which the sites have their new, changed or restored certificates."""
     return DesiredState(
-        command=_build_metadata([binding.enrollment.title for binding in bindings], migration_id, group),
+        command=_build_metadata([binding.enrollment.title for binding in bindings], request_id, group),
         bindings=bindings,
         replaced_certificates=[
             renewal for binding in bindings if binding.order for renewal in binding.order.candidate.renewals
@@ -29,7 +29,7 @@ def build_state_without_certificates(
     facts: HostFacts,
     identities: Collection[str],
     dropped_names: Collection[str],
-    migration_id: str,
+    request_id: str,
     group: str,
     *,
     keeps_site_files: bool,
@@ -43,13 +43,13 @@ def build_state_without_certificates(
     for identity in reversed(removed):  # from the end, so that the positions of the other entries stay valid
         editor.remove_item(editor.locate_entry(identity))
     return DesiredState(
-        command=_build_metadata(sorted(identities) or sorted(dropped_names), migration_id, group),
+        command=_build_metadata(sorted(identities) or sorted(dropped_names), request_id, group),
         agent_files={facts.places.config: editor.text} if removed else {},
         renewals_to_stop=facts.find_replaced_certificates(dropped_names),
         keeps_site_files=keeps_site_files,
     )
 
 
-def _build_metadata(names: Sequence[str], migration_id: str, group: str) -> ChangeMetadata:
+def _build_metadata(names: Sequence[str], request_id: str, group: str) -> ChangeMetadata:
     title = format_truncated_name_list(names)
-    return ChangeMetadata(name=title, description=f"the sync of {title}", migration=migration_id, group=group)
+    return ChangeMetadata(name=title, description=f"the sync of {title}", request_id=request_id, group=group)

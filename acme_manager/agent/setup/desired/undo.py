@@ -13,7 +13,7 @@ from acme_manager.agent.setup.installation.agent_files import AGENT_SERVICE
 from acme_manager.agent.setup.installation.config_sections import list_export_sections
 from acme_manager.agent.setup.installation.service_lookup import SERVICE_COMMAND
 from acme_manager.agent.setup.journal.changes import ChangeRecord
-from acme_manager.agent.setup.journal.requests import MigrationRequest, select_migrations
+from acme_manager.agent.setup.journal.requests import HostRequest, select_host_requests
 from acme_manager.agent.setup.journal.reverting import compute_reverted_agent_files
 from acme_manager.common.config.document import load_yaml_text
 from acme_manager.common.errors import Conflict
@@ -49,7 +49,7 @@ class Undo:
             summary=[
                 *self._describe_changes(),
                 *self._warn_about_restored_passwords(),
-                *_describe_migration_undo(self._facts.migrations, self._undone),
+                *_describe_server_undo(self._facts.host_requests, self._undone),
             ],
             agent_files=self._agent_files,
             restored=self._undone,
@@ -60,8 +60,8 @@ class Undo:
 
     def describe(self, record: ChangeRecord) -> str:
         """Return a phrase for the command that has made a change."""
-        if record.metadata.migration and not record.metadata.description:
-            return _describe_migration(self._facts.migrations, record)
+        if record.metadata.request_id and not record.metadata.description:
+            return _describe_migration(self._facts.host_requests, record)
         return record.metadata.description or f"the setup for {record.metadata.name}"
 
     def _require_revertible(self, record: ChangeRecord) -> None:
@@ -117,31 +117,29 @@ class Undo:
                 )
 
 
-def _describe_migration(migrations: Mapping[str, MigrationRequest], record: ChangeRecord) -> str:
+def _describe_migration(requests: Mapping[str, HostRequest], record: ChangeRecord) -> str:
     """Return a phrase that tells a change's migration from the other migrations of this host."""
     names = [
         selection.names[0]
-        for migration in select_migrations(migrations, [record])
-        for selection in migration.selections.values()
+        for request in select_host_requests(requests, [record])
+        for selection in request.selections.values()
     ]
     return f"the migration of {format_truncated_name_list(names or [record.metadata.name])}"
 
 
-def _describe_migration_undo(
-    migrations: Mapping[str, MigrationRequest], undone: Sequence[ChangeRecord]
-) -> Iterator[str]:
+def _describe_server_undo(requests: Mapping[str, HostRequest], undone: Sequence[ChangeRecord]) -> Iterator[str]:
     """Yield what an undo does on the server, and what the user has to do."""
     candidates = [
-        migration.candidates[key]
-        for migration in select_migrations(migrations, undone)
-        for key in migration.selections
-        if not migration.is_abandoned(key)
+        request.candidates[key]
+        for request in select_host_requests(requests, undone)
+        for key in request.selections
+        if not request.is_abandoned(key)
     ]
     if any(not candidate.installed_uid for candidate in candidates):
         yield "The server deletes each certificate that the command has ordered, unless it has new names or is in use."
     if any(candidate.installed_uid for candidate in candidates):
         yield "The server gives the changed certificates that stay installed their previous names."
-    if any(migration.removed_uids for migration in select_migrations(migrations, undone)):
+    if any(request.removed_uids for request in select_host_requests(requests, undone)):
         yield "The server restores the removed certificates whose entries come back."
     for candidate in candidates:
         for user in candidate.users:

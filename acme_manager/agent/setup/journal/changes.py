@@ -26,7 +26,7 @@ class RecordedBinding(msgspec.Struct, frozen=True, kw_only=True):
 
     names: tuple[str, ...]
     identity: str = ""  # of the agent's entry; empty until the certificate is issued
-    migration_key: str = ""  # of the certificate in its migration's proposal
+    request_key: str = msgspec.field(default="", name="migration_key")  # of the certificate in its host request
     adds_entry: bool = False
     needs_route: bool | None = None  # whether its challenges pass this host's relay; None: unknown
     route_listener: str = ""  # the web server that the command has given the route, or PUBLIC_RELAY
@@ -53,7 +53,7 @@ class ChangeMetadata(msgspec.Struct, frozen=True, kw_only=True):
     description: str = ""  # of a change that is no install command, without secrets
     removed_identity: str = ""  # of the entry from which `service remove` has removed a local service
     changed_service: str = ""  # the key that a local service had before `service update`
-    migration: str = ""  # the ID of a host migration, whose consecutive commands are undone together
+    request_id: str = msgspec.field(default="", name="migration")  # consecutive commands of a request share an undo
     group: str = ""  # shared by the steps of one `sync`, which are undone together
     bindings: Sequence[RecordedBinding] = ()
     renewal_files: Sequence[str] = ()  # of the other ACME clients' certificates that an undo needs again
@@ -72,7 +72,7 @@ class ChangeMetadata(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def is_install(self) -> bool:
         """Whether the change is by the install command of a single certificate."""
-        return self.enrolls_host and not self.migration
+        return self.enrolls_host and not self.request_id
 
 
 class ChangeRecord(msgspec.Struct, frozen=True, kw_only=True):
@@ -85,7 +85,7 @@ class ChangeRecord(msgspec.Struct, frozen=True, kw_only=True):
     def undo_group(self) -> str:
         """What the consecutive records that one undo reverts have in common."""
         metadata = self.metadata
-        return metadata.group or metadata.migration or metadata.command or self.folder.name
+        return metadata.group or metadata.request_id or metadata.command or self.folder.name
 
     @property
     def is_complete(self) -> bool:
@@ -124,12 +124,12 @@ def list_bindings(records: Sequence[ChangeRecord]) -> Sequence[RecordedBinding]:
     return [binding for record in records for binding in record.metadata.bindings]
 
 
-def index_migration_bindings(records: Sequence[ChangeRecord], migration_id: str) -> Mapping[str, RecordedBinding]:
-    """Return what all runs of a migration have recorded about each certificate, by key. The newest record wins."""
+def index_request_bindings(records: Sequence[ChangeRecord], request_id: str) -> Mapping[str, RecordedBinding]:
+    """Return what all runs of a host request have recorded about each certificate, by key. The newest record wins."""
     merged: dict[str, RecordedBinding] = {}
-    for binding in list_bindings([record for record in records if record.metadata.migration == migration_id]):
-        newer = merged.get(binding.migration_key, binding)
-        merged[binding.migration_key] = msgspec.structs.replace(
+    for binding in list_bindings([record for record in records if record.metadata.request_id == request_id]):
+        newer = merged.get(binding.request_key, binding)
+        merged[binding.request_key] = msgspec.structs.replace(
             newer,
             identity=newer.identity or binding.identity,
             adds_entry=newer.adds_entry or binding.adds_entry,

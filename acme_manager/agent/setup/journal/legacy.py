@@ -16,7 +16,7 @@ import msgspec
 from msgspec.structs import replace
 
 from acme_manager.agent.setup.journal.changes import PUBLIC_RELAY, ChangeRecord, RecordedBinding
-from acme_manager.agent.setup.journal.requests import InstallRequest, MigrationRequest, Request
+from acme_manager.agent.setup.journal.requests import HostRequest, InstallRequest, Request
 from acme_manager.common.errors import Conflict
 from acme_manager.domain.hosts.migration import SelectedCertificate, SwitchOutcome, SwitchResult
 
@@ -42,7 +42,7 @@ class _Certificate(msgspec.Struct, frozen=True, kw_only=True):
         return RecordedBinding(
             names=self.selection.names,
             identity=self.identity,
-            migration_key=self.selection.key,
+            request_key=self.selection.key,
             adds_entry=self.adds_entry,
             needs_route=True if listener else None,
             route_listener=listener,
@@ -51,7 +51,7 @@ class _Certificate(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class _Progress(msgspec.Struct, frozen=True):
-    """The part of a migration's file that a `MigrationRequest` doesn't have."""
+    """The part of a migration's file that a `HostRequest` doesn't have."""
 
     certificates: dict[str, _Certificate] = {}
     is_finished: bool = False
@@ -77,13 +77,13 @@ class LegacyRecords:
 
     def complete_changes(self, records: Sequence[ChangeRecord]) -> Iterator[ChangeRecord]:
         """Yield the records with the fields that their release did not store. `records` has the newest first."""
-        oldest_by_migration = {record.metadata.migration: record for record in records if not record.metadata.version}
+        oldest_by_migration = {record.metadata.request_id: record for record in records if not record.metadata.version}
         for record in records:
             metadata = record.metadata
             if not metadata.version:  # those releases stopped each renewal that they could
                 metadata = replace(metadata, stopped_renewal_files=metadata.renewal_files)
-            if metadata.migration and oldest_by_migration.get(metadata.migration) is record:
-                metadata = replace(metadata, bindings=self._read_bindings(metadata.migration))
+            if metadata.request_id and oldest_by_migration.get(metadata.request_id) is record:
+                metadata = replace(metadata, bindings=self._read_bindings(metadata.request_id))
             yield replace(record, metadata=metadata)
 
     def delete_install_request(self) -> None:
@@ -106,10 +106,10 @@ class LegacyRecords:
         _, progress = self._read_migration(file)
         return [certificate.to_binding() for certificate in progress.certificates.values()]
 
-    def _read_migration(self, file: Path) -> tuple[MigrationRequest, _Progress]:
+    def _read_migration(self, file: Path) -> tuple[HostRequest, _Progress]:
         content = file.read_bytes()
         try:
-            request = msgspec.json.decode(content, type=MigrationRequest)
+            request = msgspec.json.decode(content, type=HostRequest)
             progress = msgspec.json.decode(content, type=_Progress)
         except msgspec.DecodeError as error:
             raise Conflict(f"{file} is damaged ({error}): restore or delete the file") from None

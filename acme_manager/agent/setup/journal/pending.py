@@ -57,12 +57,12 @@ class SavedConnection(msgspec.Struct, frozen=True, kw_only=True):
         return build_enrollment_connection_settings(self.urls, self.tls, self.tokens, self.proxy_variables)
 
 
-class UndoneMigration(msgspec.Struct, frozen=True, kw_only=True):
+class UndoneRequest(msgspec.Struct, frozen=True, kw_only=True):
     """A migration or sync whose changes on the host are undone."""
 
     id: str
     identities: dict[str, str]  # of the entries, by the key of their certificate in the proposal
-    is_complete: bool  # False: an earlier run of the migration stays in place
+    is_complete: bool  # False: an earlier run of the request stays in place
 
 
 class PendingChange(msgspec.Struct, kw_only=True):
@@ -72,14 +72,14 @@ class PendingChange(msgspec.Struct, kw_only=True):
     description: str = ""  # of the command; empty until the command has made its changes on the host
     holds_back_undo: bool = False  # repeating that undo only finishes the pending changes
     removal_id: str = ""  # of the request with which `sync` removes certificates
-    undone_migrations: list[UndoneMigration] = []
+    undone_requests: list[UndoneRequest] = msgspec.field(default_factory=list, name="undone_migrations")
     released_uids: dict[str, str] = {}  # by the identity of a removed entry; an unknown UID is empty
     connection: SavedConnection | None = None  # None: the agent still has its token and settings
 
     @property
     def is_empty(self) -> bool:
         """Whether nothing is left to confirm."""
-        return not (self.removal_id or self.undone_migrations or self.released_uids)
+        return not (self.removal_id or self.undone_requests or self.released_uids)
 
     @property
     def title(self) -> str:

@@ -120,11 +120,11 @@ class CommandRecorder:
         """Return True if an undo has more to revert than the agent's files: sites, routes, renewals or orders."""
         metadata = self._first.metadata
         has_further_records = len(self._journal.list_changes()) > len(earlier) + 1
-        known_migrations = {record.metadata.migration for record in earlier}
-        starts_migration = bool(metadata.migration) and metadata.migration not in known_migrations
+        known_requests = {record.metadata.request_id for record in earlier}
+        starts_request = bool(metadata.request_id) and metadata.request_id not in known_requests
         known_routes = {_identify_route(binding) for binding in list_bindings(earlier) if binding.needs_route}
         routes = {_identify_route(binding) for binding in metadata.bindings if binding.needs_route}
-        return has_further_records or starts_migration or bool(routes - known_routes or metadata.stopped_renewal_files)
+        return has_further_records or starts_request or bool(routes - known_routes or metadata.stopped_renewal_files)
 
 
 def _identify_route(binding: RecordedBinding) -> tuple[str, tuple[str, ...], str]:

@@ -29,8 +29,11 @@ class InstallRequest(msgspec.Struct, frozen=True, kw_only=True):
     service_key: str = ""  # of the service or destination that the command has saved, which a retry changes
 
 
-class MigrationRequest(msgspec.Struct, kw_only=True):
-    """What this host has proposed, what a person has selected, and what the host has reported, each by its key."""
+class HostRequest(msgspec.Struct, kw_only=True):
+    """The request of a migration or `sync`, which the server and its API call a migration.
+
+    Has what this host has proposed, what a person has selected, and what the host has reported, each by its key.
+    """
 
     id: str
     secret: str
@@ -52,7 +55,7 @@ class MigrationRequest(msgspec.Struct, kw_only=True):
     removed_uids: dict[str, str] = {}  # of the entries that a sync has removed, by identity
 
     def __repr__(self) -> str:
-        return f"MigrationRequest({self.id})"  # without the secret
+        return f"HostRequest({self.id})"  # without the secret
 
     @property
     def is_finished(self) -> bool:
@@ -77,12 +80,10 @@ class MigrationRequest(msgspec.Struct, kw_only=True):
             self.selections[selection.key] = msgspec.structs.replace(selection, route_names=route_names)
 
 
-Request = InstallRequest | MigrationRequest
+Request = InstallRequest | HostRequest
 
 
-def select_migrations(
-    migrations: Mapping[str, MigrationRequest], records: Sequence[ChangeRecord]
-) -> Sequence[MigrationRequest]:
-    """Return the changes' migrations, the first started last, because later migrations share its token."""
-    ids_by_start = dict.fromkeys(record.metadata.migration for record in reversed(records))
-    return [migrations[migration_id] for migration_id in reversed(ids_by_start) if migration_id in migrations]
+def select_host_requests(requests: Mapping[str, HostRequest], records: Sequence[ChangeRecord]) -> Sequence[HostRequest]:
+    """Return the changes' requests, the first started last, because later requests share its token."""
+    ids_by_start = dict.fromkeys(record.metadata.request_id for record in reversed(records))
+    return [requests[request_id] for request_id in reversed(ids_by_start) if request_id in requests]

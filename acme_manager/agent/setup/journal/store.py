@@ -22,7 +22,7 @@ from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.journal.changes import AFTER_FOLDER, JOURNAL_VERSION, ChangeMetadata, ChangeRecord
 from acme_manager.agent.setup.journal.legacy import LegacyRecords
 from acme_manager.agent.setup.journal.pending import PendingChange
-from acme_manager.agent.setup.journal.requests import InstallRequest, MigrationRequest, Request
+from acme_manager.agent.setup.journal.requests import HostRequest, InstallRequest, Request
 from acme_manager.common.errors import Conflict
 from acme_manager.common.util.files import write_text_atomically
 
@@ -37,7 +37,7 @@ class _StoredRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
 
     version: int
     install: InstallRequest | None = None
-    migration: MigrationRequest | None = None
+    host_request: HostRequest | None = msgspec.field(default=None, name="migration")
     pending: PendingChange | None = None
     released_identities: tuple[str, ...] = ()  # what release 0.6.0 has written in place of `pending`
 
@@ -51,8 +51,8 @@ class _StoredRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     @property
     def key(self) -> str:
         """What identifies the request. The journal has only one install command."""
-        if self.migration:
-            return self.migration.id
+        if self.host_request:
+            return self.host_request.id
         change = self.pending_change
         return change.id if change else _INSTALL_KEY
 
@@ -130,9 +130,9 @@ class Journal:
         """Return the most recent install command, if that command is unfinished."""
         return next((request for request in self._list_requests() if isinstance(request, InstallRequest)), None)
 
-    def index_migrations(self) -> Mapping[str, MigrationRequest]:
-        """Return this host's migrations by ID."""
-        return {request.id: request for request in self._list_requests() if isinstance(request, MigrationRequest)}
+    def index_host_requests(self) -> Mapping[str, HostRequest]:
+        """Return the requests of this host's migrations and syncs by ID."""
+        return {request.id: request for request in self._list_requests() if isinstance(request, HostRequest)}
 
     def save_install_request(self, request: InstallRequest) -> None:
         """Store an install command as the most recent request, in place of any other install command."""
@@ -145,14 +145,14 @@ class Journal:
         self._legacy.delete_install_request()
         self._replace_request(_INSTALL_KEY, None)
 
-    def save_migration(self, request: MigrationRequest) -> None:
-        """Store a migration as the most recent request."""
-        self._replace_request(request.id, _StoredRequest(version=JOURNAL_VERSION, migration=request))
+    def save_host_request(self, request: HostRequest) -> None:
+        """Store a host request as the most recent request."""
+        self._replace_request(request.id, _StoredRequest(version=JOURNAL_VERSION, host_request=request))
 
-    def delete_migration(self, migration_id: str) -> None:
-        """Forget a migration's request."""
-        self._legacy.delete_migration(migration_id)
-        self._replace_request(migration_id, None)
+    def delete_host_request(self, request_id: str) -> None:
+        """Forget a host request."""
+        self._legacy.delete_migration(request_id)
+        self._replace_request(request_id, None)
 
     def list_pending_changes(self) -> Sequence[PendingChange]:
         """Return the removals and undos that the server has not confirmed, the oldest first."""
@@ -183,11 +183,11 @@ class Journal:
         return [(file.parent, _decode(file, _StoredRequest)) for file in self._list_files(_REQUEST_FILE)]
 
     def _list_requests(self) -> Iterable[Request]:
-        """Return the newest version of each install command and migration, the most recently continued first."""
-        requests = [stored.install or stored.migration for _, stored in self._list_stored_requests()]
+        """Return the newest version of each install command and host request, the most recently continued first."""
+        requests = [stored.install or stored.host_request for _, stored in self._list_stored_requests()]
         newest: dict[str, Request] = {}
         for request in filter(None, (*requests, *self._legacy.list_requests())):
-            newest.setdefault(request.id if isinstance(request, MigrationRequest) else _INSTALL_KEY, request)
+            newest.setdefault(request.id if isinstance(request, HostRequest) else _INSTALL_KEY, request)
         return newest.values()
 
     def _replace_request(self, key: str, new: _StoredRequest | None) -> None:

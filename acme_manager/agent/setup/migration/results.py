@@ -11,8 +11,8 @@ from acme_manager.agent.setup.apply.model import BindingResult, HostResult
 from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.inventory.model import Candidate, ClientCertificate
-from acme_manager.agent.setup.journal.changes import PUBLIC_RELAY, RecordedBinding, index_migration_bindings
-from acme_manager.agent.setup.journal.requests import MigrationRequest
+from acme_manager.agent.setup.journal.changes import PUBLIC_RELAY, RecordedBinding, index_request_bindings
+from acme_manager.agent.setup.journal.requests import HostRequest
 from acme_manager.agent.setup.migration.session import MigrationSession
 from acme_manager.agent.setup.sites.name_results import list_name_results
 from acme_manager.agent.setup.sites.old_file_lines import OldFileLines
@@ -68,17 +68,15 @@ class CertificateOutcome:
             )
 
 
-def list_outcomes(
-    places: AgentInstallation, request: MigrationRequest, run: HostResult
-) -> Sequence[CertificateOutcome]:
+def list_outcomes(places: AgentInstallation, request: HostRequest, run: HostResult) -> Sequence[CertificateOutcome]:
     """Return the outcome of each selected certificate, also from earlier runs. Raises AcmeManagerError."""
     facts = HostFacts(places)
-    bindings = dict(index_migration_bindings(facts.changes, request.id))
+    bindings = dict(index_request_bindings(facts.changes, request.id))
     entries = facts.config.certificates_by_identity if facts.config else {}
     results = dict(request.results)
     for item in run.bindings:
-        bindings.setdefault(item.record.migration_key, item.record)
-        results[item.record.migration_key] = build_switch_result(places, request, item, run.port_80_competitors)
+        bindings.setdefault(item.record.request_key, item.record)
+        results[item.record.request_key] = build_switch_result(places, request, item, run.port_80_competitors)
     old_file_lines = OldFileLines(places)
     outcomes = []
     for key, selection in request.selections.items():
@@ -115,10 +113,10 @@ def describe_port_80_conflict(competitors: Sequence[ClientCertificate]) -> str:
 
 
 def build_switch_result(
-    places: AgentInstallation, request: MigrationRequest, item: BindingResult, competitors: Sequence[ClientCertificate]
+    places: AgentInstallation, request: HostRequest, item: BindingResult, competitors: Sequence[ClientCertificate]
 ) -> SwitchResult:
     """Return what has become of one binding. The relay has left port 80 to the `competitors`."""
-    key = item.record.migration_key
+    key = item.record.request_key
     if item.failure:
         outcome = SwitchOutcome.MANUAL_STEP if item.is_in_use else SwitchOutcome.NOT_MIGRATED
         return SwitchResult(key=key, outcome=outcome, detail=item.failure)

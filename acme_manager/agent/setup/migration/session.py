@@ -13,11 +13,12 @@ from acme_manager.agent.server.client import HostEnrollment
 from acme_manager.agent.setup.apply.model import ServerSession
 from acme_manager.agent.setup.desired.model import Binding, CertificateOrder, DesiredState
 from acme_manager.agent.setup.facts import HostFacts
+from acme_manager.agent.setup.host_request_client import HostRequestClient
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.inventory.host import take_inventory
 from acme_manager.agent.setup.inventory.model import Candidate
 from acme_manager.agent.setup.journal.changes import ChangeMetadata
-from acme_manager.agent.setup.journal.requests import MigrationRequest
+from acme_manager.agent.setup.journal.requests import HostRequest
 from acme_manager.agent.setup.journal.store import Journal
 from acme_manager.agent.setup.migration.proposal import (
     accept_given_names,
@@ -25,7 +26,6 @@ from acme_manager.agent.setup.migration.proposal import (
     choose_candidates,
     describe_unproposed_certificates,
 )
-from acme_manager.agent.setup.migration_client import MigrationClient
 from acme_manager.agent.setup.web_servers.detection import WEB_SERVERS
 from acme_manager.common.errors import Conflict
 from acme_manager.domain.access.invitation_code import InvitationCode
@@ -51,11 +51,11 @@ class Draft:
 class MigrationSession(ServerSession):
     """One run of a migration. Methods raise AcmeManagerError and OSError."""
 
-    def __init__(self, places: AgentInstallation, request: MigrationRequest, tls: AgentFlags) -> None:
+    def __init__(self, places: AgentInstallation, request: HostRequest, tls: AgentFlags) -> None:
         if tls.client_cert_file or tls.client_key_file:
             request = replace(request, client_cert_file=tls.client_cert_file, client_key_file=tls.client_key_file)
         self.request = request
-        self.client = MigrationClient.create(places, request)
+        self.client = HostRequestClient.create(places, request)
         super().__init__(self.client.host)
         self._journal = Journal(places)
         self._readable: Sequence[Certificate] | None = None
@@ -64,8 +64,8 @@ class MigrationSession(ServerSession):
     def start(cls, places: AgentInstallation, url: str, enrollment_token: str, tls: AgentFlags) -> MigrationSession:
         """Return the session of an install command, which continues the migration of an earlier run."""
         migration_id = InvitationCode.parse(enrollment_token).host_id
-        new = MigrationRequest(id=migration_id, secret=secrets.token_urlsafe(32), url=url)
-        request = Journal(places).index_migrations().get(migration_id, new)
+        new = HostRequest(id=migration_id, secret=secrets.token_urlsafe(32), url=url)
+        request = Journal(places).index_host_requests().get(migration_id, new)
         return cls(places, replace(request, url=url, pinned_key=tls.tls_pinned_key), tls)
 
     def find_status(self, *, is_retry: bool) -> MigrationStatus | None:
@@ -100,11 +100,11 @@ class MigrationSession(ServerSession):
 
     def save(self) -> None:
         """Store the migration as the most recent request."""
-        self._journal.save_migration(self.request)
+        self._journal.save_host_request(self.request)
 
     def forget(self) -> None:
         """Forget a migration in which nothing was selected."""
-        self._journal.delete_migration(self.request.id)
+        self._journal.delete_host_request(self.request.id)
 
     def expect_default_selection(self, status: MigrationStatus) -> MigrationStatus:
         """Return the status as if the default selection were confirmed and used HTTP-01, unless it is decided."""
@@ -120,7 +120,7 @@ class MigrationSession(ServerSession):
         request.update(status)
         bindings = [self._build_binding(key) for key in request.selections if not request.is_migrated(key)]
         renewals = [renewal for binding in bindings if binding.order for renewal in binding.order.candidate.renewals]
-        command = ChangeMetadata(name=bindings[0].enrollment.title if bindings else "", migration=request.id)
+        command = ChangeMetadata(name=bindings[0].enrollment.title if bindings else "", request_id=request.id)
         return DesiredState(command=command, bindings=bindings, replaced_certificates=renewals)
 
     def order(self, bindings: Sequence[Binding]) -> Sequence[Binding]:

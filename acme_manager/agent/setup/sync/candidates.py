@@ -1,4 +1,4 @@
-"""Describes the tasks of `sync` in the terms of a migration, whose requests and records `sync` shares."""
+"""Describes the tasks of `sync` as the candidates of a host request."""
 
 from __future__ import annotations
 

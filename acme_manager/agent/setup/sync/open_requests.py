@@ -9,10 +9,10 @@ import trio
 
 from acme_manager.agent.server.errors import ServerRejectedRequest
 from acme_manager.agent.setup.enrollment.enroller import HostEnroller
+from acme_manager.agent.setup.host_request_client import HostRequestClient
 from acme_manager.agent.setup.inventory.model import Candidate
-from acme_manager.agent.setup.journal.requests import MigrationRequest
+from acme_manager.agent.setup.journal.requests import HostRequest
 from acme_manager.agent.setup.journal.store import Journal
-from acme_manager.agent.setup.migration_client import MigrationClient
 from acme_manager.domain.hosts.migration import MigrationStatus, SwitchOutcome, SwitchResult
 
 _INTERRUPTED_DETAIL = "the command was interrupted"
@@ -27,10 +27,10 @@ def close_interrupted_requests(host: HostEnroller) -> None:
     for request in _list_sync_requests(journal):
         if request.needs_confirmation or request.results.keys() >= request.candidates.keys():
             continue
-        client = MigrationClient(host, request)
+        client = HostRequestClient(host, request)
         status = _find_status(client)
         if status is None:
-            journal.delete_migration(request.id)
+            journal.delete_host_request(request.id)
             continue
         request.update(client.wait_for_orders())
         installed_uids = {enrollment.uid for enrollment in trio.run(host.fetch_installed_enrollments).values()}
@@ -38,12 +38,12 @@ def close_interrupted_requests(host: HostEnroller) -> None:
             outcome = SwitchOutcome.MIGRATED if selection.uid in installed_uids else SwitchOutcome.NOT_MIGRATED
             request.results.setdefault(key, SwitchResult(key=key, outcome=outcome, detail=_INTERRUPTED_DETAIL))
         client.report(request.results.values())
-        journal.save_migration(request)
+        journal.save_host_request(request)
 
 
 def find_open_proposal(
     host: HostEnroller, candidates: Mapping[str, Candidate]
-) -> tuple[MigrationRequest, MigrationStatus] | None:
+) -> tuple[HostRequest, MigrationStatus] | None:
     """Return the unfinished proposal for the same certificates, with its status. Forget all undecided others.
 
     Raises AcmeManagerError and OSError.
@@ -54,29 +54,29 @@ def find_open_proposal(
         if not _is_open_proposal(request):
             continue
         if found is None and _summarize(request.candidates) == _summarize(candidates):
-            status = _find_status(MigrationClient(host, request))
+            status = _find_status(HostRequestClient(host, request))
             if status is not None:
                 found = request, status
                 continue
         if not request.selections:
-            journal.delete_migration(request.id)
+            journal.delete_host_request(request.id)
     return found
 
 
-def list_requested_names(migrations: Mapping[str, MigrationRequest]) -> Collection[str]:
+def list_requested_names(requests: Mapping[str, HostRequest]) -> Collection[str]:
     """Return the names whose proposal from `--propose` is still open. The host's permission must not overtake it."""
-    return {name for request in migrations.values() if _is_open_proposal(request) for name in request.requested_names}
+    return {name for request in requests.values() if _is_open_proposal(request) for name in request.requested_names}
 
 
-def _is_open_proposal(request: MigrationRequest) -> bool:
+def _is_open_proposal(request: HostRequest) -> bool:
     return request.needs_confirmation and not (request.is_declined or request.is_finished)
 
 
-def _list_sync_requests(journal: Journal) -> Sequence[MigrationRequest]:
-    return [request for request in journal.index_migrations().values() if request.is_sync]
+def _list_sync_requests(journal: Journal) -> Sequence[HostRequest]:
+    return [request for request in journal.index_host_requests().values() if request.is_sync]
 
 
-def _find_status(client: MigrationClient) -> MigrationStatus | None:
+def _find_status(client: HostRequestClient) -> MigrationStatus | None:
     """Return a request's status; None if the server has no such request, or the request has ended."""
     try:
         return client.find_status()

@@ -37,7 +37,7 @@ def plan_sync(facts: HostFacts, host: HostEnroller, candidates: CandidateBuilder
     comparison = compare_host_sites(facts, left_out_names=list_left_out_names(facts), named=options.site_names)
     tasks = list_tasks(comparison, trio.run(host.fetch_installed_enrollments), options)
     checks = _check_names(facts, host, [name for task in tasks if not task.is_unused for name in task.names])
-    requested_names = _select_requested_names(tasks, options, list_requested_names(facts.migrations))
+    requested_names = _select_requested_names(tasks, options, list_requested_names(facts.host_requests))
     reviews = [
         TaskReview(task, checks, attrs.evolve(options, always_proposes=not requested_names.isdisjoint(task.names)))
         for task in tasks

@@ -19,7 +19,7 @@ from acme_manager.agent.setup.desired.model import DesiredState
 from acme_manager.agent.setup.desired.sync import build_state_with_certificates, build_state_without_certificates
 from acme_manager.agent.setup.enrollment.enroller import HostEnroller
 from acme_manager.agent.setup.facts import HostFacts
-from acme_manager.agent.setup.journal.requests import MigrationRequest
+from acme_manager.agent.setup.journal.requests import HostRequest
 from acme_manager.agent.setup.journal.store import Journal
 from acme_manager.agent.setup.plan.planner import HostPlan, plan_host
 from acme_manager.agent.setup.sync.candidates import CandidateBuilder
@@ -116,7 +116,7 @@ class HostSync:
     def _observe(self) -> HostFacts:
         return HostFacts(self._host.places, self._host.tls)
 
-    def _create_session(self, request: MigrationRequest, tasks: Sequence[SyncTask]) -> SyncSession:
+    def _create_session(self, request: HostRequest, tasks: Sequence[SyncTask]) -> SyncSession:
         return SyncSession(self._host, request, tasks, self._candidates, self.plan, self._options)
 
     def _plan_session(self, facts: HostFacts, session: SyncSession) -> HostPlan:
@@ -126,11 +126,11 @@ class HostSync:
         return plan_host(facts, desired)
 
     def _plan_removals(
-        self, facts: HostFacts, removals: Sequence[SyncTask], dropped_names: Collection[str], migration_id: str
+        self, facts: HostFacts, removals: Sequence[SyncTask], dropped_names: Collection[str], request_id: str
     ) -> HostPlan:
         identities = [task.identity for task in removals]
         desired = build_state_without_certificates(
-            facts, identities, dropped_names, migration_id, self._group, keeps_site_files=self._options.keeps_site_files
+            facts, identities, dropped_names, request_id, self._group, keeps_site_files=self._options.keeps_site_files
         )
         return plan_host(facts, desired)
 
@@ -150,17 +150,17 @@ class HostSync:
         else:
             self._forget_failed_attempt(session.request)
 
-    def _forget_failed_attempt(self, request: MigrationRequest) -> None:
+    def _forget_failed_attempt(self, request: HostRequest) -> None:
         """Delete the records of a step that has left nothing behind, so that an undo finds the last real change."""
         facts = self._observe()
-        records = [record for record in facts.changes if record.metadata.migration == request.id]
+        records = [record for record in facts.changes if record.metadata.request_id == request.id]
         is_installed = any(binding.identity for record in records for binding in record.metadata.bindings)
         if is_installed or plan_host(facts, DesiredState()).routes.removals:
             return
         journal = Journal(facts.places)
         journal.delete_changes(records)
         if not request.needs_confirmation:
-            journal.delete_migration(request.id)
+            journal.delete_host_request(request.id)
 
     def _remove(self, tasks: Sequence[SyncTask], results: Sequence[TaskResult], output: Output) -> Sequence[SyncTask]:
         """Remove entries, and stop the old client's renewal of their names and of the names that `results` dropped.
@@ -219,7 +219,7 @@ class HostSync:
         request.is_declined = status.state is MigrationState.DECLINED
         if not request.is_declined:
             request.update(status)
-        Journal(self._host.places).save_migration(request)
+        Journal(self._host.places).save_host_request(request)
         for key, task in session.tasks.items():
             if request.is_declined or key not in request.selections:
                 detail = f"Left out on the server. To propose the site again, run `{SYNC_COMMAND} {task.names[-1]}`."

@@ -1,4 +1,4 @@
-"""The requests with which `sync` gets new and changed certificates. Each group of tasks is one migration."""
+"""The requests with which `sync` gets new and changed certificates. Each group of tasks is one host request."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from acme_manager.agent.server.client import HostEnrollment
 from acme_manager.agent.setup.apply.model import HostResult, ServerSession
 from acme_manager.agent.setup.desired.model import Binding, CertificateOrder
 from acme_manager.agent.setup.enrollment.enroller import HostEnroller
-from acme_manager.agent.setup.journal.requests import MigrationRequest
+from acme_manager.agent.setup.host_request_client import HostRequestClient
+from acme_manager.agent.setup.journal.requests import HostRequest
 from acme_manager.agent.setup.journal.store import Journal
 from acme_manager.agent.setup.migration.results import build_switch_result
-from acme_manager.agent.setup.migration_client import MigrationClient
 from acme_manager.agent.setup.name_verification import verify_names
 from acme_manager.agent.setup.sync.candidates import CandidateBuilder, build_sync_proposal
 from acme_manager.agent.setup.sync.decisions import NameChecks, TaskReview
@@ -28,9 +28,9 @@ _ID_BYTES = 16
 _SECRET_BYTES = 32
 
 
-def create_sync_request(host: HostEnroller) -> MigrationRequest:
+def create_sync_request(host: HostEnroller) -> HostRequest:
     """Return the journal's record for a request that is not submitted yet."""
-    return MigrationRequest(
+    return HostRequest(
         id=secrets.token_hex(_ID_BYTES),
         secret=secrets.token_urlsafe(_SECRET_BYTES),
         url=host.url,
@@ -39,10 +39,10 @@ def create_sync_request(host: HostEnroller) -> MigrationRequest:
     )
 
 
-def submit_sync_request(host: HostEnroller, request: MigrationRequest) -> MigrationStatus:
+def submit_sync_request(host: HostEnroller, request: HostRequest) -> MigrationStatus:
     """Record a request in the journal, and submit the request. Raises AcmeManagerError and OSError."""
-    Journal(host.places).save_migration(request)
-    return MigrationClient(host, request).submit_sync(build_sync_proposal(request.candidates))
+    Journal(host.places).save_host_request(request)
+    return HostRequestClient(host, request).submit_sync(build_sync_proposal(request.candidates))
 
 
 class SyncSession(ServerSession):
@@ -55,7 +55,7 @@ class SyncSession(ServerSession):
     def __init__(
         self,
         host: HostEnroller,
-        request: MigrationRequest,
+        request: HostRequest,
         tasks: Sequence[SyncTask],
         candidates: CandidateBuilder,
         plan: SyncPlan,
@@ -63,7 +63,7 @@ class SyncSession(ServerSession):
     ) -> None:
         super().__init__(host)
         self.request = request
-        self.client = MigrationClient(host, request)
+        self.client = HostRequestClient(host, request)
         self.tasks = {str(number): task for number, task in enumerate(tasks, 1)}
         self.notices = list[SyncNotice]()
         self.deferred_tasks = list[SyncTask]()  # that turn out to need a person's confirmation
@@ -107,7 +107,7 @@ class SyncSession(ServerSession):
         """Tell the server what has become of its certificates, and return the result of each task."""
         results = []
         for item in run.bindings:
-            key = item.record.migration_key
+            key = item.record.request_key
             if key in self._withdrawn_keys:
                 continue
             outcome = build_switch_result(self.host.places, self.request, item, run.port_80_competitors)
@@ -127,7 +127,7 @@ class SyncSession(ServerSession):
         return results
 
     def _save(self) -> None:
-        Journal(self.host.places).save_migration(self.request)
+        Journal(self.host.places).save_host_request(self.request)
 
     def _select_verified(self, keys: Sequence[str]) -> list[str]:
         """Have the server verify the names, and return the tasks that still have an order for the permission.

@@ -13,7 +13,7 @@ from acme_manager.agent.cli import setup_host
 from acme_manager.agent.run.runner import AgentRunResult
 from acme_manager.agent.server.client import RenewalFailure, ServerClient
 from acme_manager.agent.server.errors import ServerRejectedRequest
-from acme_manager.agent.setup import facts, migration_client, renewal_check, web_server_facts
+from acme_manager.agent.setup import facts, host_request_client, renewal_check, web_server_facts
 from acme_manager.agent.setup.apply import deployment, order_routes, routes, runner
 from acme_manager.agent.setup.challenges.model import ROUTE_FILE_NAME
 from acme_manager.agent.setup.enrollment.enroller import HostEnroller
@@ -231,8 +231,8 @@ class MigratingHost:
 
         monkeypatch.setenv("ACME_MANAGER_CODE", "gwu7-a3ub-vcgi-tric-gj2g-yvjm")
         monkeypatch.setattr(ServerClient, "send_migration_request", send)
-        monkeypatch.setattr(migration_client, "_MIN_POLL_INTERVAL_SECONDS", 0)
-        monkeypatch.setattr(migration_client, "DECISION_TIMEOUT_SECONDS", 0)
+        monkeypatch.setattr(host_request_client, "_MIN_POLL_INTERVAL_SECONDS", 0)
+        monkeypatch.setattr(host_request_client, "DECISION_TIMEOUT_SECONDS", 0)
         monkeypatch.setattr(HostEnroller, "list_readable_certificates", lambda _: [])
         monkeypatch.setattr(ServerClient, "list_renewal_failures", list_renewal_failures)
         fakes = {

@@ -15,7 +15,7 @@ from acme_manager.agent.cli.sync_flags import SyncFlags
 from acme_manager.agent.operations.access_release import HostAccess
 from acme_manager.agent.server.client import HostEnrollment, ServerClient
 from acme_manager.agent.server.errors import ServerRejectedRequest, ServerUnavailable
-from acme_manager.agent.setup.apply import migration_undo
+from acme_manager.agent.setup.apply import request_undo
 from acme_manager.agent.setup.enrollment.enroller import HostEnroller
 from acme_manager.agent.setup.inventory.model import Candidate
 from acme_manager.agent.setup.journal.changes import ChangeMetadata, RecordedBinding
@@ -205,7 +205,7 @@ def test_undo_of_a_removal_fails_unless_the_server_restores_the_certificate(host
 @pytest.mark.parametrize(("fault", "order_fault"), [("down", ""), ("lost", ""), ("", "refused"), ("", "lost")])
 def test_repeated_undo_of_changed_names_undoes_no_earlier_command(host, server, monkeypatch, fault, order_fault):
     verify_names = Mock()
-    monkeypatch.setattr(migration_undo, "verify_names", verify_names)
+    monkeypatch.setattr(request_undo, "verify_names", verify_names)
     record_changed_names(host)
     server.fault = fault
     server.order_fault = order_fault
@@ -240,13 +240,13 @@ def record_changed_names(host):
     request.candidates = {"1": Candidate(names=["a.test"], users=[], installed_uid="uid-a")}
     request.selections = {"1": SelectedCertificate(key="1", names=("a.test",), order=OrderState.ISSUED)}
     journal = Journal(host.places)
-    journal.save_migration(request)
+    journal.save_host_request(request)
     metadata = ChangeMetadata(
         name="a.test",
         description="the sync of a.test",
-        migration=request.id,
+        request_id=request.id,
         group="group",
-        bindings=[RecordedBinding(names=("a.test",), identity="a.test", migration_key="1")],
+        bindings=[RecordedBinding(names=("a.test",), identity="a.test", request_key="1")],
     )
     with CommandRecorder(journal, metadata).recording():
         pass

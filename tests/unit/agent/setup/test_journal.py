@@ -10,7 +10,7 @@ import pytest
 from acme_manager.agent.server.client import HostEnrollment
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.journal.changes import JOURNAL_VERSION
-from acme_manager.agent.setup.journal.requests import InstallRequest, MigrationRequest
+from acme_manager.agent.setup.journal.requests import HostRequest, InstallRequest
 from acme_manager.agent.setup.journal.store import Journal
 from acme_manager.common.errors import Conflict
 from acme_manager.domain.hosts.migration import SelectedCertificate, SwitchOutcome, SwitchResult
@@ -31,19 +31,19 @@ def test_lock_keeps_a_second_command_out_and_leaves_no_folder(journal, tmp_path)
 
 
 def test_retry_continues_the_most_recent_unfinished_request(journal):
-    migration = MigrationRequest(id="id", secret="secret", url="https://acme.test")
+    migration = HostRequest(id="id", secret="secret", url="https://acme.test")
     journal.save_install_request(INSTALL)
-    journal.save_migration(migration)
+    journal.save_host_request(migration)
     assert journal.find_open_request() == migration
     journal.save_install_request(INSTALL)
     assert journal.find_open_request() == INSTALL
 
     migration.selections = {"1": SelectedCertificate(key="1", names=("a.test",))}
     migration.results = {"1": SwitchResult(key="1", outcome=SwitchOutcome.MIGRATED)}
-    journal.save_migration(migration)
+    journal.save_host_request(migration)
     assert journal.find_open_request() == INSTALL
     journal.delete_install_request()
-    assert (journal.find_open_request(), journal.index_migrations()) == (None, {"id": migration})
+    assert (journal.find_open_request(), journal.index_host_requests()) == (None, {"id": migration})
     assert len(list(journal.folder.iterdir())) == 1
 
 

@@ -21,10 +21,10 @@ from acme_manager.agent.server.credentials import add_saved_node_urls
 from acme_manager.agent.server.errors import ServerUnavailable
 from acme_manager.agent.setup.challenges import relay_service
 from acme_manager.agent.setup.enrollment.enroller import HostEnroller
+from acme_manager.agent.setup.host_request_client import HostRequestClient
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
-from acme_manager.agent.setup.journal.requests import MigrationRequest
+from acme_manager.agent.setup.journal.requests import HostRequest
 from acme_manager.agent.setup.journal.store import Journal
-from acme_manager.agent.setup.migration_client import MigrationClient
 from acme_manager.agent.setup.server_address import plan_server_address_change
 from acme_manager.domain.access.token import encode_bearer_token
 from acme_manager.domain.certificates.keys import compute_public_key_pin, encode_public_key_info
@@ -101,9 +101,9 @@ class Cluster:
     def start_command(self, url: str = "") -> HostEnroller:
         return HostEnroller(places=self.places, url=url or self.first.url, tls=AgentFlags(tls_pinned_key=self.pin))
 
-    def start_migration(self) -> MigrationClient:
-        migration = MigrationRequest(id="id", secret="secret", url=self.first.url, pinned_key=self.pin)
-        client = MigrationClient.create(self.places, migration)
+    def start_migration(self) -> HostRequestClient:
+        migration = HostRequest(id="id", secret="secret", url=self.first.url, pinned_key=self.pin)
+        client = HostRequestClient.create(self.places, migration)
         client.preview(CODE)
         return client
 
@@ -136,10 +136,10 @@ def test_migration_of_a_new_host_continues_at_another_node_and_stays_there(clust
 
 
 def test_retry_and_undo_of_a_migration_know_the_nodes_without_an_agent(cluster: Cluster) -> None:
-    Journal(cluster.places).save_migration(cluster.start_migration().migration)
+    Journal(cluster.places).save_host_request(cluster.start_migration().request)
     cluster.first.stop()
-    migration = Journal(cluster.places).index_migrations()["id"]
-    assert MigrationClient.create(cluster.places, migration).find_status()
+    migration = Journal(cluster.places).index_host_requests()["id"]
+    assert HostRequestClient.create(cluster.places, migration).find_status()
 
 
 def test_relay_of_a_new_host_gets_all_nodes(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:

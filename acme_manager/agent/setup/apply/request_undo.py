@@ -7,12 +7,12 @@ from contextlib import suppress
 
 from acme_manager.agent.server.errors import ServerRejectedRequest
 from acme_manager.agent.setup.facts import HostFacts
+from acme_manager.agent.setup.host_request_client import HostRequestClient, has_request_ended
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
-from acme_manager.agent.setup.journal.changes import ChangeRecord, index_migration_bindings
-from acme_manager.agent.setup.journal.pending import SavedConnection, UndoneMigration
-from acme_manager.agent.setup.journal.requests import MigrationRequest, select_migrations
+from acme_manager.agent.setup.journal.changes import ChangeRecord, index_request_bindings
+from acme_manager.agent.setup.journal.pending import SavedConnection, UndoneRequest
+from acme_manager.agent.setup.journal.requests import HostRequest, select_host_requests
 from acme_manager.agent.setup.journal.store import Journal
-from acme_manager.agent.setup.migration_client import MigrationClient, has_request_ended
 from acme_manager.agent.setup.name_verification import verify_names
 from acme_manager.agent.setup.plan.planner import HostPlan
 from acme_manager.common.errors import AcmeManagerError, Conflict
@@ -26,12 +26,12 @@ def restore_removed_certificates(facts: HostFacts, plan: HostPlan) -> Sequence[s
     """
     returning = plan.retirement.remaining or ()
     problems = list[str]()
-    for migration in select_migrations(facts.migrations, plan.desired.undone):
-        uids = {identity: uid for identity, uid in migration.removed_uids.items() if identity in returning}
+    for request in select_host_requests(facts.host_requests, plan.desired.undone):
+        uids = {identity: uid for identity, uid in request.removed_uids.items() if identity in returning}
         if not uids:
             continue
         try:
-            problems += MigrationClient.create(facts.places, migration).restore_removed(uids.values())
+            problems += HostRequestClient.create(facts.places, request).restore_removed(uids.values())
         except AcmeManagerError as error:
             is_unknown_to_server = has_request_ended(error) and _can_download_all(facts, uids)
             if not is_unknown_to_server:
@@ -55,37 +55,35 @@ def _can_download_all(facts: HostFacts, identities: Collection[str]) -> bool:
     return False
 
 
-def list_undone_migrations(facts: HostFacts, undone: Sequence[ChangeRecord]) -> list[UndoneMigration]:
+def list_undone_requests(facts: HostFacts, undone: Sequence[ChangeRecord]) -> list[UndoneRequest]:
     """Return what the server has to learn about the undo of some changes. `facts` are from before the undo."""
-    remaining_ids = {record.metadata.migration for record in facts.changes if record not in undone}
+    remaining_ids = {record.metadata.request_id for record in facts.changes if record not in undone}
     return [
-        UndoneMigration(
-            id=migration.id,
+        UndoneRequest(
+            id=request.id,
             identities={
                 key: binding.identity
-                for key, binding in index_migration_bindings(facts.changes, migration.id).items()
+                for key, binding in index_request_bindings(facts.changes, request.id).items()
                 if binding.identity
             },
-            is_complete=migration.id not in remaining_ids,
+            is_complete=request.id not in remaining_ids,
         )
-        for migration in select_migrations(facts.migrations, undone)
+        for request in select_host_requests(facts.host_requests, undone)
     ]
 
 
-def confirm_undo(
-    places: AgentInstallation, undone: UndoneMigration, connection: SavedConnection | None
-) -> Sequence[str]:
-    """Have the server revert the certificates of a migration, and return what remains on the server.
+def confirm_undo(places: AgentInstallation, undone: UndoneRequest, connection: SavedConnection | None) -> Sequence[str]:
+    """Have the server revert the certificates of a request, and return what remains on the server.
 
     Raises AcmeManagerError if the server has not confirmed the undo, and OSError.
     """
-    migration = Journal(places).index_migrations().get(undone.id)
-    if migration is None:
+    request = Journal(places).index_host_requests().get(undone.id)
+    if request is None:
         return []
-    client = MigrationClient.create(places, migration, connection)
+    client = HostRequestClient.create(places, request, connection)
     installed_keys = _list_installed_keys(places, undone)
-    undone_keys = _list_undone_keys(migration, installed_keys, is_complete=undone.is_complete)
-    changed_keys = [key for key in undone_keys if migration.candidates[key].installed_uid]
+    undone_keys = _list_undone_keys(request, installed_keys, is_complete=undone.is_complete)
+    changed_keys = [key for key in undone_keys if request.candidates[key].installed_uid]
     ordered_keys = [key for key in undone_keys if key not in changed_keys]
     released_keys = [key for key in ordered_keys if key not in installed_keys]
     try:
@@ -94,26 +92,26 @@ def confirm_undo(
     except AcmeManagerError as error:
         if not has_request_ended(error):
             raise
-        names = ", ".join(migration.selections[key].names[0] for key in undone_keys)
+        names = ", ".join(request.selections[key].names[0] for key in undone_keys)
         lines = [
             f"\nWarning: the server keeps the certificates for {names} as they are, because the command has expired "
             "there, or this host was removed. Edit or delete the certificates on the server."
         ]
     else:
-        lines = _describe_kept_certificates(migration, ordered_keys, released_keys)
-    _close_migration(places, migration, undone, undone_keys)
+        lines = _describe_kept_certificates(request, ordered_keys, released_keys)
+    _close_request(places, request, undone, undone_keys)
     return lines
 
 
-def abandon_undo(places: AgentInstallation, undone: UndoneMigration) -> None:
-    """Record an undo in its migration's request, without telling the server. Raises OSError."""
-    migration = Journal(places).index_migrations().get(undone.id)
-    if migration:
-        keys = _list_undone_keys(migration, _list_installed_keys(places, undone), is_complete=undone.is_complete)
-        _close_migration(places, migration, undone, keys)
+def abandon_undo(places: AgentInstallation, undone: UndoneRequest) -> None:
+    """Record an undo in its host request, without telling the server. Raises OSError."""
+    request = Journal(places).index_host_requests().get(undone.id)
+    if request:
+        keys = _list_undone_keys(request, _list_installed_keys(places, undone), is_complete=undone.is_complete)
+        _close_request(places, request, undone, keys)
 
 
-def _list_installed_keys(places: AgentInstallation, undone: UndoneMigration) -> Collection[str]:
+def _list_installed_keys(places: AgentInstallation, undone: UndoneRequest) -> Collection[str]:
     config = HostFacts(places).config
     return {
         key
@@ -122,14 +120,12 @@ def _list_installed_keys(places: AgentInstallation, undone: UndoneMigration) -> 
     }
 
 
-def _list_undone_keys(
-    migration: MigrationRequest, installed_keys: Collection[str], *, is_complete: bool
-) -> Sequence[str]:
+def _list_undone_keys(request: HostRequest, installed_keys: Collection[str], *, is_complete: bool) -> Sequence[str]:
     return [
         key
-        for key in migration.selections
-        if not migration.is_abandoned(key)
-        and (is_complete or key not in installed_keys or migration.candidates[key].installed_uid)
+        for key in request.selections
+        if not request.is_abandoned(key)
+        and (is_complete or key not in installed_keys or request.candidates[key].installed_uid)
     ]
 
 
@@ -137,22 +133,22 @@ def _build_undone_result(key: str) -> SwitchResult:
     return SwitchResult(key=key, outcome=SwitchOutcome.UNDONE)
 
 
-def _close_migration(
-    places: AgentInstallation, migration: MigrationRequest, undone: UndoneMigration, keys: Collection[str]
+def _close_request(
+    places: AgentInstallation, request: HostRequest, undone: UndoneRequest, keys: Collection[str]
 ) -> None:
     journal = Journal(places)
     if undone.is_complete:
-        journal.delete_migration(migration.id)
+        journal.delete_host_request(request.id)
     else:
-        migration.results |= {key: _build_undone_result(key) for key in keys}
-        journal.save_migration(migration)
+        request.results |= {key: _build_undone_result(key) for key in keys}
+        journal.save_host_request(request)
 
 
-def _revert_changed_names(client: MigrationClient, keys: Collection[str]) -> None:
+def _revert_changed_names(client: HostRequestClient, keys: Collection[str]) -> None:
     """Have the server give the certificates that stay installed the names from before a sync."""
     if not keys:
         return
-    if not client.migration.needs_confirmation:
+    if not client.request.needs_confirmation:
         _verify_returning_names(client, keys)
     client.report(map(_build_undone_result, keys))
     status = client.wait_for_orders()
@@ -164,7 +160,7 @@ def _revert_changed_names(client: MigrationClient, keys: Collection[str]) -> Non
             raise Conflict(f"the order that gives {selection.names[0]} its previous names has not finished")
 
 
-def _verify_returning_names(client: MigrationClient, keys: Collection[str]) -> None:
+def _verify_returning_names(client: HostRequestClient, keys: Collection[str]) -> None:
     """Have the server verify the dropped names, without which the host's permission covers no late undo."""
     status = client.find_status()
     selections = [selection for selection in status.certificates if selection.key in keys] if status else []
@@ -174,12 +170,12 @@ def _verify_returning_names(client: MigrationClient, keys: Collection[str]) -> N
 
 
 def _describe_kept_certificates(
-    migration: MigrationRequest, undone_keys: Sequence[str], released_keys: Collection[str]
+    request: HostRequest, undone_keys: Sequence[str], released_keys: Collection[str]
 ) -> list[str]:
     lines = []
     remaining_names = [
         selection.names[0]
-        for selection in map(migration.selections.__getitem__, undone_keys)
+        for selection in map(request.selections.__getitem__, undone_keys)
         if selection.order is OrderState.ISSUED and (selection.reused or selection.key not in released_keys)
     ]
     if remaining_names:

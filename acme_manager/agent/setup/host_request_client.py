@@ -1,4 +1,4 @@
-"""Sends the requests of a host migration to the server."""
+"""Sends the messages of a host request, with which a migration or `sync` gets or changes certificates."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from acme_manager.agent.server.errors import ServerRejectedRequest, ServerUnavai
 from acme_manager.agent.setup.enrollment.enroller import ClusterNodes, HostEnroller
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.journal.pending import SavedConnection
-from acme_manager.agent.setup.journal.requests import MigrationRequest
+from acme_manager.agent.setup.journal.requests import HostRequest
 from acme_manager.common.errors import AcmeManagerError, NotAuthenticated
 from acme_manager.common.portable.server_url import API_PATH
 from acme_manager.domain.hosts.migration import (
@@ -43,37 +43,37 @@ _RETRY_DELAYS_SECONDS = (1, 2, 4, 8, 15)  # outlast a restart of the server
 
 
 def has_request_ended(error: AcmeManagerError) -> bool:
-    """Return True if repeating a request can't help: the server has no such migration, or has removed the host."""
+    """Return True if repeating a message can't help: the server has no such request, or has removed the host."""
     if isinstance(error, ServerRejectedRequest):
         return error.status in {HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN, HTTPStatus.NOT_FOUND}
     return isinstance(error, NotAuthenticated)
 
 
 @attrs.frozen(eq=False, repr=False)
-class MigrationClient:
-    """The requests of one migration. Each request can be repeated. Methods raise AcmeManagerError."""
+class HostRequestClient:
+    """The messages of one host request. Each message can be repeated. Methods raise AcmeManagerError."""
 
     host: HostEnroller
-    migration: MigrationRequest
+    request: HostRequest
 
     @classmethod
     def create(
-        cls, places: AgentInstallation, migration: MigrationRequest, connection: SavedConnection | None = None
-    ) -> MigrationClient:
-        """Return the client for a migration's server. `connection` is that of an agent whose files are undone."""
-        if migration.is_sync and connection:
+        cls, places: AgentInstallation, request: HostRequest, connection: SavedConnection | None = None
+    ) -> HostRequestClient:
+        """Return the client for a request's server. `connection` is that of an agent whose files are undone."""
+        if request.is_sync and connection:
             url = connection.urls[0].removesuffix(API_PATH)
             nodes = ClusterNodes(connection.urls)
-            return cls(HostEnroller(places=places, url=url, tls=connection.tls, nodes=nodes), migration)
-        if migration.is_sync and places.config.exists():  # the agent may have further TLS settings
-            return cls(HostEnroller.for_enrolled_host(places), migration)
+            return cls(HostEnroller(places=places, url=url, tls=connection.tls, nodes=nodes), request)
+        if request.is_sync and places.config.exists():  # the agent may have further TLS settings
+            return cls(HostEnroller.for_enrolled_host(places), request)
         tls = AgentFlags(
-            tls_pinned_key=migration.pinned_key,
-            client_cert_file=migration.client_cert_file,
-            client_key_file=migration.client_key_file,
+            tls_pinned_key=request.pinned_key,
+            client_cert_file=request.client_cert_file,
+            client_key_file=request.client_key_file,
         )
         return cls(
-            HostEnroller(places=places, url=migration.url, tls=tls, nodes=ClusterNodes(migration.node_urls)), migration
+            HostEnroller(places=places, url=request.url, tls=tls, nodes=ClusterNodes(request.node_urls)), request
         )
 
     def preview(self, enrollment_token: str, draft: HostProposal | None = None) -> MigrationStatus:
@@ -85,7 +85,7 @@ class MigrationClient:
         """Submit the proposal, which uses up the enrollment token."""
         params = ProposalParams(
             code=enrollment_token,
-            secret=self.migration.secret,
+            secret=self.request.secret,
             host=get_reported_host_name(),
             machine_id=read_machine_id(),
             proposal=proposal,
@@ -95,13 +95,13 @@ class MigrationClient:
     def submit_sync(self, proposal: HostProposal) -> MigrationStatus:
         """Submit the request of a `sync`, with the host's API token."""
         params = SyncParams(
-            id=self.migration.id,
-            secret=self.migration.secret,
+            id=self.request.id,
+            secret=self.request.secret,
             host=get_reported_host_name(),
             machine_id=read_machine_id(),
             proposal=proposal,
-            removed_uids=tuple(self.migration.removed_uids.values()),
-            uses_permission=not self.migration.needs_confirmation,
+            removed_uids=tuple(self.request.removed_uids.values()),
+            uses_permission=not self.request.needs_confirmation,
         )
         return self.host.send_sync_request("", params, MigrationStatus)
 
@@ -109,7 +109,7 @@ class MigrationClient:
         """Return the status; None if the proposal has not reached the server, or has expired."""
         try:
             return trio.run(
-                self._send, "/status", MigrationStatusParams(id=self.migration.id, secret=self.migration.secret)
+                self._send, "/status", MigrationStatusParams(id=self.request.id, secret=self.request.secret)
             )
         except ServerRejectedRequest as error:
             if error.status != HTTPStatus.NOT_FOUND:
@@ -133,12 +133,12 @@ class MigrationClient:
     def restore_removed(self, uids: Iterable[str]) -> Sequence[str]:
         """Have the server give back the certificates that a sync has removed. Return the server's warnings."""
         results = tuple(SwitchResult(key=REMOVAL_KEY_PREFIX + uid, outcome=SwitchOutcome.UNDONE) for uid in uids)
-        params = MigrationResultParams(id=self.migration.id, secret=self.migration.secret, results=results)
+        params = MigrationResultParams(id=self.request.id, secret=self.request.secret, results=results)
         return trio.run(self._send, "/results", params).warnings
 
     def fetch_token(self) -> str:
         """Get access to the issued certificates. Return the new API token; empty if the host keeps its token."""
-        params = MigrationCredentials(id=self.migration.id, secret=self.migration.secret)
+        params = MigrationCredentials(id=self.request.id, secret=self.request.secret)
         return self.host.send_with_api_token(partial(self._send_with_client, "/token", params)).token
 
     def report(self, outcomes: Iterable[SwitchResult]) -> None:
@@ -146,16 +146,16 @@ class MigrationClient:
         results = tuple(
             attrs.evolve(result, detail=result.detail[:MAX_MIGRATION_TEXT_CHARACTERS])
             for result in outcomes
-            if self.migration.selections[result.key].order is not OrderState.ORDERING  # the server refuses that
+            if self.request.selections[result.key].order is not OrderState.ORDERING  # the server refuses that
         )
         if results:
-            params = MigrationResultParams(id=self.migration.id, secret=self.migration.secret, results=results)
+            params = MigrationResultParams(id=self.request.id, secret=self.request.secret, results=results)
             trio.run(self._send, "/results", params)
 
     async def _order(self, keys: tuple[str, ...]) -> MigrationStatus:
         deadline = trio.current_time() + ORDER_TIMEOUT_SECONDS
         while True:
-            params = MigrationOrderParams(id=self.migration.id, secret=self.migration.secret, keys=keys)
+            params = MigrationOrderParams(id=self.request.id, secret=self.request.secret, keys=keys)
             await self._send_with_retries("/orders", params)
             status = await self._poll(
                 lambda status: not _list_keys(status, OrderState.ORDERING), deadline - trio.current_time()
@@ -166,9 +166,7 @@ class MigrationClient:
             await trio.sleep(_MIN_POLL_INTERVAL_SECONDS)
 
     async def _poll(self, is_done: Callable[[MigrationStatus], bool], timeout_seconds: float) -> MigrationStatus:
-        params = MigrationStatusParams(
-            id=self.migration.id, secret=self.migration.secret, wait=MAX_MIGRATION_WAIT_SECONDS
-        )
+        params = MigrationStatusParams(id=self.request.id, secret=self.request.secret, wait=MAX_MIGRATION_WAIT_SECONDS)
         deadline = trio.current_time() + timeout_seconds
         while True:
             next_poll = trio.current_time() + _MIN_POLL_INTERVAL_SECONDS
@@ -192,7 +190,7 @@ class MigrationClient:
     async def _send_with_client(self, path: str, params: object, server_client: ServerClient) -> MigrationStatus:
         status = await server_client.send_migration_request(path, params)
         if server_client.node_urls is not None:
-            self.migration.node_urls = server_client.node_urls
+            self.request.node_urls = server_client.node_urls
         return status
 
 
