@@ -25,6 +25,7 @@ from acme_manager.agent.setup.installation.service_lookup import (
     describe_abandoned_destination,
     describe_abandoned_files,
 )
+from acme_manager.agent.setup.journal.changes import CommandKind
 from acme_manager.agent.setup.journal.store import Journal
 from acme_manager.agent.setup.plan.planner import plan_host
 from acme_manager.agent.setup.targets.trust import describe_abandoned_trust_files
@@ -112,7 +113,7 @@ def _print_remaining_commands(undo: Undo) -> None:
     if not undo.remaining:
         return
     record = undo.remaining[0]
-    if record.metadata.is_install:
+    if record.metadata.kind is CommandKind.INSTALL:
         print(
             f"Only the most recent setup was undone. This host is still set up for {record.metadata.name}. To undo "
             f"that setup too, run this command again. To undo every setup, run `{UNDO_ALL_COMMAND}`."

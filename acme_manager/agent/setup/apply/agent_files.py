@@ -13,6 +13,7 @@ from acme_manager.agent.setup.desired.model import DesiredState
 from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.installation.agent_files import AGENT_SERVICE, AgentInstallation
 from acme_manager.agent.setup.installation.service_permissions import ServicePermissions, restore_service_permissions
+from acme_manager.agent.setup.journal.changes import CommandKind
 from acme_manager.agent.setup.journal.store import Journal
 from acme_manager.agent.setup.plan.planner import HostPlan
 from acme_manager.agent.setup.targets.remote.existing import list_delivered_entries
@@ -87,7 +88,7 @@ def _close_outdated_install_request(
     request = journal.find_install_request()
     if request is None:
         return
-    if before and after and not any(record.metadata.is_install for record in desired.undone):
+    if before and after and not any(record.metadata.kind is CommandKind.INSTALL for record in desired.undone):
         changed = _list_service_certificates(before) - _list_service_certificates(after)
         if all(key != request.service_key for key, _ in changed):
             return

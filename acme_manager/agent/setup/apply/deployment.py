@@ -31,7 +31,7 @@ from acme_manager.agent.setup.desired.model import Binding
 from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.installation.agent_service import restart_running_agent_service, start_agent_service
 from acme_manager.agent.setup.inventory.renewals import list_renewal_files
-from acme_manager.agent.setup.journal.changes import RecordedBinding
+from acme_manager.agent.setup.journal.changes import CommandKind, RecordedBinding
 from acme_manager.agent.setup.journal.recording import CommandRecorder
 from acme_manager.agent.setup.plan.bindings import BindingPlan, plan_bindings
 from acme_manager.agent.setup.plan.planner import HostPlan
@@ -64,7 +64,7 @@ class Deployment:
         self._planned = self._active  # the bindings for which `_configs` and their plans were made together
         self._configs = plan.bindings.configs
         self._has_orders = any(binding.order for binding in plan.desired.bindings)
-        self._is_sync = plan.desired.command is not None and plan.desired.command.is_sync
+        self._is_sync = plan.desired.command is not None and plan.desired.command.kind is CommandKind.SYNC
         self._is_start_due = False
         self._result = HostResult(bindings=self._results)
 
@@ -252,7 +252,7 @@ class Deployment:
             return
         self._result.service = apply_target_plan(desired.service, self._places, interruption)
         self._session.save_service_key(desired.service.key)
-        if desired.command and desired.command.is_install:
+        if desired.command and desired.command.kind is CommandKind.INSTALL:
             start_agent_service(self._places)
         elif desired.command and desired.command.changed_service and desired.service.own_files:
             restart_running_agent_service(self._places)  # a new sandbox takes effect at a start

@@ -10,7 +10,7 @@ from acme_manager.agent.server.client import HostEnrollment
 from acme_manager.agent.setup.desired.model import Binding, DesiredState
 from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.inventory.model import ClientCertificate
-from acme_manager.agent.setup.journal.changes import ChangeMetadata
+from acme_manager.agent.setup.journal.changes import ChangeMetadata, CommandKind
 from acme_manager.agent.setup.targets.local import LocalTargetPlan, plan_local_target
 from acme_manager.agent.setup.targets.model import TargetPlan, TargetRequest
 from acme_manager.agent.setup.targets.remote.plan import plan_destination
@@ -68,5 +68,7 @@ def _build_install_state(
     enrollment: HostEnrollment, replaced: Sequence[ClientCertificate], *, bindings: Sequence[Binding]
 ) -> DesiredState:
     return DesiredState(
-        command=ChangeMetadata(name=enrollment.title), bindings=bindings, replaced_certificates=replaced
+        command=ChangeMetadata(kind=CommandKind.INSTALL, name=enrollment.title),
+        bindings=bindings,
+        replaced_certificates=replaced,
     )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from acme_manager.agent.setup.desired.model import DesiredState
 from acme_manager.agent.setup.facts import HostFacts
-from acme_manager.agent.setup.journal.changes import ChangeMetadata
+from acme_manager.agent.setup.journal.changes import ChangeMetadata, CommandKind
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 
 
@@ -14,6 +14,8 @@ def build_state_without_old_renewals(facts: HostFacts) -> DesiredState:
     stops = facts.examine_stops(replaced).automatic_stops
     names = format_truncated_name_list([stop.certificate.name for stop in stops])
     return DesiredState(
-        command=ChangeMetadata(name=names, description=f"the stop of certbot's renewals of {names}"),
+        command=ChangeMetadata(
+            kind=CommandKind.OLD_CLIENT_STOP, name=names, description=f"the stop of certbot's renewals of {names}"
+        ),
         renewals_to_stop=replaced,
     )

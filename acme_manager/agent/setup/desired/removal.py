@@ -22,7 +22,7 @@ from acme_manager.agent.setup.installation.service_lookup import (
     describe_abandoned_files,
     find_service,
 )
-from acme_manager.agent.setup.journal.changes import ChangeMetadata, ChangeRecord
+from acme_manager.agent.setup.journal.changes import ChangeMetadata, ChangeRecord, CommandKind
 from acme_manager.agent.setup.sites.records import select_setups_to_revert
 from acme_manager.agent.setup.targets.remote.draft import list_login_files
 from acme_manager.agent.setup.targets.remote.existing import list_delivered_entries
@@ -61,6 +61,7 @@ def build_state_without_service(facts: HostFacts, name: str, *, force: bool) -> 
         removal = _remove_entry_service(service, config, editor, facts)
     return DesiredState(
         command=ChangeMetadata(
+            kind=CommandKind.SERVICE_REMOVAL,
             name=name,
             description=describe_service_removal(name),
             removed_identity=service.identity if isinstance(service, LocalService) else "",

@@ -9,7 +9,7 @@ from acme_manager.agent.config.model import AgentConfig, Destination
 from acme_manager.agent.config.services import LocalService
 from acme_manager.agent.server.client import HostEnrollment
 from acme_manager.agent.setup.desired.model import DesiredState
-from acme_manager.agent.setup.journal.changes import ChangeMetadata
+from acme_manager.agent.setup.journal.changes import ChangeMetadata, CommandKind
 from acme_manager.agent.setup.targets.dialogue import CHANGE_MARK
 from acme_manager.agent.setup.targets.model import TargetPlan
 from acme_manager.agent.setup.targets.remote.existing import list_delivered_entries
@@ -23,7 +23,9 @@ def build_state_with_changed_service(name: str, title: str, service: TargetPlan,
     """Return the state in which a service has new settings. `local_key` is its key so far; empty for a destination."""
     changes = [line for line in service.summary if line.startswith(CHANGE_MARK)]
     description = "\n".join([f"the change of {name}, which was:", *changes])
-    command = ChangeMetadata(name=title, description=description, changed_service=local_key)
+    command = ChangeMetadata(
+        kind=CommandKind.SERVICE_UPDATE, name=title, description=description, changed_service=local_key
+    )
     return DesiredState(command=command, service=service)
 
 

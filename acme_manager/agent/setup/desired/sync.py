@@ -7,7 +7,7 @@ from collections.abc import Collection, Sequence
 from acme_manager.agent.setup.desired.model import Binding, DesiredState
 from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.installation.config_editor import ConfigEditor
-from acme_manager.agent.setup.journal.changes import ChangeMetadata
+from acme_manager.agent.setup.journal.changes import ChangeMetadata, CommandKind
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 
 
@@ -52,4 +52,6 @@ def build_state_without_certificates(
 
 def _build_metadata(names: Sequence[str], request_id: str, group: str) -> ChangeMetadata:
     title = format_truncated_name_list(names)
-    return ChangeMetadata(name=title, description=f"the sync of {title}", request_id=request_id, group=group)
+    return ChangeMetadata(
+        kind=CommandKind.SYNC, name=title, description=f"the sync of {title}", request_id=request_id, group=group
+    )

@@ -12,7 +12,7 @@ from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.installation.agent_files import AGENT_SERVICE
 from acme_manager.agent.setup.installation.config_sections import list_export_sections
 from acme_manager.agent.setup.installation.service_lookup import SERVICE_COMMAND
-from acme_manager.agent.setup.journal.changes import ChangeRecord
+from acme_manager.agent.setup.journal.changes import ChangeRecord, CommandKind
 from acme_manager.agent.setup.journal.requests import HostRequest, select_host_requests
 from acme_manager.agent.setup.journal.reverting import compute_reverted_agent_files
 from acme_manager.common.config.document import load_yaml_text
@@ -60,13 +60,13 @@ class Undo:
 
     def describe(self, record: ChangeRecord) -> str:
         """Return a phrase for the command that has made a change."""
-        if record.metadata.request_id and not record.metadata.description:
+        if record.metadata.kind is CommandKind.MIGRATION:
             return _describe_migration(self._facts.host_requests, record)
         return record.metadata.description or f"the setup for {record.metadata.name}"
 
     def _require_revertible(self, record: ChangeRecord) -> None:
         """Raise AcmeManagerError for a change other than an install command that can't be undone alone."""
-        if record.metadata.description and not self.reverts_agent_files:
+        if not record.metadata.enrolls_host and not self.reverts_agent_files:
             raise Conflict(
                 "the most recent change can't be undone, because the agent's files were edited at the same place "
                 f"afterwards. Nothing was changed. Revert that edit, or use `{SERVICE_COMMAND} update SERVICE`"

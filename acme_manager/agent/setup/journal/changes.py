@@ -5,6 +5,7 @@ Releases 0.4.0 and 0.5.0 read these records too, so the stored names and the fir
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
@@ -19,6 +20,17 @@ BEFORE_FOLDER = "before"
 AFTER_FOLDER = "after"
 PUBLIC_RELAY = "relay"
 """The `route_listener` of a certificate whose challenges the relay answers on port 80, without a web server."""
+
+
+class CommandKind(enum.StrEnum):
+    """The command that has made a change. `install` is the install command of a single certificate."""
+
+    INSTALL = "install"
+    MIGRATION = "migration"
+    SYNC = "sync"
+    SERVICE_UPDATE = "service_update"
+    SERVICE_REMOVAL = "service_removal"
+    OLD_CLIENT_STOP = "old_client_stop"
 
 
 class RecordedBinding(msgspec.Struct, frozen=True, kw_only=True):
@@ -47,10 +59,11 @@ class ChangeMetadata(msgspec.Struct, frozen=True, kw_only=True):
     uses: Sequence[str] = ()  # the certificate files that the web server reads since the change
     was_enabled: bool = False  # whether the agent's service was enabled before the change
     version: int = 0  # 0: written by release 0.5.0 or earlier
+    kind: CommandKind | None = None  # not stored by release 0.6.0 or earlier; `legacy.py` derives the kind
     command: str = ""  # the number of the command's first record
     modules: Sequence[str] = ()  # of Apache, which the change has enabled
     permissions: ServicePermissions = {}  # before the change
-    description: str = ""  # of a change that is no install command, without secrets
+    description: str = ""  # a phrase for the change, without secrets
     removed_identity: str = ""  # of the entry from which `service remove` has removed a local service
     changed_service: str = ""  # the key that a local service had before `service update`
     request_id: str = msgspec.field(default="", name="migration")  # consecutive commands of a request share an undo
@@ -62,17 +75,7 @@ class ChangeMetadata(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def enrolls_host(self) -> bool:
         """Whether the change is by an install command or a migration, which may write the connection settings."""
-        return not self.description
-
-    @property
-    def is_sync(self) -> bool:
-        """Whether the change is by `sync`."""
-        return bool(self.group)
-
-    @property
-    def is_install(self) -> bool:
-        """Whether the change is by the install command of a single certificate."""
-        return self.enrolls_host and not self.request_id
+        return self.kind in {CommandKind.INSTALL, CommandKind.MIGRATION}
 
 
 class ChangeRecord(msgspec.Struct, frozen=True, kw_only=True):

@@ -1,4 +1,4 @@
-"""Reads what releases 0.4.0 and 0.5.0 have stored beside their change records.
+"""Completes the change records of earlier releases, and reads what 0.4.0 and 0.5.0 have stored beside them.
 
 Those files are only read, so that a downgraded agent still finds them. A file is deleted when its release would
 delete that file.
@@ -15,7 +15,13 @@ import attrs
 import msgspec
 from msgspec.structs import replace
 
-from acme_manager.agent.setup.journal.changes import PUBLIC_RELAY, ChangeRecord, RecordedBinding
+from acme_manager.agent.setup.journal.changes import (
+    PUBLIC_RELAY,
+    ChangeMetadata,
+    ChangeRecord,
+    CommandKind,
+    RecordedBinding,
+)
 from acme_manager.agent.setup.journal.requests import HostRequest, InstallRequest, Request
 from acme_manager.common.errors import Conflict
 from acme_manager.domain.hosts.migration import SelectedCertificate, SwitchOutcome, SwitchResult
@@ -80,6 +86,8 @@ class LegacyRecords:
         oldest_by_migration = {record.metadata.request_id: record for record in records if not record.metadata.version}
         for record in records:
             metadata = record.metadata
+            if metadata.kind is None:
+                metadata = replace(metadata, kind=_derive_command_kind(metadata))
             if not metadata.version:  # those releases stopped each renewal that they could
                 metadata = replace(metadata, stopped_renewal_files=metadata.renewal_files)
             if metadata.request_id and oldest_by_migration.get(metadata.request_id) is record:
@@ -120,3 +128,16 @@ class LegacyRecords:
         if request.is_finished and not progress.is_finished:  # the run has ended before its report to the server
             request.results.clear()
         return request, progress
+
+
+def _derive_command_kind(metadata: ChangeMetadata) -> CommandKind:
+    """Return the kind of a change from release 0.6.0 or earlier, in which only an enrollment had no description."""
+    if metadata.group:
+        return CommandKind.SYNC
+    if not metadata.description:
+        return CommandKind.MIGRATION if metadata.request_id else CommandKind.INSTALL
+    if metadata.description.startswith("the removal of "):
+        return CommandKind.SERVICE_REMOVAL
+    if metadata.description.startswith("the stop of "):
+        return CommandKind.OLD_CLIENT_STOP
+    return CommandKind.SERVICE_UPDATE

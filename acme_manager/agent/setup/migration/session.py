@@ -17,7 +17,7 @@ from acme_manager.agent.setup.host_request_client import HostRequestClient
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.inventory.host import take_inventory
 from acme_manager.agent.setup.inventory.model import Candidate
-from acme_manager.agent.setup.journal.changes import ChangeMetadata
+from acme_manager.agent.setup.journal.changes import ChangeMetadata, CommandKind
 from acme_manager.agent.setup.journal.requests import HostRequest
 from acme_manager.agent.setup.journal.store import Journal
 from acme_manager.agent.setup.migration.proposal import (
@@ -120,7 +120,9 @@ class MigrationSession(ServerSession):
         request.update(status)
         bindings = [self._build_binding(key) for key in request.selections if not request.is_migrated(key)]
         renewals = [renewal for binding in bindings if binding.order for renewal in binding.order.candidate.renewals]
-        command = ChangeMetadata(name=bindings[0].enrollment.title if bindings else "", request_id=request.id)
+        command = ChangeMetadata(
+            kind=CommandKind.MIGRATION, name=bindings[0].enrollment.title if bindings else "", request_id=request.id
+        )
         return DesiredState(command=command, bindings=bindings, replaced_certificates=renewals)
 
     def order(self, bindings: Sequence[Binding]) -> Sequence[Binding]:

@@ -9,7 +9,7 @@ import pytest
 
 from acme_manager.agent.server.client import HostEnrollment
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
-from acme_manager.agent.setup.journal.changes import JOURNAL_VERSION
+from acme_manager.agent.setup.journal.changes import JOURNAL_VERSION, CommandKind
 from acme_manager.agent.setup.journal.requests import HostRequest, InstallRequest
 from acme_manager.agent.setup.journal.store import Journal
 from acme_manager.common.errors import Conflict
@@ -70,3 +70,22 @@ def test_change_has_the_fields_that_released_agents_require_and_a_newer_version_
     file.write_text(json.dumps(stored | {"version": JOURNAL_VERSION + 1}))
     with pytest.raises(Conflict, match="upgrade the agent"):
         journal.list_changes()
+
+
+@pytest.mark.parametrize(
+    ("stored", "kind"),
+    [
+        ({}, CommandKind.INSTALL),
+        ({"migration": "id"}, CommandKind.MIGRATION),
+        ({"migration": "id", "group": "group", "description": "the sync of a.test"}, CommandKind.SYNC),
+        ({"description": "the change of mail, which was:"}, CommandKind.SERVICE_UPDATE),
+        ({"description": "the removal of mail"}, CommandKind.SERVICE_REMOVAL),
+        ({"description": "the stop of certbot's renewals of a.test"}, CommandKind.OLD_CLIENT_STOP),
+        ({"kind": "install", "description": "the setup of a.test"}, CommandKind.INSTALL),
+    ],
+)
+def test_kind_of_command_is_derived_only_if_an_earlier_release_has_not_stored_the_kind(journal, stored, kind):
+    (journal.create_folder() / "set-up.json").write_text(json.dumps({"name": "a.test", "version": 1, **stored}))
+    (record,) = journal.list_changes()
+    assert record.metadata.kind is kind
+    assert record.metadata.enrolls_host == (kind in {CommandKind.INSTALL, CommandKind.MIGRATION})
