@@ -11,7 +11,7 @@ from acme_manager.agent.flags import AgentFlags
 from acme_manager.agent.setup.apply.model import HostResult
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.journal.store import Journal
-from acme_manager.agent.setup.migration.results import describe_port_80_conflict
+from acme_manager.agent.setup.obtain.results import describe_port_80_conflict
 from acme_manager.agent.setup.plan.description import describe_plan
 from acme_manager.agent.setup.plan.planner import HostPlan
 from acme_manager.common.cli.prompts import SettingPrompter, parse_yes_or_no

@@ -35,6 +35,7 @@ from acme_manager.agent.setup.install_session import InstallSession
 from acme_manager.agent.setup.inventory.renewals import advise_stopping
 from acme_manager.agent.setup.plan.planner import HostPlan, plan_host
 from acme_manager.agent.setup.renewal_check import RenewalOutlook, predict_renewal
+from acme_manager.agent.setup.sites.switching import describe_displaced_files
 from acme_manager.agent.setup.targets.dialogue import TargetDialogue
 from acme_manager.agent.setup.targets.model import TargetPlan, TargetRequest, TargetResult
 from acme_manager.agent.setup.targets.trust import plan_trust_target
@@ -53,6 +54,7 @@ def run_install_command(session: InstallSession, target: Target, prompter: Setti
         else:
             plan = _ask_for_service(facts, session, target, prompter, flags)
         print_plan(plan)
+        print_lines(f"\n{advice}" for advice in describe_displaced_files(facts.places, plan.bindings.switches))
         address_change = session.plan_address_change()
         if address_change:
             print_lines(address_change.describe())

@@ -18,8 +18,6 @@ from acme_manager.agent.cli.setup_dialogue import (
     print_plan,
 )
 from acme_manager.agent.cli.setup_flags import SetupFlags
-from acme_manager.agent.setup.apply.model import HostResult
-from acme_manager.agent.setup.apply.runner import apply_plan
 from acme_manager.agent.setup.enrollment.enroller import HostEnroller
 from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
@@ -28,9 +26,11 @@ from acme_manager.agent.setup.journal.requests import HostRequest
 from acme_manager.agent.setup.migration.proposal import describe_overridden_reasons, describe_proposal
 from acme_manager.agent.setup.migration.results import CertificateOutcome, list_outcomes, report_outcomes
 from acme_manager.agent.setup.migration.session import MigrationSession
-from acme_manager.agent.setup.plan.planner import plan_host
+from acme_manager.agent.setup.obtain.results import RequestResult
+from acme_manager.agent.setup.obtain.runner import obtain_and_deploy
 from acme_manager.agent.setup.renewal_check import describe_renewal_failures, fetch_renewal_failures
 from acme_manager.agent.setup.server_address import plan_server_address_change
+from acme_manager.agent.setup.sites.switching import describe_displaced_files
 from acme_manager.common.cli.prompts import SettingPrompter
 from acme_manager.common.errors import AcmeManagerError, Conflict
 from acme_manager.domain.hosts.migration import MigrationState, MigrationStatus, SwitchOutcome
@@ -98,9 +98,10 @@ def _propose(
 
 
 def _print_dry_run(session: MigrationSession, status: MigrationStatus) -> None:
-    desired = session.build_desired_state(session.expect_default_selection(status))
-    plan = plan_host(HostFacts(session.host.places, session.host.tls), desired)
+    facts = HostFacts(session.host.places, session.host.tls)
+    plan = session.plan_preview(facts, session.list_wanted(session.expect_default_selection(status)))
     print_plan(plan)
+    print_lines(f"\n{advice}" for advice in describe_displaced_files(facts.places, plan.bindings.switches))
     print()
     for item in plan.bindings.items:
         result = f"can't be migrated: {item.refusal}" if item.refusal else "would be migrated"
@@ -127,16 +128,16 @@ def _wait_for_confirmation(session: MigrationSession, status: MigrationStatus) -
 
 def _migrate(session: MigrationSession, status: MigrationStatus) -> Sequence[CertificateOutcome]:
     places = session.host.places
-    desired = session.build_desired_state(status)
+    wanted = session.list_wanted(status)
     session.save()
-    result = HostResult()
-    if desired.bindings:
+    result = RequestResult()
+    if wanted:
         facts = HostFacts(places, session.host.tls)
-        result = apply_plan(facts, plan_host(facts, desired), print_lines, session)
+        result = obtain_and_deploy(facts, session.plan_preview(facts, wanted), wanted, session, print_lines)
     outcomes = list_outcomes(places, session.request, result)
     # A manual step has its own, exact instructions.
     if all(outcome.result.outcome != SwitchOutcome.MANUAL_STEP for outcome in outcomes):
-        print_agent_problems(result.agent_problems)
+        print_agent_problems(result.deployed.agent_problems)
     heading = "Migrated" if any(outcome.candidate.file for outcome in outcomes) else "Installed"
     print(f"\n{heading} certificates: {sum(outcome.is_migrated for outcome in outcomes)} of {len(outcomes)}")
     print_lines(map(_describe_outcome, outcomes))

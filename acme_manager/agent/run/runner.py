@@ -173,7 +173,6 @@ class AgentRunner:
     unwritten_changes: list[StateChange] = attrs.field(factory=list)  # to the state file, on a full disk
     unconfigured: Collection[str] = ()  # identities that are not verified, as `setup` has yet to configure their sites
     delivers: bool = True  # False: the run leaves the destinations alone
-    defers_report: bool = False  # a run that only installs the `unconfigured` identities verifies and reports nothing
 
     @classmethod
     def from_flags(cls, flags: AgentFlags, environ: Mapping[str, str], registry: CollectorRegistry) -> AgentRunner:
@@ -407,6 +406,14 @@ class AgentRunner:
         self.metrics.server_list.certificates = by_identity
         return by_identity
 
+    def _leaves_report_to_next_run(self, prepared: PreparedRun, deployer: ServiceDeployer) -> bool:
+        """Return True if a run has only installed files that `setup` has yet to configure, and then runs again for.
+
+        A host's first run always reports, so that the server knows the host even if the setup fails.
+        """
+        is_first_run = not prepared.plan_input.record
+        return bool(self.unconfigured) and not is_first_run and deployer.has_only_written_files(self.unconfigured)
+
     async def apply_plan(self, prepared: PreparedRun, request: DeploymentRequest | None = None) -> AgentRunResult:
         """Apply the planned steps, then run the hooks, verify, report, deliver to destinations and revoke."""
         self.metrics.role.set(ROLE_PULL_ONLY if prepared.context.config.requests_nothing else ROLE_FULL)
@@ -437,7 +444,7 @@ class AgentRunner:
         await deployer.write_and_reload()
         await track_failed_requests(prepared, step_results)
         has_problems = problem_steps or isinstance(prepared.plan_input.server, FailedServerQuery)
-        if self.defers_report and not has_problems and deployer.has_only_written_files(self.unconfigured):
+        if not has_problems and self._leaves_report_to_next_run(prepared, deployer):
             await deployer.end_deployments_without_verification()
             return AgentRunResult(step_results=step_results)
         verification, not_served = await deployer.verify()

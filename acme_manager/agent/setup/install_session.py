@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
 from msgspec.structs import replace
@@ -10,7 +10,6 @@ from msgspec.structs import replace
 from acme_manager.agent.flags import AgentFlags
 from acme_manager.agent.server.client import HostEnrollment
 from acme_manager.agent.setup.apply.model import ServerSession
-from acme_manager.agent.setup.desired.model import Binding
 from acme_manager.agent.setup.enrollment.enroller import HostEnroller
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.journal.requests import InstallRequest
@@ -58,14 +57,13 @@ class InstallSession(ServerSession):
         """Return the correction of the server's address. A retry corrects nothing, because its address may be older."""
         return plan_server_address_change(self.host) if self._enrollment_token else None
 
-    def enroll(self, bindings: Sequence[Binding]) -> Sequence[Binding]:
+    def enroll(self) -> None:
         """Use up the enrollment token, and save the connection settings and what a retry needs."""
         host = self.host
         token = host.submit_enrollment_token(self._enrollment_token, True).token if self._enrollment_token else ""
         host.save_connection_settings(token)
         self._journal.save_install_request(self.request)
         self.is_enrolled = True
-        return bindings
 
     def save_service_key(self, key: str) -> None:
         """Remember the service that the command has saved, so that a retry changes that service."""

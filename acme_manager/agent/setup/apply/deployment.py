@@ -1,11 +1,11 @@
-"""The stages that give certificates to the host: routes, orders, files, sites and services.
+"""The stages that give certificates to the host: files, sites, services and routes.
 
 Each stage handles all bindings at once, with one reload. A binding that fails holds back no other.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, suppress
 
 import attrs
@@ -16,18 +16,13 @@ from acme_manager.agent.setup.apply.certificate_files import (
     install_certificate_files,
     require_installed,
 )
-from acme_manager.agent.setup.apply.failed_orders import remove_unused_entries
+from acme_manager.agent.setup.apply.failed_entries import remove_empty_enrollment, remove_unused_entries
 from acme_manager.agent.setup.apply.migrated_services import set_up_services
 from acme_manager.agent.setup.apply.model import BindingResult, HostResult, Output, ServerSession
-from acme_manager.agent.setup.apply.order_routes import (
-    add_order_routes,
-    describe_manual_forwarding,
-    list_order_route_names,
-)
 from acme_manager.agent.setup.apply.routes import add_route_if_working
 from acme_manager.agent.setup.apply.services import apply_target_plan
 from acme_manager.agent.setup.apply.sites import record_left_out_names, switch_sites
-from acme_manager.agent.setup.desired.model import Binding
+from acme_manager.agent.setup.apply.steps import run_step
 from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.installation.agent_service import restart_running_agent_service, start_agent_service
 from acme_manager.agent.setup.inventory.renewals import list_renewal_files
@@ -37,14 +32,10 @@ from acme_manager.agent.setup.plan.bindings import BindingPlan, plan_bindings
 from acme_manager.agent.setup.plan.planner import HostPlan
 from acme_manager.agent.setup.plan.routes import list_names_to_route, plan_route_addition
 from acme_manager.agent.setup.sites.name_results import list_name_results, list_unserved_names
-from acme_manager.agent.setup.transaction.interruption import Interrupted, Interruption, defer_interruption
+from acme_manager.agent.setup.transaction.interruption import Interruption, defer_interruption
 from acme_manager.agent.setup.web_servers.detection import get_web_server_name
 from acme_manager.agent.setup.web_servers.routing import NameOutcome
 from acme_manager.common.errors import AcmeManagerError, Conflict
-from acme_manager.domain.hosts.migration import OrderState
-
-_Step = Callable[[Sequence[BindingResult], Interruption], Sequence[str]]
-"""Changes the host for all of these bindings, or for none, and returns the lines to print."""
 
 
 class Deployment:
@@ -60,29 +51,28 @@ class Deployment:
         self._host = session.host
         self._recorder = recorder
         self._output = output
-        self._results = [_start_result(item) for item in plan.bindings.items]
+        assert plan.desired.command is not None
+        self._command = plan.desired.command
+        self._results = [self._start_result(item) for item in plan.bindings.items]
         self._planned = self._active  # the bindings for which `_configs` and their plans were made together
         self._configs = plan.bindings.configs
-        self._has_orders = any(binding.order for binding in plan.desired.bindings)
-        self._is_sync = plan.desired.command is not None and plan.desired.command.kind is CommandKind.SYNC
         self._is_start_due = False
         self._result = HostResult(bindings=self._results)
 
     def run(self) -> HostResult:
         """Give each binding its result. Raises AcmeManagerError and OSError if the deployment can't go on."""
         self._save_bindings()
-        self._order()
         if self._active or not self._results:
             self._install_files()
         self._remove_unused_entries()
         with_sites = [result for result in self._active if _has_site_stage(result)]
         if with_sites:
             self._announce("Switching the sites...")
-            self._run_step(self._switch_sites, with_sites)
+            run_step(self._switch_sites, with_sites, self._output)
         for result in self._active:
-            order = result.binding.order
-            if order and (order.candidate.targets or not order.candidate.web_servers):
-                self._run_step(self._set_up_migrated_services, [result])
+            candidate = result.binding.candidate
+            if candidate and (candidate.targets or not candidate.web_servers):
+                run_step(self._set_up_migrated_services, [result], self._output)
         with defer_interruption() as interruption:
             self._set_up_service(interruption)
             self._remove_unused_entries()
@@ -95,14 +85,14 @@ class Deployment:
         """The bindings that take part in the next stage."""
         return [result for result in self._results if not result.failure]
 
-    @property
-    def _planned_route_warnings(self) -> Sequence[str]:
-        """The warnings that the confirmation has shown."""
-        addition = self._plan.routes.addition
-        return addition.change.warnings if addition and not self._has_orders else ()
+    def _start_result(self, item: BindingPlan) -> BindingResult:
+        binding = item.binding
+        new_record = RecordedBinding(names=tuple(binding.enrollment.names), request_key=binding.request_key)
+        record = self._recorder.find_binding(binding.request_key) or new_record
+        return BindingResult(plan=item, record=record, failure=str(item.refusal or ""))
 
     def _announce(self, stage: str) -> None:
-        if self._has_orders:  # other commands take only seconds
+        if self._command.request_id:  # other commands take only seconds
             self._output([stage])
 
     def _save_bindings(self) -> None:
@@ -111,57 +101,26 @@ class Deployment:
     def _observe(self) -> HostFacts:
         return HostFacts(self._places, self._host.tls)
 
-    def _replan(self, results: Sequence[BindingResult], bindings: Sequence[Binding]) -> None:
-        plan = plan_bindings(self._observe(), bindings)
+    def _replan(self, results: Sequence[BindingResult]) -> None:
+        """Plan the sites of these bindings without those of the bindings that have failed."""
+        bindings = [result.binding for result in results]
+        plan = plan_bindings(self._observe(), bindings, keeps_site_files=self._plan.desired.keeps_site_files)
         for result, item in zip(results, plan.items, strict=True):
             result.plan = item
             result.failure = str(item.refusal or "")
         self._planned = [result for result in results if not result.failure]
         self._configs = plan.configs
 
-    def _order(self) -> None:
-        """Add the routes that the orders need, and order the certificates.
-
-        On a host without the relay, a binding is held back once. The next run's order shows whether forwarding works.
-        """
-        if not self._has_orders:
-            return
-        forwarding = {result: describe_manual_forwarding(self._facts, self._host, result) for result in self._active}
-        for result, instructions in forwarding.items():
-            if result.binding.order and not result.binding.order.is_repeated:
-                result.failure = instructions
-        unrouted = [result for result in self._active if list_order_route_names(result) and not forwarding[result]]
-        if unrouted:
-            self._announce("Adding the challenge routes...")
-            self._run_step(self._add_order_routes, unrouted)
-        ordering = self._active
-        if not ordering:
-            return
-        self._announce("Ordering the certificates...")
-        for result, binding in zip(ordering, self._session.order([item.binding for item in ordering]), strict=True):
-            result.plan = attrs.evolve(result.plan, binding=binding)
-            if binding.order and binding.order.selection.order is not OrderState.ISSUED:
-                reason = binding.order.selection.error or "the order has not finished in time"
-                result.failure = "\n".join(filter(None, [reason, forwarding[result]]))
-
-    def _add_order_routes(self, results: Sequence[BindingResult], interruption: Interruption) -> Sequence[str]:
-        return add_order_routes(self._facts, self._host, results, interruption, self._save_bindings)
-
     def _install_files(self) -> None:
-        """Get access to the certificates, and get the files of all certificates with one agent run."""
+        """Get the files of all certificates with one agent run."""
         self._announce("Installing the certificates...")
         with defer_interruption() as interruption:
-            results = self._active
-            bindings = self._session.enroll([result.binding for result in results])
-            if self._has_orders:  # the entries were placeholders
-                self._replan(results, bindings)
+            self._session.enroll()
             if self._configs is None:
                 return
             self._record_entries()
             entries = [result.plan.entry for result in self._active if result.plan.entry]
-            # The server already knows the host of a sync, and gets a report after the next stage.
-            host = attrs.evolve(self._host, defers_report=self._is_sync)
-            outcome = install_certificate_files(host, entries, self._configs.initial)
+            outcome = install_certificate_files(self._host, entries, self._configs.initial)
             for result, entry in zip(self._active, entries, strict=True):
                 files = [path for switch in result.plan.switches for path in switch.certificate.paths]
                 result.certificate = find_server_certificate(outcome, entry.identity)
@@ -189,7 +148,7 @@ class Deployment:
     def _switch_sites(self, results: Sequence[BindingResult], interruption: Interruption) -> Sequence[str]:
         """Switch the sites. The agent's service starts inside the transaction, as nothing else renews their files."""
         if self._planned != results:
-            self._replan(results, [result.binding for result in results])
+            self._replan(results)
             results = self._planned
         if self._configs is None:
             return []
@@ -201,7 +160,7 @@ class Deployment:
                 with switch_sites(switches, self._places, interruption) as comparison:
                     self._configure_agent(self._configs.final, results, comparison.confirmed)
         except (AcmeManagerError, OSError):
-            if not self._has_orders:
+            if not any(result.binding.requires_all_sites for result in results):
                 with suppress(AcmeManagerError, OSError):  # the server should show the result, the user the cause
                     self._configure_agent(self._configs.fallback, results, confirmed=None)
             raise
@@ -210,8 +169,8 @@ class Deployment:
         return list(comparison.describe())
 
     def _record_site_edits(self, records: ExitStack, result: BindingResult) -> None:
-        order = result.binding.order
-        replaced = order.candidate.renewals if order else self._plan.desired.replaced_certificates
+        candidate = result.binding.candidate
+        replaced = candidate.renewals if candidate else self._plan.desired.replaced_certificates
         for switch in result.plan.switches:
             records.enter_context(
                 self._recorder.recording_site_edits(
@@ -228,20 +187,21 @@ class Deployment:
     ) -> None:
         """Write the configuration, and have the agent verify and report. `confirmed` is None after a rollback."""
         self._places.write_config(config)
-        for switch in (switch for result in results if result.binding.order is None for switch in result.plan.switches):
+        plans = [result.plan for result in results if not result.binding.requires_all_sites]
+        for switch in (switch for plan in plans for switch in plan.switches):
             left_out = switch.certificate.names
             if confirmed is not None:
                 left_out = list_unserved_names(list_name_results(switch, confirmed))
             record_left_out_names(self._places, switch, left_out)
         self._result.agent_problems = self._host.run_agent_once().problems
-        start_agent_service(self._places, restart=not self._is_sync)
+        start_agent_service(self._places, restart=self._command.enrolls_host)
         self._is_start_due = False
 
     def _set_up_migrated_services(self, results: Sequence[BindingResult], interruption: Interruption) -> Sequence[str]:
         (result,) = results
-        assert result.binding.order is not None
+        candidate = result.binding.candidate
+        assert candidate is not None
         self._is_start_due = True
-        candidate = result.binding.order.candidate
         enrollment = result.binding.enrollment
         result.services = set_up_services(self._host, candidate, enrollment, self._recorder, interruption)
         return result.services.notes
@@ -252,22 +212,26 @@ class Deployment:
             return
         self._result.service = apply_target_plan(desired.service, self._places, interruption)
         self._session.save_service_key(desired.service.key)
-        if desired.command and desired.command.kind is CommandKind.INSTALL:
+        if self._command.kind is CommandKind.INSTALL:
             start_agent_service(self._places)
-        elif desired.command and desired.command.changed_service and desired.service.own_files:
+        elif self._command.changed_service and desired.service.own_files:
             restart_running_agent_service(self._places)  # a new sandbox takes effect at a start
 
     def _remove_unused_entries(self) -> None:
-        failed = [result for result in self._results if result.failure and result.binding.order and result.is_in_use]
-        command = self._plan.desired.command
-        if failed and command:
-            self._is_start_due |= remove_unused_entries(self._observe(), command.request_id, failed)
+        failed = [
+            result
+            for result in self._results
+            if result.failure and result.binding.requires_all_sites and result.is_in_use
+        ]
+        if failed:
+            self._is_start_due |= remove_unused_entries(self._observe(), self._command.request_id, failed)
+            remove_empty_enrollment(self._observe(), self._command.request_id)
 
     def _start_agent(self) -> None:
         """Have the agent verify and report the changes after the sites' transaction, and start its service."""
         if self._is_start_due and self._places.config.exists():
             self._result.agent_problems = self._host.run_agent_once().problems
-            start_agent_service(self._places, restart=not self._is_sync)
+            start_agent_service(self._places, restart=self._command.enrolls_host)
 
     def _add_route(self, interruption: Interruption) -> None:
         """Route the names whose challenges may reach the server in another way, such as a moved site's old host."""
@@ -290,37 +254,12 @@ class Deployment:
                 routed_names = [name for name in list_names_to_route(result.plan) if name not in change.left_out]
                 result.record = replace(result.record, routed_names=tuple(routed_names))
             self._save_bindings()
-            self._output(warning for warning in change.warnings if warning not in self._planned_route_warnings)
-
-    def _run_step(self, step: _Step, results: Sequence[BindingResult]) -> None:
-        """Run a step for all bindings at once, and after a failure for each binding alone. Raises Interrupted."""
-        with defer_interruption() as interruption:
-            try:
-                self._output(step(results, interruption))
-                interruption.check()
-            except (AcmeManagerError, OSError) as error:
-                if interruption.was_requested:
-                    raise Interrupted(str(error)) from None
-                reason = str(error)
-            else:
-                return
-        if len(results) == 1:
-            results[0].failure = reason
-            return
-        self._output([reason, "Repeating this step for each certificate alone..."])
-        for result in results:
-            if not result.failure:
-                self._run_step(step, [result])
-
-
-def _start_result(item: BindingPlan) -> BindingResult:
-    order = item.binding.order
-    names = tuple(item.binding.enrollment.names)
-    record = RecordedBinding(names=names, request_key=order.selection.key if order else "")
-    return BindingResult(plan=item, record=record, failure=str(item.refusal or ""))
+            planned = self._plan.routes.addition
+            shown_warnings = planned.change.warnings if planned else ()
+            self._output(warning for warning in change.warnings if warning not in shown_warnings)
 
 
 def _has_site_stage(result: BindingResult) -> bool:
     """Return True for a binding with a web server, and for the files that a user has asked for as for a web server."""
     switches = result.plan.switches
-    return any(switch.server for switch in switches) or bool(switches and result.binding.order is None)
+    return any(switch.server for switch in switches) or bool(switches and not result.binding.requires_all_sites)

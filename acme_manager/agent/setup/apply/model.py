@@ -22,39 +22,40 @@ Output = Callable[[Iterable[str]], None]
 
 
 class ServerSession:
-    """The requests with which a command gets its certificates. Methods raise AcmeManagerError and OSError."""
+    """The requests that a command sends while it applies its plan. Methods raise AcmeManagerError and OSError."""
 
     def __init__(self, host: HostEnroller, removal: HostRequest | None = None) -> None:
         self.host = host
         self.removal = removal  # has the server delete the certificates of the removed entries
 
-    def order(self, bindings: Sequence[Binding]) -> Sequence[Binding]:
-        """Order the certificates, and return the bindings with the state of their orders."""
-        return bindings
-
-    def enroll(self, bindings: Sequence[Binding]) -> Sequence[Binding]:
-        """Get access to the certificates. Return the bindings with what the host has learned."""
-        return bindings
+    def enroll(self) -> None:
+        """Get access to the plan's certificates, unless the host has that access."""
 
     def save_service_key(self, key: str) -> None:
         """Remember the service that the command has saved, so that a retry changes that service."""
 
 
 @attrs.define(kw_only=True, eq=False, repr=False)
-class BindingResult:
+class CertificateProgress:
+    """What has become of one of a command's certificates so far."""
+
+    record: RecordedBinding
+    failure: str = ""
+    is_in_use: bool = True  # False: the certificate has failed, and nothing reads its files
+
+
+@attrs.define(kw_only=True, eq=False, repr=False)
+class BindingResult(CertificateProgress):
     """What has become of one binding so far."""
 
     plan: BindingPlan
-    record: RecordedBinding
-    failure: str = ""
-    is_in_use: bool = True  # False: the binding has failed, and nothing reads its files
     certificate: Certificate | None = None  # as the server has it
     confirmed: Mapping[NameOutcome, str] | None = None  # as in `ComparisonResult`; None: the sites are not switched
     services: TargetResult | None = None  # of the other users of a migrated certificate
 
     @property
     def binding(self) -> Binding:
-        """The binding, with the state of its order."""
+        """The planned binding."""
         return self.plan.binding
 
     @property

@@ -1,14 +1,13 @@
 """The one sequence of all setup commands.
 
-The stages are fixed: routes, orders, files, sites and services, restorations, the agent's files, whatever follows from
-the new state, and the server's confirmation. A stage without work does nothing, and each stage can be repeated after a
-kill.
+The stages are fixed: files, sites and services, restorations, the agent's files, whatever follows from the new state,
+and the server's confirmation. A stage without work does nothing, and each stage can be repeated after a kill.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from contextlib import nullcontext, suppress
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -51,7 +50,9 @@ def apply_plan(facts: HostFacts, plan: HostPlan, output: Output, session: Server
 
     `facts` are those of the plan. Bindings and a service need a `session`.
     """
-    return _PlanRunner(facts, plan, output, session).run()
+    command = HostCommand(facts, plan, output)
+    with command.running():
+        return command.apply(facts, plan, session)
 
 
 def list_recorded_files(places: AgentInstallation, desired: DesiredState) -> Sequence[Path]:
@@ -66,64 +67,77 @@ def list_recorded_files(places: AgentInstallation, desired: DesiredState) -> Seq
     return [path.absolute() for path in dict.fromkeys(paths)]
 
 
-class _PlanRunner:
-    """One run of `apply_plan`."""
+class HostCommand:
+    """One command with one record in the journal, which one undo reverts. `plan` is what the user has confirmed."""
 
-    def __init__(self, facts: HostFacts, plan: HostPlan, output: Output, session: ServerSession | None) -> None:
+    def __init__(self, facts: HostFacts, plan: HostPlan, output: Output) -> None:
         self._facts = facts
         self._places = facts.places
+        self._confirmed_plan = plan
         self._plan = plan
-        self._desired = plan.desired
         self._output = output
-        self._session = session
+        self._session: ServerSession | None = None
         self._journal = Journal(facts.places)
         self._recorder: CommandRecorder | None = None
         self._result = HostResult()
 
-    def run(self) -> HostResult:
+    @property
+    def _desired(self) -> DesiredState:
+        return self._plan.desired
+
+    @contextmanager
+    def running(self) -> Iterator[CommandRecorder | None]:
+        """Record the block, which ends with `apply`, and then verify the result. An undo has no recorder."""
         self._journal.require_lock()
         if HostFacts(self._places).config_text != self._facts.config_text:
             raise Conflict(f"{self._places.config} has changed since the plan was made: run the command again")
         command = self._desired.command
         self._recorder = CommandRecorder(self._journal, self._complete_metadata(command)) if command else None
         with self._recorder.recording() if self._recorder else nullcontext():
-            self._deploy()
-            with defer_interruption() as interruption:
-                self._output(restore_removed_certificates(self._facts, self._plan))
-                self._output(restore_sites(self._facts, self._plan, self._recorder, interruption))
-                self._change_renewals(self._plan.renewals)
-                removal = self._session.removal if self._session else None
-                pending = record_pending_change(self._facts, self._plan, removal, self._output)
-                self._output(write_agent_files(self._facts, self._plan))
-                self._apply_consequences(interruption)
-                complete_pending_change(self._facts, self._plan, pending)
-                self._journal.delete_changes(self._desired.undone)
+            try:
+                yield self._recorder
+            except BaseException:
+                if self._desired.bindings:
+                    self._yield_port_80()
+                raise
+        self._finish()
+
+    def apply(self, facts: HostFacts, plan: HostPlan, session: ServerSession | None) -> HostResult:
+        """Apply the confirmed plan, or the plan that replaces a preview. The result is complete after `running`."""
+        self._facts = facts
+        self._plan = plan
+        self._session = session
+        if session and self._recorder and (plan.desired.bindings or plan.desired.service):
+            self._result = Deployment(facts, plan, session, self._recorder, self._output).run()
+        with defer_interruption() as interruption:
+            self._output(restore_removed_certificates(facts, plan))
+            self._output(restore_sites(facts, plan, self._recorder, interruption))
+            self._change_renewals(plan.renewals)
+            pending = record_pending_change(facts, plan, session.removal if session else None, self._output)
+            self._output(write_agent_files(facts, plan))
+            self._apply_consequences(interruption)
+            complete_pending_change(facts, plan, pending)
+            self._journal.delete_changes(plan.desired.undone)
+        return self._result
+
+    def _finish(self) -> None:
         if self._desired.undone or self._desired.agent_files:
             self._result.confirmation = confirm_pending_changes(self._places, self._output)
         facts = HostFacts(self._places)
         record_site_history(facts, list_left_out_names(facts))
         self._verify()
-        return self._result
 
     def _complete_metadata(self, command: ChangeMetadata) -> ChangeMetadata:
         """Add the files that the plan may change, and their state before the change."""
         config = self._facts.config
+        deploys = self._desired.bindings or self._desired.service
         return replace(
             command,
             own=[str(path) for path in list_recorded_files(self._places, self._desired)],
             was_enabled=is_agent_service_enabled(self._places),
-            permissions=read_service_permissions(config) if config and self._session else {},
+            permissions=read_service_permissions(config) if config and deploys else {},
             renewal_files=list_renewal_files(self._desired.replaced_certificates),
         )
-
-    def _deploy(self) -> None:
-        if not (self._session and self._recorder):
-            return
-        try:
-            self._result = Deployment(self._facts, self._plan, self._session, self._recorder, self._output).run()
-        except BaseException:
-            self._yield_port_80()
-            raise
 
     def _yield_port_80(self) -> None:
         """Keep an interrupted migration from blocking the renewals of the client that it has not replaced yet."""
@@ -148,14 +162,14 @@ class _PlanRunner:
         if plan.is_empty:
             return
         self._change_renewals(plan.renewals)
-        announced = set(summarize_routes(self._plan.routes))
+        announced = set(summarize_routes(self._confirmed_plan.routes))
         self._output(line for line in summarize_routes(plan.routes) if line not in announced)
         self._output(remove_routes(facts, plan.routes, interruption))
         self._output(add_missing_routes(self._places, plan.routes, interruption))
 
     def _list_migrated_renewals(self) -> Sequence[ClientCertificate]:
-        orders = (result.binding.order for result in self._result.bindings if result.is_complete)
-        return [renewal for order in orders if order for renewal in order.candidate.renewals]
+        candidates = (result.binding.candidate for result in self._result.bindings if result.is_complete)
+        return [renewal for candidate in candidates if candidate for renewal in candidate.renewals]
 
     def _change_renewals(self, renewals: RenewalsPlan) -> None:
         self._output(resume_renewals(renewals.resumed_files))

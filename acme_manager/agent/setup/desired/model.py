@@ -12,36 +12,27 @@ from acme_manager.agent.setup.inventory.model import Candidate, ClientCertificat
 from acme_manager.agent.setup.journal.changes import ChangeMetadata, ChangeRecord
 from acme_manager.agent.setup.targets.model import TargetPlan
 from acme_manager.agent.setup.web_servers.change import WebServerDriver
-from acme_manager.domain.hosts.migration import SelectedCertificate
-
-
-@attrs.frozen(kw_only=True, eq=False, repr=False)
-class CertificateOrder:
-    """The order of a certificate that a migration or `sync` has selected, to replace the `candidate`."""
-
-    selection: SelectedCertificate
-    candidate: Candidate
-    dropped_names: Collection[str] = ()  # of all selected certificates
-    may_use_port_80: bool = False  # the person has agreed that the relay listens there
-    is_repeated: bool = False  # an earlier run has printed this certificate's result
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class Binding:
-    """A certificate that the host installs, and the web servers whose sites get the certificate.
+    """An issued certificate that the host installs, and the web servers whose sites get the certificate.
 
-    The web server None gets only the files. A binding with an `order` gets all its sites or none, and leaves nothing
-    behind if it fails. Any other binding keeps its files, so that the user can configure the remaining sites.
+    The web server None gets only the files. A binding that `requires_all_sites` gets all its sites or none, and leaves
+    nothing behind if it fails. Any other binding keeps its files, so that the user can configure the remaining sites.
     """
 
     enrollment: HostEnrollment
     web_servers: Sequence[WebServerDriver | None] = ()
+    requires_all_sites: bool = False
     replaces_exact: bool = False
     replaces_other_key_type: bool = False
     redirects_to_https: bool = False  # in the sites that get TLS, and for the names that certbot's redirect lacks
-    order: CertificateOrder | None = None
-    explains_displaced_files: bool = True  # False for `sync`, which retires unused certificates itself
-    keeps_site_files: bool = False  # templates own the sites, so the web servers only get their reloads
+    only_drops_names: bool = False  # edits no site, or else a name without a site would give TLS to the default site
+    dropped_names: Collection[str] = ()  # that the sites may lose
+    candidate: Candidate | None = None  # whose services and renewals the certificate takes over
+    request_key: str = ""  # of the certificate in its host request
+    routed_names: Collection[str] = ()  # whose challenges the command has already routed
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
@@ -63,5 +54,5 @@ class DesiredState:
     undo_description: str = ""  # a phrase for the undo of `undone`
     renewals_to_stop: Sequence[ClientCertificate] = ()
     renewals_to_stop_for_port_80: Sequence[ClientCertificate] = ()  # only if they compete for that port
-    keeps_site_files: bool = False  # a lost route comes back only to sites that have its include line
+    keeps_site_files: bool = False  # templates own the sites: web servers only get reloads and the route's own file
     force: bool = False  # accept files that lose their renewals, and sites that can't be restored

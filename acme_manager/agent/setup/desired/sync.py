@@ -19,7 +19,7 @@ def build_state_with_certificates(
         command=_build_metadata([binding.enrollment.title for binding in bindings], request_id, group),
         bindings=bindings,
         replaced_certificates=[
-            renewal for binding in bindings if binding.order for renewal in binding.order.candidate.renewals
+            renewal for binding in bindings if binding.candidate for renewal in binding.candidate.renewals
         ],
         keeps_site_files=keeps_site_files,
     )

@@ -58,7 +58,6 @@ class HostEnroller:
     url: str
     tls: AgentFlags
     delivers: bool = True  # False: `run_agent_once` leaves the destinations alone
-    defers_report: bool = False  # for `run_agent_once`: see `AgentRunner.defers_report`
     nodes: ClusterNodes = attrs.field(factory=ClusterNodes)
 
     @classmethod
@@ -182,12 +181,7 @@ class HostEnroller:
 
     def run_agent_once(self, unconfigured: Collection[str] = ()) -> AgentRunResult:
         """Run the agent once with this host's configuration, without verifying the `unconfigured` identities."""
-        runner = attrs.evolve(
-            self.create_agent_runner(),
-            unconfigured=unconfigured,
-            delivers=self.delivers,
-            defers_report=self.defers_report,
-        )
+        runner = attrs.evolve(self.create_agent_runner(), unconfigured=unconfigured, delivers=self.delivers)
         return trio.run(runner.plan_and_apply)
 
     def create_agent_runner(self) -> AgentRunner:

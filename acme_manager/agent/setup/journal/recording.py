@@ -49,8 +49,14 @@ class CommandRecorder:
                 journal.delete_changes([self._first])
 
     def record_bindings(self, bindings: Sequence[RecordedBinding]) -> None:
-        """Store the command's bindings as they are about to be."""
-        self._save(replace(self._first.metadata, bindings=bindings))
+        """Store some bindings as they are about to be. The other certificates of a host request keep their records."""
+        keys = {binding.request_key for binding in bindings}
+        others = [binding for binding in self._first.metadata.bindings if binding.request_key not in keys]
+        self._save(replace(self._first.metadata, bindings=[*others, *bindings]))
+
+    def find_binding(self, request_key: str) -> RecordedBinding | None:
+        """Return what the command has recorded about a certificate of its host request."""
+        return next((binding for binding in self._first.metadata.bindings if binding.request_key == request_key), None)
 
     def record_stopped_renewals(self, files: Sequence[str]) -> None:
         """Store the renewals that the command is about to stop."""

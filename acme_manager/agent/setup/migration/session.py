@@ -10,8 +10,7 @@ from msgspec.structs import replace
 
 from acme_manager.agent.flags import AgentFlags
 from acme_manager.agent.server.client import HostEnrollment
-from acme_manager.agent.setup.apply.model import ServerSession
-from acme_manager.agent.setup.desired.model import Binding, CertificateOrder, DesiredState
+from acme_manager.agent.setup.desired.model import DesiredState
 from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.host_request_client import HostRequestClient
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
@@ -26,10 +25,10 @@ from acme_manager.agent.setup.migration.proposal import (
     choose_candidates,
     describe_unproposed_certificates,
 )
-from acme_manager.agent.setup.web_servers.detection import WEB_SERVERS
+from acme_manager.agent.setup.obtain.model import RequestSession, WantedCertificate
+from acme_manager.agent.setup.plan.planner import HostPlan, plan_host
 from acme_manager.common.errors import Conflict
 from acme_manager.domain.access.invitation_code import InvitationCode
-from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.hosts.migration import HostProposal, MigrationStatus, SelectedCertificate
 
 
@@ -48,17 +47,13 @@ class Draft:
         return self.may_use_port_80 or any(certificate.stops for certificate in self.proposal.certificates)
 
 
-class MigrationSession(ServerSession):
+class MigrationSession(RequestSession):
     """One run of a migration. Methods raise AcmeManagerError and OSError."""
 
     def __init__(self, places: AgentInstallation, request: HostRequest, tls: AgentFlags) -> None:
         if tls.client_cert_file or tls.client_key_file:
             request = replace(request, client_cert_file=tls.client_cert_file, client_key_file=tls.client_key_file)
-        self.request = request
-        self.client = HostRequestClient.create(places, request)
-        super().__init__(self.client.host)
-        self._journal = Journal(places)
-        self._readable: Sequence[Certificate] | None = None
+        super().__init__(HostRequestClient.create(places, request))
 
     @classmethod
     def start(cls, places: AgentInstallation, url: str, enrollment_token: str, tls: AgentFlags) -> MigrationSession:
@@ -98,13 +93,9 @@ class MigrationSession(ServerSession):
         self.save()
         return self.client.propose(enrollment_token, draft.proposal)
 
-    def save(self) -> None:
-        """Store the migration as the most recent request."""
-        self._journal.save_host_request(self.request)
-
     def forget(self) -> None:
         """Forget a migration in which nothing was selected."""
-        self._journal.delete_host_request(self.request.id)
+        Journal(self.host.places).delete_host_request(self.request.id)
 
     def expect_default_selection(self, status: MigrationStatus) -> MigrationStatus:
         """Return the status as if the default selection were confirmed and used HTTP-01, unless it is decided."""
@@ -114,29 +105,37 @@ class MigrationSession(ServerSession):
         )
         return replace(status, certificates=status.certificates or expected)
 
-    def build_desired_state(self, status: MigrationStatus) -> DesiredState:
-        """Return the state with a binding for each selected certificate that is not migrated yet."""
+    def list_wanted(self, status: MigrationStatus) -> Sequence[WantedCertificate]:
+        """Take over a status, and return each selected certificate that is not migrated yet."""
         request = self.request
         request.update(status)
-        bindings = [self._build_binding(key) for key in request.selections if not request.is_migrated(key)]
-        renewals = [renewal for binding in bindings if binding.order for renewal in binding.order.candidate.renewals]
-        command = ChangeMetadata(
-            kind=CommandKind.MIGRATION, name=bindings[0].enrollment.title if bindings else "", request_id=request.id
+        dropped_names = {name for key in request.selections for name in request.candidates[key].names}
+        dropped_names -= {name for selection in request.selections.values() for name in selection.names}
+        return [
+            WantedCertificate(
+                key=key,
+                candidate=request.candidates[key],
+                expected=self._expect_enrollment(selection),
+                route_names=selection.route_names,
+                dropped_names=dropped_names,
+            )
+            for key, selection in request.selections.items()
+            if not request.is_migrated(key)
+        ]
+
+    def plan_preview(self, facts: HostFacts, wanted: Sequence[WantedCertificate]) -> HostPlan:
+        """Return the plan for the expected certificates."""
+        name = wanted[0].expected.title if wanted else ""
+        desired = DesiredState(
+            command=ChangeMetadata(kind=CommandKind.MIGRATION, name=name, request_id=self.request.id),
+            bindings=[certificate.bind(certificate.expected) for certificate in wanted],
+            replaced_certificates=[renewal for certificate in wanted for renewal in certificate.candidate.renewals],
         )
-        return DesiredState(command=command, bindings=bindings, replaced_certificates=renewals)
+        return plan_host(facts, desired)
 
-    def order(self, bindings: Sequence[Binding]) -> Sequence[Binding]:
-        """Order the certificates, and return the bindings with the state of their orders."""
-        keys = _list_keys(bindings)
-        self.request.update(self.client.order(keys))
-        self.save()
-        return [self._build_binding(key) for key in keys]
-
-    def enroll(self, bindings: Sequence[Binding]) -> Sequence[Binding]:
-        """Get the API token, and return the bindings with the certificates that the token can read."""
+    def fetch_access(self) -> None:
+        """Get the API token, and have the agent connect as this command does."""
         self.host.save_connection_settings(self.client.fetch_token())
-        self._readable = self.host.list_readable_certificates()
-        return [self._build_binding(key) for key in _list_keys(bindings)]
 
     def _list_expected_keys(self, status: MigrationStatus) -> Sequence[str]:
         """Return the candidates for the names that were given in advance, or else the default selection."""
@@ -146,34 +145,19 @@ class MigrationSession(ServerSession):
             return [key for key, candidate in candidates if candidate.reason is None and key not in unselected]
         return [key for key, candidate in candidates if any(map(set(candidate.names).issuperset, status.given_names))]
 
-    def _build_binding(self, key: str) -> Binding:
-        """Return what the certificate's own install command would grant. Until the order, with a placeholder entry."""
+    def _expect_enrollment(self, selection: SelectedCertificate) -> HostEnrollment:
         request = self.request
-        selection = request.selections[key]
-        candidate = request.candidates[key]
-        placeholder = {"issuer": request.issuer, "domain": selection.names[0], "name": f"new-certificate-{key}"}
-        enrollment = HostEnrollment(
+        placeholder = {
+            "issuer": request.issuer,
+            "domain": selection.names[0],
+            "name": f"new-certificate-{selection.key}",
+        }
+        return HostEnrollment(
             owner=request.owner,
             names=selection.names,
             entry=selection.entry or placeholder,
             token="",
-            key_type=selection.key_type or candidate.key_type,
+            key_type=selection.key_type or request.candidates[selection.key].key_type,
             uid=selection.uid,
-            readable_certificates=self._readable,
             needs_route=selection.needs_route,
         )
-        dropped_names = {name for other_key in request.selections for name in request.candidates[other_key].names}
-        dropped_names -= {name for other in request.selections.values() for name in other.names}
-        order = CertificateOrder(
-            selection=selection,
-            candidate=candidate,
-            dropped_names=dropped_names,
-            may_use_port_80=request.may_use_port_80,
-            is_repeated=key in request.results,
-        )
-        web_servers = [WEB_SERVERS[name] for name in candidate.web_servers]
-        return Binding(enrollment=enrollment, web_servers=web_servers or [None], order=order)
-
-
-def _list_keys(bindings: Sequence[Binding]) -> Sequence[str]:
-    return [binding.order.selection.key for binding in bindings if binding.order]

@@ -22,6 +22,7 @@ class BindingPlan:
     binding: Binding
     entry: EnrolledEntry | None = None
     switches: Sequence[SiteSwitch] = ()
+    edits_sites: bool = True  # False: the web servers only get their reloads
     refusal: AcmeManagerError | None = None
 
     @property
@@ -53,12 +54,13 @@ class BindingsPlan:
         return [edit for switch in self.switches for edit in switch.change.edits]
 
 
-def plan_bindings(facts: HostFacts, bindings: Sequence[Binding]) -> BindingsPlan:
+def plan_bindings(facts: HostFacts, bindings: Sequence[Binding], *, keeps_site_files: bool) -> BindingsPlan:
     """Plan these bindings together. Raises AcmeManagerError if the agent's configuration can't take their entries."""
     items = list[BindingPlan]()
     for binding in bindings:
+        edits_sites = not (keeps_site_files or binding.only_drops_names)
         try:
-            items.append(_plan_binding(facts, binding, BindingsPlan(items).switches))
+            items.append(_plan_binding(facts, binding, BindingsPlan(items).switches, edits_sites=edits_sites))
         except AcmeManagerError as error:
             items.append(BindingPlan(binding=binding, refusal=error))
     identities = [item.identity for item in items if item.entry]
@@ -66,24 +68,26 @@ def plan_bindings(facts: HostFacts, bindings: Sequence[Binding]) -> BindingsPlan
     return BindingsPlan(items, configs)
 
 
-def _plan_binding(facts: HostFacts, binding: Binding, earlier: Sequence[SiteSwitch]) -> BindingPlan:
+def _plan_binding(
+    facts: HostFacts, binding: Binding, earlier: Sequence[SiteSwitch], *, edits_sites: bool
+) -> BindingPlan:
     entry = facts.choose_entry(binding.enrollment)
-    order = binding.order
+    candidate = binding.candidate
+    is_replacement = bool(candidate and (candidate.file or candidate.installed_uid))
     options = SwitchOptions(
         replaces_exact=binding.replaces_exact,
         replaces_other_key_type=binding.replaces_other_key_type,
         redirects_to_https=binding.redirects_to_https,
-        dropped_names=order.dropped_names if order else (),
-        explains_displaced_files=binding.explains_displaced_files,
-        keeps_site_files=binding.keeps_site_files,
+        dropped_names=binding.dropped_names,
+        keeps_site_files=not edits_sites,
     )
     switches = list[SiteSwitch]()
     for server in binding.web_servers:
         switch = facts.web_servers.predict_switch(server, binding.enrollment, entry, options, [*earlier, *switches])
-        if order and not binding.keeps_site_files:
-            _require_all_sites(switch, is_replacement=bool(order.candidate.file or order.candidate.installed_uid))
+        if binding.requires_all_sites and edits_sites:
+            _require_all_sites(switch, is_replacement=is_replacement)
         switches.append(switch)
-    return BindingPlan(binding=binding, entry=entry, switches=switches)
+    return BindingPlan(binding=binding, entry=entry, switches=switches, edits_sites=edits_sites)
 
 
 def _require_all_sites(switch: SiteSwitch, *, is_replacement: bool) -> None:

@@ -64,7 +64,7 @@ def _describe_bindings(plan: BindingsPlan) -> Iterator[str]:
     notes = [note for switch in plan.switches for note in switch.notes]
     for note in dict.fromkeys([*_describe_other_names(plan.switches), *notes]):
         yield f"\n{note}"
-    switches = [switch for item in plan.items if item.binding.order is None for switch in item.switches]
+    switches = [switch for item in plan.items if not item.binding.requires_all_sites for switch in item.switches]
     results = [result for switch in switches for result in list_name_results(switch, confirmed={})]
     reasons = [f"{result.name}: {result.reason}" for result in results if result.reason]
     if reasons:

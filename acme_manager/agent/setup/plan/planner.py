@@ -21,7 +21,7 @@ from acme_manager.common.errors import AcmeManagerError
 class HostPlan:
     """What a command will change. The confirmation and `--dry-run` print this value.
 
-    A migration's changes that depend on its orders are decided later: see docs/internals/agent.md.
+    A migration and `sync` print a preview, and plan again once they have obtained their certificates.
     """
 
     desired: DesiredState
@@ -33,9 +33,9 @@ class HostPlan:
 
     @property
     def refusals(self) -> Sequence[AcmeManagerError]:
-        """Why nothing may be changed. A refused binding with an order holds back no other binding."""
+        """Why nothing may be changed. A refused binding that requires all its sites holds back no other binding."""
         refusals = [
-            *(item.refusal for item in self.bindings.items if item.binding.order is None),
+            *(item.refusal for item in self.bindings.items if not item.binding.requires_all_sites),
             self.restoration.refusal,
             self.retirement.refusal,
         ]
@@ -56,7 +56,7 @@ class HostPlan:
 
 def plan_host(facts: HostFacts, desired: DesiredState) -> HostPlan:
     """Return the plan that gives the host a desired state. Raises AcmeManagerError if a fact can't be read."""
-    bindings = plan_bindings(facts, desired.bindings)
+    bindings = plan_bindings(facts, desired.bindings, keeps_site_files=desired.keeps_site_files)
     retirement = plan_retirement(facts, desired.agent_files)
     restoration = plan_restoration(facts, desired, retirement.paths)
     retirement = retirement.with_readers(facts, restoration.edits, force=desired.force)

@@ -105,10 +105,10 @@ def plan_host_routes(
 
 
 def list_names_to_route(item: BindingPlan) -> Sequence[str]:
-    """Return the names of an issued certificate whose sites need the route, unless its order has needed them all."""
+    """Return the names of an issued certificate whose sites need the route, unless all names have the route."""
     binding = item.binding
     names = [name for name in binding.enrollment.names if not name.startswith("*.")]
-    is_routed = binding.order is not None and set(binding.order.selection.route_names).issuperset(names)
+    is_routed = set(binding.routed_names).issuperset(names)
     has_sites = any(switch.server for switch in item.switches)
     return names if binding.enrollment.needs_route and has_sites and not is_routed else []
 

@@ -52,7 +52,6 @@ class SwitchOptions(msgspec.Struct, frozen=True, kw_only=True):
     replaces_other_key_type: bool = False
     redirects_to_https: bool = False
     dropped_names: Collection[str] = ()
-    explains_displaced_files: bool = True
     keeps_site_files: bool = False  # the entry gets the web server's file formats and reload, but no site changes
 
 
@@ -142,8 +141,6 @@ def plan_site_switch(
         *change.warnings,
         *format_key_algorithm_notes(change.previous, new.algorithm, change.list_files_beside(new.file)),
     ]
-    if options.explains_displaced_files:
-        notes += (describe_displaced_file(file, facts.name, places.load_config(pull_only=True)) for file in displaced)
     if options.redirects_to_https and enrollment.staging and any(outcome.gains_site for outcome in change.outcomes):
         notes.append(describe_missing_redirect(new.names, "browsers reject the certificates of a staging CA"))
     if is_superseded_hook(enrolled.hook, server):
@@ -186,8 +183,17 @@ def _build_entry(plan: SiteSwitch, **settings: str) -> Mapping[str, Any]:
     return {**plan.settings, **{name: value for name, value in settings.items() if value}}
 
 
-def describe_displaced_file(file: Path, server_name: str, config: AgentConfig) -> str:
-    """Return advice about a certificate that the web server no longer needs, but other services may."""
+def describe_displaced_files(places: AgentInstallation, switches: Sequence[SiteSwitch]) -> Sequence[str]:
+    """Return advice about each certificate that a web server no longer needs, but other services may."""
+    return [
+        _describe_displaced_file(file, switch.server.kind.name, places.load_config(pull_only=True))
+        for switch in switches
+        if switch.server
+        for file in switch.displaced_files
+    ]
+
+
+def _describe_displaced_file(file: Path, server_name: str, config: AgentConfig) -> str:
     paths = (get_certificate_paths(config.common, identity) for identity in config.certificates_by_identity)
     sentences = [f"{file} is no longer served by {server_name}."]
     if any(file in entry_paths.list_public_paths() for entry_paths in paths):

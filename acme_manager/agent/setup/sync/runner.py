@@ -21,13 +21,14 @@ from acme_manager.agent.setup.enrollment.enroller import HostEnroller
 from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.journal.requests import HostRequest
 from acme_manager.agent.setup.journal.store import Journal
+from acme_manager.agent.setup.obtain.runner import obtain_and_deploy
 from acme_manager.agent.setup.plan.planner import HostPlan, plan_host
 from acme_manager.agent.setup.sync.candidates import CandidateBuilder
 from acme_manager.agent.setup.sync.links import LinkedSite
 from acme_manager.agent.setup.sync.model import SyncNotice, SyncOptions, SyncPlan, SyncTask, TaskResult, TaskState
 from acme_manager.agent.setup.sync.open_requests import find_open_proposal
 from acme_manager.agent.setup.sync.planning import plan_sync
-from acme_manager.agent.setup.sync.session import SyncSession, create_sync_request, submit_sync_request
+from acme_manager.agent.setup.sync.session import SyncSession, create_sync_request, number_tasks, submit_sync_request
 from acme_manager.domain.hosts.migration import MigrationState, MigrationStatus
 from acme_manager.domain.hosts.sites import SYNC_COMMAND
 
@@ -117,11 +118,13 @@ class HostSync:
         return HostFacts(self._host.places, self._host.tls)
 
     def _create_session(self, request: HostRequest, tasks: Sequence[SyncTask]) -> SyncSession:
-        return SyncSession(self._host, request, tasks, self._candidates, self.plan, self._options)
+        return SyncSession(self._host, request, number_tasks(tasks), self._candidates, self.plan, self._options)
 
     def _plan_session(self, facts: HostFacts, session: SyncSession) -> HostPlan:
+        """Return the preview for a session's tasks."""
+        bindings = [wanted.bind(wanted.expected) for wanted in session.list_wanted()]
         desired = build_state_with_certificates(
-            session.list_bindings(), session.request.id, self._group, keeps_site_files=self._options.keeps_site_files
+            bindings, session.request.id, self._group, keeps_site_files=self._options.keeps_site_files
         )
         return plan_host(facts, desired)
 
@@ -142,7 +145,9 @@ class HostSync:
         return run
 
     def _deploy(self, facts: HostFacts, plan: HostPlan, session: SyncSession, output: Output) -> None:
-        results = session.report(self._apply(facts, plan, output, session))
+        run = obtain_and_deploy(facts, plan, session.list_wanted(), session, output)
+        self._result.agent_problems = run.deployed.agent_problems
+        results = session.report(run)
         self._result.results += results
         self._result.notices += session.notices
         if any(result.state is TaskState.DONE for result in results) or plan.routes.missing:
@@ -224,7 +229,8 @@ class HostSync:
             if request.is_declined or key not in request.selections:
                 detail = f"Left out on the server. To propose the site again, run `{SYNC_COMMAND} {task.names[-1]}`."
                 self._result.results.append(TaskResult(task=task, state=TaskState.SKIPPED, detail=detail))
-        if not request.is_declined:
+        session.tasks = {key: task for key, task in session.tasks.items() if key in request.selections}
+        if session.tasks and not request.is_declined:
             facts = self._observe()
             self._deploy(facts, self._plan_session(facts, session), session, output)
 

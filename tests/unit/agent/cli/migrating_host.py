@@ -14,7 +14,7 @@ from acme_manager.agent.run.runner import AgentRunResult
 from acme_manager.agent.server.client import RenewalFailure, ServerClient
 from acme_manager.agent.server.errors import ServerRejectedRequest
 from acme_manager.agent.setup import facts, host_request_client, renewal_check, web_server_facts
-from acme_manager.agent.setup.apply import deployment, order_routes, routes, runner
+from acme_manager.agent.setup.apply import deployment, routes, runner
 from acme_manager.agent.setup.challenges.model import ROUTE_FILE_NAME
 from acme_manager.agent.setup.enrollment.enroller import HostEnroller
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
@@ -22,6 +22,7 @@ from acme_manager.agent.setup.inventory import host as inventory
 from acme_manager.agent.setup.inventory import sites as inventory_sites
 from acme_manager.agent.setup.inventory import survey
 from acme_manager.agent.setup.migration import proposal
+from acme_manager.agent.setup.obtain import routes as order_routes
 from acme_manager.agent.setup.sites import reload_hooks, switching
 from acme_manager.agent.setup.targets import local
 from acme_manager.agent.setup.targets.model import TargetResult

@@ -416,13 +416,21 @@ async def test_run_hooks_finds_a_broken_hook_without_a_server_and_records_nothin
     assert host.text(RECORD) == state
 
 
+async def install_other_certificate(host: Host) -> None:
+    host.configure(OTHER)
+    await attrs.evolve(host.runner(), unconfigured=[OTHERS_NAME]).plan_and_apply()
+    assert host.server.reports, "the first run makes the host known"
+    host.server.reports.clear()
+
+
 async def test_run_that_only_installs_new_files_defers_its_report_and_leaves_no_hook_due(host: Host) -> None:
-    host.configure(WWW)
-    result = await attrs.evolve(host.runner(), unconfigured=[NAME], defers_report=True).plan_and_apply()
+    await install_other_certificate(host)
+    host.configure(OTHER, WWW)
+    result = await attrs.evolve(host.runner(), unconfigured=[NAME]).plan_and_apply()
     assert (result.exit_code, host.server.reports) == (OK, [])
     assert (host.certificates / f"{NAME}.crt").exists()
     assert not json.loads(host.text(RECORD)).get("deliveries")
-    host.configure({**WWW, "post_cmd_run": noting(host.folder / "noted")}, cmd_enabled=True)
+    host.configure(OTHER, {**WWW, "post_cmd_run": noting(host.folder / "noted")}, cmd_enabled=True)
     assert (await host.run()).exit_code == OK
     assert host.server.reports
     assert not (host.folder / "noted").exists()
@@ -432,14 +440,15 @@ async def test_run_that_only_installs_new_files_defers_its_report_and_leaves_no_
     ("certificates", "is_server_away", "exit_code"),
     [
         ([{**WWW, "post_cmd_run": "false"}], False, COMMAND_FAILED),
-        ([WWW, OTHER], False, OK),
+        ([WWW, {**WWW, "domain": "third.example.com"}], False, OK),
         ([WWW], True, UNREACHABLE),
     ],
 )
 async def test_report_is_not_deferred_after_a_hook_another_deployment_or_a_problem(
     host: Host, certificates: list[dict[str, Any]], is_server_away: bool, exit_code: int
 ) -> None:
-    host.configure(*certificates, cmd_enabled=True)
+    await install_other_certificate(host)
+    host.configure(OTHER, *certificates, cmd_enabled=True)
     host.server.away = is_server_away
-    result = await attrs.evolve(host.runner(), unconfigured=[NAME], defers_report=True).plan_and_apply()
+    result = await attrs.evolve(host.runner(), unconfigured=[NAME]).plan_and_apply()
     assert (result.exit_code, bool(host.server.reports)) == (exit_code, not is_server_away)

@@ -11,10 +11,10 @@ import yaml
 from acme_manager.agent.config.model import AgentConfig, CommonSection
 from acme_manager.agent.server.client import HostEnrollment
 from acme_manager.agent.setup.challenges.relay_service import RelaySocket
-from acme_manager.agent.setup.desired.model import Binding, CertificateOrder, DesiredState
+from acme_manager.agent.setup.desired.model import Binding, DesiredState
 from acme_manager.agent.setup.enrollment.enrolled_entry import EnrolledEntry
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
-from acme_manager.agent.setup.inventory.model import Candidate, ClientCertificate, FileUser
+from acme_manager.agent.setup.inventory.model import ClientCertificate, FileUser
 from acme_manager.agent.setup.inventory.readers import FileReaders
 from acme_manager.agent.setup.inventory.references import PathReference
 from acme_manager.agent.setup.journal.changes import PUBLIC_RELAY, ChangeMetadata, ChangeRecord, RecordedBinding
@@ -27,7 +27,6 @@ from acme_manager.agent.setup.web_servers.change import ConfigFileEdit, WebServe
 from acme_manager.agent.setup.web_servers.key_types import NewCertificate
 from acme_manager.common.errors import Conflict
 from acme_manager.common.installation.files import FLAGS_VARIABLE
-from acme_manager.domain.hosts.migration import SelectedCertificate
 
 NGINX = nginx.WEB_SERVER
 PLACES = AgentInstallation(Path("/host"))
@@ -340,12 +339,14 @@ def test_undo_of_a_removal_stops_the_competing_client_again():
     assert plan.renewals.reclaimed == [STANDALONE]
 
 
-def install(label, *, needs_route=True, is_ordered=False):
+def install(label, *, needs_route=True, requires_all_sites=False):
     names = (f"{label}.test",)
     enrollment = HostEnrollment("web", names, {"name": label}, "", needs_route=needs_route)
-    selection = SelectedCertificate(key=label, names=names)
-    order = CertificateOrder(selection=selection, candidate=Candidate(names=names, users=())) if is_ordered else None
-    return Binding(enrollment=enrollment, web_servers=[None if is_ordered else NGINX], order=order)
+    return Binding(
+        enrollment=enrollment,
+        web_servers=[None if requires_all_sites else NGINX],
+        requires_all_sites=requires_all_sites,
+    )
 
 
 @pytest.mark.parametrize(
@@ -380,10 +381,10 @@ def test_routes_of_a_web_server(*, entries, routed, bindings, added, restored, r
     assert bool(routes.closed_sockets) == (not entries)
 
 
-@pytest.mark.parametrize("is_ordered", [False, True])
-def test_refused_binding_stops_the_command_unless_it_is_part_of_a_migration(is_ordered):
+@pytest.mark.parametrize("requires_all_sites", [False, True])
+def test_refused_binding_stops_the_command_unless_it_requires_all_sites(requires_all_sites):
     facts = Facts(web_servers=WebServers(unswitchable_names=("b.test",)))
-    bindings = [install(label, is_ordered=is_ordered) for label in "bc"]
+    bindings = [install(label, requires_all_sites=requires_all_sites) for label in "bc"]
     plan = plan_host(facts, DesiredState(bindings=bindings))
     assert [item.identity for item in plan.bindings.items] == ["", "c"]
-    assert bool(plan.refusals) != is_ordered
+    assert bool(plan.refusals) != requires_all_sites

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from acme_manager.agent.setup.apply.model import BindingResult
 from acme_manager.agent.setup.apply.routes import adding_route
 from acme_manager.agent.setup.challenges.relay_service import RelaySocket, enable_relay
 from acme_manager.agent.setup.challenges.route_check import find_unrouted_names
@@ -14,21 +13,15 @@ from acme_manager.agent.setup.challenges.routes import advise_on_left_out_names,
 from acme_manager.agent.setup.enrollment.enroller import HostEnroller
 from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.journal.changes import PUBLIC_RELAY
+from acme_manager.agent.setup.journal.recording import CommandRecorder
+from acme_manager.agent.setup.obtain.model import Attempt
 from acme_manager.agent.setup.transaction.interruption import Interruption
 from acme_manager.agent.setup.web_servers.detection import get_web_server_name
-from acme_manager.common.errors import Conflict
 from acme_manager.common.net.http01 import ACME_CHALLENGE_PATH
 
 
-def list_order_route_names(result: BindingResult) -> Sequence[str]:
-    """Return the names whose challenges this host has to pass to the server for a binding's order."""
-    order = result.binding.order
-    return order.selection.route_names if order else ()
-
-
-def describe_manual_forwarding(facts: HostFacts, host: HostEnroller, result: BindingResult) -> str:
+def describe_manual_forwarding(facts: HostFacts, host: HostEnroller, names: Sequence[str]) -> str:
     """Return why the host can't route the challenges of an order, and what to do instead; empty if the host can."""
-    names = list_order_route_names(result)
     if not names:
         return ""
     server = facts.web_servers.on_port_80
@@ -43,23 +36,20 @@ def describe_manual_forwarding(facts: HostFacts, host: HostEnroller, result: Bin
 def add_order_routes(
     facts: HostFacts,
     host: HostEnroller,
-    results: Sequence[BindingResult],
+    attempts: Sequence[Attempt],
     interruption: Interruption,
-    save_bindings: Callable[[], None],
+    recorder: CommandRecorder,
 ) -> Sequence[str]:
-    """Route the names with one reload, and return warnings. A binding with an unrouted name fails.
+    """Route the names with one reload, and return warnings. A certificate with an unrouted name fails.
 
     Raises AcmeManagerError and OSError.
     """
     server = facts.web_servers.on_port_80
-    orders = [result.binding.order for result in results if result.binding.order]
-    if not (server or all(order.may_use_port_80 for order in orders)):
-        raise Conflict("no web server listens on port 80 any more: start the web server")
-    for result in results:
+    for attempt in attempts:
         listener = get_web_server_name(server) or PUBLIC_RELAY
-        result.record = replace(result.record, needs_route=True, route_listener=listener)
-    save_bindings()
-    names = {name for result in results for name in list_order_route_names(result)}
+        attempt.record = replace(attempt.record, needs_route=True, route_listener=listener)
+    recorder.record_bindings([attempt.record for attempt in attempts])
+    names = {name for attempt in attempts for name in attempt.wanted.route_names}
     change = None
     if server:
         with adding_route(host, server, names, interruption) as change:
@@ -67,14 +57,14 @@ def add_order_routes(
     else:
         enable_relay(host, RelaySocket.PUBLIC)
         failures = find_unrouted_names(names)
-    for result in results:
-        unrouted = sorted(failures.keys() & list_order_route_names(result))
+    for attempt in attempts:
+        unrouted = sorted(failures.keys() & attempt.wanted.route_names)
         left_out = [name for name in unrouted if change and name in change.left_out]
         if server and change and left_out:
-            result.failure = advise_on_left_out_names(server, change, left_out)
+            attempt.failure = advise_on_left_out_names(server, change, left_out)
         elif unrouted:
-            result.failure = failures[unrouted[0]]
+            attempt.failure = failures[unrouted[0]]
         else:
-            result.record = replace(result.record, routed_names=tuple(list_order_route_names(result)))
-    save_bindings()
+            attempt.record = replace(attempt.record, routed_names=tuple(attempt.wanted.route_names))
+    recorder.record_bindings([attempt.record for attempt in attempts])
     return change.warnings if change else []

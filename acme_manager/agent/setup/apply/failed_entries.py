@@ -7,14 +7,14 @@ from collections.abc import Sequence
 from acme_manager.agent.config.model import AgentConfig
 from acme_manager.agent.files.layout import get_certificate_paths
 from acme_manager.agent.setup.apply.agent_files import forget_removed_entry
-from acme_manager.agent.setup.apply.model import BindingResult
+from acme_manager.agent.setup.apply.model import CertificateProgress
 from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.installation.config_editor import ConfigEditor
 from acme_manager.agent.setup.journal.changes import index_request_bindings
 
 
-def remove_unused_entries(facts: HostFacts, request_id: str, failed: Sequence[BindingResult]) -> bool:
-    """Find out whether each failed binding is in use, and return True if an entry was removed. Raises OSError.
+def remove_unused_entries(facts: HostFacts, request_id: str, failed: Sequence[CertificateProgress]) -> bool:
+    """Find out whether each failed certificate is in use, and return True if an entry was removed. Raises OSError.
 
     An earlier run of the host request may have added the entry, and may have switched sites or services.
     """
@@ -34,11 +34,16 @@ def remove_unused_entries(facts: HostFacts, request_id: str, failed: Sequence[Bi
         places.write_config(editor.text)
     for identity in removed if places.config.exists() else ():
         forget_removed_entry(config.common, identity)
-    is_empty = len(existing) == len(config.certificates) and not config.trust_exports
-    if is_empty and _has_created_config(facts, request_id):
+    return bool(existing)
+
+
+def remove_empty_enrollment(facts: HostFacts, request_id: str) -> None:
+    """Delete the configuration and the token that a host request has created, if no entry is left. Raises OSError."""
+    places = facts.places
+    config = places.load_config(pull_only=True)
+    if not (config.certificates or config.trust_exports) and _has_created_config(facts, request_id):
         places.config.unlink(missing_ok=True)
         places.token.unlink(missing_ok=True)  # the server revokes a token without certificates
-    return bool(existing)
 
 
 def _is_in_use(facts: HostFacts, config: AgentConfig, identity: str) -> bool:

@@ -1,0 +1,124 @@
+"""Obtains the certificates of a host request: adds the routes, has the names verified, and orders.
+
+The phase changes no site's certificate, and reloads a web server once. A certificate that fails holds back no other.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from acme_manager.agent.server.client import HostEnrollment
+from acme_manager.agent.setup.apply.model import Output
+from acme_manager.agent.setup.apply.steps import run_step
+from acme_manager.agent.setup.desired.model import Binding
+from acme_manager.agent.setup.facts import HostFacts
+from acme_manager.agent.setup.journal.recording import CommandRecorder
+from acme_manager.agent.setup.obtain.model import Attempt, RequestSession, WantedCertificate
+from acme_manager.agent.setup.obtain.routes import add_order_routes, describe_manual_forwarding
+from acme_manager.agent.setup.transaction.interruption import Interruption, defer_interruption
+from acme_manager.common.errors import Conflict
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.hosts.migration import OrderState
+
+
+def obtain(
+    facts: HostFacts, session: RequestSession, attempts: Sequence[Attempt], recorder: CommandRecorder, output: Output
+) -> Sequence[Binding]:
+    """Return a binding for each certificate that exists afterwards. Raises AcmeManagerError and OSError.
+
+    Each other attempt gets its failure, unless the session no longer wants the certificate.
+    """
+    return _Phase(facts, session, recorder, output).run(attempts)
+
+
+class _Phase:
+    """One run of `obtain`."""
+
+    def __init__(self, facts: HostFacts, session: RequestSession, recorder: CommandRecorder, output: Output) -> None:
+        self._facts = facts
+        self._session = session
+        self._host = session.host
+        self._request = session.request
+        self._recorder = recorder
+        self._output = output
+
+    def run(self, attempts: Sequence[Attempt]) -> Sequence[Binding]:
+        self._recorder.record_bindings([attempt.record for attempt in attempts])
+        self._route(_select_active(attempts))
+        attempts = _select_active(attempts)
+        if any(attempt.wanted.needs_order for attempt in attempts):
+            self._output(["Ordering the certificates..."])
+            attempts = self._prepare_orders(attempts)
+            self._order([attempt for attempt in attempts if attempt.wanted.needs_order])
+        obtained = [attempt.wanted for attempt in _select_active(attempts)]
+        if not any(wanted.needs_order for wanted in obtained):
+            return [wanted.bind(wanted.expected) for wanted in obtained]
+        with defer_interruption() as interruption:
+            self._session.fetch_access()
+            interruption.check()
+        readable = self._host.list_readable_certificates()
+        return [wanted.bind(self._build_enrollment(wanted, readable)) for wanted in obtained]
+
+    def _route(self, attempts: Sequence[Attempt]) -> None:
+        """Add the routes that the orders need.
+
+        On a host without the relay, a certificate is held back once. The next order shows whether forwarding works.
+        """
+        unrouted = []
+        for attempt in attempts:
+            instructions = self._describe_forwarding(attempt)
+            if instructions and attempt.wanted.key not in self._request.results:
+                attempt.failure = instructions
+            elif attempt.wanted.route_names and not instructions:
+                unrouted.append(attempt)
+        if unrouted:
+            self._output(["Adding the challenge routes..."])
+            run_step(self._add_routes, unrouted, self._output)
+
+    def _describe_forwarding(self, attempt: Attempt) -> str:
+        return describe_manual_forwarding(self._facts, self._host, attempt.wanted.route_names)
+
+    def _add_routes(self, attempts: Sequence[Attempt], interruption: Interruption) -> Sequence[str]:
+        if not (self._facts.web_servers.on_port_80 or self._request.may_use_port_80):
+            raise Conflict("no web server listens on port 80 any more: start the web server")
+        return add_order_routes(self._facts, self._host, attempts, interruption, self._recorder)
+
+    def _prepare_orders(self, attempts: Sequence[Attempt]) -> Sequence[Attempt]:
+        """Return the attempts for the certificates that are still wanted, each with the names that remain."""
+        by_key = {attempt.wanted.key: attempt for attempt in attempts}
+        still_wanted = self._session.prepare_orders([attempt.wanted for attempt in attempts])
+        for wanted in still_wanted:
+            by_key[wanted.key].wanted = wanted
+        return [by_key[wanted.key] for wanted in still_wanted]
+
+    def _order(self, attempts: Sequence[Attempt]) -> None:
+        if not attempts:
+            return
+        self._request.update(self._session.client.order([attempt.wanted.key for attempt in attempts]))
+        self._session.save()
+        for attempt in attempts:
+            selection = self._request.selections[attempt.wanted.key]
+            if selection.order is not OrderState.ISSUED:
+                reason = selection.error or "the order has not finished in time"
+                attempt.failure = "\n".join(filter(None, [reason, self._describe_forwarding(attempt)]))
+
+    def _build_enrollment(self, wanted: WantedCertificate, readable: Sequence[Certificate]) -> HostEnrollment:
+        """Return what the certificate's own install command would grant."""
+        enrollment = replace(wanted.expected, readable_certificates=readable)
+        if not wanted.needs_order:
+            return enrollment
+        selection = self._request.selections[wanted.key]
+        return replace(
+            enrollment,
+            names=selection.names,
+            entry=selection.entry,
+            key_type=selection.key_type or enrollment.key_type,
+            uid=selection.uid,
+            needs_route=selection.needs_route,
+        )
+
+
+def _select_active(attempts: Sequence[Attempt]) -> Sequence[Attempt]:
+    return [attempt for attempt in attempts if not attempt.failure]
