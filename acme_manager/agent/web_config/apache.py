@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import socket
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -18,6 +18,7 @@ from acme_manager.agent.web_config.model import (
     ANY_IPV4_ADDRESS,
     ANY_IPV6_ADDRESS,
     ANY_PORT,
+    HTTPS_PORT,
     Directive,
     FileReference,
     ServerSites,
@@ -34,7 +35,7 @@ APACHE_PROCESS_NAMES = ("apache2", "httpd", "httpd-event", "httpd-prefork", "htt
 _LINE = re.compile(r"(?:\\\r?\n|[^\n])++\n?")
 _CONTINUATION = re.compile(r"\\\r?\n")
 _WORD = re.compile(r""""((?:\\.|[^"\\])*+)"?|'([^']*+)'?|(\S+)""")
-_VARIABLE = re.compile(r"[$@]\{[^${}]+\}|[$%@]\w+")  # also the parameters of macros
+_VARIABLE = re.compile(r"\$\{[^${}]+\}")
 _BUILT_IN_MODULES = frozenset({"core", "http", "log_config", "logio", "so", "unixd", "version", "watchdog"})
 _CONDITIONS = frozenset({"ifdefine", "ifdirective", "iffile", "ifmodule", "ifsection", "ifversion"})
 _MOD_MD_DIRECTIVES = frozenset({"mdomain", "mdomainset"})
@@ -56,11 +57,11 @@ def parse_apache_config(text: str, path: Path) -> Sequence[Directive]:
             siblings.append(replace(section, end=match.end(), children=directives, body_start=section.end))
             directives = siblings
         elif line.startswith("<"):
-            words = _split_words(line[1:].rpartition(">")[0]) or [""]
-            open_sections.append((Directive(words, path, *match.span()), directives))
+            line = line[1:].rpartition(">")[0]
+            open_sections.append((Directive(_split_words(line) or [""], path, *match.span(), line=line), directives))
             directives = []
         else:
-            directives.append(Directive(_split_words(line), path, *match.span()))
+            directives.append(Directive(_split_words(line), path, *match.span(), line=line))
     if open_sections:
         raise build_syntax_error(path, text, open_sections[-1][0].start)
     return directives
@@ -159,12 +160,14 @@ def list_tls_sites(directives: Sequence[Directive], server_root: Path) -> Sequen
         name: list_arguments(directives, name) for name in ("sslengine", "sslcertificatefile", "remoteipproxyprotocol")
     }
     global_names = [_normalize_server_name(name) for name in list_arguments(directives, "servername")[-1:]]
+    protocols = _read_listen_protocols(directives)
     sites = []
     for block in directives:
         if block.name != "virtualhost":
             continue
         settings = {name: list_arguments(block.children, name) or default for name, default in inherited.items()}
-        if not _is_on(settings["sslengine"]):
+        may_imply_tls = settings["sslcertificatefile"] and not settings["sslengine"]
+        if not (_is_on(settings["sslengine"]) or (may_imply_tls and _find_protocol(block, protocols) == "https")):
             continue
         proxy_protocol = _is_on(settings["remoteipproxyprotocol"])
         addresses = [_parse_address(word, proxy_protocol=proxy_protocol) for word in block.words[1:]]
@@ -180,6 +183,23 @@ def list_tls_sites(directives: Sequence[Directive], server_root: Path) -> Sequen
         )
         sites.append(site)
     return sites
+
+
+def _read_listen_protocols(directives: Sequence[Directive]) -> Mapping[tuple[str, int], str]:
+    """Return the protocol of each `Listen` address. Without an argument, only port 443 has `https`."""
+    protocols = {}
+    for directive in directives:
+        if directive.name == "listen":
+            address = _parse_address(directive.words[1], proxy_protocol=False)
+            default = "https" if address.port == HTTPS_PORT else "http"
+            protocols[address.host, address.port] = directive.words[2].lower() if directive.words[2:] else default
+    return protocols
+
+
+def _find_protocol(block: Directive, protocols: Mapping[tuple[str, int], str]) -> str:
+    """Return the protocol of the first address of a virtual host that has its own `Listen`; empty if none has."""
+    addresses = (_parse_address(word, proxy_protocol=False) for word in block.words[1:])
+    return next(filter(None, (protocols.get((address.host, address.port)) for address in addresses)), "")
 
 
 def list_server_names(block: Directive) -> Sequence[str]:
@@ -239,9 +259,10 @@ class _Preprocessor:
         """Yield the directives that are in effect. `parameters` are those of the enclosing macro."""
         for original in directives:
             self.files.count_bytes(len(original.words))  # a macro repeats directives
-            words = [self._substitute(word, parameters) for word in original.words]
-            directive = replace(original, words=words)
-            if len(words) == 1:
+            line = self._substitute(original.line, parameters)
+            directive = original if line == original.line else replace(original, words=_split_words(line))
+            words = directive.words
+            if len(words) <= 1:
                 continue
             if directive.name == "macro":
                 self.macros[words[1].lower()] = original
@@ -273,7 +294,12 @@ class _Preprocessor:
                 yield from self._include(path)
         elif argument.lower() in self.macros:
             macro = self.macros[argument.lower()]
-            yield from self.expand(macro.children, dict(zip(macro.words[2:], values, strict=False)))
+            arguments = {
+                name: f'"{value}"' if name.startswith("@") else value  # stays one word
+                for name, value in zip(macro.words[2:], values, strict=False)
+                if name
+            }
+            yield from self.expand(macro.children, arguments)
 
     def _include(self, path: Path) -> Iterator[Directive]:
         if not self.files.is_folder(path):
@@ -283,13 +309,18 @@ class _Preprocessor:
             for entry in self.files.list_folder(path):
                 yield from self._include(entry)
 
-    def _substitute(self, word: str, parameters: Mapping[str, str]) -> str:
-        def look_up(reference: re.Match[str]) -> str:
-            value = parameters.get(reference[0], self.variables.get(reference[0], reference[0]))
+    def _substitute(self, line: str, parameters: Mapping[str, str]) -> str:
+        """Replace a macro's parameters, also inside words and the longest first, and then the variables."""
+
+        def look_up(values: Mapping[str, str], reference: re.Match[str]) -> str:
+            value = values.get(reference[0], reference[0])
             self.files.count_bytes(len(value))
             return value
 
-        return _VARIABLE.sub(look_up, word)
+        if parameters:
+            names = sorted(parameters, key=len, reverse=True)
+            line = re.sub("|".join(map(re.escape, names)), partial(look_up, parameters), line)
+        return _VARIABLE.sub(partial(look_up, self.variables), line)
 
     def _record_reference(self, directive: Directive) -> None:
         self.references.append(FileReference(directive, self.server_root / directive.words[-1], self.virtual_host))
@@ -307,6 +338,7 @@ class _Preprocessor:
                     self.variables[f"${{{argument}}}"] = values[0]
             case "undefine":
                 self.defines.discard(argument)
+                self.variables.pop(f"${{{argument}}}", None)
             case "sslopensslconfcmd" if argument.lower() == "dhparameters":
                 self._record_reference(directive)
 

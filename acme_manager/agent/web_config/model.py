@@ -26,7 +26,10 @@ class WebConfigBroken(WebConfigUnreadable):
 
 
 class Directive(msgspec.Struct, frozen=True):
-    """A directive: its words, its offsets in the text of `path`, and its children, which begin at `body_start`."""
+    """A directive: its words, its offsets in the text of `path`, and its children, which begin at `body_start`.
+
+    Only Apache's directives have their unsplit `line`, because Apache replaces variables before it splits a line.
+    """
 
     words: Sequence[str]
     path: Path
@@ -34,6 +37,7 @@ class Directive(msgspec.Struct, frozen=True):
     end: int
     children: Sequence[Directive] = ()
     body_start: int = 0
+    line: str = ""
 
     @property
     def name(self) -> str:
