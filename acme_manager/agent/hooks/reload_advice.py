@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 from acme_manager.agent.config.model import TrustExport
-from acme_manager.agent.web_config.commands import CONFIG_TEST_COMMANDS
+from acme_manager.agent.web_config.commands import find_test_command
 from acme_manager.domain.hosts.legacy_reports import FAILED_RELOAD_ERROR
 
 _LOG_ADVICE = "see the agent's log for the command's output"
@@ -17,9 +17,9 @@ def describe_failed_reload(command_line: str, error: str) -> str:
     """Return the cause and the fix for an error of `run_hook_command`, in a form that may be sent to the server."""
     summary, _, output = error.partition(": ")
     match = _SETUP_RELOAD_COMMAND.fullmatch(command_line)
-    if match is None or match[1] not in CONFIG_TEST_COMMANDS:
+    test_command = " ".join(find_test_command(match[1])) if match else ""
+    if match is None or not test_command:
         return f"{summary}: {_LOG_ADVICE}"
-    test_command = " ".join(CONFIG_TEST_COMMANDS[match[1]])
     replacement_advice = f"If another web server has replaced {match[1]}, run a new install command instead"
     if f"`{test_command}` failed" in output:
         return f"{match[1]}'s configuration is invalid: run `{test_command}`, and fix the errors. {replacement_advice}"

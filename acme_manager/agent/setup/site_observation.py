@@ -25,6 +25,7 @@ from acme_manager.agent.state.state_file import open_state_file
 from acme_manager.agent.verification.evidence_store import EvidenceStore
 from acme_manager.agent.web_config.files import ConfigFiles
 from acme_manager.agent.web_config.haproxy import list_plain_only_names, read_haproxy_sites
+from acme_manager.agent.web_config.haproxy_service import find_service_config_paths
 from acme_manager.agent.web_config.nginx import read_nginx_sites
 from acme_manager.common.errors import AcmeManagerError
 from acme_manager.domain.certificates.names import normalize_name
@@ -149,8 +150,9 @@ def _read_blocks(
 ) -> Sequence[SiteBlock]:
     files = ConfigFiles()
     if source.web_server == HAPROXY:
-        binds = read_haproxy_sites(files, [main_file])
-        return list(list_haproxy_blocks(source, binds, list_plain_only_names(files, main_file), reader))
+        paths = find_service_config_paths(main_file)
+        binds = read_haproxy_sites(files, paths)
+        return list(list_haproxy_blocks(source, binds, list_plain_only_names(files, paths), reader))
     if source.web_server == NGINX:  # the driver would run nginx again, to locate the main file
         return list_site_blocks(source, read_nginx_sites(files, main_file), reader)
     assert server.read_sites is not None

@@ -103,7 +103,7 @@ def _list_host_blocks(web_servers: WebServers, reader: CertificateFileReader) ->
         elif web_config.files.accessed_paths:
             main_file = web_config.files.accessed_paths[0]
             source = SiteSource(HAPROXY, os.path.realpath(main_file))
-            plain_names = list_plain_only_names(ConfigFiles(), main_file)
+            plain_names = list_plain_only_names(ConfigFiles(), sites.haproxy_paths if sites else ())
             blocks += list_haproxy_blocks(source, web_config.sites, plain_names, reader)
             sources.append(source)
     return HostBlocks(blocks=blocks, sources=sources)

@@ -11,7 +11,7 @@ from acme_manager.agent.host.listeners import TcpListener
 from acme_manager.agent.monitoring.manual_steps import Topic, build_general_step
 from acme_manager.agent.verification.web_servers import WebServerConfig
 from acme_manager.agent.web_config.client_folders import find_client_references
-from acme_manager.agent.web_config.commands import CONFIG_TEST_COMMANDS
+from acme_manager.agent.web_config.commands import find_test_command
 from acme_manager.domain.hosts.facts import ManualStep, ManualStepCode
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 
@@ -42,7 +42,8 @@ def _build_load_error_step(load_error: str, listener: TcpListener) -> ManualStep
         f"{listener} won't survive a restart, and can't load renewed certificates, because its configuration no longer "
         f"loads: {load_error}. Keep the web server running, and restore the file or correct the configuration"
     )
-    if listener.program in CONFIG_TEST_COMMANDS and not listener.service.container:
-        message += f". `sudo {' '.join(CONFIG_TEST_COMMANDS[listener.program])}` shows the next error"
+    test_command = find_test_command(listener.program)
+    if test_command and not listener.service.container:
+        message += f". `sudo {' '.join(test_command)}` shows the next error"
     step = build_general_step(Topic.WEB_SERVER_BROKEN, message, str(listener))
     return attrs.evolve(step, code=ManualStepCode.WEB_SERVER_BROKEN)

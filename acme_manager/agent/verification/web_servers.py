@@ -8,16 +8,17 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Callable, Mapping, Sequence
-from itertools import pairwise
 from pathlib import Path
 
 import msgspec
 
 from acme_manager.agent.host.listeners import TcpListener, find_main_process
 from acme_manager.agent.web_config.apache import APACHE_PROCESS_NAMES, read_apache_sites
+from acme_manager.agent.web_config.arguments import get_option, list_option_values, read_process_strings
 from acme_manager.agent.web_config.certificates import read_site_leaves
 from acme_manager.agent.web_config.files import ConfigFiles
 from acme_manager.agent.web_config.haproxy import read_haproxy_sites
+from acme_manager.agent.web_config.haproxy_service import list_config_arguments
 from acme_manager.agent.web_config.model import ServerSites, Site, WebConfigBroken, WebConfigUnreadable
 from acme_manager.agent.web_config.nginx import read_nginx_sites
 from acme_manager.agent.web_config.site_roles import is_catch_all
@@ -115,42 +116,41 @@ def _describe_missing_files(files: ConfigFiles, sites: ServerSites) -> str:
 
 
 def _read_nginx(files: ConfigFiles, process: Path) -> ServerSites:
-    arguments = _read_strings(process / "cmdline")
+    arguments = read_process_strings(process / "cmdline")
     if arguments[0].startswith(_NGINX_TITLE):  # the title joins the arguments with spaces
         arguments = [word for option in re.split(r" (?=-)", arguments[0].strip()) for word in option.split(" ", 1)]
     elif arguments[0].startswith("nginx: "):
         raise WebConfigUnreadable("nginx has no master process: restart nginx")
     defaults = _read_compiled_defaults(process, _NGINX_DEFAULTS)
-    prefix = _get_option(arguments, "-p", defaults.get("prefix", "/usr/local/nginx"))
-    main_file = _get_option(arguments, "-c", defaults.get("conf-path", "conf/nginx.conf"))
+    prefix = get_option(arguments, "-p", defaults.get("prefix", "/usr/local/nginx"))
+    main_file = get_option(arguments, "-c", defaults.get("conf-path", "conf/nginx.conf"))
     return read_nginx_sites(files, (process / "cwd").readlink() / prefix / main_file)
 
 
 def _read_apache(files: ConfigFiles, process: Path) -> ServerSites:
-    arguments = _read_strings(process / "cmdline")
+    arguments = read_process_strings(process / "cmdline")
     environ = _read_environment(process)
     defaults = _read_compiled_defaults(process, _APACHE_DEFAULTS)
-    server_root = _get_option(arguments, "-d", defaults.get("HTTPD_ROOT", ""))
+    server_root = get_option(arguments, "-d", defaults.get("HTTPD_ROOT", ""))
     return read_apache_sites(
         files,
-        Path(_get_option(arguments, "-f", defaults.get("SERVER_CONFIG_FILE", "conf/httpd.conf"))),
+        Path(get_option(arguments, "-f", defaults.get("SERVER_CONFIG_FILE", "conf/httpd.conf"))),
         server_root=_find_start_folder(process, environ) / server_root,
-        defines=_list_option_values(arguments, "-D"),
+        defines=list_option_values(arguments, "-D"),
         environ=environ,
-        before="\n".join(_list_option_values(arguments, "-C")),
-        after="\n".join(_list_option_values(arguments, "-c")),
+        before="\n".join(list_option_values(arguments, "-C")),
+        after="\n".join(list_option_values(arguments, "-c")),
     )
 
 
 def _read_haproxy(files: ConfigFiles, process: Path) -> ServerSites:
-    arguments = _read_strings(process / "cmdline")
+    arguments = read_process_strings(process / "cmdline")
     environ = _read_environment(process)
-    paths = _list_option_values(arguments, "-f")
-    if "--" in arguments:
-        paths += arguments[arguments.index("--") + 1 :]
-    folder = _find_start_folder(process, environ) / _get_option(arguments, "-C", "")
-    sites = read_haproxy_sites(files, [Path(path) for path in paths], folder=folder, environ=environ)
-    return ServerSites(tls=[site for site in sites if not site.is_quic_only])  # the probes use TCP
+    folder = _find_start_folder(process, environ) / get_option(arguments, "-C", "")
+    paths = [folder / path for path in list_config_arguments(arguments)]
+    sites = read_haproxy_sites(files, paths, folder=folder, environ=environ)
+    tcp_sites = [site for site in sites if not site.is_quic_only]  # the probes use TCP
+    return ServerSites(tls=tcp_sites, haproxy_paths=paths)
 
 
 _READER_BY_PROGRAM: Mapping[str, Callable[[ConfigFiles, Path], ServerSites]] = {
@@ -162,12 +162,8 @@ WEB_SERVER_PROGRAMS = frozenset(_READER_BY_PROGRAM)
 """The process names of the web servers whose sites the agent reads."""
 
 
-def _read_strings(file: Path) -> list[str]:
-    return os.fsdecode(file.read_bytes()).rstrip("\0").split("\0")
-
-
 def _read_environment(process: Path) -> Mapping[str, str]:
-    return dict(variable.split("=", 1) for variable in _read_strings(process / "environ") if "=" in variable)
+    return dict(variable.split("=", 1) for variable in read_process_strings(process / "environ") if "=" in variable)
 
 
 def _find_start_folder(process: Path, environ: Mapping[str, str]) -> Path:
@@ -180,16 +176,3 @@ def _read_compiled_defaults(process: Path, pattern: re.Pattern[bytes]) -> Mappin
     """Return the build options that the program would print for -V."""
     with (process / "exe").open("rb") as program:
         return {name.decode(): os.fsdecode(value) for name, value in pattern.findall(program.read(_MAX_PROGRAM_BYTES))}
-
-
-def _list_option_values(arguments: Sequence[str], option: str) -> list[str]:
-    """Return the values of an option, written as `-f value` or `-fvalue`."""
-    return [
-        argument.removeprefix(option) or following
-        for argument, following in pairwise([*arguments, ""])
-        if argument.startswith(option)
-    ]
-
-
-def _get_option(arguments: Sequence[str], option: str, default: str) -> str:
-    return [default, *_list_option_values(arguments, option)][-1]

@@ -100,7 +100,7 @@ def read_haproxy_sites(
     variables = dict(environ or {})
     certificate_folder = folder
     sites = []
-    for section in list_enabled_sections(_read_sections(files, [folder / path for path in paths])):
+    for section in list_enabled_sections(read_haproxy_sections(files, [folder / path for path in paths])):
         lines = list(_substitute_variables(files, section.children, variables))
         if section.name == "global":
             certificate_folder = certificate_folder.joinpath(*list_arguments(lines, "crt-base")[-1:])
@@ -115,9 +115,9 @@ def read_haproxy_sites(
     return sites
 
 
-def list_plain_only_names(files: ConfigFiles, path: Path) -> Iterator[str]:
+def list_plain_only_names(files: ConfigFiles, paths: Sequence[Path]) -> Iterator[str]:
     """Yield the routed names of the frontends on port 80 without TLS or a redirect. Raises WebConfigUnreadable."""
-    for section in list_enabled_sections(_read_sections(files, [path])):
+    for section in list_enabled_sections(read_haproxy_sections(files, paths)):
         words = {word for line in section.children for word in line.words}
         if list_http_binds(section) and words.isdisjoint({"ssl", "redirect"}):
             yield from (rule.name for rule in _list_host_rules(files, section.children, Path("/")))
@@ -202,7 +202,8 @@ def expand_crt_path(files: ConfigFiles, path: Path) -> Sequence[Path]:
     return [file for file in (Path(f"{path}.rsa"), Path(f"{path}.ecdsa")) if files.exists(file)]
 
 
-def _read_sections(files: ConfigFiles, paths: Sequence[Path]) -> Iterator[Directive]:
+def read_haproxy_sections(files: ConfigFiles, paths: Sequence[Path]) -> Iterator[Directive]:
+    """Yield the sections in the files and folders of HAProxy's option -f. Raises WebConfigUnreadable."""
     for path in paths:
         for file in files.list_folder(path, "*.cfg") if files.is_folder(path) else [path]:
             yield from parse_haproxy_config(files.read_text(file), file)

@@ -82,6 +82,7 @@ class ServerSites(msgspec.Struct, frozen=True, kw_only=True):
     tls: Sequence[Site]
     plain: Sequence[tuple[Directive, Sequence[str]]] = ()
     references: Sequence[FileReference] = ()
+    haproxy_paths: Sequence[Path] = ()  # the files and folders of HAProxy's option -f
     mod_md_domains: Sequence[str] = ()  # whose certificates Apache orders itself
 
 

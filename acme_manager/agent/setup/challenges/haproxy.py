@@ -8,6 +8,7 @@ The condition is a variable, because a marked request loses its marker, which ce
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Sequence
+from itertools import starmap
 
 from acme_manager.agent.setup.challenges.files import FilesWithoutMarkedLines
 from acme_manager.agent.setup.challenges.model import (
@@ -24,7 +25,6 @@ from acme_manager.agent.web_config.haproxy import (
     list_enabled_sections,
     list_http_binds,
     parse_bind_addresses,
-    parse_haproxy_config,
 )
 from acme_manager.agent.web_config.model import HTTP_PORT, HTTPS_PORT, Directive, list_arguments
 from acme_manager.common.net.http01 import ACME_CHALLENGE_PATH, PASS_MARKER
@@ -80,24 +80,28 @@ def place_route(files: FilesWithoutMarkedLines, request: RouteRequest) -> RouteP
     placement = RoutePlacement()
     if not (request.add or (request.needs_relay and has_route(files))):
         return placement
-    path = haproxy.CONFIG
-    text = files.read_text(path)
-    frontends = list(_list_web_frontends(parse_haproxy_config(text, path)))
+    frontends = list(_list_web_frontends(haproxy.read_sections(files)))
     if not any(map(list_http_binds, frontends)):
-        raise WebServerRefused(f"{path} has no frontend with `mode http` on port 80: add one, or use DNS-01")
-    obstacle = explain_generated_file(path, text)
+        raise WebServerRefused("HAProxy has no frontend with `mode http` on port 80: add one, or use DNS-01")
+    texts = {frontend.path: files.read_text(frontend.path) for frontend in frontends}
+    backend_file = frontends[0].path if len(texts) == 1 else haproxy.CONFIG  # must outlast each frontend's file
+    texts[backend_file] = files.read_text(backend_file)
+    obstacle = next(filter(None, starmap(explain_generated_file, texts.items())), "")
     if obstacle and (request.remove or has_route(files)):  # the marked lines would be removed
         raise WebServerRefused(obstacle)
     if obstacle:
         placement.leave_to_user(request.add, obstacle)
         return placement
     for frontend in frontends:
+        path = frontend.path
+        text = texts[path]
         # HAProxy warns about rules that are not in the order of their evaluation.
         offset = _find_rule_offset(frontend, {"http-request", "redirect", "use_backend", "use-server"})
         placement.insert(path, text, offset, _mark(_REQUEST_RULES), _INDENTATION)
         offset = _find_rule_offset(frontend, {"use_backend", "use-server"})
         placement.insert(path, text, offset, _mark([_BACKEND_RULE]), _INDENTATION)
-    placement.insert(path, text, len(text), _mark(_format_backend(RELAY_UPSTREAM)))
+    text = texts[backend_file]
+    placement.insert(backend_file, text, len(text), _mark(_format_backend(RELAY_UPSTREAM)))
     return placement
 
 

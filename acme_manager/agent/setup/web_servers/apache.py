@@ -46,7 +46,7 @@ from acme_manager.agent.web_config.apache import (
     read_apache_sites,
     uses_proxy_protocol,
 )
-from acme_manager.agent.web_config.commands import CONFIG_TEST_COMMANDS
+from acme_manager.agent.web_config.commands import find_test_command
 from acme_manager.agent.web_config.files import ConfigFiles
 from acme_manager.agent.web_config.model import (
     ANY_ADDRESS,
@@ -441,7 +441,7 @@ WEB_SERVER = WebServerDriver(
     kind=APACHE,
     program="apachectl",
     process_names=APACHE_PROCESS_NAMES,
-    test_command=CONFIG_TEST_COMMANDS["apache"],
+    build_test_command=lambda: find_test_command("apache"),
     reload_command=["apachectl", "graceful"],
     locate_main_file=lambda: _locate_main_file(ConfigFiles()),
     plan_edits=_plan_edits,

@@ -18,7 +18,7 @@ from acme_manager.agent.setup.web_servers.key_types import NewCertificate
 from acme_manager.agent.setup.web_servers.name_planner import NamePlanner
 from acme_manager.agent.setup.web_servers.routing import Address, Listener
 from acme_manager.agent.setup.web_servers.sites import EditableSite, SiteEdit, SiteFinder, build_site_listeners
-from acme_manager.agent.web_config.commands import CADDY_CONFIG, CONFIG_TEST_COMMANDS
+from acme_manager.agent.web_config.commands import CADDY_CONFIG, find_test_command
 from acme_manager.agent.web_config.files import ConfigFiles
 from acme_manager.agent.web_config.model import ANY_ADDRESS, HTTP_PORT, HTTPS_PORT, Directive, split_host_and_port
 from acme_manager.domain.certificates.wildcards import get_covering_wildcard
@@ -132,7 +132,7 @@ WEB_SERVER = WebServerDriver(
     kind=CADDY,
     program="caddy",
     process_names=["caddy"],
-    test_command=CONFIG_TEST_COMMANDS["caddy"],
+    build_test_command=lambda: find_test_command("caddy"),
     # Without `--force`, Caddy keeps the old certificates if its configuration is unchanged.
     reload_command=["caddy", "reload", "--config", str(CONFIG), "--force"],
     locate_main_file=lambda: CONFIG,

@@ -169,7 +169,7 @@ class WebServerConfigChange(msgspec.Struct, frozen=True, kw_only=True):
 class WebServerDriver(msgspec.Struct, frozen=True, kw_only=True):
     """Detects, configures and reloads one kind of web server.
 
-    `test_command` validates the configuration, and `reload_command` is for hosts without systemd. `process_names` are
+    The test command validates the configuration, and `reload_command` is for hosts without systemd. `process_names` are
     the names of the process and the service, which differ between systems. `plan_edits` returns the change that serves
     a certificate, and `read_listeners` predicts what a configuration serves. `list_code_files` reads the whole
     configuration, and returns the modules and scripts that the web server loads. Only a web server whose
@@ -179,7 +179,7 @@ class WebServerDriver(msgspec.Struct, frozen=True, kw_only=True):
     kind: WebServerSnippet
     program: str
     process_names: Sequence[str]
-    test_command: Sequence[str]
+    build_test_command: Callable[[], Sequence[str]]
     reload_command: Sequence[str]
     locate_main_file: Callable[[], Path]  # of the configuration that is edited, tested and reloaded
     plan_edits: Callable[[PlannedConfigFiles, NewCertificate], WebServerConfigChange]
@@ -276,7 +276,7 @@ class WebServerDriver(msgspec.Struct, frozen=True, kw_only=True):
 
     def test_configuration(self) -> None:
         """Have the web server validate its configuration. Raises HostCommandFailed."""
-        run_host_command(self.test_command)
+        run_host_command(self.build_test_command())
 
     def test_and_reload(self, systemctl_verb: str = RELOAD_IF_RUNNING) -> None:
         """Validate the configuration, and reload the web server. Raises HostCommandFailed."""

@@ -1,4 +1,4 @@
-"""Edits `bind` lines to serve a certificate, in the HAProxy configuration file of Debian's and Red Hat's packages."""
+"""Edits `bind` lines to serve a certificate, in the files of the host's HAProxy service."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from acme_manager.agent.setup.web_servers.change import (
 from acme_manager.agent.setup.web_servers.key_types import NameMatch, NewCertificate, SiteCertificate, find_best_match
 from acme_manager.agent.setup.web_servers.redirects import describe_missing_redirect
 from acme_manager.agent.setup.web_servers.routing import UNKNOWN_NAME, Address, Listener, sort_by_client_preference
-from acme_manager.agent.web_config.commands import CONFIG_TEST_COMMANDS, HAPROXY_CONFIG
+from acme_manager.agent.web_config.commands import build_haproxy_test_command
 from acme_manager.agent.web_config.files import ConfigFiles
 from acme_manager.agent.web_config.haproxy import (
     CRT_LIST_OPTIONS,
@@ -33,10 +33,11 @@ from acme_manager.agent.web_config.haproxy import (
     list_http_binds,
     list_plain_only_names,
     parse_bind_addresses,
-    parse_haproxy_config,
     parse_lines,
+    read_haproxy_sections,
     read_haproxy_sites,
 )
+from acme_manager.agent.web_config.haproxy_service import HAPROXY_CONFIG, find_service_config_paths
 from acme_manager.agent.web_config.model import HTTPS_PORT, Directive, Site, list_arguments
 from acme_manager.domain.certificates.wildcards import get_covering_wildcard, is_name_covered
 from acme_manager.domain.hosts.service_snippets import HAPROXY
@@ -113,9 +114,17 @@ class _Bind:
         return [entry.certificate for entry in self.select_entries(name)]
 
 
+def _list_config_paths() -> Sequence[Path]:
+    return find_service_config_paths(CONFIG)
+
+
+def read_sections(files: ConfigFiles) -> Sequence[Directive]:
+    """Return the sections in all files of the service. Raises WebConfigUnreadable."""
+    return list(read_haproxy_sections(files, _list_config_paths()))
+
+
 def _read_lines(files: ConfigFiles, *section_names: str) -> Sequence[Directive]:
-    sections = parse_haproxy_config(files.read_text(CONFIG), CONFIG)
-    return [line for section in sections if section.name in section_names for line in section.children]
+    return [line for section in read_sections(files) if section.name in section_names for line in section.children]
 
 
 def _list_code_files(files: ConfigFiles) -> Iterator[Path]:
@@ -129,7 +138,7 @@ def _list_code_files(files: ConfigFiles) -> Iterator[Path]:
 
 def _read_binds(files: ConfigFiles, new: NewCertificate) -> Sequence[_Bind]:
     folder = Path("/", *list_arguments(_read_lines(files, "global"), "crt-base")[-1:])
-    sites = read_haproxy_sites(files, [CONFIG])
+    sites = read_haproxy_sites(files, _list_config_paths())
     return [_Bind(site, list(_read_entries(files, site.block, folder, new))) for site in sites]
 
 
@@ -141,7 +150,7 @@ def list_crt_options(text: str, bind: Directive) -> Iterator[Directive]:
 
 
 def _read_entries(files: ConfigFiles, bind: Directive, folder: Path, new: NewCertificate) -> Iterator[_Entry]:
-    for option in list_crt_options(files.read_text(CONFIG), bind):
+    for option in list_crt_options(files.read_text(bind.path), bind):
         place = Path(option.words[1])
         list_lines = parse_lines(files.read_text(place), place) if option.name == "crt-list" else [None]
         for line in list_lines:
@@ -172,7 +181,7 @@ def _read_listeners(files: ConfigFiles, new: NewCertificate) -> Mapping[Address,
                 strict_sni=bind.strict_sni,
             )
     routed_names = frozenset(name for listener in listeners.values() for name in listener.site_names)
-    plain_names = frozenset(list_plain_only_names(files, CONFIG))
+    plain_names = frozenset(list_plain_only_names(files, _list_config_paths()))
     for line in chain.from_iterable(_list_http_binds_by_frontend(files)):
         for plain in parse_bind_addresses(line):
             listener = Listener(
@@ -187,17 +196,17 @@ def _plan_edits(files: PlannedConfigFiles, new: NewCertificate) -> WebServerConf
     targets = [bind for bind in binds if any(map(new.match, bind.names)) or any(map(bind.find_entries, new.names))]
     targets = targets or [bind for bind in binds if re.search(r":443(,|$)", bind.site.block.words[1])]
     http_frontends = _list_http_binds_by_frontend(files)
-    if not targets and len(http_frontends) == 1 and not re.search(r"(?m)^\s*bind\s+\S*:443\b", files.read_text(CONFIG)):
+    if not targets and len(http_frontends) == 1 and not _binds_https_port(files):
         return _add_tls_binds(files, http_frontends[0], new)
     if not targets and len(binds) != 1:
         raise WebServerRefused(
-            f"{CONFIG} has no `bind` with `ssl` for the name, and no single frontend that could get one"
+            "HAProxy has no `bind` with `ssl` for the name, and no single frontend that could get one"
         )
     targets = targets or list(binds)
     if _read_lines(files, "crt-store") or list_arguments(_read_lines(files, "frontend", "listen"), "ssl-f-use"):
-        raise WebServerRefused(f"{CONFIG} loads certificates with `crt-store` or `ssl-f-use`")
+        raise WebServerRefused("HAProxy loads certificates with `crt-store` or `ssl-f-use`")
     routed = {name for bind in targets for name in bind.site.names}
-    plain_names = filter(new.match, list_plain_only_names(files, CONFIG) if routed else ())
+    plain_names = filter(new.match, list_plain_only_names(files, _list_config_paths()) if routed else ())
     left_out = {
         name: "only a frontend without TLS has a rule for the name"
         for name in plain_names
@@ -235,6 +244,11 @@ def _plan_edits(files: PlannedConfigFiles, new: NewCertificate) -> WebServerConf
     )
 
 
+def _binds_https_port(files: ConfigFiles) -> bool:
+    binds = (line for section in read_sections(files) for line in section.children if line.name == "bind")
+    return any(re.search(r":443\b", address) for bind in binds for address in bind.words[1:2])
+
+
 def _require_list_options_kept(before: _Bind, after: _Bind) -> None:
     """Raise WebServerRefused if clients could bypass a `crt-list` line with options after the change.
 
@@ -258,7 +272,7 @@ def _require_list_options_kept(before: _Bind, after: _Bind) -> None:
 
 
 def _list_http_binds_by_frontend(files: ConfigFiles) -> Sequence[Sequence[Directive]]:
-    sections = list_enabled_sections(parse_haproxy_config(files.read_text(CONFIG), CONFIG))
+    sections = list_enabled_sections(read_sections(files))
     return [binds for binds in map(list_http_binds, sections) if binds]
 
 
@@ -267,13 +281,13 @@ def _add_tls_binds(files: ConfigFiles, binds: Sequence[Directive], new: NewCerti
     replacements = []
     for bind in binds:
         hosts = [address.removesuffix(":80") for address in bind.words[1].split(",") if address.endswith(":80")]
-        margin = files.read_text(CONFIG)[bind.start : bind.end].partition("bind")[0]
+        margin = files.read_text(bind.path)[bind.start : bind.end].partition("bind")[0]
         options = "".join(_SOCKET_OPTION.findall(" ".join(bind.words)))
         line = f"\n{margin}bind {','.join(f'{host}:{HTTPS_PORT}' for host in hosts)}{options} ssl crt {new.file}"
         replacements.append(Replacement(bind.end, bind.end, line))
     reason = "a frontend of HAProxy has no list of its names. Add an `http-request redirect scheme https` rule yourself"
     warnings = [describe_missing_redirect(new.names, reason)] if new.redirects_to_https else []
-    return WebServerConfigChange(edits=build_file_edits(files, {CONFIG: replacements}), warnings=warnings)
+    return WebServerConfigChange(edits=build_file_edits(files, {binds[0].path: replacements}), warnings=warnings)
 
 
 def _review_competing_certificates(bind: _Bind, new: NewCertificate) -> Sequence[SiteCertificate]:
@@ -308,16 +322,16 @@ def _add_certificate(
             continue
         offsets.append(entry.option.start - 1)  # an option starts after a space
         if is_redundant and entry.is_own_option:
-            yield CONFIG, Replacement(offsets[-1], entry.option.end, "")
+            yield entry.option.path, Replacement(offsets[-1], entry.option.end, "")
     if offsets or missing_names:
         line = bind.site.block
-        text = files.read_text(CONFIG)[line.start : line.end]
+        text = files.read_text(line.path)[line.start : line.end]
         end = bind.entries[-1].option.end if bind.entries else line.start + len(text.partition("#")[0].rstrip())
         offset = min(offsets, default=end)
         files_to_add = [new.file]
         if bind.entries and offset < bind.entries[0].option.start and _needs_default_option(bind, replaced_files):
             files_to_add.insert(0, bind.entries[0].certificate.path)
-        yield CONFIG, Replacement(offset, offset, "".join(f" crt {file}" for file in files_to_add))
+        yield line.path, Replacement(offset, offset, "".join(f" crt {file}" for file in files_to_add))
 
 
 def _needs_default_option(bind: _Bind, replaced_files: Collection[Path]) -> bool:
@@ -365,7 +379,8 @@ def _plan_sni_filters(
             else:
                 path = next(path for path in list_paths if not files.exists(path))
                 replacements[path].append(Replacement(0, 0, f"{entry.certificate.path} {filters}\n"))
-                replacements[CONFIG].append(Replacement(entry.option.start, entry.option.end, f"crt-list {path}"))
+                option = entry.option
+                replacements[option.path].append(Replacement(option.start, option.end, f"crt-list {path}"))
     return build_file_edits(files, replacements)
 
 
@@ -420,7 +435,7 @@ WEB_SERVER = WebServerDriver(
     kind=HAPROXY,
     program="haproxy",
     process_names=["haproxy"],
-    test_command=CONFIG_TEST_COMMANDS["haproxy"],
+    build_test_command=lambda: build_haproxy_test_command(_list_config_paths()),
     reload_command=["service", "haproxy", "reload"],
     locate_main_file=lambda: CONFIG,
     plan_edits=_plan_edits,

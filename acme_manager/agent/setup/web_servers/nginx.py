@@ -34,7 +34,7 @@ from acme_manager.agent.setup.web_servers.sites import (
     group_by_address,
 )
 from acme_manager.agent.setup.web_servers.snippets import find_editable_snippets
-from acme_manager.agent.web_config.commands import CONFIG_TEST_COMMANDS
+from acme_manager.agent.web_config.commands import find_test_command
 from acme_manager.agent.web_config.files import ConfigFiles
 from acme_manager.agent.web_config.model import (
     ANY_IPV4_ADDRESS,
@@ -466,7 +466,7 @@ WEB_SERVER = WebServerDriver(
     kind=NGINX,
     program="nginx",
     process_names=["nginx"],
-    test_command=CONFIG_TEST_COMMANDS["nginx"],
+    build_test_command=lambda: find_test_command("nginx"),
     reload_command=["nginx", "-s", "reload"],
     locate_main_file=lambda: _locate_configuration()[1],
     plan_edits=_plan_edits,

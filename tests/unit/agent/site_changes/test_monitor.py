@@ -69,7 +69,7 @@ async def web(host: Host, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> We
     web = WebHost(host, tmp_path / "sites.conf", host.runner())
     readers = {
         "nginx": lambda files, _: read_nginx_sites(files, web.file),
-        "haproxy": lambda files, _: ServerSites(tls=read_haproxy_sites(files, [web.file])),
+        "haproxy": lambda files, _: ServerSites(tls=read_haproxy_sites(files, [web.file]), haproxy_paths=[web.file]),
     }
     monkeypatch.setattr(web_servers, "_READER_BY_PROGRAM", readers)
     monkeypatch.setattr(web_servers, "find_main_process", lambda _: (tmp_path, 0))
