@@ -1,4 +1,4 @@
-"""Measures the client's cost of a small request over a keep-alive TLS connection, compared with httpx's transport."""
+"""Measures the client's cost of a small request over a keep-alive TLS connection, compared with httpx alone."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import h11
 import httpx
 import trio
 
-from acme_manager.common.net.pool import HttpConnectionPool, read_response_body
+from acme_manager.common.net.transport import DirectHttpTransport, read_response_body
 from tests.bench.figures import ratio, say, spread, table
 from tests.support.tls import client_context, server_context
 
@@ -30,8 +30,8 @@ async def bench_http(rounds: int) -> None:
     """Print the CPU time of whole requests, and that of nothing but writing and reading their octets."""
     say(f"http: {_REQUESTS} requests in each round, one after the other")
     transports = {
-        "a request": lambda: HttpConnectionPool(client_context(), max_connections=1, idle_timeout=60),
-        "the same with httpx's transport": lambda: httpx.AsyncHTTPTransport(verify=client_context()),
+        "a request": lambda: DirectHttpTransport(client_context(), max_connections=1, idle_timeout=60),
+        "the same without our limits and messages": lambda: httpx.AsyncHTTPTransport(verify=client_context()),
     }
     parsers = {"of a request, reading and writing with h11": _with_h11}
     seen: dict[str, list[float]] = {label: [] for label in (*transports, *parsers)}

@@ -19,7 +19,7 @@ import attrs
 import httpx
 import trio
 
-from acme_manager.common.net.pool import HttpConnectionPool, parse_url, read_response_body
+from acme_manager.common.net.transport import DirectHttpTransport, parse_url, read_response_body
 from acme_manager.common.util.concurrency import run_in_background
 from tests.support import tls
 from tests.support.network_location import here
@@ -290,12 +290,12 @@ async def _receive(arrived: bytearray, stream: trio.abc.Stream) -> Request | Non
     return Request(method=method, target=target, headers=headers, body=body)
 
 
-def _connections() -> HttpConnectionPool:
+def _connections() -> DirectHttpTransport:
     """Return the product's connection pool, which takes half the CPU time of httpx's."""
-    return HttpConnectionPool(tls.client_context(), max_connections=sys.maxsize, idle_timeout=math.inf)
+    return DirectHttpTransport(tls.client_context(), max_connections=sys.maxsize, idle_timeout=math.inf)
 
 
-async def _forward(pool: HttpConnectionPool, upstream: str, request: Request) -> Reply:
+async def _forward(pool: DirectHttpTransport, upstream: str, request: Request) -> Reply:
     """Forward a request to the server, and return its reply."""
     forwarded = (header for header in request.headers if header[0] not in _HOP_BY_HOP)
     headers = [*forwarded, (b"Content-Length", b"%d" % len(request.body))]

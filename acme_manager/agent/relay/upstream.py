@@ -15,7 +15,7 @@ import trio
 from acme_manager.agent.relay.settings import RelaySettings, read_relay_settings
 from acme_manager.common.errors import ChallengeNotFound
 from acme_manager.common.net.http01 import ACME_CHALLENGE_PATH, PASS_MARKER, PROBE_TOKEN, RELAY_WITHOUT_SERVER
-from acme_manager.common.net.pool import ProxyAwareHttpTransport, read_response_body
+from acme_manager.common.net.transport import ProxyAwareHttpTransport, read_response_body
 
 _log = structlog.get_logger(__name__)
 USER_AGENT = b"acme-manager-relay"

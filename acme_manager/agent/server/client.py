@@ -34,8 +34,8 @@ from acme_manager.agent.server.errors import (
 from acme_manager.agent.server.failover import FailoverClient
 from acme_manager.agent.server.offered_trust import OfferedTrust
 from acme_manager.agent.state.model import CertificateStateEntry
-from acme_manager.common.net.pool import ProxyAwareHttpTransport
 from acme_manager.common.net.tls import create_client_tls_context
+from acme_manager.common.net.transport import ProxyAwareHttpTransport
 from acme_manager.domain.certificates.certificate import (
     AGENT_SETTINGS,
     Certificate,

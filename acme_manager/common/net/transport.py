@@ -1,28 +1,19 @@
-"""A pool of keep-alive HTTP connections to other servers.
-
-The connections speak HTTP/1.1, with h11, over Trio's TLS streams. httpx's own transport is used only with a proxy,
-because it takes much more CPU time: it sends the head and the body of a request as separate TLS records, each with its
-own system call, and scans its whole pool before and after each request. With that transport, the server took about
-1.25 times as much CPU time per certificate (httpx 0.28, Pebble and OpenBao, eight orders at once).
-"""
+"""Sends HTTP requests with httpx's transport, and adds the limits and error messages that httpx lacks."""
 
 from __future__ import annotations
 
 import functools
-import math
 import os
 import ssl
-from collections.abc import AsyncIterator, Mapping
-from contextlib import suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from pathlib import Path
-from types import TracebackType
 from typing import Any
 
 import h11
 import httpx
 import trio
 
-from acme_manager.common.net.errors import describe_connection_error
+from acme_manager.common.net.errors import describe_connection_error, iter_error_chain
 from acme_manager.common.net.h11_workaround import prevent_header_backtracking
 from acme_manager.common.net.proxy_config import ProxySetting, select_proxy_for_url
 from acme_manager.common.net.proxy_transport import HttpProxyTransport
@@ -31,13 +22,11 @@ from acme_manager.common.util.concurrency import acquire_without_yielding
 
 prevent_header_backtracking()
 
-_NO_TIMEOUTS: Mapping[str, float] = {}
-_MAX_RESPONSE_HEAD_BYTES = 100 * 1024
-_RECEIVE_CHUNK_BYTES = 64 * 1024
-_TRUNCATED_MESSAGE = "the connection was closed before the end of the response"
 _NOT_HTTP_MESSAGE = "the response is not HTTP/1.1"
-_MAX_SOCKET_PATH_BYTES = 107
+_MAX_SOCKET_PATH_BYTES = 107  # unix(7)
 _MAX_CONNECTION_AGE_SECONDS = 600.0  # a new connection resolves the server's name again
+_CLOSE_TIMEOUT_SECONDS = 1.0
+_SINGLE_CONNECTION = httpx.Limits(max_connections=1, keepalive_expiry=None)
 
 Origin = tuple[str, str, int | None]
 
@@ -79,7 +68,7 @@ class ProxyAwareHttpTransport(httpx.AsyncBaseTransport):
     ) -> None:
         self._tls = tls
         self._environ = environ
-        self._direct_pool = HttpConnectionPool(
+        self._direct_transport = DirectHttpTransport(
             tls, max_connections=max_connections, idle_timeout=idle_timeout, max_age=max_age
         )
         self._limits = httpx.Limits(
@@ -94,15 +83,12 @@ class ProxyAwareHttpTransport(httpx.AsyncBaseTransport):
         try:
             return await transport.handle_async_request(request)
         except httpx.LocalProtocolError as error:
-            message = str(error)
-        # Raised outside the handler, so that the original error is not chained: its text may contain a token.
-        raise httpx.LocalProtocolError(
-            "a header has characters that can't be sent" if "header value" in message else message
-        )
+            explained_error = _explain_error(error)
+        raise explained_error  # outside the handler, so that the original error is not chained: it may quote a token
 
     async def aclose(self) -> None:
         """Close the idle connections."""
-        for transport in (self._direct_pool, *self._proxy_transports.values()):
+        for transport in (self._direct_transport, *self._proxy_transports.values()):
             await transport.aclose()
 
     def _select_transport_for_url(self, url: httpx.URL) -> httpx.AsyncBaseTransport:
@@ -111,18 +97,22 @@ class ProxyAwareHttpTransport(httpx.AsyncBaseTransport):
             proxy = select_proxy_for_url(str(url), self._environ)
             if proxy is not None and proxy not in self._proxy_transports:
                 self._proxy_transports[proxy] = HttpProxyTransport(proxy, self._tls, self._limits)
-            self._transport_by_origin[origin] = self._direct_pool if proxy is None else self._proxy_transports[proxy]
+            self._transport_by_origin[origin] = (
+                self._direct_transport if proxy is None else self._proxy_transports[proxy]
+            )
         return self._transport_by_origin[origin]
 
 
-class HttpConnectionPool(httpx.AsyncBaseTransport):
-    """A transport with up to `max_connections` connections, which stay open for `idle_timeout` seconds after use.
+class DirectHttpTransport(httpx.AsyncBaseTransport):
+    """Sends up to `max_connections` requests at once. Connections stay open for `idle_timeout` seconds after use.
 
     With `socket_path`, all connections go to that Unix domain socket, regardless of the URL. A connection that is older
     than `max_age` seconds is not reused.
 
-    Raises httpx.TransportError. Of a request's timeouts, `connect` includes the TLS handshake, and `read` and `write`
-    apply to each period of inactivity. Only the caller's deadline limits the wait for a free connection.
+    Each connection has its own httpx transport. A shared transport has no limit on age, loses a connection for good if
+    a request is cancelled at the wrong moment, and needs three times the CPU time with 32 connections.
+
+    Raises httpx.TransportError. Only the caller's deadline limits the wait for a free connection.
     """
 
     def __init__(
@@ -134,198 +124,154 @@ class HttpConnectionPool(httpx.AsyncBaseTransport):
         socket_path: Path | None = None,
         max_age: float = _MAX_CONNECTION_AGE_SECONDS,
     ) -> None:
-        tls.set_alpn_protocols(["http/1.1"])
         self._tls = tls
         self._max_connections = max_connections
         self._idle_timeout = idle_timeout
         self._socket_path = socket_path
         self._max_age = max_age
         self._slots = trio.Semaphore(max_connections)
-        self._idle_connections: list[_HttpConnection] = []  # most recently used last
+        self._idle_connections: list[_Connection] = []  # most recently used last
 
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
         """Send a request. The connection is free again once the response's stream is closed."""
         await acquire_without_yielding(self._slots)
-        connection = None
+        origin = _get_url_origin(request.url)
+        connection = self._take_idle_connection(origin) or _Connection(origin, self._tls, self._socket_path)
         try:
-            connection = self._take_idle_connection(_get_url_origin(request.url)) or await self._connect(request)
-            await connection.send_request(request)
-            head = await connection.read_response_head()
-        except BaseException:
+            response = await connection.send_request(request)
+        except BaseException as error:
             self._slots.release()
-            if connection is not None:
-                connection.close()
-            raise
-        return httpx.Response(
-            head.status_code, headers=head.headers.raw_items(), stream=_PooledResponseBody(self, connection)
-        )
-
-    def release_connection(self, connection: _HttpConnection) -> None:
-        """Return a connection to the pool if its response has been read completely. Close it otherwise."""
-        self._slots.release()
-        idle_deadline = min(trio.current_time() + self._idle_timeout, connection.opened_at + self._max_age)
-        if not connection.reset_for_reuse(idle_deadline):
-            connection.close()
-            return
-        self._idle_connections.append(connection)
-        while self._idle_connections and (
-            len(self._idle_connections) > self._max_connections or self._idle_connections[0].has_expired()
-        ):
-            self._idle_connections.pop(0).close()
+            await connection.aclose()
+            if not isinstance(error, httpx.NetworkError | httpx.ProtocolError):
+                raise
+            explained_error = _explain_error(error)
+        else:
+            assert isinstance(response.stream, httpx.AsyncByteStream)
+            response.stream = _ResponseBody(response.stream, functools.partial(self._release, connection))
+            return response
+        raise explained_error  # outside the handler, so that the original error is not chained: it may quote a token
 
     async def aclose(self) -> None:
         """Close the idle connections."""
         while self._idle_connections:
-            self._idle_connections.pop().close()
+            await self._idle_connections.pop().aclose()
 
-    def _take_idle_connection(self, origin: Origin) -> _HttpConnection | None:
-        for connection in reversed(self._idle_connections.copy()):
-            if connection.origin == origin:
+    def _take_idle_connection(self, origin: Origin) -> _Connection | None:
+        now = trio.current_time()
+        for connection in reversed(self._idle_connections):
+            if connection.origin == origin and now < connection.idle_deadline:
                 self._idle_connections.remove(connection)
-                if connection.is_reusable():
-                    return connection
-                connection.close()
+                return connection
         return None
 
-    async def _connect(self, request: httpx.Request) -> _HttpConnection:
-        host = request.url.raw_host.decode("ascii")
-        port = request.url.port or (443 if request.url.scheme == "https" else 80)
-        timeout = _get_request_timeouts(request).get("connect", math.inf)
-        with _RequestPhaseTimeout(timeout, httpx.ConnectError, httpx.ConnectTimeout):
-            if request.url.scheme == "https" and isinstance(self._tls, ReloadingSslContext):
-                await self._tls.load_roots()
-            if self._socket_path:
-                socket = await _open_unix_socket(self._socket_path)
-            else:
-                socket = await trio.open_tcp_stream(host, port)
-            if request.url.scheme != "https":
-                return _HttpConnection(_get_url_origin(request.url), socket, socket)
-            server_hostname = request.extensions.get("sni_hostname", host)
-            stream = trio.SSLStream(socket, self._tls, server_hostname=server_hostname, https_compatible=True)
-            try:
-                await stream.do_handshake()
-            except BaseException:
-                socket.socket.close()
-                raise
-            return _HttpConnection(_get_url_origin(request.url), stream, socket)
+    async def _release(self, connection: _Connection) -> None:
+        """Close a connection's response, and keep the connection for the next request if possible."""
+        try:
+            is_reusable = await connection.close_response()
+        finally:
+            self._slots.release()
+        now = trio.current_time()
+        connection.idle_deadline = min(now + self._idle_timeout, connection.created_at + self._max_age)
+        if is_reusable and now < connection.idle_deadline:
+            self._idle_connections.append(connection)
+        else:
+            await connection.aclose()
+        while self._idle_connections and (
+            len(self._idle_connections) > self._max_connections or self._idle_connections[0].idle_deadline <= now
+        ):
+            await self._idle_connections.pop(0).aclose()
 
 
-class _HttpConnection:
-    """An HTTP/1.1 connection that serves one request at a time. `socket` is the socket that underlies `stream`."""
+class _Connection:
+    """An httpx transport that serves one request at a time. It connects again if the server has closed the socket."""
 
-    def __init__(self, origin: Origin, stream: trio.abc.Stream, socket: trio.SocketStream) -> None:
+    def __init__(self, origin: Origin, tls: ssl.SSLContext, socket_path: Path | None) -> None:
         self.origin = origin
-        self._stream = stream
-        self._socket = socket
-        self._http = _create_h11_connection()
-        self._keep_alive = False
-        self._idle_deadline = 0.0
-        self._timeouts = _NO_TIMEOUTS
-        self.opened_at = trio.current_time()
+        self.created_at = trio.current_time()
+        self.idle_deadline = self.created_at
+        self._tls = tls
+        self._socket_path = socket_path
+        self._socket_folder: int | None = None
+        self._socket: trio.socket.SocketType | None = None
+        self._transport: httpx.AsyncHTTPTransport | None = None
+        self._body: Any = None
+        self._has_ambiguous_length = False
 
-    async def send_request(self, request: httpx.Request) -> None:
-        """Send a whole request in one write, and wait for the first bytes of the response."""
-        self._timeouts = _get_request_timeouts(request)
-        self._keep_alive = False
-        message = _serialize_request(self._http, request)
-        with _RequestPhaseTimeout(self._timeouts.get("write", math.inf), httpx.WriteError, httpx.WriteTimeout) as phase:
-            send_error: trio.BrokenResourceError | None = None
-            try:
-                await self._stream.send_all(message)
-            except trio.BrokenResourceError as error:
-                send_error = error
-            if send_error is not None:
-                with suppress(trio.BrokenResourceError):
-                    early_response = await self._stream.receive_some(_RECEIVE_CHUNK_BYTES)
-                    if early_response:
-                        self._http.receive_data(bytes(early_response))
-                        return  # the server has rejected a long request without reading all of it
-                raise send_error
-            phase.start_next_phase(self._timeouts.get("read", math.inf), httpx.ReadError, httpx.ReadTimeout)
-            self._http.receive_data(bytes(await self._stream.receive_some(_RECEIVE_CHUNK_BYTES)))
-
-    async def read_response_head(self) -> h11.Response:
-        """Return the status and the headers, once they are complete. Skips informational (1xx) responses."""
-        event = await self._read_next_event(self._http)
-        while not isinstance(event, h11.Response):
-            event = await self._read_next_event(self._http)
-        if event.http_version not in {b"1.0", b"1.1"}:
+    async def send_request(self, request: httpx.Request) -> httpx.Response:
+        """Send a request, and return its response as soon as the headers have arrived."""
+        if self._transport is None:
+            self._transport = httpx.AsyncHTTPTransport(
+                verify=self._tls, trust_env=False, limits=_SINGLE_CONNECTION, uds=self._open_socket_address()
+            )
+        _strip_header_values(request)
+        request.extensions = {**request.extensions, "trace": self._handle_trace_event}
+        response = await self._transport.handle_async_request(request)
+        if response.http_version not in {"HTTP/1.0", "HTTP/1.1"}:
             raise httpx.RemoteProtocolError(_NOT_HTTP_MESSAGE)
+        self._body = response.stream
         # With both length headers, the server and a proxy may disagree about where the next response begins.
-        names = {name for name, _ in event.headers}
-        self._keep_alive = not {b"content-length", b"transfer-encoding"} <= names
-        return event
+        self._has_ambiguous_length = "Transfer-Encoding" in response.headers and "Content-Length" in response.headers
+        return response
 
-    async def iter_response_body(self) -> AsyncIterator[bytes]:
-        """Yield the body of the response."""
-        http = self._http  # `reset_for_reuse` replaces the attribute if the response is closed meanwhile
-        while http.their_state is h11.SEND_BODY:
-            event = await self._read_next_event(http)
-            if isinstance(event, h11.Data):
-                yield bytes(event.data)
+    async def close_response(self) -> bool:
+        """Close the response. Return False if httpx could take a part of that response for the next response."""
+        body = self._body
+        self._body = None
+        surplus_data, _closed = body._httpcore_stream._stream._connection._h11_state.trailing_data  # noqa: SLF001
+        await body.aclose()
+        return not surplus_data and not self._has_ambiguous_length
 
-    async def _read_next_event(self, http: h11.Connection) -> object:
-        """Return the next h11 event of the response, and receive more data if necessary."""
-        in_body = http.their_state is h11.SEND_BODY
-        while True:
-            try:
-                event = http.next_event()
-            except h11.RemoteProtocolError as error:
-                _, closed = http.trailing_data
-                message = _describe_protocol_error(error, in_body=in_body, closed=closed)
-                raise httpx.RemoteProtocolError(message) from None  # h11 quotes the response, which may hold secrets
-            if event is not h11.NEED_DATA:
-                return event
-            with _RequestPhaseTimeout(self._timeouts.get("read", math.inf), httpx.ReadError, httpx.ReadTimeout):
-                http.receive_data(bytes(await self._stream.receive_some(_RECEIVE_CHUNK_BYTES)))
+    async def aclose(self) -> None:
+        """Close the connection, also in a cancelled task."""
+        if self._transport is not None:
+            await self._transport.aclose()
+        if self._socket is not None:
+            self._socket.close()  # httpx leaves the socket open if the TLS handshake is cancelled
+        if self._socket_folder is not None:
+            os.close(self._socket_folder)
 
-    def reset_for_reuse(self, idle_deadline: float) -> bool:
-        """Prepare for the next request.
+    def _open_socket_address(self) -> str | None:
+        """Return the address of the Unix domain socket. A long path is shortened with its folder's descriptor."""
+        if self._socket_path is None:
+            return None
+        if len(os.fsencode(self._socket_path)) <= _MAX_SOCKET_PATH_BYTES:
+            return str(self._socket_path)
+        try:
+            self._socket_folder = os.open(self._socket_path.parent, os.O_RDONLY | os.O_DIRECTORY)
+        except OSError as error:
+            raise httpx.ConnectError(str(error)) from error
+        return f"/proc/self/fd/{self._socket_folder}/{self._socket_path.name}"
 
-        Return False if the last exchange is incomplete or the server wants to close.
-        """
-        self._idle_deadline = idle_deadline
-        http = self._http
-        self._http = _create_h11_connection()
-        if http.their_state is h11.SEND_BODY:  # callers need not read an empty body
-            with suppress(h11.RemoteProtocolError):
-                http.next_event()
-        unread, closed = http.trailing_data
-        complete = http.our_state is h11.DONE and http.their_state is h11.DONE
-        return self._keep_alive and complete and not unread and not closed
-
-    def has_expired(self) -> bool:
-        """Return whether the connection has been idle, or open, for too long."""
-        return trio.current_time() >= self._idle_deadline
-
-    def is_reusable(self) -> bool:
-        """Return whether an idle connection can be reused: not expired, and not readable, which would mean a close."""
-        return not self.has_expired() and not self._socket.socket.is_readable()
-
-    def close(self) -> None:
-        """Close the connection immediately, without a TLS shutdown."""
-        self._socket.socket.close()
+    async def _handle_trace_event(self, event: str, info: dict[str, Any]) -> None:
+        """Note a new socket, and load the trusted roots in a thread, before the TLS handshake would block for them."""
+        if event == "connection.connect_tcp.complete":
+            self._socket = info["return_value"].get_extra_info("socket")
+        elif event == "connection.start_tls.started" and isinstance(self._tls, ReloadingSslContext):
+            await self._tls.load_roots()
 
 
-class _PooledResponseBody(httpx.AsyncByteStream):
-    """The body stream of a response. Closing the stream returns its connection to the pool."""
+class _ResponseBody(httpx.AsyncByteStream):
+    """The body stream of a response, with explained errors. `close` is called once."""
 
-    def __init__(self, pool: HttpConnectionPool, connection: _HttpConnection) -> None:
-        self._pool = pool
-        self._connection = connection
+    def __init__(self, stream: httpx.AsyncByteStream, close: Callable[[], Awaitable[None]]) -> None:
+        self._chunks = aiter(stream)
+        self._close = close
         self._is_open = True
 
     def __aiter__(self) -> AsyncIterator[bytes]:
-        return self._connection.iter_response_body()
+        return self
 
-    def close(self) -> None:
-        """Free the connection."""
-        if self._is_open:
-            self._is_open = False
-            self._pool.release_connection(self._connection)
+    async def __anext__(self) -> bytes:
+        try:
+            return await anext(self._chunks)
+        except (httpx.NetworkError, httpx.ProtocolError) as error:
+            explained_error = _explain_error(error, in_body=True)
+        raise explained_error  # outside the handler, so that the original error is not chained: it quotes the response
 
     async def aclose(self) -> None:
-        self.close()
+        if self._is_open:
+            self._is_open = False
+            await self._close()
 
 
 async def read_response_body(response: httpx.Response, max_bytes: int) -> bytes | None:
@@ -346,102 +292,55 @@ async def read_response_body(response: httpx.Response, max_bytes: int) -> bytes 
         if size <= max_bytes:
             raise
     finally:
-        if isinstance(stream, _PooledResponseBody):
-            stream.close()
-        else:
-            with trio.move_on_after(1, shield=True):
-                await stream.aclose()
+        with trio.move_on_after(_CLOSE_TIMEOUT_SECONDS, shield=True):
+            await stream.aclose()
     return b"".join(chunks) if size <= max_bytes else None
-
-
-async def _open_unix_socket(path: Path) -> trio.SocketStream:
-    """Connect to a Unix domain socket, also if its path is longer than a socket's address can be (unix(7))."""
-    if len(os.fsencode(path)) <= _MAX_SOCKET_PATH_BYTES:
-        return await trio.open_unix_socket(path)
-    folder = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        return await trio.open_unix_socket(f"/proc/self/fd/{folder}/{path.name}")
-    finally:
-        os.close(folder)
 
 
 def _get_url_origin(url: httpx.URL) -> Origin:
     return url.scheme, url.host, url.port
 
 
-def _get_request_timeouts(request: httpx.Request) -> Mapping[str, float]:
-    timeouts: Mapping[str, float] = request.extensions.get("timeout", _NO_TIMEOUTS)
-    return timeouts
+def _strip_header_values(request: httpx.Request) -> None:
+    """Remove whitespace around header values, as in a pasted token. Servers ignore it, but h11 rejects it."""
+    headers = request.headers.raw
+    stripped_headers = [(name, value.strip(b" \t")) for name, value in headers]
+    if stripped_headers != headers:
+        request.headers = httpx.Headers(stripped_headers)
 
 
-class _RequestPhaseTimeout:
-    """Limits each phase of a request in time, and converts its errors to those that httpx's transports raise."""
-
-    def __init__(
-        self, seconds: float, network_error: type[httpx.NetworkError], timeout_error: type[httpx.TimeoutException]
-    ) -> None:
-        self._scope = trio.CancelScope(deadline=trio.current_time() + seconds)
-        self._network_error = network_error
-        self._timeout_error = timeout_error
-
-    def start_next_phase(
-        self, seconds: float, network_error: type[httpx.NetworkError], timeout_error: type[httpx.TimeoutException]
-    ) -> None:
-        """Start the next phase in the same cancel scope. A new scope would take 10 µs."""
-        self._scope.deadline = trio.current_time() + seconds
-        self._network_error = network_error
-        self._timeout_error = timeout_error
-
-    def __enter__(self) -> _RequestPhaseTimeout:
-        self._scope.__enter__()
-        return self
-
-    def __exit__(
-        self, error_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        self._scope.__exit__(error_type, error, traceback)
-        if self._scope.cancelled_caught:
-            raise self._timeout_error("") from None
-        if isinstance(error, OSError | trio.BrokenResourceError | trio.ClosedResourceError):
-            raise self._network_error(describe_connection_error(error)) from error
+def _explain_error(error: httpx.TransportError, *, in_body: bool = False) -> httpx.TransportError:
+    """Return an error of the same type that states the cause, and quotes neither the request nor the response."""
+    if isinstance(error, httpx.LocalProtocolError):
+        is_about_header = "Illegal header" in str(error)
+        return httpx.LocalProtocolError("a header has characters that can't be sent" if is_about_header else str(error))
+    if isinstance(error, httpx.RemoteProtocolError):
+        return httpx.RemoteProtocolError(_describe_protocol_error(error, in_body=in_body))
+    causes = (cause for cause in iter_error_chain(error) if isinstance(cause, OSError | trio.BrokenResourceError))
+    cause = next(causes, None)
+    explained_error = type(error)(describe_connection_error(cause or error))
+    explained_error.__cause__ = cause
+    return explained_error
 
 
-def _create_h11_connection() -> h11.Connection:
-    """Return the HTTP/1.1 state machine for one request and its response."""
-    return h11.Connection(h11.CLIENT, max_incomplete_event_size=_MAX_RESPONSE_HEAD_BYTES)
-
-
-def _serialize_request(http: h11.Connection, request: httpx.Request) -> bytes:
-    """Return the head and the body of a request. Raises httpx.LocalProtocolError."""
-    # h11 rejects whitespace around a value, as in a pasted token. Servers ignore that whitespace.
-    headers = [(name, value.strip(b" \t")) for name, value in request.headers.raw]
-    head = None
-    with suppress(h11.LocalProtocolError):  # its text quotes the header, which may be a token
-        head = h11.Request(method=request.method, target=request.url.raw_path, headers=headers)
-    if head is None:
-        raise httpx.LocalProtocolError("a header has characters that can't be sent")
-    try:
-        message = http.send(head)
-        if request.content:
-            message += http.send(h11.Data(data=request.content))
-        return message + http.send(h11.EndOfMessage())
-    except h11.LocalProtocolError as error:
-        raise httpx.LocalProtocolError(str(error)) from error
-
-
-def _describe_protocol_error(error: h11.RemoteProtocolError, *, in_body: bool, closed: bool) -> str:
-    """Return the message for a response that h11 can't parse. `closed` is True if the server closed the connection."""
-    if closed:
-        return _TRUNCATED_MESSAGE if in_body else "the connection was closed without an answer"
-    if error.error_status_hint == httpx.codes.REQUEST_HEADER_FIELDS_TOO_LARGE:
+def _describe_protocol_error(error: httpx.RemoteProtocolError, *, in_body: bool) -> str:
+    """Return the message for a response that is incomplete or can't be parsed."""
+    reason = str(error)
+    if reason.startswith(("Server disconnected", "peer closed", "peer unexpectedly closed")):
+        return f"the connection was closed {'before the end of the response' if in_body else 'without an answer'}"
+    if any(
+        cause.error_status_hint == httpx.codes.REQUEST_HEADER_FIELDS_TOO_LARGE
+        for cause in iter_error_chain(error)
+        if isinstance(cause, h11.RemoteProtocolError)
+    ):
         return "the remote server sent HTTP response headers that are too long; check the URL and any proxy in between"
-    if in_body and "chunk footer" in str(error):
+    if in_body and "chunk footer" in reason:
         return (
             "the remote server sent a malformed HTTP response (a chunk is longer than its declared size); "
             "try again, and check any proxy in between"
         )
     if in_body:
         return "the response has an invalid chunk"
-    if "Content-Length" in str(error) or "Transfer-Encoding" in str(error):
+    if "Content-Length" in reason or "Transfer-Encoding" in reason:
         return "the response has invalid Content-Length or Transfer-Encoding headers"
     return _NOT_HTTP_MESSAGE

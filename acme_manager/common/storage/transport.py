@@ -28,14 +28,14 @@ from acme_manager.common.net.errors import (
     find_certificate_verification_error,
     iter_error_chain,
 )
-from acme_manager.common.net.pool import (
-    HttpConnectionPool,
+from acme_manager.common.net.tls import ReloadingSslContext, create_client_tls_context
+from acme_manager.common.net.transport import (
+    DirectHttpTransport,
     ProxyAwareHttpTransport,
     build_http_request,
     parse_url,
     read_response_body,
 )
-from acme_manager.common.net.tls import ReloadingSslContext, create_client_tls_context
 from acme_manager.common.storage.errors import VaultNoResponseError, VaultResponseError, get_backend_display_name
 from acme_manager.common.util.concurrency import FastAcquire
 from acme_manager.domain.text.encoding import parse_json_or_none
@@ -130,10 +130,10 @@ class VaultTransport:
         self._is_embedded = config.socket is not None or config.member_tls is not None
         self.get_server_certificate: Callable[[], bytes] = bytes  # returns Vault's certificate (PEM)
         pool_size = max_connections + read_connections
-        self._pool: ProxyAwareHttpTransport | HttpConnectionPool
+        self._pool: ProxyAwareHttpTransport | DirectHttpTransport
         if self._is_embedded:
             tls = config.member_tls or ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # not used for a socket
-            self._pool = HttpConnectionPool(
+            self._pool = DirectHttpTransport(
                 tls, max_connections=pool_size, idle_timeout=_IDLE_TIMEOUT_SECONDS, socket_path=config.socket
             )
         else:

@@ -22,8 +22,8 @@ from acme_manager import __version__
 from acme_manager.common.config.model import CommonConfig
 from acme_manager.common.errors import DnsFailed, InvalidRequest
 from acme_manager.common.net.http01 import ACME_CHALLENGE_PATH
-from acme_manager.common.net.pool import HttpConnectionPool, read_response_body
 from acme_manager.common.net.tls import create_unverified_tls_context
+from acme_manager.common.net.transport import DirectHttpTransport, read_response_body
 from acme_manager.domain.certificates.names import IdentifierType, parse_identifier
 from acme_manager.domain.endpoints.address_policy import AddressPolicy, is_forbidden_address
 
@@ -134,7 +134,7 @@ class ChallengeRequest:
             return self._describe_error(error)
 
     async def _follow_redirects(self) -> RequestOutcome:
-        connections = HttpConnectionPool(create_unverified_tls_context(), max_connections=1, idle_timeout=0)
+        connections = DirectHttpTransport(create_unverified_tls_context(), max_connections=1, idle_timeout=0)
         while True:
             url = self._urls[-1]
             request = httpx.Request(

@@ -17,8 +17,8 @@ from typing_extensions import override
 
 from acme_manager.common.config.http_stores import AWS_REGION, S3Config
 from acme_manager.common.errors import ChallengeFailed
-from acme_manager.common.net.pool import ProxyAwareHttpTransport
 from acme_manager.common.net.tls import get_shared_tls_context
+from acme_manager.common.net.transport import ProxyAwareHttpTransport
 from acme_manager.common.ports.clock import Clock
 from acme_manager.common.util.files import read_single_value_file
 from acme_manager.server.http01.external_store import WELL_KNOWN, Http01ResponseStore

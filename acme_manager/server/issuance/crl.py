@@ -18,7 +18,7 @@ from cryptography.hazmat.primitives.serialization import load_der_public_key
 
 from acme_manager.common.config.model import IssuerConfig
 from acme_manager.common.errors import IssuerUnavailable
-from acme_manager.common.net.pool import ProxyAwareHttpTransport, build_http_request, parse_url, read_response_body
+from acme_manager.common.net.transport import ProxyAwareHttpTransport, build_http_request, parse_url, read_response_body
 from acme_manager.common.util.der import find_der_content_bounds
 from acme_manager.domain.times import format_utc_time
 from acme_manager.server.issuance.transport import (

@@ -35,7 +35,6 @@ from acme_manager.common.net.errors import (
     find_certificate_verification_error,
     iter_error_chain,
 )
-from acme_manager.common.net.pool import ProxyAwareHttpTransport, build_http_request, parse_url, read_response_body
 from acme_manager.common.net.proxy_config import ProxyUnusable
 from acme_manager.common.net.tls import (
     ReloadingSslContext,
@@ -44,6 +43,7 @@ from acme_manager.common.net.tls import (
     normalize_verify_flags,
 )
 from acme_manager.common.net.tls_files import UnusableTlsFile, load_ca_file
+from acme_manager.common.net.transport import ProxyAwareHttpTransport, build_http_request, parse_url, read_response_body
 from acme_manager.common.portable.no_proxy import is_loopback
 from acme_manager.common.ports.clock import Clock
 from acme_manager.common.util.concurrency import FastAcquire

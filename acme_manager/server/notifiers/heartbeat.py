@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from acme_manager.common.net.pool import read_response_body
+from acme_manager.common.net.transport import read_response_body
 from acme_manager.server.notifiers.send import (
     HTTP_ERRORS,
     NotificationFailed,

@@ -24,9 +24,9 @@ from msgspec.structs import replace
 from acme_manager import __version__
 from acme_manager.common.errors import AcmeManagerError, Unavailable
 from acme_manager.common.net.errors import describe_error_with_system_trust_advice, iter_error_chain
-from acme_manager.common.net.pool import ProxyAwareHttpTransport
 from acme_manager.common.net.proxy_transport import record_proxy_rejection_from_output, strip_rejected_proxy_password
 from acme_manager.common.net.tls import get_shared_tls_context
+from acme_manager.common.net.transport import ProxyAwareHttpTransport
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.notifications.messages import Notification
 from acme_manager.domain.text.encoding import decode_base64_or_empty

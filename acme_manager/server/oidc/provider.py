@@ -26,9 +26,9 @@ from acme_manager.common.net.errors import (
     find_certificate_verification_error,
     iter_error_chain,
 )
-from acme_manager.common.net.pool import ProxyAwareHttpTransport, read_response_body
 from acme_manager.common.net.tls import create_client_tls_context
 from acme_manager.common.net.tls_files import load_ca_file
+from acme_manager.common.net.transport import ProxyAwareHttpTransport, read_response_body
 from acme_manager.common.ports.clock import Clock
 from acme_manager.domain.access.session import OidcIdentity
 from acme_manager.domain.text.encoding import parse_json_object_or_none

@@ -16,8 +16,9 @@ LOCK = ROOT / "config/locks/agent.lock"
 
 # Each costs memory and processor time on every host: think of a late import before you add one.
 ORDINARY = {
-    "attr", "attrs", "cattrs", "cryptography", "h11", "httpx", "idna", "msgspec", "outcome", "prometheus_client",
-    "publicsuffixlist", "sniffio", "sortedcontainers", "structlog", "trio", "typing_extensions", "yaml",
+    "attr", "attrs", "cattrs", "certifi", "cryptography", "h11", "httpcore", "httpx", "idna", "msgspec", "outcome",
+    "prometheus_client", "publicsuffixlist", "sniffio", "sortedcontainers", "structlog", "trio", "typing_extensions",
+    "yaml",
 }  # fmt: skip
 
 # As a program of its own, so that nothing is loaded yet. Packages that the lock file lacks can't be imported.

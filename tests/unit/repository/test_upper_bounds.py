@@ -21,6 +21,8 @@ PRIVATE_NAMES_BY_LIBRARY = {
     "flask-swagger-ui": {"flask_swagger_ui"},  # the layout of its files
     "h11": {"_readers"},
     "h2": {"connection.streams"},
+    "httpcore": {"_connection", "_h11_state", "_stream"},
+    "httpx": {"_httpcore_stream"},
     "hypercorn": {"_complete", "hypercorn.protocol", "hypercorn.trio.tcp_server"},
     "quart": {"response.buffer_size"},
     "quart-trio": {"_create_request_from_scope"},

@@ -26,7 +26,7 @@ from acme_manager.agent.server.errors import describe_connection_error
 from acme_manager.common.config.model import Flags, TlsConfig
 from acme_manager.common.errors import ConfigInvalid
 from acme_manager.common.net.errors import CLIENT_CERTIFICATE_REQUIRED_MESSAGE
-from acme_manager.common.net.pool import ProxyAwareHttpTransport
+from acme_manager.common.net.transport import ProxyAwareHttpTransport
 from acme_manager.domain.access.token import encode_bearer_token
 from acme_manager.domain.cluster.server_identity import ServerIdentity
 from acme_manager.server.http_server.tls.contexts import ServerTlsManager

@@ -12,9 +12,9 @@ import httpx
 import pytest
 import trio
 
-from acme_manager.common.net.pool import ProxyAwareHttpTransport
 from acme_manager.common.net.proxy_config import ProxyUnusable
 from acme_manager.common.net.tls import create_client_tls_context
+from acme_manager.common.net.transport import ProxyAwareHttpTransport
 
 AUTH_REQUIRED = "407 Proxy Authentication Required"
 

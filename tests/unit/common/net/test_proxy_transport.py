@@ -15,9 +15,9 @@ import trustme
 
 from acme_manager.agent.server.errors import describe_unexpected_response
 from acme_manager.common.net.errors import iter_error_chain
-from acme_manager.common.net.pool import ProxyAwareHttpTransport
 from acme_manager.common.net.proxy_transport import _get_proxy_auth_state
 from acme_manager.common.net.tls import ReloadingSslContext, create_client_tls_context
+from acme_manager.common.net.transport import ProxyAwareHttpTransport
 from acme_manager.common.util.files import write_text_atomically
 from tests.unit.common.net.fake_proxy import AUTH_REQUIRED, FakeProxy, fake_proxy, proxy_error_for
 

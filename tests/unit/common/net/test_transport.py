@@ -1,19 +1,22 @@
-"""Tests the HTTP connection pool: routing through proxies, connection reuse, response parsing and errors."""
+"""Tests the HTTP transports: routing through proxies, connection reuse, response parsing and errors."""
 
 from __future__ import annotations
 
+import shutil
 import ssl
 import traceback
 from collections.abc import AsyncIterator, Mapping
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from functools import partial
+from pathlib import Path
 
 import attrs
 import httpx
 import pytest
 import trio
+from trio.testing import MockClock, wait_all_tasks_blocked
 
-from acme_manager.common.net.pool import HttpConnectionPool, ProxyAwareHttpTransport, read_response_body
+from acme_manager.common.net.transport import DirectHttpTransport, ProxyAwareHttpTransport, read_response_body
 
 
 @attrs.define
@@ -23,6 +26,7 @@ class RecordingServer:
     url: str
     request_heads: list[bytes] = attrs.field(factory=list)
     connections: int = 0
+    closed_connections: int = 0
 
 
 @asynccontextmanager
@@ -32,9 +36,11 @@ async def recording_server(
     async def serve(stream: trio.SocketStream) -> None:
         server.connections += 1
         async with stream:
-            while head := bytes(await stream.receive_some(65536)):
-                server.request_heads.append(head)
-                await stream.send_all(answer)
+            with suppress(trio.BrokenResourceError):
+                while head := bytes(await stream.receive_some(65536)):
+                    server.request_heads.append(head)
+                    await stream.send_all(answer)
+        server.closed_connections += 1
 
     async with trio.open_nursery() as nursery:
         listeners = await nursery.start(partial(trio.serve_tcp, serve, 0, host="127.0.0.1"))
@@ -91,17 +97,65 @@ async def test_connection_is_reused_until_maximum_age(max_age: float, needed: in
         assert server.connections == needed
 
 
-async def test_idle_connections_are_closed_during_other_requests() -> None:
-    transport = HttpConnectionPool(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), max_connections=5, idle_timeout=5)
+async def test_idle_connections_are_closed_during_other_requests(mock_clock: MockClock) -> None:
+    transport = DirectHttpTransport(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), max_connections=5, idle_timeout=5)
     async with recording_server() as server, httpx.AsyncClient(transport=transport) as client:
         async with trio.open_nursery() as nursery:
             for _ in range(3):
                 nursery.start_soon(client.get, server.url)
-        assert len(transport._idle_connections) == 3
-        transport._idle_connections[0]._idle_deadline = transport._idle_connections[1]._idle_deadline = 0.0
-        await client.get(server.url)
-        assert len(transport._idle_connections) == 1
-        assert server.connections == 3
+        for _ in range(2):
+            mock_clock.jump(3)
+            await client.get(server.url)
+        await wait_all_tasks_blocked()
+        assert (server.connections, server.closed_connections) == (3, 2)
+
+
+@pytest.mark.parametrize("scheme", ["http", "https"])
+async def test_cancellation_at_any_step_loses_no_connection(scheme: str) -> None:
+    async def cancel_after(steps: int, scope: trio.CancelScope) -> None:
+        for _ in range(steps):
+            await trio.lowlevel.checkpoint()
+        scope.cancel()
+
+    transport = DirectHttpTransport(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), max_connections=1, idle_timeout=0)
+    async with (
+        recording_server() as server,
+        recording_server(b"") as silent_server,
+        httpx.AsyncClient(transport=transport) as client,
+    ):
+        for steps in range(25):
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(client.get, silent_server.url.replace("http", scheme))
+                nursery.start_soon(client.get, silent_server.url.replace("http", scheme))
+                await cancel_after(steps, nursery.cancel_scope)
+        with trio.fail_after(30):
+            assert (await client.get(server.url)).text == "ok"
+        await wait_all_tasks_blocked()
+        assert silent_server.closed_connections == silent_server.connections > 0
+
+
+async def test_socket_with_a_long_path_is_reached_after_its_folder_is_replaced(tmp_path: Path) -> None:
+    async def respond(stream: trio.SocketStream) -> None:
+        await stream.receive_some(65536)
+        await stream.send_all(b"HTTP/1.1 200 OK\r\nConnection: close\r\n\r\nok")
+
+    folder = tmp_path / ("long" * 30)
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    transport = DirectHttpTransport(tls, max_connections=1, idle_timeout=5, socket_path=folder / "api.sock")
+    async with httpx.AsyncClient(transport=transport) as client:
+        for _ in range(2):
+            with pytest.raises(httpx.ConnectError, match="No such file"):
+                await client.get("http://storage")
+            folder.mkdir()
+            with trio.socket.socket(trio.socket.AF_UNIX) as socket:
+                await socket.bind(str(tmp_path / "api.sock"))
+                socket.listen()
+                (tmp_path / "api.sock").rename(folder / "api.sock")
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(trio.serve_listeners, respond, [trio.SocketListener(socket)])
+                    assert (await client.get("http://storage")).text == "ok"
+                    nursery.cancel_scope.cancel()
+            shutil.rmtree(folder)
 
 
 async def test_a_proxy_that_can_not_be_used_concerns_only_the_requests_that_need_it() -> None:
@@ -172,9 +226,9 @@ async def test_a_server_may_refuse_a_long_request_before_it_has_read_it() -> Non
             assert (await client.post(url, content=bytes(16 * 1024 * 1024))).status_code == 413
 
 
-async def test_write_error_includes_its_cause() -> None:
+async def test_lost_connection_is_reported_with_its_cause() -> None:
     async with one_shot_server(b"") as url, connections({}) as client:
-        with pytest.raises(httpx.WriteError, match=r"Connection reset by peer|Broken pipe"):
+        with pytest.raises(httpx.TransportError, match=r"Connection reset by peer|closed without an answer"):
             await client.post(url, content=bytes(16 * 1024 * 1024))
 
 
@@ -225,10 +279,10 @@ async def test_connection_is_reused_only_after_an_unambiguous_response(method, r
 
 
 async def test_body_over_the_limit_is_dropped_without_waiting_for_more():
-    pool = HttpConnectionPool(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), max_connections=1, idle_timeout=5)
-    async with recording_server() as server, pool:
+    transport = DirectHttpTransport(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), max_connections=1, idle_timeout=5)
+    async with recording_server() as server, transport:
         for limit, body in ((1, None), (2, b"ok")):
-            response = await pool.handle_async_request(httpx.Request("GET", server.url))
+            response = await transport.handle_async_request(httpx.Request("GET", server.url))
             assert await read_response_body(response, limit) == body
 
 

@@ -11,7 +11,7 @@ import trio.testing
 from prometheus_client import CollectorRegistry
 
 from acme_manager.common.config.vault import VaultConfig
-from acme_manager.common.net.pool import HttpConnectionPool
+from acme_manager.common.net.transport import DirectHttpTransport
 from acme_manager.common.storage.vault import open_vault
 
 RESPONSE = {
@@ -30,7 +30,7 @@ async def test_read_connections_admit_no_further_writes(monkeypatch, tmp_path):
             await released.wait()
         return httpx.Response(200, json=RESPONSE)
 
-    monkeypatch.setattr(HttpConnectionPool, "handle_async_request", respond)
+    monkeypatch.setattr(DirectHttpTransport, "handle_async_request", respond)
     config = VaultConfig.for_embedded_storage(tmp_path / "socket", "role", "secret")
     async with open_vault(config, CollectorRegistry(), max_connections=2, read_connections=5) as storage:
         await storage.get("fast")
