@@ -131,7 +131,7 @@ async def collect_visible_alerts(viewer: Viewer, overview: DashboardOverview) ->
 def remember_alert_count(viewer: Viewer, visible: VisibleAlerts) -> AlertCount:
     """Count the alerts, and keep the result for `count_visible_alerts`."""
     count = AlertCount(len(visible.alerts), compute_overall_severity(visible))
-    current_services().monitoring.alerts.recent_counts.put(_build_count_key(viewer), count)
+    current_services().monitoring.alerts.recent_counts[_build_count_key(viewer)] = count
     return count
 
 

@@ -7,11 +7,11 @@ from fnmatch import fnmatchcase
 
 import msgspec
 import trio
+from cachetools import TTLCache
 
 from acme_manager.common.config.model import AUTO, Config, DnsCredentials, SecretSource
 from acme_manager.common.errors import DnsCredentialsMissing, DnsFailed, Unavailable
 from acme_manager.common.ports.storage import Storage
-from acme_manager.common.util.cache import ExpiringCache
 from acme_manager.common.util.files import read_single_value_file
 from acme_manager.domain.access.patterns import list_unmatched_names
 from acme_manager.domain.certificates.confusables import format_did_you_mean_domain
@@ -143,7 +143,9 @@ class DnsCredentialsReader:
 
     def __init__(self, storage: Storage | None = None) -> None:
         self.storage = storage
-        self._cache = ExpiringCache[Mapping[str, object]](_SECRET_CACHE_TTL_SECONDS, _MAX_CACHED_SECRETS)
+        self._cache = TTLCache[str, Mapping[str, object]](
+            _MAX_CACHED_SECRETS, _SECRET_CACHE_TTL_SECONDS, trio.current_time
+        )
 
     async def read_variables(self, credentials: DnsCredentials) -> Mapping[str, str]:
         """Return all variables for the provider. Raises DnsFailed, which names the set, the variable and its source."""
@@ -190,7 +192,7 @@ class DnsCredentialsReader:
                 f"{error_prefix}: the secret does not exist; create it in Vault, or correct its path in config.yml",
                 cause="credentials",
             )
-        self._cache.put(path, secret)
+        self._cache[path] = secret
         return secret
 
 

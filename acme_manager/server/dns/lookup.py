@@ -15,13 +15,13 @@ import dns.resolver
 import msgspec
 import structlog
 import trio
+from cachetools import TTLCache
 from dns.message import Message
 from dns.rdata import Rdata
 from dns.rdatatype import AAAA, CAA, CNAME, NS, SOA, TXT, A, RdataType
 
 from acme_manager.common.config.model import AUTHORITATIVE, RESOLVERS, DnsConfig
 from acme_manager.common.errors import DnsFailed
-from acme_manager.common.util.cache import ExpiringCache
 from acme_manager.common.util.concurrency import map_concurrently
 from acme_manager.server.dns.challenge import MAX_DNS_NAME_LENGTH, is_within_zone, list_name_and_parent_domains
 from acme_manager.server.dns.query import (
@@ -166,8 +166,10 @@ class DnsLookup:
     def __init__(self, config: DnsConfig) -> None:
         self._config = config
         self.get_query_settings = ZoneQuerySettingsTable(config).get_settings_for_name
-        self._zone_by_name = ExpiringCache[str](_CACHE_TTL_SECONDS, _MAX_CACHE_ENTRIES)
-        self._servers_by_zone = ExpiringCache[tuple[DnsServer, ...]](_CACHE_TTL_SECONDS, _MAX_CACHE_ENTRIES)
+        self._zone_by_name = TTLCache[str, str](_MAX_CACHE_ENTRIES, _CACHE_TTL_SECONDS, trio.current_time)
+        self._servers_by_zone = TTLCache[str, tuple[DnsServer, ...]](
+            _MAX_CACHE_ENTRIES, _CACHE_TTL_SECONDS, trio.current_time
+        )
         self.client = FailoverDnsClient(config.timeout)
         self._system_resolvers: tuple[DnsServer, ...] = ()
         self.tcp_pool = DnsTcpConnectionPool()  # for providers that make changes through DNS itself
@@ -350,8 +352,8 @@ class DnsLookup:
     def invalidate_cached_zone(self, name: str) -> None:
         """Discard the cached zones and servers of a name and its parents, after they have led to a failure."""
         for zone in list_name_and_parent_domains(name):
-            self._zone_by_name.invalidate(zone)
-            self._servers_by_zone.invalidate(zone)
+            self._zone_by_name.pop(zone, None)
+            self._servers_by_zone.pop(zone, None)
 
     async def _follow_cname_chain(self, name: str, query: Callable[[str], Awaitable[Message]]) -> tuple[str, Message]:
         path = [name]
@@ -431,7 +433,7 @@ class DnsLookup:
                 soa_zone = get_zone_from_soa(response, name)
                 name_zone = soa_zone if soa_zone is not None else zone
                 if soa_zone is not None or record_type == CNAME:  # a name with a CNAME record is not the apex of a zone
-                    self._zone_by_name.put(name, name_zone)
+                    self._zone_by_name[name] = name_zone
                 return _AuthoritativeResponse(name_zone, response)
             delegation = parse_delegation(response, zone, child_zone)
             zone = child_zone
@@ -463,7 +465,7 @@ class DnsLookup:
                 failure = failure or error
                 continue
             if zone is not None:
-                self._zone_by_name.put(names[0], zone)
+                self._zone_by_name[names[0]] = zone
                 return zone
         if configured:
             raise self._make_not_authoritative_error(names[0], failure)
@@ -526,7 +528,7 @@ class DnsLookup:
                 host=", ".join(skipped_hosts),
                 error=str(errors[0]),
             )
-        self._servers_by_zone.put(zone, servers)
+        self._servers_by_zone[zone] = servers
         return servers
 
     async def _fetch_delegation(self, zone: str) -> Delegation:

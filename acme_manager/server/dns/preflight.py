@@ -11,6 +11,7 @@ from math import inf
 
 import attrs
 import trio
+from cachetools import TTLCache
 from dns.rdatatype import AAAA, A
 from msgspec.structs import replace
 from typing_extensions import override
@@ -18,7 +19,6 @@ from typing_extensions import override
 from acme_manager.common.errors import DnsCredentialsMissing, DnsFailed, DnsTestPostponed
 from acme_manager.common.ports.challenges import Challenge
 from acme_manager.common.ports.issuance import IssuerMetadata
-from acme_manager.common.util.cache import ExpiringCache
 from acme_manager.common.util.concurrency import map_concurrently
 from acme_manager.domain.certificates.names import (
     Identifier,
@@ -60,7 +60,7 @@ class HostedZoneCache:
     """Lets many checks ask a DNS provider once a day about each zone, for each set of credentials."""
 
     def __init__(self) -> None:
-        self._zones = ExpiringCache[str](_HOSTED_ZONE_TTL_SECONDS, _MAX_CACHED_HOSTED_ZONES)
+        self._zones = TTLCache[str, str](_MAX_CACHED_HOSTED_ZONES, _HOSTED_ZONE_TTL_SECONDS, trio.current_time)
         self._failures: dict[str, DnsFailed] = {}
         self._locks = defaultdict[str, trio.Lock](trio.Lock)
 
@@ -85,7 +85,7 @@ class HostedZoneCache:
                 self._failures[key] = error
                 raise
             if hosted_zone == zone:  # another answer may hold only for this name
-                self._zones.put(key, zone)
+                self._zones[key] = zone
             return hosted_zone
 
 

@@ -17,6 +17,7 @@ import dns.inet
 import dns.message
 import dns.name
 import trio
+from cachetools import TTLCache
 from dns.message import Message
 from dns.rcode import SERVFAIL, Rcode
 from dns.rdatatype import SOA, RdataType
@@ -24,7 +25,6 @@ from dns.rdatatype import to_text as type_text
 
 from acme_manager.common.config.address import join_host_port
 from acme_manager.common.errors import DnsFailed
-from acme_manager.common.util.cache import ExpiringCache
 from acme_manager.common.util.concurrency import FastAcquire
 from acme_manager.server.dns.responses import (
     describe_dnssec_failure,
@@ -165,8 +165,9 @@ class FailoverDnsClient:
 
     def __init__(self, timeout: float) -> None:
         self._timeout = timeout  # seconds for all servers together
-        self._failed_servers = ExpiringCache[bool](_FAILED_SERVER_TTL_SECONDS, _MAX_CACHED_SERVERS)
-        self._reachable_families = ExpiringCache[bool](_REACHABILITY_TTL_SECONDS, 2)  # "IPv4" and "IPv6"
+        self._failed_servers = TTLCache[str, bool](_MAX_CACHED_SERVERS, _FAILED_SERVER_TTL_SECONDS, trio.current_time)
+        # The keys are "IPv4" and "IPv6".
+        self._reachable_families = TTLCache[str, bool](2, _REACHABILITY_TTL_SECONDS, trio.current_time)
         self._sockets = trio.CapacityLimiter(_MAX_CONCURRENT_QUERIES)
 
     async def query_server(
@@ -194,7 +195,7 @@ class FailoverDnsClient:
         if await has_route(server):
             with suppress(NoDnsResponse):
                 await self.query_server(server, server.name, SOA, recurse=False, server_count=PROBE_TIMEOUT_DIVISOR)
-                self._reachable_families.put(family, True)
+                self._reachable_families[family] = True
                 return True
         return False
 
@@ -220,8 +221,8 @@ class FailoverDnsClient:
                     server, name, record_type, recurse=recurse, server_count=len(servers)
                 )
             except NoDnsResponse as error:
-                self._failed_servers.put(str(server), True)
-                self._reachable_families.invalidate(_get_address_family(server))
+                self._failed_servers[str(server)] = True
+                self._reachable_families.pop(_get_address_family(server), None)
                 failures.append(f"{server} {error}")
                 continue
             is_lame = (
@@ -231,7 +232,7 @@ class FailoverDnsClient:
             )
             if is_usable_response(response) and not is_lame:
                 return response
-            self._failed_servers.put(str(server), True)
+            self._failed_servers[str(server)] = True
             has_response = True
             description = describe_inconclusive_response(response)
             if (

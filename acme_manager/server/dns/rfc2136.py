@@ -19,6 +19,7 @@ import dns.rdtypes.ANY.TXT
 import dns.tsig
 import dns.update
 import trio
+from cachetools import TTLCache
 from dns.rcode import NOERROR, NOTAUTH, NOTZONE, NXDOMAIN, REFUSED, SERVFAIL
 from dns.rcode import to_text as rcode_text
 from dns.rdataclass import IN
@@ -28,7 +29,6 @@ from dns.tsig import HMAC_SHA1, HMAC_SHA224, HMAC_SHA256, HMAC_SHA384, HMAC_SHA5
 from acme_manager.common.config.address import parse_server_address
 from acme_manager.common.errors import DnsFailed
 from acme_manager.common.net.errors import describe_connection_error
-from acme_manager.common.util.cache import ExpiringCache
 from acme_manager.common.util.sockets import receive_exactly
 from acme_manager.domain.text.encoding import decode_base64_or_empty
 from acme_manager.server.dns.challenge import list_name_and_parent_domains
@@ -111,7 +111,7 @@ class Rfc2136DnsProvider:
         self._settings = settings
         self._get_cached_zone = get_cached_zone
         self._tcp_pool = tcp_pool or DnsTcpConnectionPool()
-        self._zone_by_name = ExpiringCache[str](_ZONE_CACHE_TTL_SECONDS, 4096)
+        self._zone_by_name = TTLCache[str, str](4096, _ZONE_CACHE_TTL_SECONDS, trio.current_time)
         self._name_server = DnsServer(settings.host, settings.port)
         self._server_label = str(self._name_server)
         self.timing = settings.timing
@@ -183,7 +183,7 @@ class Rfc2136DnsProvider:
         try:
             zone, reply = await self._run_with_connection(send_update)
             if reply.rcode() != NOERROR:
-                self._zone_by_name.invalidate(name)
+                self._zone_by_name.pop(name, None)
                 raise self._make_server_error(
                     self._describe_rejected_update(reply, name, zone), _CAUSE_BY_RCODE.get(reply.rcode(), "")
                 )
@@ -192,7 +192,7 @@ class Rfc2136DnsProvider:
                 raise
             message = f"{error}. The update may have been applied"
             raise DnsFailed(message, error.server, error.cause, outcome_unknown=True) from error
-        self._zone_by_name.put(name, zone)
+        self._zone_by_name[name] = zone
 
     async def _query_zone(self, stream: trio.SocketStream, name: str) -> str:
         """Query the server for the zone that contains a name. The query is signed, as the key may select the view."""

@@ -9,6 +9,7 @@ from contextlib import asynccontextmanager, suppress
 import attrs
 import structlog
 import trio
+from cachetools import TTLCache
 from msgspec.structs import replace
 from prometheus_client import CollectorRegistry
 
@@ -22,7 +23,6 @@ from acme_manager.common.errors import (
     ValidationError,
 )
 from acme_manager.common.ports.clock import Clock
-from acme_manager.common.util.cache import ExpiringCache
 from acme_manager.domain.certificates.names import Identifier
 from acme_manager.server.dns.challenge import (
     TxtRecord,
@@ -98,8 +98,8 @@ class DnsSolverFactory:
         self._registry = registry
         self._credentials = credentials or {}
         self._delegations: dict[str, str] = {}  # by domain: the target of its challenge in a zone of credentials
-        self._former_credentials = ExpiringCache[Sequence[DnsCredentials]](
-            _FORMER_CREDENTIALS_TTL_SECONDS, _MAX_FORMER_CREDENTIAL_NAMES
+        self._former_credentials = TTLCache[str, Sequence[DnsCredentials]](
+            _MAX_FORMER_CREDENTIAL_NAMES, _FORMER_CREDENTIALS_TTL_SECONDS, trio.current_time
         )
         self._apply_lookup_config(config)
 
@@ -159,7 +159,7 @@ class DnsSolverFactory:
         for name, credentials in self._credentials.items():
             if config.dns_credentials.get(name) != credentials:
                 versions = [credentials, *(self._former_credentials.get(name) or ())]
-                self._former_credentials.put(name, versions[:_MAX_FORMER_VERSIONS_PER_NAME])
+                self._former_credentials[name] = versions[:_MAX_FORMER_VERSIONS_PER_NAME]
         self._credentials = config.dns_credentials
 
     def get_credentials(self, name: str) -> DnsCredentials | None:

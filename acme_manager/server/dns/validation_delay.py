@@ -9,8 +9,10 @@ from __future__ import annotations
 import re
 from collections.abc import Collection
 
+import trio
+from cachetools import TTLCache
+
 from acme_manager.common.errors import AcmeProblemDocument, DnsRecordMissed, DomainValidationFailed
-from acme_manager.common.util.cache import ExpiringCache
 from acme_manager.domain.text.sentences import append_sentence
 from acme_manager.server.dns.challenge import TxtRecord
 from acme_manager.server.dns.lego_providers import load_lego_providers
@@ -56,7 +58,7 @@ class ValidationDelays:
     """The delay of each record: its provider's default, or longer after a CA has missed a record of that name."""
 
     def __init__(self) -> None:
-        self._raised_delays = ExpiringCache[float](_RAISED_DELAY_TTL_SECONDS, _MAX_RAISED_DELAYS)
+        self._raised_delays = TTLCache[str, float](_MAX_RAISED_DELAYS, _RAISED_DELAY_TTL_SECONDS, trio.current_time)
 
     def get_seconds(self, records: Collection[TxtRecord], lookup: DnsLookup, *, only_after_miss: bool = False) -> float:
         """Return the delay for records that are validated together."""
@@ -74,7 +76,7 @@ class ValidationDelays:
         delay = min(max(2 * waited_seconds, HOSTED_DELAY_SECONDS), _MAX_DELAY_SECONDS)
         names = {record.name for record in records if not _has_fixed_wait(record, lookup)}
         for name in names:
-            self._raised_delays.put(name, delay)
+            self._raised_delays[name] = delay
         explanation = "this server saw the TXT record in DNS, but the CA did not"
         if names:
             explanation += f", so the next attempt waits {delay:g} s for the record to spread"

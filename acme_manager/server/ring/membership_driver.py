@@ -12,8 +12,8 @@ from functools import partial
 import attrs
 import structlog
 import trio
+from cachetools import TTLCache
 
-from acme_manager.common.util.cache import ExpiringCache
 from acme_manager.common.util.concurrency import DeadlineTimer
 from acme_manager.server.ring.cluster_identity import ClusterIdentity
 from acme_manager.server.ring.interfaces import GossipListener
@@ -107,7 +107,9 @@ class SwimMembershipDriver:
         )
         self._active_exchanges = 0
         self._departure_sent = trio.Event()
-        self._logged_rejections = ExpiringCache[bool](_REJECTION_LOG_INTERVAL_SECONDS, _MAX_LOGGED_REJECTIONS)
+        self._logged_rejections = TTLCache[str, bool](
+            _MAX_LOGGED_REJECTIONS, _REJECTION_LOG_INTERVAL_SECONDS, trio.current_time
+        )
         self.last_seen_at: dict[Address, float] = {}  # by address, in monotonic seconds
 
     # --- for the layers above
@@ -199,7 +201,7 @@ class SwimMembershipDriver:
     def _log_rejected_claim(self, rejection: MemberClaimRejected) -> None:
         key = f"{rejection.name} {rejection.reason}"
         if not self._logged_rejections.get(key):
-            self._logged_rejections.put(key, True)
+            self._logged_rejections[key] = True
             _log.warning(
                 "ignoring a gossip announcement about a node, so the status shown for that node may be out of date. "
                 "If this recurs, fix the cause shown in the reason field",

@@ -14,12 +14,13 @@ from datetime import datetime, timedelta
 
 import attrs
 import msgspec
+import trio
+from cachetools import TTLCache
 
 from acme_manager.common.errors import Conflict, NotFound, RateLimited, StaleVersion, Unavailable
 from acme_manager.common.ports.clock import Clock
 from acme_manager.common.ports.storage import Storage
 from acme_manager.common.storage import keys
-from acme_manager.common.util.cache import ExpiringCache
 from acme_manager.common.util.concurrency import CooperativeIterator, KeyedLocks, map_concurrently
 from acme_manager.domain.access.throttle import FailedAuthenticationThrottle
 from acme_manager.domain.clock_skew import should_wait_until
@@ -125,8 +126,8 @@ class InvitationStore:
     prefix: str
     # Throttles callers that ask for unknown invitations.
     failed_lookups: FailedAuthenticationThrottle = attrs.field(factory=FailedAuthenticationThrottle)
-    missing_ids: ExpiringCache[bool] = attrs.field(
-        factory=lambda: ExpiringCache(_MISSING_ID_CACHE_SECONDS, _MAX_CACHED_MISSING_IDS)
+    missing_ids: TTLCache[str, bool] = attrs.field(
+        factory=lambda: TTLCache(_MAX_CACHED_MISSING_IDS, _MISSING_ID_CACHE_SECONDS, trio.current_time)
     )
     _summaries_by_path: dict[str, _InvitationSummary] = attrs.field(factory=dict, init=False)
     _team_locks: KeyedLocks = attrs.field(factory=KeyedLocks, init=False)
@@ -190,7 +191,7 @@ class InvitationStore:
         record = stored.value if stored else None
         if stored is None or record is None or not self._is_unexpired(record["expires"]):
             if key:
-                self.missing_ids.put(invitation_id, True)
+                self.missing_ids[invitation_id] = True
             raise NotFound(
                 "the code is wrong, or older than an hour: check it for typing errors, or "
                 "create a new code with 'acme-manager-server invite' (for a node) "

@@ -5,17 +5,16 @@ The IDs of these entries are derived from the certificate, so a step that is rep
 
 from __future__ import annotations
 
-import math
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from http import HTTPStatus
 from typing import Any
 
 import attrs
+from cachetools import FIFOCache
 from msgspec.structs import replace
 
 from acme_manager.common.errors import InputRejected, InvalidRequest, IssuanceFailed, Unavailable
-from acme_manager.common.util.cache import ExpiringCache
 from acme_manager.domain.audit.actions import ISSUE_ACTION, KEY_READ_ACTION, RENAME_ACTION, REVOKE_ACTION
 from acme_manager.domain.audit.certificates import (
     build_fingerprint_fields,
@@ -54,7 +53,7 @@ class CertificateAudit:
     def __init__(self, deps: NodeDeps, log: AuditLog) -> None:
         self._deps = deps
         self.log = log
-        self._key_reads = ExpiringCache[bool](math.inf, _MAX_REMEMBERED_KEY_READS)  # by entry ID
+        self._key_reads = FIFOCache[str, bool](_MAX_REMEMBERED_KEY_READS)  # by entry ID
         self._key_read_addresses = KeyReadAddressLimit()
 
     def find_order_origin(self, requested: Certificate) -> AuditOrigin:
@@ -190,7 +189,7 @@ class CertificateAudit:
         if count_every_read:
             self.log.record_entry(attrs.evolve(entry, id=generate_entry_id(), status=HTTPStatus.OK.value))
         else:
-            self._key_reads.put(entry_id, True)
+            self._key_reads[entry_id] = True
             self._merge_or_record(attrs.evolve(entry, id=entry_id, status=HTTPStatus.OK.value))
 
     def _merge_or_record(self, entry: AuditRecord) -> None:

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable
 from typing import NamedTuple
 
+from cachetools import FIFOCache
 from msgspec.structs import replace
 
-from acme_manager.common.util.cache import ExpiringCache
 from acme_manager.domain.audit.entries import ACME_ACCOUNT_ACTOR_PREFIX, INVALID_TOKEN_ACTOR_PREFIX, AuditRecord
 from acme_manager.domain.audit.subjects import AuditSubject, format_token_name
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
@@ -33,7 +32,7 @@ class AuditSubjects:
         self.identities = Identities(deps)
         self._state = deps.state
         self._get_account_token_id = get_account_token_id
-        self._ended_tokens = ExpiringCache[CallerToken](math.inf, _MAX_ENDED_TOKENS)
+        self._ended_tokens = FIFOCache[str, CallerToken](_MAX_ENDED_TOKENS)
         self._owner_lookups: dict[ObjectKind, Callable[[str], str]] = {}
 
     def add_owner_lookup(self, kind: ObjectKind, find_owner: Callable[[str], str]) -> None:
@@ -68,7 +67,7 @@ class AuditSubjects:
     def note_logged_entry(self, entry: AuditRecord) -> None:
         """Remember a token that the entry has ended, so that its owner learns of clients that still send the token."""
         if entry.action in {"token.revoke", "token.expire"} and entry.owner and not entry.refused:
-            self._ended_tokens.put(entry.object, CallerToken(entry.owner, entry.object_token_name))
+            self._ended_tokens[entry.object] = CallerToken(entry.owner, entry.object_token_name)
 
     def identify_token(self, token_id: str) -> CallerToken:
         """Return the owner and the name of a caller's token, which may have been revoked."""

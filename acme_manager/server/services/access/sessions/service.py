@@ -22,6 +22,7 @@ from typing import Any
 import msgspec
 import structlog
 import trio
+from cachetools import FIFOCache, TTLCache
 from cryptography.fernet import Fernet, InvalidToken
 
 from acme_manager.common.config.model import ApiKey
@@ -38,7 +39,6 @@ from acme_manager.common.observability.deduplication import DeduplicatingErrorLo
 from acme_manager.common.ports.cluster import has_responsive_leader
 from acme_manager.common.storage import keys
 from acme_manager.common.storage.records import limit_storage_wait, read_or_create_shared_key
-from acme_manager.common.util.cache import ExpiringCache
 from acme_manager.domain.access.session import (
     LoginMethod,
     LoginPermissions,
@@ -92,8 +92,10 @@ class WebSessions:
         self._invited_users = UserDirectory(deps)
         self._read_failed_at = -math.inf
         self._cluster = deps.ring
-        self._confirmed_ids = ExpiringCache[bool](_LOGOUT_CHECK_INTERVAL_SECONDS, _MAX_TRACKED_SESSIONS)
-        self._ids_created_without_leader = ExpiringCache[bool](math.inf, _MAX_TRACKED_SESSIONS)
+        self._confirmed_ids = TTLCache[str, bool](
+            _MAX_TRACKED_SESSIONS, _LOGOUT_CHECK_INTERVAL_SECONDS, trio.current_time
+        )
+        self._ids_created_without_leader = FIFOCache[str, bool](_MAX_TRACKED_SESSIONS)
         self._settings = deps.settings
         self.revocations = RevokedSessions(deps)
         self._login_buckets = PerSourceTokenBuckets(**_LOGIN_RATE_LIMIT)
@@ -259,13 +261,13 @@ class WebSessions:
             return
         is_new = self._ids_created_without_leader.get(session.id)
         if await self._try_reading_storage(partial(self._read_session_end, session)):
-            self._ids_created_without_leader.invalidate(session.id)
+            self._ids_created_without_leader.pop(session.id, None)
         elif not is_new and not await self._freshness.is_in_contact_with_cluster():
             raise StateNotCurrent(
                 "this node can't check your session, because it reaches neither storage nor the other nodes: use "
                 "another node, or log in again with the admin API key at /ui/login"
             )
-        self._confirmed_ids.put(session.id, True)
+        self._confirmed_ids[session.id] = True
 
     async def _read_session_end(self, session: LoginSession) -> None:
         """Look in storage for a session's logout, and for the offboarding of its user. Raises the errors of storage."""
@@ -315,7 +317,7 @@ class WebSessions:
         self._login_buckets.record_attempt(bucket_key, now)
         session_id = secrets.token_urlsafe(18)
         if not has_responsive_leader(self._cluster):
-            self._ids_created_without_leader.put(session_id, True)
+            self._ids_created_without_leader[session_id] = True
         return LoginSession(
             id=session_id,
             proof=auth_method,

@@ -94,7 +94,7 @@ class MigrationStore:
             invitation = await self._invitations.get_invitation(migration_id)
         except NotFound:
             if INVITATION_ID_PATTERN.fullmatch(migration_id) and not is_known_missing:
-                self._invitations.missing_ids.put(cache_key, True)
+                self._invitations.missing_ids[cache_key] = True
             raise
         if not invitation.is_for_migration:
             return None
@@ -145,7 +145,7 @@ class MigrationStore:
         if not INVITATION_ID_PATTERN.fullmatch(migration_id):
             raise InvalidRequest("'id' needs 32 random hexadecimal digits in lower case", "id")
         async with self._token_locks.hold(token_id), self._locks.hold(migration_id):
-            self._invitations.missing_ids.invalidate(_build_cache_key(migration_id))
+            self._invitations.missing_ids.pop(_build_cache_key(migration_id), None)
             try:
                 migration = await self.find(migration_id)
             except NotFound:
@@ -161,7 +161,7 @@ class MigrationStore:
         try:
             return await self.save(migration)
         finally:
-            self._invitations.missing_ids.invalidate(_build_cache_key(migration.id))
+            self._invitations.missing_ids.pop(_build_cache_key(migration.id), None)
 
     async def list_syncs(self, token_id: str) -> list[MigrationSummary]:
         """Return the syncs of a host's token, the oldest first."""

@@ -13,6 +13,7 @@ from contextlib import suppress
 
 import attrs
 import trio
+from cachetools import TTLCache
 
 from acme_manager.common.config.known_cas import KNOWN_CAS, extract_acme_host
 from acme_manager.common.errors import (
@@ -24,7 +25,6 @@ from acme_manager.common.errors import (
     RateLimited,
 )
 from acme_manager.common.net.http01 import NAME_CHALLENGE_PREFIX
-from acme_manager.common.util.cache import ExpiringCache
 from acme_manager.common.util.concurrency import map_concurrently
 from acme_manager.domain.access.throttle import PerSourceTokenBuckets
 from acme_manager.domain.access.token import Token
@@ -78,8 +78,10 @@ class NameVerifier:
         self._deps = deps
         self._permissions = permissions
         self._authorization = authorization
-        self._challenge_values = ExpiringCache[str](CHALLENGE_LIFETIME_SECONDS, _MAX_CACHE_ENTRIES)
-        self._token_ids_by_name = ExpiringCache[str](VERIFICATION_LIFETIME_SECONDS, _MAX_CACHE_ENTRIES)
+        self._challenge_values = TTLCache[str, str](_MAX_CACHE_ENTRIES, CHALLENGE_LIFETIME_SECONDS, trio.current_time)
+        self._token_ids_by_name = TTLCache[str, str](
+            _MAX_CACHE_ENTRIES, VERIFICATION_LIFETIME_SECONDS, trio.current_time
+        )
         self._token_buckets = PerSourceTokenBuckets(NAME_BURST_PER_TOKEN, 1 / _NAMES_PER_SECOND_PER_TOKEN)
         self._server_bucket = PerSourceTokenBuckets(_NAME_BURST_PER_SERVER, 1 / _NAMES_PER_SECOND_PER_SERVER)
         self._name_slots = trio.Semaphore(_MAX_CONCURRENT_NAMES_PER_SERVER)
@@ -91,7 +93,7 @@ class NameVerifier:
             token=NAME_CHALLENGE_PREFIX + secrets.token_urlsafe(_RANDOM_BYTES),
             value=secrets.token_urlsafe(_RANDOM_BYTES),
         )
-        self._challenge_values.put(f"{host_token.id} {challenge.token}", challenge.value)
+        self._challenge_values[f"{host_token.id} {challenge.token}"] = challenge.value
         return challenge
 
     async def verify(self, host_token: Token, params: NameVerificationParams) -> NameVerification:
@@ -127,9 +129,9 @@ class NameVerifier:
         """Record a result. A name belongs to the host that it has reached last."""
         key = _normalize_name(name)
         if status is NameStatus.REACHES_HOST:
-            self._token_ids_by_name.put(key, token_id)
+            self._token_ids_by_name[key] = token_id
         elif status is not NameStatus.NOT_CHECKED and self._token_ids_by_name.get(key) == token_id:
-            self._token_ids_by_name.invalidate(key)
+            self._token_ids_by_name.pop(key, None)
 
     def _count_names(self, token_id: str, count: int) -> None:
         now = trio.current_time()
@@ -147,7 +149,7 @@ class NameVerifier:
         value = self._challenge_values.get(key)
         if value is None:
             raise Conflict("the name challenge is unknown, used or expired: run the command again")
-        self._challenge_values.invalidate(key)
+        self._challenge_values.pop(key, None)
         return NameChallenge(token=challenge_token, value=value)
 
     async def _find_permit(self, host_token: Token) -> _Permit | None:

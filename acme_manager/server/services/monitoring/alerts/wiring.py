@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import attrs
+import trio
+from cachetools import TTLCache
 
 from acme_manager.common.ports.acme_clients import AcmeClientQueries
-from acme_manager.common.util.cache import ExpiringCache
 from acme_manager.domain.alerts.alert import AlertCount
 from acme_manager.server.services.access.wiring import AccessServices
 from acme_manager.server.services.backup.status import BackupStatus
@@ -46,7 +47,7 @@ class AlertServices:
     collector: AlertCollector
     follow_ups: FollowUps
     obstacles: RenewalObstacleTracker
-    recent_counts: ExpiringCache[AlertCount]  # by viewer
+    recent_counts: TTLCache[str, AlertCount]  # by viewer
 
 
 def build_alert_services(  # noqa: PLR0913, PLR0917 one parameter for each source of alerts
@@ -142,5 +143,5 @@ def build_alert_services(  # noqa: PLR0913, PLR0917 one parameter for each sourc
         collector=alerts,
         follow_ups=deps.follow_ups,
         obstacles=obstacles,
-        recent_counts=ExpiringCache(_COUNT_TTL_SECONDS, _MAX_CACHED_COUNTS),
+        recent_counts=TTLCache(_MAX_CACHED_COUNTS, _COUNT_TTL_SECONDS, trio.current_time),
     )
