@@ -14,7 +14,7 @@ from pathlib import Path
 
 FILE_NAME = "acme-manager.pyz"
 # Rich's own dependencies serve Markdown and syntax highlighting, which this program doesn't use.
-PACKAGE_BY_LIBRARY = {"click": "click", "pyyaml": "yaml", "rich": "rich"}
+PACKAGE_BY_LIBRARY = {"click": "click", "pyasn1": "pyasn1", "pyyaml": "yaml", "rich": "rich"}
 
 _OWN_SOURCES = (
     "__init__.py",

@@ -15,7 +15,6 @@ from urllib.parse import SplitResult, unquote, urlsplit
 
 from acme_manager.admin_cli.api.contexts import DEFAULT_SERVER_PORT, PIN_PREFIX, Context
 from acme_manager.admin_cli.local_io.files import read_pem_blocks
-from acme_manager.admin_cli.local_io.x509 import parse_certificate
 from acme_manager.admin_cli.messages.errors import InvalidInput, NoAccess
 from acme_manager.common.portable.no_proxy import should_bypass_proxy
 
@@ -165,6 +164,8 @@ def _create_tls_context(context: Context, *, verify_ca: bool) -> ssl.SSLContext:
 def compute_public_key_pin(certificate: bytes) -> str:
     """Return the pin of the public key in a DER certificate, as curl and the agent write it."""
     import hashlib
+
+    from acme_manager.admin_cli.local_io.x509 import parse_certificate
 
     try:
         public_key = parse_certificate(certificate).public_key

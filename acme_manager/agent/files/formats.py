@@ -10,12 +10,13 @@ from datetime import datetime
 from functools import lru_cache
 
 from cryptography import x509
+from cryptography.hazmat import asn1
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from cryptography.hazmat.primitives.serialization.pkcs12 import load_pkcs12
+from cryptography.x509 import ObjectIdentifier
 
 from acme_manager.agent.config.model import CertificateFileFormat, ConfiguredCertificate, KeyFormat
-from acme_manager.common.util.der import encode_der_element
 from acme_manager.domain.certificates.chain import PemBundle, build_pkcs12
 from acme_manager.domain.certificates.keys import (
     PrivateKey,
@@ -45,7 +46,7 @@ _JKS_PRIVATE_KEY_TAG = 1
 _JKS_ALIAS_OFFSET = 16  # of the alias's length prefix
 _JKS_SALT = b"Mighty Aphrodite"  # Java mixes it into the digest of a keystore
 _SHA1_DIGEST_BYTES = 20
-_JKS_PROTECTOR = bytes.fromhex("300e060a2b060104012a021101010500")  # AlgorithmIdentifier 1.3.6.1.4.1.42.2.17.1.1
+_JKS_PROTECTOR_OID = ObjectIdentifier("1.3.6.1.4.1.42.2.17.1.1")
 
 
 def encode_certificate_file(
@@ -137,6 +138,18 @@ def _compute_jks_digest(store: bytes, password: str) -> bytes:
     return hashlib.sha1(password.encode("utf-16-be") + _JKS_SALT + store, usedforsecurity=False).digest()
 
 
+@asn1.sequence
+class _AlgorithmIdentifier:
+    algorithm: ObjectIdentifier
+    parameters: asn1.Null
+
+
+@asn1.sequence
+class _EncryptedPrivateKeyInfo:
+    algorithm: _AlgorithmIdentifier
+    encrypted_data: bytes
+
+
 def _encrypt_jks_private_key(key_der: bytes, password_bytes: bytes, salt: bytes) -> bytes:
     """Return an EncryptedPrivateKeyInfo as Java's KeyProtector does: the key XORed with a chain of SHA-1 digests."""
     keystream = b""
@@ -146,7 +159,8 @@ def _encrypt_jks_private_key(key_der: bytes, password_bytes: bytes, salt: bytes)
         keystream += digest
     masked = bytes(key_byte ^ stream_byte for key_byte, stream_byte in zip(key_der, keystream, strict=False))
     checksum = hashlib.sha1(password_bytes + key_der, usedforsecurity=False).digest()
-    return encode_der_element(0x30, _JKS_PROTECTOR + encode_der_element(0x04, salt + masked + checksum))
+    protector = _AlgorithmIdentifier(algorithm=_JKS_PROTECTOR_OID, parameters=asn1.Null())
+    return asn1.encode_der(_EncryptedPrivateKeyInfo(algorithm=protector, encrypted_data=salt + masked + checksum))
 
 
 def _encode_length_prefixed_text(text: str) -> bytes:

@@ -1,6 +1,8 @@
 """Finds the certificates, keys, CSRs and CRLs in a file, in the formats that `util/pki_files.py` lists.
 
-That module parses and decrypts the objects with `cryptography`, which the CLI's single file can't contain.
+That module parses and decrypts the objects with `cryptography`, which the CLI's single file can't contain. This module
+recognizes an object by its first bytes, also if the rest is damaged or missing. PEM with certificates and keys needs no
+more than that, so `der`, which loads pyasn1, is imported late.
 """
 
 from __future__ import annotations
@@ -12,6 +14,7 @@ import re
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import cached_property
+from itertools import islice
 from shlex import quote
 from typing import NamedTuple
 
@@ -19,7 +22,6 @@ from acme_manager.common.portable.text_files import convert_utf16_to_utf8
 
 MAX_FILE_BYTES = 16 * 1024 * 1024
 _MAX_PROBLEMS = 20
-_MAX_SKIPPED_ELEMENTS = 1000
 
 # Word processors replace runs of hyphens with longer dashes.
 _PEM_BOUNDARY = re.compile(r"[-\u2010-\u2015] ?(BEGIN|END) ([A-Z0-9# ]{1,40})[-\u2010-\u2015]{0,5}")
@@ -31,9 +33,7 @@ _COMMENT_LINE = re.compile(r"^[ \t]*+[#;].*", re.MULTILINE)
 _LEGACY_ENCRYPTION_HEADERS = re.compile(r"\s*Proc-Type: 4,ENCRYPTED\s+(DEK-Info: [\w-]+,[0-9A-Fa-f]+)")
 
 _DER_SEQUENCE = 0x30
-_PKCS7_CERTIFICATES_TAG = 0xA0
-_REJECTED_PURPOSES_TAG = 0xA0
-_SERVER_PURPOSE_OIDS = (bytes.fromhex("06082b06010505070301"), bytes.fromhex("0604551d2500"))  # serverAuth, any purpose
+_SERVER_PURPOSE_OIDS = frozenset({"1.3.6.1.5.5.7.3.1", "2.5.29.37.0"})  # serverAuth, any purpose
 _DER_INDEFINITE_LENGTH = 0x80  # BER, which Windows writes in PKCS#7 and PKCS#12
 _PKCS7_START = bytes.fromhex("06092a864886f70d010702")  # the OID of signedData
 _PKCS12_START = bytes.fromhex("02010330")  # version 3, then a sequence
@@ -110,12 +110,12 @@ class EncodedPkiFile:
         """
         kind = _KIND_BY_PEM_LABEL[label]
         blocks = list(self._iter_complete_blocks(kind))
-        objects = [block.der for block in blocks if not _rejects_servers(block.trust_settings)]
+        objects = [block.der for block in blocks if not _rejects_servers(block)]
         if blocks and not objects:
             raise PkiFileError("contains only certificates that are marked as distrusted")
         if kind is PkiObjectKind.CERTIFICATE:
             for bundle in self._iter_complete_blocks(PkiObjectKind.PKCS7):
-                objects += iter_pkcs7_certificates(bundle.der)
+                objects += read_pkcs7_certificates(bundle.der)
                 if needs_order and len(objects) > 1:
                     raise PkiFileError("is a PKCS#7 bundle of several certificates. Use a file with one certificate")
         if not objects or self.problems:
@@ -206,7 +206,7 @@ class EncodedPkiFile:
             if length is None or length > len(der):
                 yield EncodedPkiObject(kind, b"", label)
                 continue
-            if _get_der_sequence_content(der).startswith(_PKCS7_START):  # Active Directory labels PKCS#7 as CERTIFICATE
+            if get_der_sequence_content(der).startswith(_PKCS7_START):  # Active Directory labels PKCS#7 as CERTIFICATE
                 kind = PkiObjectKind.PKCS7
             yield EncodedPkiObject(kind, der[:length], label, trust_settings=der[length:])
 
@@ -263,7 +263,7 @@ def _get_der_sequence_length(der: bytes | memoryview) -> int | None:
     return _get_der_header_length(der) + int.from_bytes(der[2 : _get_der_header_length(der)])
 
 
-def _get_der_sequence_content(sequence: bytes) -> bytes:
+def get_der_sequence_content(sequence: bytes) -> bytes:
     """Return the content of a DER sequence, or nothing if the data starts with no sequence."""
     return b"" if _get_der_sequence_length(sequence) is None else sequence[_get_der_header_length(sequence) :]
 
@@ -277,7 +277,7 @@ def _is_truncated_der(content: bytes) -> bool:
 
 def is_encrypted_pkcs8(der: bytes) -> bool:
     """Return True for a private key in PKCS#8 that needs a password."""
-    return _get_der_sequence_content(_get_der_sequence_content(der)).startswith(_PASSWORD_ENCRYPTION_OIDS)
+    return get_der_sequence_content(get_der_sequence_content(der)).startswith(_PASSWORD_ENCRYPTION_OIDS)
 
 
 def _iter_der_blocks(content: bytes) -> Iterator[EncodedPkiObject]:
@@ -293,76 +293,40 @@ def _iter_der_blocks(content: bytes) -> Iterator[EncodedPkiObject]:
 
 
 def _detect_der_object_kind(der: bytes) -> PkiObjectKind | None:
-    content = _get_der_sequence_content(der)
+    content = get_der_sequence_content(der)
     if content.startswith(_PKCS7_START):
         return PkiObjectKind.PKCS7
     if content.startswith(_PKCS12_START):
         return PkiObjectKind.PKCS12
     if content.startswith(_PRIVATE_KEY_STARTS) or is_encrypted_pkcs8(der):
         return PkiObjectKind.PRIVATE_KEY
+    from acme_manager.common.portable.der import iter_der_elements  # noqa: PLC0415
+
     tags = bytearray()
     with suppress(ValueError):
-        fields = memoryview(_get_der_sequence_content(content))
-        while fields and len(tags) < _MAX_IDENTIFYING_FIELDS:
-            tags.append(fields[0])
-            fields = _skip_element(fields)
+        for field in islice(iter_der_elements(get_der_sequence_content(content)), _MAX_IDENTIFYING_FIELDS):
+            tags.append(field[0])
     return next((kind for pattern, kind in _KIND_BY_FIELD_TAGS.items() if pattern.match(tags)), None)
 
 
-def iter_pkcs7_certificates(der: bytes) -> Iterator[bytes]:
-    """Yield the certificates of a PKCS#7 bundle in DER (RFC 2315, section 9.1). Raises PkiFileError."""
+def read_pkcs7_certificates(der: bytes) -> list[bytes]:
+    """Return the certificates of a PKCS#7 bundle in DER. Raises PkiFileError."""
+    from acme_manager.common.portable.der import list_pkcs7_certificates  # noqa: PLC0415
+
     try:
-        content = _skip_element(_enter_element(memoryview(der)))
-        fields = _enter_element(_enter_element(content))
-        for _field in ("version", "digestAlgorithms", "contentInfo"):
-            fields = _skip_element(fields)
-        if not fields or fields[0] != _PKCS7_CERTIFICATES_TAG:
-            raise ValueError("no certificates")
-        certificates = _enter_element(fields)
-        while certificates[:1] == bytes([_DER_SEQUENCE]):
-            remaining = _skip_element(certificates)
-            yield bytes(certificates[: len(certificates) - len(remaining)])
-            certificates = remaining
-        _skip_element(certificates)  # only a truncated bundle ends here
+        entries = list_pkcs7_certificates(der)
     except ValueError:
         raise PkiFileError("contains a PKCS#7 bundle that is damaged, or of an unsupported type") from None
+    return [entry for entry in entries if entry[0] == _DER_SEQUENCE]  # the others are attribute certificates
 
 
-def _rejects_servers(trust_settings: bytes) -> bool:
-    """Return True if OpenSSL's trust settings reject a certificate for TLS servers."""
-    fields = memoryview(_get_der_sequence_content(trust_settings))
-    with suppress(ValueError):
-        while fields:
-            remaining = _skip_element(fields)
-            if fields[0] == _REJECTED_PURPOSES_TAG:
-                purposes = bytes(fields[: len(fields) - len(remaining)])
-                return any(oid in purposes for oid in _SERVER_PURPOSE_OIDS)
-            fields = remaining
-    return False
+def _rejects_servers(block: EncodedPkiObject) -> bool:
+    """Return True if OpenSSL's trust settings reject a certificate for TLS servers, or can't be read."""
+    if not block.trust_settings:
+        return False
+    from acme_manager.common.portable.der import list_rejected_purposes  # noqa: PLC0415
 
-
-def _enter_element(data: memoryview) -> memoryview:
-    """Return the data after the header of the first element. Raises ValueError."""
-    if len(data) < 2:
-        raise ValueError("truncated")
-    return data[_get_der_header_length(data) :]
-
-
-def _skip_element(data: memoryview) -> memoryview:
-    """Return the data after the first element, whose length may be indefinite. Raises ValueError."""
-    depth = 0
-    for _ in range(_MAX_SKIPPED_ELEMENTS):
-        tag, length = data[:2]
-        start = _get_der_header_length(data)
-        if length == _DER_INDEFINITE_LENGTH:
-            depth += 1
-        elif tag == 0:  # ends an element of indefinite length
-            depth -= 1
-        if length >= _DER_INDEFINITE_LENGTH:
-            length = int.from_bytes(data[2:start])
-        if start + length > len(data):
-            break
-        data = data[start + length :]
-        if depth <= 0:
-            return data
-    raise ValueError("truncated")
+    try:
+        return not _SERVER_PURPOSE_OIDS.isdisjoint(list_rejected_purposes(block.trust_settings))
+    except ValueError:
+        return block.pem_label == "TRUSTED CERTIFICATE"  # under other labels, text may follow a block without END

@@ -34,7 +34,7 @@ from acme_manager.common.portable.pki_blocks import (
     PkiObjectKind,
     encode_pem_block,
     is_encrypted_pkcs8,
-    iter_pkcs7_certificates,
+    read_pkcs7_certificates,
 )
 
 T = TypeVar("T")
@@ -196,4 +196,4 @@ def _decrypt_private_key(block: EncodedPkiObject, password: bytes) -> PrivateKey
 
 
 def _load_pkcs7_certificates(der: bytes) -> list[x509.Certificate]:
-    return [x509.load_der_x509_certificate(certificate) for certificate in iter_pkcs7_certificates(der)]
+    return [x509.load_der_x509_certificate(certificate) for certificate in read_pkcs7_certificates(der)]

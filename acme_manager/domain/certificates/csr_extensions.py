@@ -6,17 +6,34 @@ CAs accept such CSRs, and stored certificates have them, but the cryptography li
 
 from __future__ import annotations
 
+from typing import Annotated
+
 from cryptography import x509
+from cryptography.hazmat import asn1
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from acme_manager.common.util.der import encode_der_element, list_der_children
+_EXTENSION_REQUEST_OIDS = ("1.2.840.113549.1.9.14", "1.3.6.1.4.1.311.2.1.14")  # PKCS #9 and Microsoft
 
-_EXTENSION_REQUEST_OIDS_DER = (
-    bytes.fromhex("06092a864886f70d01090e"),  # PKCS #9
-    bytes.fromhex("060a2b06010401823702010e"),  # Microsoft
-)
-_SEQUENCE_TAG = 0x30
-_ATTRIBUTES_TAG = 0xA0
+
+@asn1.sequence
+class _Attribute:
+    oid: x509.ObjectIdentifier
+    values: asn1.TLV
+
+
+@asn1.sequence
+class _RequestInfo:
+    version: asn1.TLV
+    subject: asn1.TLV
+    public_key: asn1.TLV
+    attributes: Annotated[list[_Attribute], asn1.Implicit(0)]
+
+
+@asn1.sequence
+class _Request:
+    info: _RequestInfo
+    algorithm: asn1.TLV
+    signature: asn1.TLV
 
 
 def read_csr_extensions(request: x509.CertificateSigningRequest) -> x509.Extensions:
@@ -29,14 +46,9 @@ def read_csr_extensions(request: x509.CertificateSigningRequest) -> x509.Extensi
 
 def _keep_first_extension_request(request: x509.CertificateSigningRequest) -> x509.CertificateSigningRequest:
     """Return a copy without any other attribute (RFC 2986, section 4). The copy's signature is invalid."""
-    request_info, *signature = list_der_children(request.public_bytes(Encoding.DER))
-    *fields, attributes = list_der_children(request_info)
+    decoded = asn1.decode_der(_Request, request.public_bytes(Encoding.DER))
     extension_requests = [
-        attribute
-        for attribute in list_der_children(attributes)
-        if list_der_children(attribute)[0] in _EXTENSION_REQUEST_OIDS_DER
+        attribute for attribute in decoded.info.attributes if attribute.oid.dotted_string in _EXTENSION_REQUEST_OIDS
     ]
-    request_info = encode_der_element(
-        _SEQUENCE_TAG, *fields, encode_der_element(_ATTRIBUTES_TAG, *extension_requests[:1])
-    )
-    return x509.load_der_x509_csr(encode_der_element(_SEQUENCE_TAG, request_info, *signature))
+    decoded.info.attributes = extension_requests[:1]
+    return x509.load_der_x509_csr(asn1.encode_der(decoded))

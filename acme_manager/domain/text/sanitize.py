@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 
 from acme_manager.common.errors import InvalidRequest
-from acme_manager.common.portable.pki_blocks import encode_pem_block
+from acme_manager.common.portable.pki_blocks import encode_pem_block, get_der_sequence_content
 from acme_manager.common.portable.text_files import decode_text
 from acme_manager.common.util.pki_files import PkiFile
 from acme_manager.domain.text.encoding import decode_base64_or_empty
@@ -154,10 +154,5 @@ def _is_private_key_der(sequence: re.Match[str]) -> bool:
 
     A certificate and a CSR begin with a sequence instead.
     """
-    der = base64.b64decode(sequence.group())
-    content = der[2 + (der[1] & 0x7F if der[1] & 0x80 else 0) :]
-    return (
-        der[0] == 0x30
-        and content[:2] == b"\x02\x01"
-        and content[2:4] in {b"\0\x30", b"\0\x02", b"\x01\x04", b"\x03\x30"}
-    )
+    content = get_der_sequence_content(base64.b64decode(sequence.group()))
+    return content[:2] == b"\x02\x01" and content[2:4] in {b"\0\x30", b"\0\x02", b"\x01\x04", b"\x03\x30"}

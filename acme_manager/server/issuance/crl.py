@@ -12,6 +12,7 @@ import msgspec
 import trio
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
+from cryptography.hazmat import asn1
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from cryptography.hazmat.primitives.serialization import load_der_public_key
@@ -19,7 +20,6 @@ from cryptography.hazmat.primitives.serialization import load_der_public_key
 from acme_manager.common.config.model import IssuerConfig
 from acme_manager.common.errors import IssuerUnavailable
 from acme_manager.common.net.transport import ProxyAwareHttpTransport, build_http_request, parse_url, read_response_body
-from acme_manager.common.util.der import find_der_content_bounds
 from acme_manager.domain.times import format_utc_time
 from acme_manager.server.issuance.transport import (
     CA_HTTP_TIMEOUT,
@@ -130,8 +130,15 @@ def _verify_crl_signature(crl: x509.CertificateRevocationList, signed_bytes: byt
             raise TypeError(f"unsupported key type: {type(other).__name__}")
 
 
+@asn1.sequence
+class _SignedCrl:
+    """The outer sequence of a CRL (RFC 5280 section 5.1), whose parts are not decoded."""
+
+    tbs_cert_list: asn1.TLV
+    algorithm: asn1.TLV
+    signature: asn1.TLV
+
+
 def _extract_tbs_cert_list(crl: bytes) -> bytes:
-    """Return the signed part of a DER CRL: the first element inside the outer sequence (RFC 5280 section 5.1)."""
-    start, _ = find_der_content_bounds(crl, 0)
-    _, end = find_der_content_bounds(crl, start)
-    return crl[start:end]
+    """Return the signed part of a DER CRL."""
+    return asn1.encode_der(asn1.decode_der(_SignedCrl, crl).tbs_cert_list)

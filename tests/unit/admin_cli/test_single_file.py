@@ -52,7 +52,12 @@ def test_file_has_the_licenses_and_every_module_that_the_client_imports():
     with zipfile.ZipFile(io.BytesIO(build_from_installation())) as archive:
         names = archive.namelist()
         sources = {name: archive.read(name) for name in names if name.startswith("acme_manager/")}
-    assert {name.split("/")[1] for name in names if name.startswith("licenses/")} >= {"click", "pyyaml", "rich"}
+    assert {name.split("/")[1] for name in names if name.startswith("licenses/")} >= {
+        "click",
+        "pyasn1",
+        "pyyaml",
+        "rich",
+    }
     packed = {name.removesuffix(".py").removesuffix("/__init__").replace("/", ".") for name in names}
     missing = set()
     for name, source in sources.items():

@@ -9,7 +9,6 @@ from enum import Enum, auto
 from pathlib import Path
 
 from acme_manager.admin_cli.local_io.overwriting import OverwriteRule, SecretKind, detect_secret
-from acme_manager.admin_cli.local_io.x509 import decode_pem, parse_certificate
 
 # Scripts append the key to a downloaded chain, or the chain to a downloaded key.
 _REPLACEABLE_KINDS_BY_PART = {
@@ -35,6 +34,8 @@ class KeyMatch(Enum):
 def match_key_file(key_path: Path, chain: bytes) -> KeyMatch:
     """Have OpenSSL compare a key file with the first certificate in PEM content. Raises OSError, ValueError."""
     from tempfile import TemporaryDirectory
+
+    from acme_manager.admin_cli.local_io.x509 import decode_pem
 
     if not key_path.is_file():
         return KeyMatch.UNREADABLE
@@ -70,6 +71,8 @@ def build_download_rule(part: str, path: Path, fetch_leaf: Callable[[], bytes], 
 
 def _is_own_key(path: Path, content: bytes, leaf_pem: bytes, password: str) -> bool:
     """Return True if the key is the leaf's, or that of a certificate for the same names in the file or in NAME.crt."""
+    from acme_manager.admin_cli.local_io.x509 import decode_pem, parse_certificate
+
     names = parse_certificate(decode_pem(leaf_pem)).names
     kind = detect_secret(content)
     try:
@@ -87,6 +90,8 @@ def _is_own_key(path: Path, content: bytes, leaf_pem: bytes, password: str) -> b
 
 def _read_pkcs12_names(content: bytes, password: str) -> frozenset[bytes] | None:
     """Return the names of the certificate in an archive, or None if they are unknown. Raises ValueError."""
+    from acme_manager.admin_cli.local_io.x509 import parse_certificate
+
     try:
         from cryptography.exceptions import UnsupportedAlgorithm
         from cryptography.hazmat.primitives.serialization import Encoding, pkcs12

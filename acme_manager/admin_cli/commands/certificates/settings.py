@@ -13,7 +13,6 @@ from acme_manager.admin_cli.local_io.files import read_input_file
 from acme_manager.admin_cli.local_io.output import (
     print_note,
 )
-from acme_manager.admin_cli.local_io.x509 import check_csr
 from acme_manager.admin_cli.messages.errors import InvalidInput
 from acme_manager.admin_cli.parsing.durations import DAYS, convert_day_range
 from acme_manager.admin_cli.parsing.options import combine_options, list_option, new_key_type_option, omit_unset
@@ -76,6 +75,7 @@ def _read_csr(file_name: str) -> str:
     """Return a CSR file in base64. A file with a private key is refused, so that the key never leaves this host."""
     import base64
 
+    from acme_manager.admin_cli.local_io.x509 import check_csr
     from acme_manager.common.portable.pki_blocks import EncodedPkiFile
 
     content = read_input_file(file_name)

@@ -17,7 +17,6 @@ from acme_manager.admin_cli.local_io.output import (
     print_or_save,
     print_section,
 )
-from acme_manager.admin_cli.local_io.x509 import decode_pem, parse_certificate
 from acme_manager.admin_cli.messages.errors import CliError, InvalidInput
 from acme_manager.admin_cli.messages.text import format_command, format_count, format_relative_time, format_time
 from acme_manager.admin_cli.parsing.command import Group
@@ -206,6 +205,8 @@ def restore_revocations(session: Session, name: str, file_name: str) -> None:
 
 
 def _read_serial(certificate_pem: str, file_name: str) -> str:
+    from acme_manager.admin_cli.local_io.x509 import decode_pem, parse_certificate
+
     try:
         return f"{parse_certificate(decode_pem(certificate_pem.encode())).serial_number:x}"
     except ValueError:

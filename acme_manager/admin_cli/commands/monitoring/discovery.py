@@ -203,5 +203,6 @@ def import_file(session: Session, file_name: str) -> None:
 
 def _is_der_certificate_file(content: bytes) -> bool:
     """Return whether a DER sequence is a certificate or PKCS#7. Keys and PKCS#12 start with a version number."""
-    length_bytes = content[1] - 0x80 if len(content) > 1 and content[1] > 0x80 else 0
-    return content[2 + length_bytes :].startswith((b"\x30", b"\x06"))  # a sequence, or an object identifier
+    from acme_manager.common.portable.pki_blocks import get_der_sequence_content
+
+    return get_der_sequence_content(content).startswith((b"\x30", b"\x06"))  # a sequence, or an object identifier

@@ -15,6 +15,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 
 from acme_manager.admin_cli.commands.certificates.key_files import KeyMatch, build_download_rule, match_key_file
 from acme_manager.admin_cli.local_io.x509 import check_csr, parse_certificate
+from acme_manager.common.portable.pki_blocks import get_der_sequence_content
 
 KEY = ec.derive_private_key(1, ec.SECP256R1())
 SUBJECT = x509.Name.from_rfc4514_string("CN=test")
@@ -42,11 +43,18 @@ def test_fields_of_a_certificate(names):
 def test_damaged_certificate_raises_only_value_errors():
     der = make_certificate(KEY, "a").public_bytes(Encoding.DER)
     for position in range(len(der)):
-        with pytest.raises(ValueError, match=r"truncated|not enough values"):
+        with pytest.raises(ValueError, match=r"ASN\.1"):
             parse_certificate(der[:position])
         for byte in (b"\x00", b"\x80", b"\xff"):
             with suppress(ValueError):
                 parse_certificate(der[:position] + byte + der[position + 1 :])
+
+
+def test_certificate_with_an_indefinite_length_has_no_pin():
+    """OpenSSL accepts BER, with which a certificate could show one key to OpenSSL and another key to this parser."""
+    der = make_certificate(KEY).public_bytes(Encoding.DER)
+    with pytest.raises(ValueError, match="malformed"):
+        parse_certificate(b"\x30\x80" + get_der_sequence_content(der) + b"\0\0")
 
 
 def test_no_file_with_a_key_passes_as_a_csr():
@@ -56,7 +64,7 @@ def test_no_file_with_a_key_passes_as_a_csr():
     key = KEY.private_bytes(Encoding.DER, PrivateFormat.PKCS8, NoEncryption())
     archive = pkcs12.serialize_key_and_certificates(None, KEY, None, None, NoEncryption())
     for content in (key, archive, csr.public_bytes(Encoding.DER) + key):
-        with pytest.raises(ValueError, match=r"no signature|too many values"):
+        with pytest.raises(ValueError, match=r"ASN\.1"):
             check_csr(content)
 
 

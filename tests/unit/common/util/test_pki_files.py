@@ -308,6 +308,9 @@ def test_pkcs7_with_indefinite_lengths_is_read():
     ("trust_settings", "expected"),
     [
         ("300c a00a 06082b06010505070301", [ROOT]),  # openssl x509 -addreject serverAuth
+        ("3012 a00a 06082b06010505070301 0c0141 040142", [ROOT]),  # with an alias and a key ID
+        ("300c 300a 06082b06010505070301", [INTERMEDIATE, ROOT]),  # rejects nothing
+        ("300c a00a 06082b0601", [ROOT]),  # damaged
         ("3018 300a 06082b06010505070301 a00a 06082b06010505070304", [INTERMEDIATE, ROOT]),  # rejects only email
     ],
 )
