@@ -1,35 +1,21 @@
-"""The agent's metrics, under the names of the Go original and of its later versions, and the HTTP server for them."""
+"""The agent's metrics, under the names of the Go original and of its later versions."""
 
 from __future__ import annotations
 
-import ssl
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import suppress
 from datetime import datetime
-from email.utils import formatdate
-from http import HTTPStatus
 
-import attrs
-import h11
 import msgspec
-import structlog
-import trio
 from prometheus_client import CollectorRegistry, Counter, Gauge
 from prometheus_client.core import GaugeMetricFamily, Metric
-from prometheus_client.exposition import generate_latest
 from prometheus_client.registry import Collector
 from typing_extensions import override
 
-from acme_manager.agent.flags import AgentFlags
 from acme_manager.agent.monitoring.crl_metrics import CrlMetrics
-from acme_manager.common.errors import AGENT_LOG_HINT, ConfigInvalid, make_setting_error
-from acme_manager.common.net.tls import create_server_tls_context
-from acme_manager.common.net.tls_files import UnusableTlsFile, load_certificate_and_key
 from acme_manager.common.observability.metrics import METRIC_PREFIX
 from acme_manager.common.plugin_runner import PluginMetrics
 from acme_manager.common.portable.labels import split_labels
 from acme_manager.common.storage.metrics import StorageMetrics
-from acme_manager.common.util.sockets import open_listeners
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.times import SECONDS_PER_DAY, parse_go_time
 
@@ -221,143 +207,3 @@ class _CertificateExpiryCollector(Collector):
             family.add_sample(family.name, labels, float(int(remaining.total_seconds() / SECONDS_PER_DAY)))
         yield family
         yield mismatch
-
-
-_log = structlog.get_logger(__name__)
-
-_MAX_REQUEST_HEAD_BYTES = 16 * 1024
-_RECEIVE_BYTES = 16 * 1024
-_MAX_CONNECTIONS = 50  # idle clients must not use up the file descriptors that certificates need
-_LISTEN_RETRY_SECONDS = 240.0  # shorter than the run interval, as each run only reports newly logged errors
-_CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
-
-
-async def serve_metrics(flags: AgentFlags, registry: CollectorRegistry, in_flight: Gauge) -> None:
-    """Serve /metrics until cancelled, and count the requests in progress.
-
-    A failure to listen, such as an address in use, must not stop the installation of certificates, so it is retried.
-    """
-    if not flags.listen_address:
-        return
-    host, _, port = flags.listen_address.rpartition(":")
-    while True:
-        try:
-            tls = _create_metrics_tls_context(flags)
-            listeners = await open_listeners(host.strip("[]") or None, int(port))
-        except (OSError, ValueError, ConfigInvalid) as error:
-            _log.error(
-                "the metrics endpoint can't be started and is retried in a few minutes; certificates are installed as "
-                "usual. Check --server.listen-address and the cause in the err field",
-                address=flags.listen_address,
-                err=str(error),
-            )
-            await trio.sleep(_LISTEN_RETRY_SECONDS)
-        else:
-            server = _MetricsHttpServer(registry=registry, in_flight=in_flight, tls=tls, flags=flags)
-            await trio.serve_listeners(server.serve_connection, listeners)
-
-
-def _create_metrics_tls_context(flags: AgentFlags) -> ssl.SSLContext | None:
-    if not (flags.tls_cert_file and flags.tls_key_file):
-        return None
-    context = create_server_tls_context()
-    context.minimum_version = ssl.TLSVersion.TLSv1_2
-    context.set_alpn_protocols(["http/1.1"])
-    try:
-        load_certificate_and_key(context, flags.tls_cert_file, flags.tls_key_file)
-    except UnusableTlsFile as error:
-        flag = "--server.tls-cert-file" if error.path == flags.tls_cert_file else "--server.tls-key-file"
-        raise make_setting_error(flag, str(error)) from error
-    return context
-
-
-@attrs.frozen(kw_only=True)
-class _MetricsHttpServer:
-    """A minimal HTTP/1.1 server for /metrics."""
-
-    registry: CollectorRegistry
-    in_flight: Gauge
-    tls: ssl.SSLContext | None
-    flags: AgentFlags
-    connections: list[trio.abc.Stream] = attrs.field(factory=list, init=False)  # the oldest first
-
-    async def serve_connection(self, connection: trio.abc.Stream) -> None:
-        """Serve one connection until either side closes it, or there are too many newer connections."""
-        stream = connection
-        self.connections.append(connection)
-        if self.tls:
-            with suppress(OSError):  # the certificate may have been renewed
-                load_certificate_and_key(self.tls, self.flags.tls_cert_file, self.flags.tls_key_file)
-            stream = trio.SSLStream(stream, self.tls, server_side=True, https_compatible=True)
-        try:
-            if len(self.connections) > _MAX_CONNECTIONS:
-                await trio.aclose_forcefully(self.connections.pop(0))
-            with suppress(trio.BrokenResourceError, trio.ClosedResourceError, trio.TooSlowError):
-                await self._handle_http_requests(stream)
-        finally:
-            self.connections[:] = (other for other in self.connections if other is not connection)
-            await trio.aclose_forcefully(stream)
-
-    async def _handle_http_requests(self, stream: trio.abc.Stream) -> None:
-        http = h11.Connection(h11.SERVER, max_incomplete_event_size=_MAX_REQUEST_HEAD_BYTES)
-        while True:
-            try:
-                with trio.fail_after(self.flags.http_read_header_timeout):
-                    request = await _receive_http_request(stream, http)
-            except h11.RemoteProtocolError as error:
-                await self._send_response(
-                    stream, _encode_http_response(http, error.error_status_hint, b"not a request in HTTP/1.1\n")
-                )
-                return
-            if request is None:
-                return
-            with self.in_flight.track_inprogress():
-                status, body = self._render_status_and_body(request)
-                await self._send_response(
-                    stream, _encode_http_response(http, status, body, only_head=request.method == b"HEAD")
-                )
-            if http.our_state is not h11.DONE:
-                return
-            http.start_next_cycle()
-            if not http.trailing_data[0]:
-                with trio.fail_after(self.flags.http_read_timeout):
-                    http.receive_data(bytes(await stream.receive_some(_RECEIVE_BYTES)))
-
-    async def _send_response(self, stream: trio.abc.Stream, response: bytes) -> None:
-        with trio.fail_after(self.flags.http_read_timeout):
-            await stream.send_all(response)
-
-    def _render_status_and_body(self, request: h11.Request) -> tuple[int, bytes]:
-        if request.target.partition(b"?")[0] != b"/metrics" or request.method not in {b"GET", b"HEAD"}:
-            return 404, b"not found, only /metrics is served\n"
-        try:
-            return 200, generate_latest(self.registry)
-        except Exception as error:  # noqa: BLE001 a broken metric must not stop the agent's main job
-            _log.error(
-                "generating the response for /metrics failed; certificates are not affected. If this repeats, report "
-                "it as a bug",
-                exc_info=error,
-            )
-            return 500, f"the metrics can't be generated; {AGENT_LOG_HINT}\n".encode()
-
-
-async def _receive_http_request(stream: trio.abc.Stream, http: h11.Connection) -> h11.Request | None:
-    """Wait for a request, and skip its body. Return None if the connection is closed first."""
-    request = None
-    while True:
-        event = http.next_event()
-        if isinstance(event, h11.Request):
-            request = event
-        elif event is h11.NEED_DATA:
-            http.receive_data(bytes(await stream.receive_some(_RECEIVE_BYTES)))
-        elif isinstance(event, h11.EndOfMessage | h11.ConnectionClosed):
-            return request
-
-
-def _encode_http_response(http: h11.Connection, status: int, body: bytes, *, only_head: bool = False) -> bytes:
-    headers = [("date", formatdate(usegmt=True)), ("content-type", _CONTENT_TYPE), ("content-length", str(len(body)))]
-    if http.their_state is h11.ERROR:
-        headers.append(("connection", "close"))
-    head = h11.Response(status_code=status, headers=headers, reason=HTTPStatus(status).phrase)
-    parts = [http.send(event) for event in (head, h11.Data(data=b"" if only_head else body), h11.EndOfMessage())]
-    return b"".join(part for part in parts if part)

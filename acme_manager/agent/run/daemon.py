@@ -21,7 +21,7 @@ import trio
 from prometheus_client import CollectorRegistry
 
 from acme_manager.agent.config_file.load import compute_file_sha256
-from acme_manager.agent.monitoring.metrics import serve_metrics
+from acme_manager.agent.monitoring.metrics_server import serve_metrics
 from acme_manager.agent.monitoring.optional_work import REPORT_TIMEOUT_SECONDS, OptionalTask, isolate_optional_task
 from acme_manager.agent.run.endpoint_checks import AgentEndpointChecker
 from acme_manager.agent.run.runner import INVALID, UNREACHABLE, AgentRunner, AgentRunResult

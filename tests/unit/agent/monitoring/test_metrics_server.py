@@ -12,10 +12,10 @@ import httpx
 import pytest
 import trio
 from prometheus_client import CollectorRegistry, Gauge
-from trio.testing import MockClock
+from trio.testing import MockClock, wait_all_tasks_blocked
 
 from acme_manager.agent.flags import AgentFlags
-from acme_manager.agent.monitoring.metrics import _LISTEN_RETRY_SECONDS, _MAX_CONNECTIONS, serve_metrics
+from acme_manager.agent.monitoring.metrics_server import _LISTEN_RETRY_SECONDS, _MAX_CONNECTIONS, serve_metrics
 from tests.support.program import WAIT_TIMEOUT_SECONDS, free_port
 from tests.support.tls import client_context, server_files
 
@@ -81,7 +81,7 @@ async def test_two_requests_at_once_get_two_answers() -> None:
     requests = b"GET /metrics HTTP/1.1\r\nhost: x\r\n\r\n" + b"GET / HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n"
     async with serving() as port:
         answers = await sent(port, requests)
-    assert [answers.count(status_line) for status_line in (b"HTTP/1.1 200 OK", b"HTTP/1.1 404 Not Found")] == [1, 1]
+    assert [answers.count(status_line) for status_line in (b"HTTP/1.1 200 ", b"HTTP/1.1 404 ")] == [1, 1]
 
 
 @pytest.mark.parametrize(
@@ -95,6 +95,32 @@ async def test_malformed_request_is_rejected(raw_request: bytes, status: bytes) 
 async def test_silent_client_times_out() -> None:
     async with serving(http_read_header_timeout=1) as port:
         assert await sent(port, b"GET /met") == b""
+
+
+async def test_idle_client_gets_the_longer_timeout_until_it_begins_a_request(forward_clock: MockClock) -> None:
+    async with (
+        serving(http_read_header_timeout=5) as port,
+        await trio.open_tcp_stream("127.0.0.1", port) as stream,
+    ):
+        for _ in range(2):
+            await stream.send_all(b"HEAD /metrics HTTP/1.1\r\nhost: x\r\n\r\n")
+            assert (await stream.receive_some()).startswith(b"HTTP/1.1 200")
+            await wait_all_tasks_blocked()
+            forward_clock.jump(6)
+        await stream.send_all(b"GET /met")
+        await wait_all_tasks_blocked()
+        forward_clock.jump(6)
+        assert await stream.receive_some() == b""
+
+
+async def test_client_that_reads_nothing_does_not_delay_the_shutdown() -> None:
+    registry = CollectorRegistry()
+    Gauge("large", "x" * 20_000_000, registry=registry)
+    async with AsyncExitStack() as left_open, serving(registry) as port:
+        stream = await left_open.enter_async_context(await trio.open_tcp_stream("127.0.0.1", port))
+        await stream.send_all(b"GET /metrics HTTP/1.1\r\nhost: x\r\n\r\n")
+        assert (await stream.receive_some()).startswith(b"HTTP/1.1 200")
+        await wait_all_tasks_blocked()
 
 
 @pytest.mark.exhaustive
