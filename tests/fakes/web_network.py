@@ -40,14 +40,14 @@ class WebNetwork:
         self.requests = list[Request]()
         self._nursery = nursery
 
-    async def connect(self, address: str, port: int) -> trio.SocketStream:
-        self.connections.append((address, port))
-        if address in self.silent:
+    async def connect(self, host: str, port: int, **_options: object) -> trio.SocketStream:
+        self.connections.append((host, port))
+        if host in self.silent:
             await trio.sleep_forever()
-        if (address, port) not in self.sites:
+        if (host, port) not in self.sites:
             raise OSError(errno.ECONNREFUSED, "Connection refused")
         client, server = map(trio.SocketStream, trio.socket.socketpair())
-        self._nursery.start_soon(self._serve, server, address, port)
+        self._nursery.start_soon(self._serve, server, host, port)
         return client
 
     async def _serve(self, stream: trio.SocketStream, address: str, port: int) -> None:
