@@ -156,10 +156,7 @@ NEW_KEY_REQUIRED_CODE = "new_key_required"
 
 
 class NewKeyRequired(InvalidRequest):
-    """The key of a CSR must not be certified again. Agents respond by generating a new key.
-
-    Agents of earlier releases ignore the code, and need "create a new key" or "create another key" in the message.
-    """
+    """The key of a CSR must not be certified again. Agents respond by generating a new key."""
 
     def __init__(self, message: str) -> None:
         super().__init__(message, "csr", [ValidationError("csr", message, NEW_KEY_REQUIRED_CODE)])

@@ -29,7 +29,7 @@ _MAX_RESPONSE_BYTES = 256 * 1024 * 1024
 _CHUNK_BYTES = 256 * 1024
 _RETRY_TIMEOUT_SECONDS = 15.0  # from the first refusal, before which the server may have held the request
 _MAX_RETRY_DELAY_SECONDS = 5
-# Such requests are safe to repeat even without `nothing_changed`, which reads and older servers don't report.
+# Such requests are safe to repeat even without `nothing_changed`, which reads don't report.
 _UNPROCESSED_PROBLEM_TYPES = frozenset({"not-leader", "no-quorum", "ring-not-ready", "busy", "state-not-current"})
 
 

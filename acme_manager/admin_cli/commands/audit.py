@@ -85,8 +85,8 @@ def _build_query(
 
 
 def _describe_actor(entry: JsonObject) -> str:
-    """Return the actor as the web UI shows it. A server of an earlier release sends only the stored fields."""
-    return format_id(entry.get("actor_name") or entry.get("purpose") or entry.get("actor", ""))
+    """Return the actor as the web UI shows it."""
+    return format_id(entry["actor_name"])
 
 
 def _describe_object(entry: JsonObject) -> str:
@@ -190,10 +190,10 @@ def verify_log(session: Session) -> int:
             update("Verifying the audit log", result["next"], result["last"])
             part = session.admin_client.get("/audit/verify", {"begin": result["next"]})
             totals = {field: result[field] + part[field] for field in ("segments", "entries", "breaks")}
-            totals["gaps"] = result.get("gaps", []) + part.get("gaps", [])
+            totals["gaps"] = result["gaps"] + part["gaps"]
             result = {**part, **totals, "ok": result["ok"] and part["ok"]}
     lines = [f"Altered at segment {change['segment']}: {change['words']}" for change in result["breaks"]]
-    gaps = result.get("gaps", [])  # earlier releases report none
+    gaps = result["gaps"]
     if result["ok"]:
         state = f"unaltered, but has {format_count(len(gaps), 'gap')}" if gaps else "intact"
         lines.append(f"The audit log is {state}: checked {format_count(result['segments'], 'segment')}.")

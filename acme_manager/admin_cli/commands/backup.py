@@ -37,7 +37,7 @@ def show_backups(session: Session) -> None:
         [
             ("Backups", backups["description"]),
             ("Last scheduled backup", format_time_with_distance(backups["last_backup_at"]) or "never"),
-            ("Backup job", _describe_job(backups.get("job"))),  # earlier servers don't send the field
+            ("Backup job", _describe_job(backups["job"])),
             ("Recipients", backups["recipients"]),
         ]
     )
@@ -59,7 +59,7 @@ def remove_job(session: Session) -> None:
 
     The job's alert ends. The job's next backup starts the monitoring again.
     """
-    job = session.admin_client.get("/backups").get("job")
+    job = session.admin_client.get("/backups")["job"]
     if job is None:
         raise CliError("the server lists no backup job: check the backups with `acme-manager backup show`")
     end_if_dry_run(session, f"Stop monitoring the backup job ({_describe_job(job)})")

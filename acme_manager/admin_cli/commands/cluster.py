@@ -181,7 +181,7 @@ def review_restore(session: Session, complete: bool, yes: bool) -> None:
         objects=[
             *(f"Keep the token {token['id']}" for token in review["tokens"]),
             *(f"Release {key}" for key in review["held_certificates"]),
-            *(f"Keep the user {name} suspended" for name in review.get("suspended_users", ())),
+            *(f"Keep the user {name} suspended" for name in review["suspended_users"]),
         ],
     )
     session.admin_client.post("/restore-review/complete")
@@ -190,7 +190,7 @@ def review_restore(session: Session, complete: bool, yes: bool) -> None:
 
 
 def _print_suspended_users(review: JsonObject) -> None:
-    names = review.get("suspended_users")  # earlier servers don't send the field
+    names = review["suspended_users"]
     if names:
         print_note(
             f"The restore has suspended these users, and made them viewers: {', '.join(names)}. Remove the users who "
@@ -214,7 +214,7 @@ def _print_restore_review(review: JsonObject) -> None:
     print_section("Deleted teams that are back", [{"owner": owner} for owner in review["teams"]], {"Owner": "owner"})
     entries = [
         {"kind": listed["kind"], "name": name, "change": _RESTORE_CHANGES.get(listed["change"], "unknown")}
-        for listed in review.get("entries", ())  # earlier servers don't send the field
+        for listed in review["entries"]
         for name in listed["names"] + ([f"and {listed['omitted']} more"] if listed["omitted"] else [])
     ]
     print_section("Entries to check", entries, {"Kind": "kind", "Name": "name", "Since the backup": "change"})

@@ -20,9 +20,6 @@ from acme_manager.admin_cli.declarative.token_secrets import TokenDirectory
 from acme_manager.admin_cli.local_io.output import print_note
 from acme_manager.admin_cli.messages.errors import ApiError, CliError, ConnectionLost, ExitCode, NoAccess
 from acme_manager.admin_cli.messages.text import format_count
-from acme_manager.admin_cli.prompts.address_confirmation import (
-    omit_empty_confirmation,
-)
 from acme_manager.admin_cli.resources.impact import get_previewed_revocation
 from acme_manager.common.portable.object_ids import strip_default_owner
 
@@ -261,8 +258,6 @@ def _change_team(client: ApiClient, change: Change) -> None:
         client.delete(path, {"revoke_tokens": True})  # the plan has revoked all but tokens that were created since
         return
     body = build_request_body(TEAM, change.settings)
-    if not body["allow_lasting_tokens"]:  # older servers refuse the field, and newer servers clear it if it is omitted
-        del body["allow_lasting_tokens"]
     del body["owner"]
     client.put(path, body)
 
@@ -272,7 +267,7 @@ def _change_endpoint(client: ApiClient, change: Change) -> None:
         assert change.existing is not None
         client.delete(build_path("endpoints", change.existing.record["id"]))
     else:
-        body = omit_empty_confirmation(build_request_body(ENDPOINT, change.settings))
+        body = build_request_body(ENDPOINT, change.settings)
         client.request("POST", "/endpoints", body=body, is_repeatable=True)
 
 

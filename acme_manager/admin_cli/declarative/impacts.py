@@ -4,13 +4,11 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Sequence
-from http import HTTPStatus
 
 from acme_manager.admin_cli.api.client import ApiClient, JsonObject
 from acme_manager.admin_cli.declarative.changes import Change
 from acme_manager.admin_cli.declarative.model import CERTIFICATE, DNS_CREDENTIALS, ENDPOINT, ISSUER, TOKEN
-from acme_manager.admin_cli.local_io.output import print_note
-from acme_manager.admin_cli.messages.errors import ApiError, CliError
+from acme_manager.admin_cli.messages.errors import CliError
 from acme_manager.admin_cli.messages.text import format_count
 from acme_manager.admin_cli.resources.impact import (
     DEFAULT_KEY_TYPE,
@@ -20,7 +18,6 @@ from acme_manager.admin_cli.resources.impact import (
 )
 from acme_manager.common.portable.object_ids import strip_default_owner
 
-_STATUSES_OF_OLDER_SERVERS = {HTTPStatus.NOT_FOUND, HTTPStatus.METHOD_NOT_ALLOWED}
 _NARROWING_KEYS = {
     CERTIFICATE.noun: {"issuer", "domain", "san", "key_type", "reuse_key"},
     TOKEN.noun: {"scope", "domains", "issuers", "installs"},
@@ -34,7 +31,7 @@ _UPDATE_FIELDS = {
 
 
 def add_impacts(client: ApiClient, changes: Sequence[Change]) -> list[Change]:
-    """Return the changes with their impacts. An older server can't tell, so its impacts stay unknown."""
+    """Return the changes with their impacts."""
     objects_by_request = defaultdict[tuple[str, str], dict[str, object]](dict)  # by action and field, then by ID
     for change in changes:
         action = _get_analyzed_action(change)
@@ -45,18 +42,13 @@ def add_impacts(client: ApiClient, changes: Sequence[Change]) -> list[Change]:
             objects_by_request[action, change.kind.section][object_id] = object_id
     impacts: dict[tuple[str, str, str], JsonObject] = {}
     deleted_ids = [change.name for change in changes if change.kind is CERTIFICATE and change.action == "delete"]
-    try:
-        for (action, field), objects in objects_by_request.items():
-            if field in {ISSUER.section, DNS_CREDENTIALS.section}:
-                fetched = fetch_impacts_after_deletions(client, field, list(objects), deleted_ids)
-            else:
-                fetched = fetch_impacts(client, action, **{field: list(objects.values())})
-            for impact in fetched:
-                impacts[action, impact["kind"], impact["id"]] = impact
-    except ApiError as error:
-        if error.status not in _STATUSES_OF_OLDER_SERVERS:
-            raise
-        print_note("Warning: the server can't tell which resources are in use. Upgrade the server.", "yellow")
+    for (action, field), objects in objects_by_request.items():
+        if field in {ISSUER.section, DNS_CREDENTIALS.section}:
+            fetched = fetch_impacts_after_deletions(client, field, list(objects), deleted_ids)
+        else:
+            fetched = fetch_impacts(client, action, **{field: list(objects.values())})
+        for impact in fetched:
+            impacts[action, impact["kind"], impact["id"]] = impact
     return [
         _add_impact(change, impacts.get((_get_analyzed_action(change), change.kind.noun, _get_object_id(change))))
         for change in changes
@@ -78,7 +70,7 @@ def list_disruptive_changes(changes: Sequence[Change]) -> list[Change]:
 
 
 def list_lost_names(change: Change) -> list[str]:
-    """Return the names in use that an update takes from a certificate. An older server reports none."""
+    """Return the names in use that an update takes from a certificate. A server of 0.6.0 reports none."""
     return list(change.impact.get("lost_names", ())) if change.impact else []
 
 
@@ -139,7 +131,7 @@ def _describe_update(change: Change) -> JsonObject:
             update["reuse_key"] = False
         return update
     keys = _NARROWING_KEYS[change.kind.noun]
-    if "installs" not in change.changed_keys:  # an older server refuses the field
+    if "installs" not in change.changed_keys:
         keys = keys - {"installs"}
     return {"id": _get_object_id(change), **{key: settings.get(key, []) for key in keys}}
 

@@ -6,7 +6,6 @@ The server compares and validates the declarations, so its rules for names and l
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from http import HTTPStatus
 
 from acme_manager.admin_cli.api.client import ApiClient
 from acme_manager.admin_cli.declarative.changes import Change, Plan, PlanRequest
@@ -36,7 +35,7 @@ from acme_manager.admin_cli.declarative.server_state import (
     omit_defaults,
 )
 from acme_manager.admin_cli.declarative.token_access import list_accessible_kinds, require_accessible_sections
-from acme_manager.admin_cli.messages.errors import ApiError, CliError
+from acme_manager.admin_cli.messages.errors import CliError
 
 
 def compute_plan(client: ApiClient, request: PlanRequest) -> Plan:
@@ -139,12 +138,7 @@ def _check_again_with_deletions(
     ]
     if not deletions:
         return results
-    try:
-        return check_declarations(client, [checked.declaration for checked in results.checked], deletions)
-    except ApiError as error:
-        if error.status != HTTPStatus.BAD_REQUEST:
-            raise
-        return results  # an older server doesn't count deletions
+    return check_declarations(client, [checked.declaration for checked in results.checked], deletions)
 
 
 def _get_name(checked: CheckedDeclaration) -> str:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Sequence
-from http import HTTPStatus
 
 from acme_manager.admin_cli.api.client import ApiClient
 from acme_manager.admin_cli.declarative.changes import Change
@@ -13,8 +12,6 @@ from acme_manager.admin_cli.local_io.output import print_note
 from acme_manager.admin_cli.messages.errors import ApiError
 from acme_manager.admin_cli.messages.text import format_command
 from acme_manager.admin_cli.resources.deleted_certificates import find_restorable_ids
-
-_STATUSES_OF_OLDER_SERVERS = {HTTPStatus.NOT_FOUND, HTTPStatus.METHOD_NOT_ALLOWED}
 
 
 def add_restore_notes(client: ApiClient, changes: Sequence[Change]) -> list[Change]:
@@ -27,8 +24,7 @@ def add_restore_notes(client: ApiClient, changes: Sequence[Change]) -> list[Chan
         for owner, new_ids in new_ids_by_owner.items():
             restorable_ids |= find_restorable_ids(client, owner, new_ids)
     except ApiError as error:
-        if error.status not in _STATUSES_OF_OLDER_SERVERS:
-            print_note(f"Warning: can't check for deleted certificates to restore: {error.message}", "yellow")
+        print_note(f"Warning: can't check for deleted certificates to restore: {error.message}", "yellow")
     return [
         _add_note(change) if _creates_certificate(change) and change.name in restorable_ids else change
         for change in changes

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterator, Sequence
-from http import HTTPStatus
 from typing import NamedTuple
 
 from acme_manager.admin_cli.api.client import ApiClient, JsonObject
@@ -58,13 +57,12 @@ def check_declarations(
     for owned in _split_into_batches([declaration for declaration in declarations if declaration.kind.has_owner]):
         batch = [*shared, *owned]  # any team or certificate can refer to a new issuer
         sent = {kind.section: [declaration for declaration in batch if declaration.kind is kind] for kind in KINDS}
-        sent = {section: members for section, members in sent.items() if members}  # older servers know fewer sections
         response = _send_check_request(client, sent, _select_deletions(unused_deletions, owned))
-        cluster_id = response.get("cluster_id", "")
+        cluster_id = response["cluster_id"]
         for section, sent_declarations in sent.items():
             for declaration, result in zip(sent_declarations, response[section], strict=True):
                 result_by_identity.setdefault(id(declaration), result)
-                for name in result.get("required_deletions", ()):
+                for name in result["required_deletions"]:
                     unused_deletions.remove((section, name))
     checked = [CheckedDeclaration(declaration, result_by_identity[id(declaration)]) for declaration in declarations]
     return CheckResults(checked, cluster_id)
@@ -137,8 +135,6 @@ def _send_check_request(client: ApiClient, sent: dict[str, list[Declaration]], d
     try:
         response: JsonObject = client.post("/declarations/check", {**body, **deletions})
     except ApiError as error:
-        if error.status == HTTPStatus.UNAUTHORIZED and "X-API-Key" in error.message and not client.is_admin:
-            error.advice = "This server accepts only an admin API key for 'diff' and 'apply'. Upgrade the server."
         mistakes = []
         for complaint in error.problem.get("complaints", ()):
             location = re.fullmatch(r"#/(\w+)/([0-9]+)/(\w+)", complaint.get("pointer", ""))

@@ -98,8 +98,6 @@ def change_server_settings(client: ApiClient, change: Change, secrets: Secrets) 
         return
     body = dict(change.settings)
     del body["name"]
-    if body.get("default_profile") == "":  # older servers reject the field
-        del body["default_profile"]
     is_default = body.pop("default", False)
     values = secrets[change.kind.section, change.name]
     if change.kind is DNS_CREDENTIALS:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import difflib
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from http import HTTPStatus
 from typing import Any, NamedTuple
 
 from acme_manager.admin_cli.api.client import ApiClient, JsonObject
@@ -23,7 +22,7 @@ from acme_manager.admin_cli.declarative.model import (
     Kind,
     Settings,
 )
-from acme_manager.admin_cli.messages.errors import ApiError, InvalidInput
+from acme_manager.admin_cli.messages.errors import InvalidInput
 from acme_manager.admin_cli.messages.text import to_display_challenge_name
 from acme_manager.admin_cli.resources.agent_tokens import is_agent_with_implied_names, is_agent_without_certificates
 from acme_manager.common.portable.labels import split_labels
@@ -36,7 +35,7 @@ _LIST_PATH_BY_SECTION = {
     CERTIFICATE.section: "/certificate/metadata",
     ENDPOINT.section: "/endpoints",
 }
-_NEWER_KINDS = (DNS_CREDENTIALS, ISSUER, ENDPOINT)  # older releases have neither their routes nor their sections
+_OPTIONAL_KINDS = (DNS_CREDENTIALS, ISSUER, ENDPOINT)  # an export omits their sections if they are empty
 
 
 class ExistingResource(NamedTuple):
@@ -104,12 +103,7 @@ def fetch_resources(client: ApiClient, kind: Kind) -> ExistingResources:
 
 
 def _fetch_records(client: ApiClient, kind: Kind) -> list[JsonObject]:
-    try:
-        return client.get_all(_LIST_PATH_BY_SECTION[kind.section])
-    except ApiError as error:
-        if kind in _NEWER_KINDS and error.status == HTTPStatus.NOT_FOUND:
-            return []
-        raise
+    return client.get_all(_LIST_PATH_BY_SECTION[kind.section])
 
 
 def _can_describe(kind: Kind, record: JsonObject) -> bool:
@@ -174,7 +168,7 @@ def build_export_document(resources_by_section: Mapping[str, Iterable[ExistingRe
         for kind in KINDS
         if kind.section in resources_by_section
     }
-    for kind in _NEWER_KINDS:
+    for kind in _OPTIONAL_KINDS:
         if not sections.get(kind.section):
             sections.pop(kind.section, None)
     return {"version": FORMAT_VERSION, **sections}

@@ -10,7 +10,7 @@ def format_remedy(
     problem: Mapping[str, Any], *, separator: str = " ", complete_command: Callable[[str], str] = str
 ) -> str:
     """Return the `steps` of an API object, with their commands instead of their actions in the web UI."""
-    if not problem.get("steps"):  # older servers send only the text for the web UI
+    if not problem.get("steps"):  # some remedies are only a text
         return str(problem["remedy"])
     sentences = []
     for step in problem["steps"]:

@@ -19,15 +19,10 @@ confirm_address_option = list_option(
 )
 
 
-def omit_empty_confirmation(body: JsonObject) -> JsonObject:
-    """Return a request without an empty list of confirmed addresses, because older servers refuse the field."""
-    return {name: value for name, value in body.items() if name != _FIELD or value}
-
-
 def send_with_address_confirmation(send: Callable[[JsonObject], T], body: JsonObject) -> T:
     """Send a request. If the server needs a confirmation, ask on the terminal, and send the request again."""
     try:
-        return send(omit_empty_confirmation(body))
+        return send(body)
     except ApiError as error:
         addresses = error.problem.get("unconfirmed_addresses")
         if not addresses:

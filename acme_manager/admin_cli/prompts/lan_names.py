@@ -57,7 +57,7 @@ def offer_lan_checks(client: ApiClient, certificate_ids: Sequence[str], *, may_a
         except ApiError as error:
             if error.status != HTTPStatus.NOT_FOUND:
                 raise
-            continue  # the server is older, or the certificate has been deleted
+            continue  # the certificate has been deleted
         if list_unconfirmed_addresses(preview):
             previews[certificate_id] = preview
     if not previews:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Sequence
-from http import HTTPStatus
 from typing import Any
 
 import click
@@ -12,7 +11,6 @@ import click
 from acme_manager.admin_cli.api.client import JsonObject
 from acme_manager.admin_cli.api.session import Session
 from acme_manager.admin_cli.local_io.output import ask_yes_or_no, can_prompt, is_terminal
-from acme_manager.admin_cli.messages.errors import ApiError
 
 
 def allow_sync_option(default_help: str) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
@@ -37,12 +35,7 @@ def decide_sync_permission(
     if unattended or session.json or not (can_prompt() and is_terminal(sys.stdout)):
         return False
     query = {"owner": owner, "names": names[0] if names else None, "certificate": certificate_id}
-    try:
-        choices = session.admin_client.get("/hosts/sync-issuers", query)
-    except ApiError as error:
-        if error.status != HTTPStatus.NOT_FOUND:  # an older server lacks the route
-            raise
-        return False
+    choices = session.admin_client.get("/hosts/sync-issuers", query)
     issuer = issuer or choices["default_issuer"]
     question = f"Let the host get certificates from '{issuer}' for the names that it answers for, without confirmation?"
     return issuer in choices["issuers"] and ask_yes_or_no(question, default=True)

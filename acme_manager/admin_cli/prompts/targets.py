@@ -3,26 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from http import HTTPStatus
 
 import click
 
 from acme_manager.admin_cli.api.client import ApiClient, JsonObject
 from acme_manager.admin_cli.local_io.output import Columns, print_heading, print_items, print_line, print_note
-from acme_manager.admin_cli.messages.errors import ApiError
 
 TARGET_COLUMNS: Columns = {"Target": "id", "Name": "name", "Group": "group", "Tested": "tested"}
 _TEST_WARNINGS = {"mock": "This setup is tested only with a simulation.", "no": "This setup is not tested."}
 
 
-def ask_for_target(client: ApiClient) -> str | None:
-    """Return the ID of the target that the user chooses, or None if the server is too old to have targets."""
-    try:
-        targets = client.get("/targets")
-    except ApiError as error:
-        if error.status != HTTPStatus.NOT_FOUND:
-            raise
-        return None
+def ask_for_target(client: ApiClient) -> str:
+    """Return the ID of the target that the user chooses."""
+    targets = client.get("/targets")
     target_ids = [target["id"] for target in targets]
     _print_choices([target for target in targets if target["group"] == "local"])
     print_note("\nFor anything else, type a word to search for, such as windows, synology, azure or laptop.")

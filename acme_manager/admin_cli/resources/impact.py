@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from http import HTTPStatus
 
 from acme_manager.admin_cli.api.client import ORDER_TIMEOUT_SECONDS, ApiClient, JsonObject
-from acme_manager.admin_cli.messages.errors import ApiError
 from acme_manager.admin_cli.messages.text import format_time
 from acme_manager.admin_cli.parsing.object_names import format_id
 
@@ -17,27 +15,12 @@ _MAX_PRINTED_DEPENDENTS = 20
 
 
 def post_impact_request(client: ApiClient, body: JsonObject) -> list[JsonObject]:
-    """Return the impacts. An older server omits those of a new issuer, and rates a rename as a deletion.
-
-    An older server also rates `end_tokens` separately. Raises ApiError.
-    """
-    try:
-        return list(client.post("/impact", body, timeout_seconds=ORDER_TIMEOUT_SECONDS)["impacts"])
-    except ApiError as error:
-        if error.status == HTTPStatus.BAD_REQUEST and body.get("action") == "rename":
-            return post_impact_request(client, {**body, "action": "delete"})
-        if error.status == HTTPStatus.BAD_REQUEST and "end_tokens" in body:
-            impacts = post_impact_request(client, {name: value for name, value in body.items() if name != "end_tokens"})
-            return impacts + post_impact_request(client, {"action": "revoke", "tokens": body["end_tokens"]})
-        updates = body.get("certificate_updates", ())
-        if error.status != HTTPStatus.BAD_REQUEST or not any("issuer" in update for update in updates):
-            raise
-    older_updates = [{name: value for name, value in update.items() if name != "issuer"} for update in updates]
-    return post_impact_request(client, {**body, "certificate_updates": older_updates})
+    """Return the impacts of an action. Raises ApiError."""
+    return list(client.post("/impact", body, timeout_seconds=ORDER_TIMEOUT_SECONDS)["impacts"])
 
 
 def fetch_impacts(client: ApiClient, action: str, **objects_by_field: Sequence[object]) -> list[JsonObject]:
-    """Return the impact of an action on each object. Raises ApiError, with the status 404 from an older server."""
+    """Return the impact of an action on each object. Raises ApiError."""
     impacts: list[JsonObject] = []
     batch_size = _MAX_UPDATES_PER_REQUEST if action == "update" else _MAX_OBJECTS_PER_REQUEST
     for field, objects in objects_by_field.items():

@@ -23,7 +23,6 @@ from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 
 _TIMEOUT_SECONDS = 30.0
-_UNKNOWN_ROUTE_STATUSES = frozenset({HTTPStatus.NOT_FOUND, HTTPStatus.METHOD_NOT_ALLOWED})
 _TRANSIENT_STATUSES = frozenset({HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.TOO_MANY_REQUESTS})
 _FEW_RETRIES = CommonSection(http_client_retry_max=1)  # an undo must not wait long for a server that is gone
 
@@ -70,9 +69,7 @@ class HostAccess:
                 return "The server no longer accepts this host's token, so the host can download no certificate."
             if error.status in _TRANSIENT_STATUSES:
                 raise
-            is_unknown_route = error.status in _UNKNOWN_ROUTE_STATUSES
-            reason = "the server's release is too old to end a host's access" if is_unknown_route else str(error)
-            return describe_remaining_access(self.token_id, removed, reason)
+            return describe_remaining_access(self.token_id, removed, str(error))
         return _describe_release(removed, released)
 
     async def _send_release(self, removed: Mapping[str, str], remaining: Collection[str]) -> Collection[str]:

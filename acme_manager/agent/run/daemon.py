@@ -315,7 +315,7 @@ async def watch_server_for_changes(
             # A node that is stopping answers immediately.
             await trio.sleep_until(started_at + timings.min_poll_interval)
             continue
-        if followed_at_request != list_tracker.followed or list_tracker.follow_all_if_filter_ignored(event.digest):
+        if followed_at_request != list_tracker.followed:
             continue  # the response is about other certificates than those that are followed now
         repeats = repeats + 1 if event.digest == last_digest else 0
         last_digest = event.digest

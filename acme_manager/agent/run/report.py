@@ -188,7 +188,7 @@ class HostReportSender:
             await server_client.report_discovered_certificates(
                 {"by": AGENT_SOURCE_TEMPLATE.format(get_reported_host_name()), "complete": True, "found": discovered}
             )
-        except AcmeManagerError as error:  # the server may be older
+        except AcmeManagerError as error:  # the Go server has no discovery
             _log.debug("discovered certificates could not be reported to the server", err=str(error))
             interval = _REPORT_INTERVAL_SECONDS
         self._sent_discovery = discovered, unix_now + interval

@@ -221,7 +221,7 @@ class AgentRunner:
                 return await self.event_streams.wait_for_change(
                     server_client, get_reported_host_name(), accept_redeliveries, digest, timeout_seconds
                 )
-            except ServerUnavailable:  # servers of earlier releases can lose the last report in a crash
+            except ServerUnavailable:  # a server that has crashed may have lost the last report
                 self.reporter.mark_reports_as_due()
                 raise
 

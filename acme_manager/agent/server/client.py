@@ -95,12 +95,12 @@ class HostEnrollment(msgspec.Struct, frozen=True):
     names: Sequence[str]
     entry: Mapping[str, Any]
     token: str
-    key_type: str = ""  # of the issued certificate; older servers do not send it
-    uid: str = ""  # of the certificate; older servers do not send it
+    key_type: str = ""  # of the issued certificate
+    uid: str = ""  # of the certificate
     readable_certificates: Sequence[Certificate] | None = None  # with the host's existing token; None: no token
-    staging: bool = False  # the certificate is from a staging CA; older servers do not send it
+    staging: bool = False  # the certificate is from a staging CA
     trusted_issuer: str = ""  # the host gets this issuer's roots and CRLs, instead of a certificate
-    needs_route: bool = False  # the names' HTTP-01 challenges must reach the server; older servers do not send it
+    needs_route: bool = False  # the names' HTTP-01 challenges must reach the server
 
     @property
     def title(self) -> str:
@@ -161,17 +161,9 @@ class ServerClient(FailoverClient):
 
     async def send_sync_request(self, path: str, params: object, response_type: type[_Response]) -> _Response:
         """Send one of the messages of `sync`. `path` is relative to SYNC_API_PATH, and empty for that route itself."""
-        try:
-            document = await self._send_write_request(
-                "POST", SYNC_API_PATH + path, msgspec.to_builtins(params), is_idempotent=True
-            )
-        except ServerRejectedRequest as error:
-            if error.status not in {httpx.codes.NOT_FOUND, httpx.codes.METHOD_NOT_ALLOWED}:
-                raise
-            raise ServerRejectedRequest(
-                f"the server does not support `sync` ({error}): upgrade the server, on all nodes of a cluster",
-                error.status,
-            ) from error
+        document = await self._send_write_request(
+            "POST", SYNC_API_PATH + path, msgspec.to_builtins(params), is_idempotent=True
+        )
         return self._parse_response_document(lambda response: msgspec.convert(response, response_type), document)
 
     async def fetch_upgrade_script(self) -> str:
@@ -187,10 +179,7 @@ class ServerClient(FailoverClient):
                 last_error = describe_connection_error(url, error, self._settings)
                 continue
             if response.status_code == httpx.codes.NOT_FOUND:
-                advice = (
-                    "upgrade the server first. If it is behind a reverse proxy, the proxy must forward "
-                    f"{UPGRADE_SCRIPT_PATH}"
-                )
+                advice = f"if the server is behind a reverse proxy, the proxy must forward {UPGRADE_SCRIPT_PATH}"
                 raise ServerRejectedRequest(
                     f"{strip_secrets_from_url(url)} does not provide the agent's upgrade script: {advice}",
                     response.status_code,
@@ -253,7 +242,7 @@ class ServerClient(FailoverClient):
         """Return the hosts that reported within a day that their configuration lists the certificate.
 
         With `outdated`, return instead the hosts that may use an earlier version, however old their last report is.
-        Each host maps to its installed fingerprint. Older servers return no hosts.
+        Each host maps to its installed fingerprint. The Go server returns no hosts.
         """
         return await self._list_reporting_hosts(certificate, partial(self._is_matching_report, outdated=outdated))
 
@@ -299,7 +288,7 @@ class ServerClient(FailoverClient):
         return [": ".join(filter(None, (failure["detail"], failure.get("remedy")))) for failure in failures]
 
     async def list_renewal_failures(self, entry: Mapping[str, Any]) -> Sequence[RenewalFailure]:
-        """Have the server test the renewal of an enrollment's certificate. Older servers reject the request."""
+        """Have the server test the renewal of an enrollment's certificate."""
         body = {field: entry.get(field, "") for field in ("issuer", "domain", "name")}
         document = await self._send_write_request(
             "POST", "/certificate/renew/check/agent", body, timeout=READ_TIMEOUT_SECONDS
@@ -380,7 +369,7 @@ class ServerClient(FailoverClient):
             ("wait", f"{timeout:g}"),
             *(("certificate", identity) for identity in identities),
         ]
-        if stream:  # older servers ignore these parameters
+        if stream:
             query += [("stream", f"{stream.seconds:g}"), ("host", stream.host), ("machine_id", read_machine_id())]
         result = await self._send_read_request(
             "GET",

@@ -18,30 +18,19 @@ class ServerListTracker:
         self.digest = ""  # of the followed certificates; empty, matching no list, until the first read
         self.followed: tuple[str, ...] = ()  # names in the server's notation; empty: all certificates
         self.next_read = trio.Event()  # set when the agent next reads the list
-        self._full_digest = ""
-        self._server_supports_filter = True
 
     def record_list_read(self, certificates: Collection[Certificate], followed: Collection[str] | None = None) -> None:
         """Record that the agent has read the server's list; `certificates` must be the complete list.
 
         `followed` has the names, or `issuer/domain`, of the certificates that the agent manages; None means all.
         """
-        self._full_digest = compute_certificates_digest(certificates)
-        self.digest = self._full_digest
-        self.followed = ()
-        if self._server_supports_filter and followed and sum(map(len, followed)) < _MAX_FOLLOWED_NAMES_CHARS:
+        if followed and sum(map(len, followed)) < _MAX_FOLLOWED_NAMES_CHARS:
             self.followed = tuple(sorted(followed))
             self.digest = compute_certificates_digest(
                 certificate for certificate in certificates if certificate.key.partition("/")[2] in followed
             )
+        else:
+            self.followed = ()
+            self.digest = compute_certificates_digest(certificates)
         self.next_read.set()
         self.next_read = trio.Event()
-
-    def follow_all_if_filter_ignored(self, digest: str) -> bool:
-        """Return whether the server's digest covers the whole list, as on older servers; if so, stop filtering."""
-        if not self.followed or digest != self._full_digest:
-            return False
-        self.digest = self._full_digest
-        self.followed = ()
-        self._server_supports_filter = False
-        return True

@@ -13,12 +13,12 @@ from acme_manager.domain.private_ca.retired_root import RetiredRoot
 
 @attrs.frozen(kw_only=True)
 class OfferedTrust:
-    """The roots and CRLs in PEM. Servers of earlier releases list neither retired roots nor intermediates."""
+    """The roots, intermediates and CRLs in PEM, and the roots that must not be trusted again."""
 
     roots_pem: str
     crl_bundle: str
     retired_roots: Sequence[RetiredRoot] = ()
-    intermediates_pem: str | None = None
+    intermediates_pem: str = ""
 
     @classmethod
     def from_json(cls, document: Mapping[str, Any]) -> OfferedTrust:
@@ -28,11 +28,11 @@ class OfferedTrust:
                 fingerprint=str(root["fingerprint"]),
                 not_before=datetime.fromisoformat(root["not_before"]) if root.get("not_before") else None,
             )
-            for root in document.get("retired_roots", ())
+            for root in document["retired_roots"]
         ]
         return cls(
             roots_pem=str(document["roots"]),
             crl_bundle=str(document["revoked"]),
             retired_roots=retired_roots,
-            intermediates_pem=str(document["intermediates"]) if "intermediates" in document else None,
+            intermediates_pem=str(document["intermediates"]),
         )

@@ -86,7 +86,7 @@ def fetch_renewal_failures(
 ) -> Sequence[Sequence[RenewalFailure]]:
     """Return the failed checks for each entry of an enrollment.
 
-    A test without a result has no failures, because the server may be older, busy or unreachable.
+    A test without a result has no failures, because the server may be busy or unreachable.
     """
     failures: list[Sequence[RenewalFailure]] = [() for _ in entries]
 

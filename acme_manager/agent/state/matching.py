@@ -75,7 +75,7 @@ def _find_without_uid(
     if identity in listed:
         return listed[identity]
     candidates = []
-    if entry and entry.fingerprint:  # older servers and folders have no UIDs, but a rename keeps the version
+    if entry and entry.fingerprint:  # the Go server and older folders have no UIDs, but a rename keeps the version
         candidates = [certificate for certificate in listed.values() if is_same_version(entry.fingerprint, certificate)]
     if not candidates and isinstance(config.certificates_by_identity.get(identity), InstallEntry):
         owner, _, name = identity.partition("/")

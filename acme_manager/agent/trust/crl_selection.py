@@ -12,7 +12,6 @@ from datetime import timedelta
 from typing import cast
 
 import attrs
-import httpx
 import structlog
 import trio
 from cryptography import x509
@@ -35,7 +34,6 @@ _UNRESTORED_ADVICE = (
     "the agent asks the server again at the next run. If the CA is offline, import its latest CRL on the server with "
     "`acme-manager-server storage ca-import FILE`"
 )
-_ROUTE_MISSING = frozenset({httpx.codes.NOT_FOUND, httpx.codes.METHOD_NOT_ALLOWED})
 
 
 @attrs.frozen(kw_only=True)
@@ -104,24 +102,9 @@ class CrlSelector:
             )
             self._droppable[signer] = await self.server_client.restore_revocations(self.issuer, installed.pem)
         except (ServerUnavailable, ServerRejectedRequest) as error:
-            if isinstance(error, ServerRejectedRequest) and error.status in _ROUTE_MISSING:
-                self._judge_dropped_serials_by_crl_number(offered, installed, dropped)
-            else:
-                self._restore_errors[signer] = str(error)
+            self._restore_errors[signer] = str(error)
             return False
         return True
-
-    def _judge_dropped_serials_by_crl_number(
-        self, offered: BundledCrl, installed: BundledCrl, dropped: Set[int]
-    ) -> None:
-        """Judge by the CRL number, since a server of an earlier release can't say which certificates have expired.
-
-        The number grows when the CA removes expired entries, and falls back when the CA is restored.
-        """
-        if offered.number is None or installed.number is None or offered.number > installed.number:
-            self._droppable[offered.signer] = dropped
-        else:
-            self._restore_errors[offered.signer] = "the server's version can't restore revocations. Upgrade the server"
 
     async def _wait_until_valid(self, offered: Sequence[BundledCrl]) -> None:
         seconds = (max(crl.this_update for crl in offered) - self.clock.now()).total_seconds()

@@ -175,7 +175,7 @@ async def _update_issuer_trust_files(context: RunContext, folder: Path, issuer: 
     if selection.crls:
         files[folder / _CRL_FILE] = "".join(crl.pem for crl in selection.crls)
     await _install_trust_files(context, issuer, files)
-    if offered_roots and offer.intermediates_pem is not None:
+    if offered_roots:
         await _store_intermediates(context, folder, offer.intermediates_pem, keep_stored=root_selection.has_lost_root)
     return problems
 

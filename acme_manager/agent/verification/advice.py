@@ -142,7 +142,7 @@ async def _combine_faults(
         if str(fault.listener) in map(str, working) and not fault.shadowing:
             message += f" (seen at {fault.listener.place()})"
         places.append(_build_fault(code, group, message))
-        # Earlier servers would notify of each further wrong site in the message as a new outage.
+        # `places` has all wrong sites of a service, so the message describes only the first.
         if fault.needs_reload or service not in described_services:
             messages.append(message)
         described_services.add(service)

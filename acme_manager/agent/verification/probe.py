@@ -34,7 +34,6 @@ from acme_manager.domain.certificates.names import normalize_name
 from acme_manager.domain.certificates.verdict import Verdict, VerdictCode
 from acme_manager.domain.certificates.wildcards import get_covering_wildcard, is_name_covered
 from acme_manager.domain.hosts.facts import ServiceFault, ServiceFaultCode
-from acme_manager.domain.hosts.legacy_reports import append_other_wrong_sites
 from acme_manager.domain.hosts.verification import (
     ServedNameStatus,
     classify_served_certificate,
@@ -104,8 +103,6 @@ def select_worst_probe_result(results: Sequence[TlsProbeResult]) -> TlsProbeResu
         ),
     )
     faults = dict.fromkeys(fault for result in (worst, *results) for fault in result.list_faults())
-    rejections = (result.message for result in results if result.foreign)
-    worst = replace(worst, message=append_other_wrong_sites(worst.message, rejections))
     broken_chain = next((result for result in results if result.lacks_chain), None)
     if broken_chain and not worst.lacks_chain:
         worst = replace(worst, message=f"{broken_chain.message}; {worst.message}")

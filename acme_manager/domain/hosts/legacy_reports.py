@@ -6,7 +6,6 @@ Servers before format 32 match the same phrases, so current agents still write t
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
 
 from acme_manager.domain.hosts.facts import ManualStep, ManualStepCode, ServiceFault, ServiceFaultCode
 
@@ -47,13 +46,6 @@ def translate_probe_message(message: str, *, ok: bool) -> tuple[ServiceFault, ..
     if MISSING_CHAIN_WARNING in message:
         faults.append(ServiceFault(code=ServiceFaultCode.MISSING_CHAIN, message=message))
     return tuple(faults)
-
-
-def append_other_wrong_sites(message: str, other_messages: Iterable[str]) -> str:
-    """Return a probe's message with the sites that an earlier server would find only in the other messages."""
-    sites = {site for other in other_messages for site in _parse_wrong_sites(other)}
-    other_sites = sorted(sites.difference(_parse_wrong_sites(message)))
-    return f"{message}{_OTHER_WRONG_SITES_PREFIX}{', '.join(other_sites)}" if other_sites else message
 
 
 def _parse_wrong_sites(message: str) -> list[str]:

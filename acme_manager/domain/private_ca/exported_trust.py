@@ -38,7 +38,7 @@ def build_exported_trust(
     crls: Sequence[BundledCrl],
     now: datetime,
 ) -> ExportedTrust:
-    """Select what a service may trust. `intermediates` is None if only servers of earlier releases have answered.
+    """Select what a service may trust. `intermediates` is None if the host has not stored them yet.
 
     The host's own roots and CRLs decide about each intermediate, because they can be newer than the server's.
     """

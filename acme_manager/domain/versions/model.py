@@ -75,7 +75,6 @@ class FlawKind(enum.StrEnum):
     LESS_TRUSTED = "less_trusted"
 
 
-# Agents of earlier releases recognize "create another key", and replace their key.
 COMPROMISED_KEY_REASON = (
     "the key is compromised (exposed, or its certificate was revoked for keyCompromise or by the key's holder): "
     "create another key and send a new CSR for it"

@@ -16,19 +16,14 @@ __all__ = ["host"]
 WWW = {"domain": "www.example.com", "issuer": "ca"}
 KEY_FILE = "ca/www.example.com.key"
 BAD_CSR = "urn:ietf:params:acme:error:badCSR"
-LAST_RELEASE = (
-    "invalid 'csr' parameter: a certificate with the key of the CSR was revoked for keyCompromise, or by whoever has "
-    "the key: create another key"
-)
 
 
 @pytest.mark.parametrize(
     ("problem", "refused"),
     [
-        ({"complaints": [{"field": "csr", "detail": LAST_RELEASE}]}, True),
         ({"complaints": [{"field": "csr", "code": "new_key_required", "detail": "any text"}]}, True),
-        ({"complaints": [{"field": "csr", "code": "other", "detail": LAST_RELEASE}]}, False),
-        ({"complaints": [{"field": "csr", "detail": "'csr' uses the compromised key: create a new key"}]}, True),
+        ({"complaints": [{"field": "csr", "code": "other", "detail": "any text"}]}, False),
+        ({"complaints": [{"field": "csr", "detail": "'csr' uses the compromised key: create a new key"}]}, False),
         ({"issuer_problem": {"type": BAD_CSR, "detail": "invalid public key in CSR: public key is forbidden"}}, True),
         ({"issuer_problem": {"subproblems": [{"type": BAD_CSR, "detail": "KEY_REUSE_NOT_ALLOWED"}]}}, True),
         ({"issuer_problem": {"type": BAD_CSR, "detail": "too many names"}}, False),
@@ -39,15 +34,13 @@ def test_key_refusal_is_distinguished_from_other_errors(problem, refused):
     assert is_key_rejection_problem(problem) is refused
 
 
-async def test_refusal_has_a_code_and_the_phrase_for_earlier_agents():
+async def test_refusal_has_a_code():
     request = {"issuer": "test", "domain": "example.com", "csr": csr_for("example.com")}
     async with open_buyer() as buyer:
         await buyer.send("POST", "certificate", 201, **request)
         await buyer.send("DELETE", "certificate/test/example.com?revoke=true&reason=keyCompromise", 204)
         (error,) = (await buyer.send("POST", "certificate", 400, **request))["complaints"]
     assert is_key_rejection_problem({"complaints": [error | {"detail": "any text"}]})
-    del error["code"]
-    assert is_key_rejection_problem({"complaints": [error]})
 
 
 def refuse_first_key(monkeypatch):

@@ -10,14 +10,14 @@ from acme_manager.common.portable.object_ids import DEFAULT_OWNER
 
 
 def _describe_token(token: JsonObject) -> str:
-    if token.get("sync_issuer"):  # earlier servers don't send the field
+    if token["sync_issuer"]:
         return f"{token['label']} (may sync with {token['sync_issuer']})"
     return str(token["label"])
 
 
 def _describe_use(token: JsonObject) -> str:
     hosts = ", ".join(token["hosts"])
-    if token.get("endpoint_count"):  # earlier servers don't send the field
+    if token["endpoint_count"]:
         return f"{hosts} (checking {format_count(token['endpoint_count'], 'endpoint')})"
     if hosts:
         return hosts
@@ -60,9 +60,8 @@ def print_access_review(review: JsonObject) -> None:
     print_section("Install commands", review["install_commands"], _INSTALL_COMMAND_COLUMNS)
     _print_certificates("Private keys that could have been downloaded", review["downloadable_keys"])
     _print_certificates("Certificates that were requested with a CSR", review["own_keys"])
-    if "pending_csrs" in review:  # earlier servers don't send the field
-        heading = "Pending CSRs, which the offboarding of their sender cancels. Cancel any order at the CA yourself"
-        _print_certificates(heading, review["pending_csrs"])
+    heading = "Pending CSRs, which the offboarding of their sender cancels. Cancel any order at the CA yourself"
+    _print_certificates(heading, review["pending_csrs"])
     _print_certificates("Certificates that were deleted, but are still valid", review["deleted_certificates"])
     if review["deleted_certificates"]["total"]:
         print_note(
@@ -77,35 +76,35 @@ def print_access_review(review: JsonObject) -> None:
     print_section(
         "Backups that the person downloaded. If the person also had the storage secret or the backup key, replace all "
         "stored keys and secrets",
-        [{"file": name} for name in review.get("downloaded_backups", [])],  # earlier servers don't send the field
+        [{"file": name} for name in review["downloaded_backups"]],
         {"File": "file"},
     )
     print_section(
         "Settings that the person added or edited. They stay: check their addresses, and rotate their secrets",
-        review.get("changed_settings", []),  # earlier servers don't send the field
+        review["changed_settings"],
         {"Kind": "kind", "Name": "name"},
     )
     print_section(
         "Users whom the person invited, or with the same name. Their keys or links stay valid: remove or reinvite them",
-        [{"name": name} for name in review.get("related_users", [])],  # earlier servers don't send the field
+        [{"name": name} for name in review["related_users"]],
         {"User": "name"},
     )
     print_section(
         "Unused invitation links, which end with the person's access. Reinvite the users who still need access",
-        [{"name": name} for name in review.get("unused_invitations", [])],  # earlier servers don't send the field
+        [{"name": name} for name in review["unused_invitations"]],
         {"User": "name"},
     )
-    for gap in review.get("history_gaps", []):  # earlier servers don't send the field
+    for gap in review["history_gaps"]:
         print_note(
             f"Warning: the audit log has a gap from {format_time(gap['since'])} to {format_time(gap['until'])} "
             f"({gap['cause']}). Key downloads, logins, tokens and requests of that period may be missing."
         )
-    if not review.get("key_search_complete", True):  # earlier servers don't compare keys
+    if not review["key_search_complete"]:
         print_note("Warning: other certificates with a downloaded key may be missing. Repeat the review to continue.")
     if not review["history_complete"]:
         since = f"only back to {format_time(review['history_since'])}" if review["history_since"] else "incompletely"
         print_note(f"Warning: the audit log was searched {since}, so older logins, tokens and requests are missing.")
-    elif review.get("history_expired"):  # earlier servers don't send the field
+    elif review["history_expired"]:
         print_note(
             f"Warning: audit entries before {format_time(review['history_since'])} have expired (--audit.keep). "
             "Older key downloads, logins, tokens and requests are missing."

@@ -11,7 +11,6 @@ from acme_manager.admin_cli.api.session import Session
 from acme_manager.admin_cli.commands.access.token import (
     encode_duration,
     find_token,
-    require_support_for_machine_tokens,
     warn_about_unknown_issuers,
 )
 from acme_manager.admin_cli.local_io.output import Columns, print_fields, print_json, print_note
@@ -67,7 +66,6 @@ def add_client(session: Session, /, name: str, owner: str | None, duration: str 
     body = omit_unset({"username": owner, "token_name": name, **restrictions})
     if duration is not None:
         body["duration"] = encode_duration(duration)
-    require_support_for_machine_tokens(client)
     token = client.post("/token", {**body, "scope": ["create"], "machine": "acme-client"})
     warn_about_unknown_issuers(token)
     try:

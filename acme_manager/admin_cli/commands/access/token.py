@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 from functools import partial
-from http import HTTPStatus
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +16,7 @@ from acme_manager.admin_cli.commands.access.access_review import print_access_re
 from acme_manager.admin_cli.local_io.files import STANDARD_STREAM, prepare_file
 from acme_manager.admin_cli.local_io.output import Columns, print_fields, print_json, print_line, print_note
 from acme_manager.admin_cli.local_io.overwriting import build_token_rule
-from acme_manager.admin_cli.messages.errors import ApiError, CliError, InvalidInput
+from acme_manager.admin_cli.messages.errors import CliError, InvalidInput
 from acme_manager.admin_cli.messages.text import format_relative_time, format_time, format_time_with_distance
 from acme_manager.admin_cli.parsing.command import Group
 from acme_manager.admin_cli.parsing.object_names import format_owner, format_with_owner, split_owner
@@ -143,16 +142,6 @@ def _describe_token(token: JsonObject) -> str:
     return format_with_owner(f"the token {token.get('token_name') or token['id']}", token["username"])
 
 
-def _fetch_usage(client: ApiClient, token_id: str) -> JsonObject | None:
-    """Return a token's usage; None if the server is too old to report it."""
-    try:
-        return dict(client.get(build_path("token", token_id, "usage")))
-    except ApiError as error:
-        if error.status != HTTPStatus.NOT_FOUND:
-            raise
-        return None
-
-
 def _describe_usage(usage: JsonObject | None) -> list[tuple[str, str]]:
     if usage is None:
         return []
@@ -168,26 +157,6 @@ def _describe_usage(usage: JsonObject | None) -> list[tuple[str, str]]:
 
 def _describe_scopes(token: JsonObject) -> str:
     return " ".join(f"{SCOPE_DESCRIPTIONS.get(scope, scope)}." for scope in token.get("scope") or ())
-
-
-def _require_support_for_installs(client: ApiClient) -> None:
-    """Raise ApiError if the server would ignore `installs`, and so grant all certificates. Its preview is strict."""
-    try:
-        client.post("/impact", {"action": "update", "token_updates": [{"id": "none", "installs": []}]})
-    except ApiError as error:
-        if error.status in {HTTPStatus.BAD_REQUEST, HTTPStatus.NOT_FOUND}:
-            error.advice = "This server doesn't support --install. Upgrade the server."
-        raise
-
-
-def require_support_for_machine_tokens(client: ApiClient) -> None:
-    """Raise ApiError if the server would ignore `machine`, and so grant too much. Its declaration check is strict."""
-    try:
-        client.post("/declarations/check", {"tokens": [{"machine": "agent"}]})
-    except ApiError as error:
-        if error.status in {HTTPStatus.BAD_REQUEST, HTTPStatus.NOT_FOUND}:
-            error.advice = "This server doesn't support machine tokens. Upgrade the server."
-        raise
 
 
 def encode_duration(duration: str) -> str:
@@ -232,7 +201,7 @@ def show_token(session: Session, reference: str | None) -> None:
     """
     if reference is not None:
         token = find_token(session.admin_client, reference)
-        token["usage"] = _fetch_usage(session.admin_client, token["id"])
+        token["usage"] = session.admin_client.get(build_path("token", token["id"], "usage"))
     elif session.context.token:
         token = {"id": session.token_client.get("/whoami")["token_id"], **session.token_client.get("/token/self")}
         token.pop("tokenHash", None)
@@ -303,15 +272,11 @@ def create_token(session: Session, /, name: str | None, duration: str | None, ou
     body = omit_unset(settings)
     if duration is not None:
         body["duration"] = encode_duration(duration)
-    if "machine" in body:
-        require_support_for_machine_tokens(session.admin_client)
-    if "installs" in body:
-        _require_support_for_installs(session.admin_client)
     token_id = _issue_secret(session, lambda: session.admin_client.post("/token", body), output, "Created")
     if session.json:
         return
     if "machine" in body and "domains" not in body:
-        _print_note_without_names(find_token(session.admin_client, token_id))  # an older server may grant all names
+        _print_note_without_names(find_token(session.admin_client, token_id))
     else:
         _print_usage_note(body)
 
@@ -372,7 +337,7 @@ def rotate_token(
         send = partial(client.request, "POST", build_path("token", token["id"], "rotate"))
     else:
         send = partial(client.request, "PUT", "/token", body={"id": token["id"], "duration": encode_duration(duration)})
-    accounts = _list_acme_accounts(client, token, must_end=bool(end_acme_accounts))
+    accounts = client.get_all(build_path("token", token["id"], "acme-accounts", "active"))
     if end_acme_accounts is None and accounts:
         end_acme_accounts = True  # during an upgrade, the leader may have another default
     outcome = "ends" if end_acme_accounts else "keeps working"
@@ -390,16 +355,6 @@ def rotate_token(
     )
     query = {"end_acme_accounts": encode_choice(end_acme_accounts)}
     _issue_secret(session, lambda: send(query=query).json(), output, "Rotated", token["id"])
-
-
-def _list_acme_accounts(client: ApiClient, token: JsonObject, *, must_end: bool) -> list[JsonObject]:
-    """Return the ACME accounts that can order with a token. Raises ApiError if they must end, but the server can't."""
-    try:
-        return client.get_all(build_path("token", token["id"], "acme-accounts", "active"))
-    except ApiError as error:
-        if must_end or error.status != HTTPStatus.NOT_FOUND:  # an older server lacks the route
-            raise
-        return []
 
 
 def _describe_acme_account(account: JsonObject) -> str:
@@ -477,10 +432,7 @@ def update_token(
     token = find_token(client, reference)
     other_changes = omit_unset({"renewable_for": renewable_for, "limits_reading": restrict_reading or None})
     rights = {field: {**token, **changes}.get(field) or [] for field in _RIGHTS_FIELDS}
-    if "machine" in changes:
-        require_support_for_machine_tokens(client)
     if "installs" in changes:
-        _require_support_for_installs(client)
         rights["installs"] = changes["installs"]
     impacts = []
     if not changes.keys().isdisjoint(rights):

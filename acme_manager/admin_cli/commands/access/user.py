@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import shlex
-from http import HTTPStatus
 from typing import Any
 
 import click
@@ -20,7 +19,7 @@ from acme_manager.admin_cli.local_io.output import (
     print_note,
     print_section,
 )
-from acme_manager.admin_cli.messages.errors import ApiError, CliError, InvalidInput
+from acme_manager.admin_cli.messages.errors import CliError, InvalidInput
 from acme_manager.admin_cli.messages.text import format_count, format_time
 from acme_manager.admin_cli.parsing.command import Group
 from acme_manager.admin_cli.parsing.options import combine_options, limit_option, list_option
@@ -256,18 +255,18 @@ def _confirm_choices(
 
 
 def _warn_about_identity(name: str, review: JsonObject, *, key_holder: bool) -> None:
-    """Warn if the review may be about another identity than was meant. Earlier servers don't send these fields."""
-    if not key_holder and name.casefold() in map(str.casefold, review.get("related_users", ())):
+    """Warn if the review may be about another identity than was meant."""
+    if not key_holder and name.casefold() in map(str.casefold, review["related_users"]):
         print_note(
             f'This is about the SSO user {name}. For the invited user, run: acme-manager user remove "{name}"', "yellow"
         )
-    elif review.get("api_key_namesake"):
+    elif review["api_key_namesake"]:
         print_note(
             f"This covers only the SSO user {name}. For the admin API key with this name and its tokens, run: "
             f"{_format_review_command(name)}",
             "yellow",
         )
-    elif review.get("person_unknown"):
+    elif review["person_unknown"]:
         kind = "admin API key" if key_holder else "SSO user"
         advice = "" if key_holder else " For an admin API key or a removed user, add --key-holder."
         print_note(f"The server has no record of the {kind} {name}. Check the spelling.{advice}", "yellow")
@@ -320,12 +319,7 @@ def list_users(session: Session, current: bool, limit: int | None) -> None:
         print_json(offboarded)
         print_note("These are the offboarded SSO users. For the invited users, add --current.")
         return
-    try:
-        users = client.get("/users")
-    except ApiError as error:
-        if error.status != HTTPStatus.NOT_FOUND:
-            raise
-        users = []  # earlier servers have no invited users
+    users = client.get("/users")
     session.print_list(users[:limit], _USER_COLUMNS, empty="Nobody is invited. Run: acme-manager user add NAME")
     print_section("Offboarded SSO users", offboarded, _OFFBOARDED_COLUMNS)
 

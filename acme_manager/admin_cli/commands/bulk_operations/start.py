@@ -187,8 +187,8 @@ def _bind_to_preview(body: JsonObject, preview: JsonObject, options: dict[str, A
 
 
 def _list_certificates(preview: JsonObject, limit: int | None) -> list[str]:
-    """Return a line for each certificate, up to a limit. An older server lists no certificates."""
-    certificate_ids = preview.get("certificates", ())
+    """Return a line for each certificate, up to a limit."""
+    certificate_ids = preview["certificates"]
     lines = [f"  {format_id(certificate_id)}" for certificate_id in certificate_ids[:limit]]
     if len(lines) < len(certificate_ids):
         lines.append(f"  and {len(certificate_ids) - len(lines)} more, which --dry-run lists")

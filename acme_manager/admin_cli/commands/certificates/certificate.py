@@ -252,7 +252,7 @@ def print_deployments(subject: str, deployments: Sequence[JsonObject], get_name:
     rows = [
         {**deployment, **service}
         for deployment in deployments
-        for service in deployment.get("services") or [{"name": ""}]  # older servers and agents name no services
+        for service in deployment["services"] or [{"name": ""}]  # not every report names services
     ]
     service_column = {"Service": "name"} if any(row["name"] for row in rows) else {}
     print_section(f"{subject}s", rows, {subject: get_name, **service_column, **_DEPLOYMENT_COLUMNS})
@@ -265,7 +265,7 @@ def print_deployments(subject: str, deployments: Sequence[JsonObject], get_name:
 def _print_details(details: JsonObject) -> None:
     _print_summary(details)
     print_deployments("Host", details["deployments"], lambda deployment: deployment["host"])
-    places = [place for place in details.get("places", ()) if place["kind"] != "host"]  # older servers lack the field
+    places = [place for place in details["places"] if place["kind"] != "host"]
     print_section("Deployments without an agent", places, _PLACE_COLUMNS)
     for attempt in details["attempts"][:1]:
         _print_attempt(attempt)
@@ -273,7 +273,7 @@ def _print_details(details: JsonObject) -> None:
 
 
 def _describe_deployment_progress(details: JsonObject) -> str:
-    if not details.get("online_hosts"):  # older servers lack the field
+    if not details["online_hosts"]:
         return ""
     hosts = format_count(details["online_hosts"], "online host")
     return f"current version verified on {details['verified_hosts']:,} of {hosts}"

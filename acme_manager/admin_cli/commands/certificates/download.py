@@ -156,7 +156,7 @@ def forget_copy(session: Session, /, place: str, **selection: Any) -> None:
 def _build_copy_use(
     part: str | None, place: str | None, address: str | None, confirmed_addresses: list[str]
 ) -> JsonObject:
-    """Return the request's fields that say where the copy goes. Older servers refuse these fields, even if empty."""
+    """Return the request's fields that say where the copy goes."""
     if confirmed_addresses and not address:
         raise InvalidInput("--confirm-address needs --monitor")
     fields = {"place": place, "address": address, "confirmed_addresses": confirmed_addresses}

@@ -128,9 +128,8 @@ def import_certificate(
         "labels": ",".join(settings["labels"] or ()),
         "files": [{"name": name, "base64": base64.b64encode(read_input_file(name)).decode()} for name in file_names],
         "password": read_secret("Password of the file", password_file, "--password-file") if password_file else "",
+        "allow_in_use": allow_in_use,
     }
-    if allow_in_use:  # an older server refuses the field
-        body["allow_in_use"] = True
     try:
         preview = _post(client, "/certificate/import", owner, {**body, "preview": True})
     except ApiError as error:

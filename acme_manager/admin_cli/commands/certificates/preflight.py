@@ -22,8 +22,6 @@ from acme_manager.admin_cli.parsing.options import (
 from acme_manager.admin_cli.resources.impact import describe_impact
 from acme_manager.admin_cli.resources.preflight import print_findings
 
-MISSING_ROUTE_STATUSES = {HTTPStatus.NOT_FOUND, HTTPStatus.METHOD_NOT_ALLOWED}
-
 
 def check_renewal(client: ApiClient, reference: CertificateRef, *, preflight: bool) -> JsonObject:
     """Return the server's report on a renewal, without ordering."""
@@ -62,9 +60,9 @@ def check_update(
             raise
         if not session.is_dry_run:
             return [], {}  # the update itself reports the error, and records it in the audit log
-        if error.status not in {*MISSING_ROUTE_STATUSES, HTTPStatus.FORBIDDEN}:
+        if error.status != HTTPStatus.FORBIDDEN:
             raise
-        # An older server, or a read-only caller, can still show the changes.
+        # A read-only caller can still show the changes.
         print_note(f"Warning: the server did not run the preflight checks: {error.message}", "yellow")
         return [], {}
     report = response.json()

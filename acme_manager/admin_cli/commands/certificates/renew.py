@@ -17,7 +17,6 @@ from acme_manager.admin_cli.commands.certificates.lookup import (
 )
 from acme_manager.admin_cli.commands.certificates.order import follow_order, print_order_result
 from acme_manager.admin_cli.commands.certificates.preflight import (
-    MISSING_ROUTE_STATUSES,
     check_renewal,
     print_check_report,
 )
@@ -28,7 +27,7 @@ from acme_manager.admin_cli.local_io.output import (
     print_note,
     show_progress,
 )
-from acme_manager.admin_cli.messages.errors import ApiError, CliError, ExitCode, InvalidInput, NoAccess
+from acme_manager.admin_cli.messages.errors import CliError, ExitCode, InvalidInput, NoAccess
 from acme_manager.admin_cli.messages.text import format_command
 from acme_manager.admin_cli.parsing.command import command
 from acme_manager.admin_cli.parsing.object_names import format_id
@@ -117,12 +116,7 @@ def _has_reused_validation(client: ApiClient, reference: CertificateRef) -> bool
 
 def _confirm_renewal(client: ApiClient, reference: CertificateRef, *, allow_in_use: bool) -> bool:
     """Show a renewal's impact, and return True if the user accepts the impact. Raises CliError to stop the renewal."""
-    try:
-        report = check_renewal(client, reference, preflight=False)
-    except ApiError as error:
-        if error.status not in MISSING_ROUTE_STATUSES:
-            raise
-        return False  # an older server has no version check
+    report = check_renewal(client, reference, preflight=False)
     if report["impact"] is None:
         return False
     if not (allow_in_use or can_prompt()):

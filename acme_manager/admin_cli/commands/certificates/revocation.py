@@ -355,11 +355,6 @@ def restore_certificate(session: Session, /, deletion_id: str | None, new_name: 
             raise
         raise _explain_failed_restore(session, reference, deletion_id, error) from None
     record.pop("private_key", None)
-    if new_name and record.get("name", "") == reference.body.get("name", "") != new_name:
-        raise CliError(
-            f"{reference.label} was restored under its previous ID, because the leader runs an older release",
-            "Upgrade all nodes, and then rename the certificate.",
-        )
     restored_id = f"{reference.owner}/{new_name}" if new_name else reference.id
     session.print_result({"id": restored_id, **record}, f"Restored {format_id(restored_id)}.")
     if not (deletion_id or session.json) and find_deleted_certificates(session.client, reference.id):

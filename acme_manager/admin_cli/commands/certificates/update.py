@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from contextlib import suppress
-from http import HTTPStatus
 from typing import Any
 
 import click
@@ -146,11 +145,6 @@ def update_certificate(
             body=body,
             headers={"If-Match": f'"{stored[0].get("updated_at", 0)}"'},
             timeout_seconds=ORDER_TIMEOUT_SECONDS,
-        )
-    if "move_to" in body and response.status == HTTPStatus.OK and _get_next_issuer(response.json()) != body["move_to"]:
-        raise CliError(
-            f"{target.label} was not moved, because the server runs an older release",
-            "Upgrade all nodes, or use 'acme-manager operation move --name NAME --new-issuer ISSUER'.",
         )
     exit_code = print_order_result(session, response, "Updated")
     _report_side_effects(target, response.json(), revoke_old=options["revoke_old"])

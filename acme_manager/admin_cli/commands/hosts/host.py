@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterable
-from http import HTTPStatus
 from typing import Any
 
 import click
@@ -63,9 +62,9 @@ _WEB_SERVER_TARGET = "web-server"
 
 
 def _format_state(host: JsonObject) -> Colored:
-    if host.get("refused"):  # older servers lack the field
+    if host["refused"]:
         return color_by_severity("refused", host["severity"])
-    is_disconnected = host.get("disconnected_at") and host["status"] != "offline"  # older servers lack the field
+    is_disconnected = host["disconnected_at"] and host["status"] != "offline"
     return color_by_severity("disconnected" if is_disconnected else host["status"], host["severity"])
 
 
@@ -73,7 +72,7 @@ _COLUMNS: Columns = {
     "Host": "name",
     "Owner": "owner",
     "Status": _format_state,
-    "Certificates": lambda host: host.get("deployment_count", len(host["deployments"])),  # older servers: no count
+    "Certificates": "deployment_count",
     "Agent": lambda host: f"{host['agent_version']} (outdated)" if host["agent_outdated"] else host["agent_version"],
     "Reported": lambda host: format_relative_time(host["reported_at"]),
 }
@@ -205,7 +204,7 @@ def show_host(session: Session, name: str, owner: str | None) -> None:
             ("Tokens", host["token_ids"]),
             ("Sync", describe_host_permission(host)),
             *(("Manual step", step) for step in host["manual_steps"]),
-            ("Old client", host.get("old_client_hint", "")),  # earlier servers omit the field
+            ("Old client", host["old_client_hint"]),
         ]
     )
     print_deployments("Certificate", host["deployments"], lambda deployment: format_id(deployment["certificate"]["id"]))
@@ -330,7 +329,7 @@ def _add_trust_target(
             "Add --issuer with a private CA from 'acme-manager issuer list'.",
         )
     body: dict[str, Any] = {"issuer": issuers[0], "target": target_id}
-    if len(issuers) > 1:  # older servers refuse the field
+    if len(issuers) > 1:  # a server of 0.6.0 refuses this field
         body["other_issuers"] = issuers[1:]
     enrollment = client.request("POST", "/enrollments", query={"owner": owner}, body=body).json()
     print_target_notes(targets[target_id])
@@ -399,7 +398,7 @@ def _reject_command_options(
 
 
 def _print_install_command(session: Session, enrollment: JsonObject, place: str, *, unattended: bool) -> None:
-    for warning in enrollment.get("warnings", ()):  # an older server does not send the field
+    for warning in enrollment["warnings"]:
         print_note(warning, "yellow")
     print_note(f"Run this command on {place}. It works once, until {format_time(enrollment['expires_at'])}:")
     session.print_result(enrollment, enrollment["unattended_command" if unattended else "install_command"])
@@ -421,7 +420,7 @@ def list_targets(session: Session, words: tuple[str, ...]) -> None:
 
 
 def _describe_command_content(command: JsonObject) -> str:
-    if command.get("trusted_issuer"):  # older servers lack the field
+    if command["trusted_issuer"]:
         return f"roots and CRLs of {command['trusted_issuer']}"
     return format_id(command["certificate_id"]) or "proposed by the host"
 
@@ -520,12 +519,7 @@ def print_upgrade_command(session: Session) -> None:
 def _describe_checked_endpoints(client: ApiClient, hosts: Iterable[JsonObject]) -> list[str]:
     """Return a line for each monitored endpoint that the agent on one of the hosts checks."""
     agents = {(host["owner"], host["name"]) for host in hosts}
-    try:
-        endpoints = client.get_all("/endpoints")
-    except ApiError as error:
-        if error.status != HTTPStatus.NOT_FOUND:  # earlier servers monitor no endpoints
-            raise
-        return []
+    endpoints = client.get_all("/endpoints")
     return [
         f"The endpoint {endpoint['title']} will not be checked: assign another agent, or remove the endpoint"
         for endpoint in endpoints
@@ -674,7 +668,7 @@ def _describe_lock_out(plan: JsonObject) -> str:
         f"Cancel the pending CSR of {format_id(key)}. If a CA has received the CSR, cancel that order yourself"
         for key in plan.get("canceled_csrs", ())
     ]
-    impact = plan.get("impact")  # earlier servers don't send the field
+    impact = plan.get("impact")
     if impact and (is_noteworthy(impact) or impact["usage_unknown"]):
         lines += describe_impact(impact)
     return "\n".join(lines)

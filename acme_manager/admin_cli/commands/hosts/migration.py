@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 import sys
 from collections.abc import Collection, Sequence
-from http import HTTPStatus
 from typing import Any, NamedTuple
 
 import click
@@ -22,7 +21,7 @@ from acme_manager.admin_cli.local_io.output import (
     print_line,
     print_note,
 )
-from acme_manager.admin_cli.messages.errors import ApiError, CliError, ExitCode, InvalidInput
+from acme_manager.admin_cli.messages.errors import CliError, ExitCode, InvalidInput
 from acme_manager.admin_cli.messages.text import format_command, format_count, format_relative_time, format_time
 from acme_manager.admin_cli.parsing.command import Command
 from acme_manager.admin_cli.parsing.object_names import format_id, format_with_owner
@@ -71,21 +70,13 @@ def start_migration(session: Session, body: JsonObject, *, unattended: bool, wai
             "--wait needs a terminal or --domain, and can't be combined with --json",
             "Omit --wait, and then run 'acme-manager host confirm ID --yes'.",
         )
-    try:
-        migration = session.admin_client.post("/migrations", body)
-    except ApiError as error:
-        if error.status != HTTPStatus.NOT_FOUND:
-            raise
-        raise CliError(
-            "this server's install commands need a certificate",
-            "Run 'acme-manager host add CERTIFICATE', or upgrade the server.",
-        ) from error
+    migration = session.admin_client.post("/migrations", body)
     for warning in migration["warnings"]:
         print_note(warning, "yellow")
     for names in migration["given_names"]:
         print_note(f"Confirmed in advance: {', '.join(names)}")
     print_note(f"The certificates will come from the issuer '{migration['issuer']}'. {_KEY_NOTE}")
-    if migration.get("allow_sync"):  # older servers lack the field
+    if migration["allow_sync"]:
         print_note("The host may then get certificates for the names that it answers for.")
     print_note(f"Run this command on the host. It works once, until {format_time(migration['expires_at'])}:")
     session.print_result(migration, migration["unattended_command" if unattended else "install_command"])
@@ -185,9 +176,8 @@ def _find_migration(client: ApiClient, reference: str) -> JsonObject:
 
 def _decide_and_follow(session: Session, migration: JsonObject, choices: _Choices, *, yes: bool, wait: bool) -> None:
     client = session.admin_client
-    # A server of 0.5.0 sends neither field.
-    retry_command = migration.get("retry_command", "sudo acme-manager-client setup --retry")
-    restart_advice = f"run '{retry_command}' on the host" if migration.get("is_sync") else "run 'acme-manager host add'"
+    retry_command = migration["retry_command"]
+    restart_advice = f"run '{retry_command}' on the host" if migration["is_sync"] else "run 'acme-manager host add'"
     migration = _wait_while(client, migration, "waiting_for_host", "the host's proposal")
     if migration["state"] == "proposed":
         body = _ask_for_decision(session, migration, choices, yes=yes)
@@ -253,7 +243,7 @@ def _ask_for_decision(session: Session, migration: JsonObject, choices: _Choices
         )
     if not yes:
         print_note(f"To leave out a certificate: {format_command('host', 'confirm', migration['id'])} --skip NAME")
-    verb = "Confirm" if migration.get("is_sync") else "Migrate"
+    verb = "Confirm" if migration["is_sync"] else "Migrate"
     confirm_action(
         session,
         f"{verb} {format_count(len(selected), 'certificate')} of {migration['host']}",
@@ -261,7 +251,7 @@ def _ask_for_decision(session: Session, migration: JsonObject, choices: _Choices
         objects=[", ".join(name for name in certificate["names"] if name not in dropped) for certificate in selected],
     )
     body: JsonObject = {"keys": [certificate["key"] for certificate in selected], "drop_names": sorted(dropped)}
-    return {**body, "issuer": choices.issuer} if choices.issuer else body  # a server of 0.5.0 refuses the field
+    return {**body, "issuer": choices.issuer} if choices.issuer else body
 
 
 def _ask_about_exceptions(certificates: Sequence[JsonObject]) -> tuple[set[str], set[str]]:
@@ -333,7 +323,7 @@ def _print_migration(migration: JsonObject) -> None:
         print_line(f"{', '.join(certificate['names'])}: {certificate['status']}")
         for line in certificate["detail"].splitlines():
             print_line(f"    {line}")
-    if migration.get("stop_command"):  # a server of 0.5.0 sends no such field
+    if migration["stop_command"]:
         print_line("The migration has left the old ACME client running.")
         print_line(f"Once nothing needs the old files, run on the host: {migration['stop_command']}")
     for warning in migration["warnings"]:

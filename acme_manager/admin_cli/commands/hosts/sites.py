@@ -17,7 +17,7 @@ _SITE_COLUMNS: Columns = {
 
 def print_sites(host: JsonObject) -> None:
     """Print the sites, what `sync` would do, and the command. Prints nothing if the sites are unknown."""
-    sites = host.get("sites")  # earlier servers omit the field
+    sites = host["sites"]
     if not sites:
         return
     action_column = {"What sync would do": "sync_action"} if any(site["sync_action"] for site in sites) else {}

@@ -67,7 +67,7 @@ _setting_options = combine_options(
 
 
 def _describe_status(credentials: JsonObject) -> Colored | None:
-    status = credentials.get("status", credentials["last_test"])  # older servers record only tests
+    status = credentials["status"]
     if status is None:
         return None
     when = format_relative_time(status["at"])

@@ -246,8 +246,6 @@ def retire_root(session: Session, /, name: str, fingerprint: str, force: bool, l
     if not lost:
         require_existing(session, impacts)
     confirm_action(session, f"Retire the root {fingerprint} of {name}", yes=yes, warning=IRREVERSIBLE, impacts=impacts)
-    body = {"fingerprint": fingerprint, "force": force}
-    if lost:  # an older server refuses the field
-        body["lost"] = True
+    body = {"fingerprint": fingerprint, "force": force, "lost": lost}
     session.admin_client.post(build_path("issuers", name, "roots", "retire"), body)
     session.print_result({"issuer": name, "fingerprint": fingerprint}, f"Retired the root {fingerprint}.")

@@ -149,7 +149,7 @@ def update_issuer(session: Session, /, name: str, clear: tuple[str, ...], no_tes
     test, the previous settings stay. On a terminal, a change that puts renewals at risk needs confirmation.
     """
     current = _ISSUERS.fetch_editable(session, name)
-    body = {field: current[field] for field in _SETTING_FIELDS if field in current}  # older servers lack some
+    body = {field: current[field] for field in _SETTING_FIELDS}
     for setting in clear:
         body |= _CLEARED_SETTINGS[setting]
     if options["dns_challenge"] or options["http_challenge"]:

@@ -89,7 +89,7 @@ def _format_follow_up(verb: str, certificate_id: str) -> str:
 def print_alert(alert: JsonObject) -> None:
     """Print an alert with its fix, and the commands that follow it up."""
     print_line(f"{alert['severity'].upper()}: {alert['title']}", color_by_severity("", alert["severity"]).color)
-    lines = [alert.get("cause", alert["detail"])]  # older servers send only the detail
+    lines = [alert["cause"]]
     lines.append(alert.get("who_can_fix") if alert.get("who_can_fix") != alert["remedy"] else "")
     lines += _describe_consequences(alert)
     if alert.get("error"):

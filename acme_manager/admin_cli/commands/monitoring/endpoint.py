@@ -161,7 +161,7 @@ def import_endpoints(session: Session, /, file: str, yes: bool, **settings: Any)
     body = {"text": read_csv_file(file), **omit_unset(settings)}
     result = session.client.post("/endpoints/import", {**body, "preview": True})
     rows = list(map(_describe_imported_row, result["rows"]))
-    if column := result.get("address_column"):  # missing in the responses of older servers
+    if column := result["address_column"]:
         rows.insert(
             0, f"Addresses from the column '{column}'. To import another column, delete this column from the file."
         )
@@ -329,7 +329,7 @@ def _find_certificate_id(client: ApiClient, certificate: str, endpoint_owner: st
 def _wait_for_checks(client: ApiClient, endpoints: list[JsonObject]) -> list[JsonObject]:
     """Return saved endpoints with the results of the server's checks, as far as these results arrive in time."""
     latest = {endpoint["id"]: endpoint for endpoint in endpoints}
-    pending = [endpoint["id"] for endpoint in endpoints if endpoint.get("check_due") and not endpoint["agent"]]
+    pending = [endpoint["id"] for endpoint in endpoints if endpoint["check_due"] and not endpoint["agent"]]
     try:
         with show_progress("Waiting for the first check"):
             for _ in poll(_FIRST_CHECK_TIMEOUT_SECONDS):
@@ -346,8 +346,8 @@ def _wait_for_checks(client: ApiClient, endpoints: list[JsonObject]) -> list[Jso
 
 
 def _has_current_result(endpoint: JsonObject) -> bool:
-    """Return True if the last check has used the current settings. Older servers don't send `check_due`."""
-    return not endpoint.get("check_due", True)
+    """Return True if the last check has used the current settings."""
+    return not endpoint["check_due"]
 
 
 def _summarize_endpoint(endpoint: JsonObject) -> str:

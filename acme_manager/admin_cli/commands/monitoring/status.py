@@ -51,11 +51,11 @@ def status(session: Session) -> int:
 
 
 def _fetch_agent_upgrade(client: ApiClient) -> JsonObject | None:
-    """Return the notice about outdated agents; None if the server is older, or can't show its hosts to the caller."""
+    """Return the notice about outdated agents; None if the server can't show its hosts to the caller."""
     try:
         upgrade: JsonObject = client.get("/hosts/upgrade")
     except ApiError as error:
-        if error.status not in {HTTPStatus.FORBIDDEN, HTTPStatus.NOT_FOUND, HTTPStatus.SERVICE_UNAVAILABLE}:
+        if error.status not in {HTTPStatus.FORBIDDEN, HTTPStatus.SERVICE_UNAVAILABLE}:
             raise
         return None
     return upgrade
@@ -72,7 +72,7 @@ def _print_summary(url: str, summary: JsonObject, upgrade: JsonObject | None) ->
         [
             ("Server", url),
             ("Cluster", describe_cluster_health(summary["cluster"])),
-            ("Health", _describe_health_totals(summary.get("health"))),
+            ("Health", _describe_health_totals(summary["health"])),
             ("Certificates", f"{certificates['total']} ({certificates['with_problems']} with problems)"),
             ("Last scheduled backup", _describe_last_backup(summary.get("backups"))),
             ("Agents", _describe_outdated_agents(upgrade)),
@@ -92,7 +92,7 @@ def _describe_outdated_agents(upgrade: JsonObject | None) -> str | None:
 
 
 def _describe_last_backup(backups: JsonObject | None) -> str | None:
-    if backups is None or backups["schedule"] == "not_needed":  # tokens and older servers get no such field
+    if backups is None or backups["schedule"] == "not_needed":  # tokens get no such field
         return None
     if backups["schedule"] == "another_way":
         return "unknown (made another way)"
@@ -117,9 +117,7 @@ def describe_cluster_health(cluster: JsonObject) -> Colored:
     return Colored(f"healthy, {voters}, leader {cluster['leader']}", "green")
 
 
-def _describe_health_totals(health: JsonObject | None) -> Colored | None:
-    if health is None:  # from an older server
-        return None
+def _describe_health_totals(health: JsonObject) -> Colored:
     if not (health["outage"] or health["at_risk"]):
         return color_by_severity(health["label"], "ok" if health["level"] == "healthy" else "info")
     counts = f"{format_count(health['outage'], 'outage')}, {health['at_risk']} at risk"

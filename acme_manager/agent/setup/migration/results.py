@@ -51,7 +51,7 @@ class CertificateOutcome:
     def describe_lost_settings(self) -> Iterator[str]:
         """Yield the old client's settings that an installed certificate lacks.
 
-        The CA may lack the profile, the certificate may have existed before, and a server of 0.5.0 ignores both.
+        The CA may lack the profile, or the certificate may have existed before.
         """
         if self.result.outcome == SwitchOutcome.NOT_MIGRATED or not self.selection.entry:
             return

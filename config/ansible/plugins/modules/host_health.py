@@ -41,8 +41,8 @@ _STATUSES_WITHOUT_CERTIFICATE = ("gone", "deleted")
 
 def describe_outage(certificate: Resource, deployment: Resource) -> str:
     """Return the server's reasons for an outage; empty if there is no outage, or only on other hosts."""
-    health = certificate.get("health") or {}  # earlier releases don't rate certificates
-    if health.get("level") != "outage":
+    health = certificate["health"]
+    if health["level"] != "outage":
         return ""
     other_hosts = {other["host"] for other in certificate["deployments"]} - {deployment["host"]}
     if health["reasons"][0]["host"] in other_hosts and deployment["severity"] != "critical":

@@ -15,10 +15,8 @@ from ansible_collections.acme_manager.deploy.plugins.module_utils.admin_cli impo
     list_deployments,
     run_cli,
 )
-from ansible_collections.acme_manager.deploy.plugins.module_utils.service import run_command
 from ansible_collections.acme_manager.deploy.plugins.module_utils.token_rights import (
     Rights,
-    allow_names,
     extract_rights,
     get_identity,
     is_subset,
@@ -52,7 +50,6 @@ options:
 """
 
 _OPTIONS_BY_RIGHT = {"scope": "--scope", "domains": "--domain", "issuers": "--issuer", "installs": "--install"}
-_FIRST_FORMAT_BY_OPTION = {"--install": 28, "--agent": 32}
 _AUTO = "auto"
 
 
@@ -91,17 +88,10 @@ def require_unshared_certificates(module: AnsibleModule, token_id: str | None) -
             )
 
 
-def supports_option(module: AnsibleModule, option: str) -> bool:
-    """Return True if the CLI and all nodes support an option of a token. An earlier node would ignore the option."""
-    _exit_code, usage, _error = run_command(module, ["acme-manager", "token", "create", "--help"])
-    first_format = _FIRST_FORMAT_BY_OPTION[option]
-    return option in usage and run_cli(module, "cluster", "show").get("storage_format", 0) >= first_format
-
-
 def plan_lifetime(module: AnsibleModule, token: dict[str, Any]) -> tuple[str, list[str]]:
     """Return the duration of a new secret, and the options that let the agent renew the secret."""
     params = module.params
-    if params["duration"] == params["renewable_for"] == _AUTO and supports_option(module, "--agent"):
+    if params["duration"] == params["renewable_for"] == _AUTO:
         limits = {team["owner"]: team["max_token_days"] for team in run_cli(module, "team", "list")}
         days = limits.get(params["owner"])
         return f"{days}d" if days else "never", ["--agent"]
@@ -125,7 +115,7 @@ def issue_secret(module: AnsibleModule, token: dict[str, Any], settings: list[st
 
 
 def resolve_installs(module: AnsibleModule, declared: Rights, current: Rights) -> Rights:
-    """Return the declared rights as this server can grant them. Fails if a certificate to install does not exist."""
+    """Return the declared rights with the identities of the certificates to install. Fails if one does not exist."""
     if set(declared["installs"]) <= set(current["installs"]):
         return declared
     owner = module.params["owner"]
@@ -146,14 +136,7 @@ def resolve_installs(module: AnsibleModule, declared: Rights, current: Rights) -
                 f"current names, run 'acme-manager certificate list --owner {owner}'."
             )
         identities += matches
-    if current["installs"] or supports_option(module, "--install"):
-        return extract_rights({**declared, "installs": identities})
-    if declared["domains"]:
-        module.fail_json(
-            msg="This release of the server or of 'acme-manager' can't give a host a token that both requests and "
-            "installs certificates. Upgrade all nodes and the command-line client first."
-        )
-    return allow_names({**declared, "installs": []}, [certificates[identity] for identity in identities])
+    return extract_rights({**declared, "installs": identities})
 
 
 def plan_rights(module: AnsibleModule, token: dict[str, Any], declared: Rights) -> Rights:

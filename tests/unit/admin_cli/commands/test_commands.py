@@ -421,17 +421,3 @@ async def test_single_names_are_added_and_removed():
             await cli.run(f"{update} {mistake}", expect=2)
         (certificate,) = await cli.json("certificate list --owner lab")
         assert certificate["names"] == ["a.example", "c.example", "d.example"]
-
-
-async def test_restore_reports_that_an_older_leader_has_ignored_the_new_name(monkeypatch):
-    send = ApiClient.request
-
-    def send_without_new_name(client, *args, **options):
-        (options.get("body") or {}).pop("new_name", None)
-        return send(client, *args, **options)
-
-    monkeypatch.setattr(ApiClient, "request", send_without_new_name)
-    async with open_cli() as cli:
-        await cli.run("certificate request a.shop.example --name old --owner shop --issuer test")
-        await cli.run("certificate delete shop/old --yes")
-        assert "under its previous ID" in await cli.text("certificate restore shop/old --new-name new", expect=1)

@@ -21,7 +21,7 @@ def test_steps_are_shown_with_their_commands() -> None:
     assert format_remedy({"remedy": "Unused.", "steps": steps}) == expected
 
 
-def test_text_of_an_older_server_is_shown_unchanged() -> None:
+def test_remedy_without_steps_is_shown_unchanged() -> None:
     assert format_remedy({"remedy": "Open the Hosts page."}) == "Open the Hosts page."
 
 

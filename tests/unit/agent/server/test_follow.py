@@ -182,22 +182,13 @@ async def test_long_poll_that_returns_early_causes_no_busy_loop(autojump_clock: 
     assert len(request_times) == 11
 
 
-async def test_agent_watches_its_own_certificates_or_all_on_an_older_server(
-    autojump_clock: MockClock,
-) -> None:
+async def test_agent_watches_only_its_own_certificates(autojump_clock: MockClock) -> None:
     other = Certificate(owner="alice", issuer="le", domain="b.example", fingerprint="x")
-    scene = Scene(
-        [change_event(OLD, changed=False), change_event([*OLD, other]), change_event(OLD, changed=False)], [OLD]
-    )
+    scene = Scene([change_event(OLD, changed=False), change_event(OLD, changed=False)], [OLD])
     scene.sight.record_list_read([*OLD, other], {"le/a.example"})
-    assert scene.sight.followed == ("le/a.example",)
     await scene.play(70)
-    assert [digest for _, digest in scene.polls] == [
-        compute_certificates_digest(OLD),
-        compute_certificates_digest(OLD),
-        compute_certificates_digest([*OLD, other]),
-    ]
-    assert (scene.woken, scene.sight.followed) == ([], ())
+    assert {digest for _, digest in scene.polls} == {compute_certificates_digest(OLD)}
+    assert (scene.woken, scene.sight.followed) == ([], ("le/a.example",))
 
 
 async def test_response_from_before_the_first_list_read_is_ignored(autojump_clock: MockClock) -> None:

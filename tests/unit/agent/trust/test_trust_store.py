@@ -225,19 +225,6 @@ async def test_crl_that_gains_or_loses_its_key_id_must_keep_its_revocations(host
     assert host.text(CRL) == complete
 
 
-async def test_with_an_old_server_the_crl_number_distinguishes_restore_from_cleanup(host, ca, monkeypatch):
-    installed = publish(host, ca, [1, 2], number=20)
-    await host.run()
-    mock_restore(monkeypatch, droppable=ServerRejectedRequest("not found", 404))
-    publish(host, ca, number=3)
-    [problem] = (await host.run()).problems
-    assert "Upgrade the server" in problem
-    assert host.text(CRL) == installed
-    tidied = publish(host, ca, [2], number=21)
-    assert (await host.run()).exit_code == OK
-    assert host.text(CRL) == tidied
-
-
 async def test_missing_crl_is_kept_while_its_root_is_trusted(host, ca):
     await host.run()
     root_crl = host.text(CRL)

@@ -15,7 +15,6 @@ _agent_urls: >-
      _agent_nodes | acme_manager.deploy.node_addresses(hostvars) | sort
      | map('acme_manager.deploy.host_port', _agent_port) | map('regex_replace', '^', 'https://') }}
 _agent_pin: "{{ agent_pinned_key if agent_url or agent_pinned_key else _agent_node.pin | default('') }}"
-# Earlier releases need /api/v1 in the URL, and the pin as a flag.
 _agent_url_variable:
   ACME_MANAGER_URL: "{{ _agent_urls | map('regex_replace', '^(.*?)(/api/v1)?/?$', '\\1/api/v1') | join(',') }}"
 _agent_variables_text: "{{ agent_variables | combine(_agent_url_variable) | acme_manager.deploy.variables_file }}"

@@ -5,14 +5,12 @@ _server_address: "{{ [inventory_hostname] | acme_manager.deploy.node_addresses(h
 _server_port: "{{ acme_manager_port | default(8989) }}"
 _server_flags: "{{ ['-server.listen-address=:' ~ _server_port] + server_flags }}"
 _server_is_embedded: "{{ 'storage' not in server_config or 'embedded' in server_config.storage }}"
-# Earlier releases split lego into a package for each Python, which only server_extra_packages selects.
 _server_release_has_lego: >-
   {{ acme_manager_release_dir is not defined
      or query('ansible.builtin.fileglob', acme_manager_release_dir | expanduser ~ '/acme-manager-lego[_-]'
               ~ acme_manager_version | default('[0-9]*') ~ '[_-]*64.*') | length > 0 }}
 _server_extra_packages: >-
-  {{ (server_extra_packages | reject('match', 'acme-manager-lego-python') | list
-      + (['acme-manager-lego'] if server_install_lego | bool else [])) | unique | list
+  {{ (server_extra_packages + (['acme-manager-lego'] if server_install_lego | bool else [])) | unique | list
      if _server_release_has_lego | bool else server_extra_packages }}
 _server_packages: >-
   {{ ['acme-manager-server', 'acme-manager-client-packages']

@@ -1,11 +1,7 @@
 """Every preview of a certificate's new issuer shows the warnings about trust."""
 
-from unittest.mock import Mock
-
 import pytest
 
-from acme_manager.admin_cli.messages.errors import ApiError
-from acme_manager.admin_cli.resources.impact import fetch_impacts
 from acme_manager.domain.versions import check
 from acme_manager.domain.versions.model import Flaw, FlawKind, Hold
 from tests.fakes.offline_ca import CA_BUNDLE, sign_csr
@@ -26,11 +22,3 @@ async def test_automate_and_update_warn_about_the_new_issuer(tmp_path, monkeypat
             "certificate update web/new --new-issuer bare --http-challenge builtin --dry-run", expect=4
         )
         assert "Nobody trusts" not in await cli.text("certificate update web/new --key-type ec384 --dry-run")
-
-
-def test_older_server_is_asked_again_without_the_issuer():
-    refusal = ApiError.__new__(ApiError)
-    refusal.status = 400
-    client = Mock(post=Mock(side_effect=[refusal, {"impacts": []}]))
-    assert fetch_impacts(client, "update", certificate_updates=[{"id": "web/shop", "issuer": "other"}]) == []
-    assert client.post.call_args.args[1]["certificate_updates"] == [{"id": "web/shop"}]

@@ -2,7 +2,6 @@
 
 import click
 import pytest
-from werkzeug.exceptions import MethodNotAllowed
 
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
 from tests.unit.admin_cli.cli import SHOP, Cli, open_cli, work_in_empty_folder  # noqa: F401 a fixture
@@ -80,17 +79,3 @@ async def test_person_is_asked_on_a_terminal(monkeypatch):
         reconfigure(cli.scene.harness, "test", ca_dir_url=STAGING_URL)
         assert "canceled" in await cli.text(RENEW, expect=1)
         assert "staging" in (await cli.json(RENEW))["ca"]
-
-
-async def test_older_server_renews_only_without_dry_run():
-    async def refuse():
-        raise MethodNotAllowed
-
-    async with open_cli() as cli:
-        views = cli.scene.acme_test_server.http.app.view_functions
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setitem(views, "renewal_check.check_renewal", refuse)
-            orders = len(cli.scene.harness.ca.placed)
-            assert "upgrade the server" in await cli.text(f"{RENEW} --dry-run", expect=1)
-            assert len(cli.scene.harness.ca.placed) == orders
-            assert "Renewed" in await cli.text(RENEW)

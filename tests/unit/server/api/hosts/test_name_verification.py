@@ -18,7 +18,6 @@ from acme_manager.agent.relay.listener import RelayListener
 from acme_manager.agent.relay.upstream import RelayResponse
 from acme_manager.agent.server.client import ServerClient
 from acme_manager.agent.server.connection import ServerConnectionSettings
-from acme_manager.agent.server.errors import ServerRejectedRequest
 from acme_manager.agent.setup.challenges.relay_service import RelaySocket, get_relay_folder
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.name_verification import verify_names
@@ -197,13 +196,6 @@ async def test_agent_replaces_a_challenge_that_the_server_has_lost(tmp_path, mon
         monkeypatch.setattr(verifier, "create_challenge", create_lost_challenge)
         enable_relay(tmp_path)
         assert (await Host(api).run_agent(tmp_path, [NAME]))[NAME].status == "reaches_host"
-
-
-async def test_agent_advises_the_upgrade_of_an_older_server():
-    async with open_api() as api:
-        client = Host(api).create_client(lambda _request: httpx.Response(404, text="404 page not found"))
-        with pytest.raises(ServerRejectedRequest, match="upgrade the server"):
-            await client.send_sync_request("/challenge", {}, NameChallenge)
 
 
 async def test_challenge_works_once_for_its_own_token_and_expires(mock_clock):

@@ -141,7 +141,7 @@ def test_each_label_has_one_color_and_an_exposed_key_precedes_other_risks():
         assert (status.severity, status.text) == expected
 
 
-def test_cli_formats_the_status_from_an_older_server():
+def test_cli_formats_a_status_with_and_without_health():
     certificate = {"status": "failing", "status_label": "Renewal failed", "severity": "warning"}
     health = {"label": "At risk", "severity": "warning"}
     assert format_status(certificate).value == "Renewal failed"
