@@ -49,8 +49,7 @@ from scripts.packages.lab.steps import locate_release_file, run_check
 from scripts.packages.system import SUITES, Failed
 from scripts.support.markdown_pages import blocks
 
-_EARLIER_COMMIT = "7dfa86b3"
-_EARLIER_SCRIPTS_COMMIT = "6d8de955"  # version 0.2.0, whose build scripts fit the earlier commit's source layout
+_EARLIER_COMMIT = "6b7982b1"  # the last release
 _EARLIER_BUILD_SCRIPT = """
 import sys
 from pathlib import Path
@@ -98,7 +97,7 @@ def prepare_releases(folder: Path) -> None:
 def _build_earlier_packages(out: Path, commit: str) -> None:
     with TemporaryDirectory() as checkout:
         release.run_git("clone", "--shared", "--no-checkout", str(release.ROOT), checkout)
-        release.run_git("-C", checkout, "checkout", "--detach", _EARLIER_SCRIPTS_COMMIT)
+        release.run_git("-C", checkout, "checkout", "--detach", commit)
         subprocess.run([sys.executable, "-c", _EARLIER_BUILD_SCRIPT, out, commit], cwd=checkout, check=True)
 
 

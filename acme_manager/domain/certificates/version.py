@@ -18,7 +18,7 @@ class VersionIdentity:
 
     fingerprint: str = ""  # of the server's PEM text, which includes the chain if the certificate is bundled
     leaf_sha256: str = ""  # of the leaf in DER, as browsers show it
-    leaf_pem_sha256: str = ""  # of the leaf in PEM, which agents up to 0.4.0 report for a destination
+    leaf_pem_sha256: str = ""  # of the leaf in PEM, by which an agent's state file identifies a delivery
     serial: str = ""
     not_after: str = ""  # RFC 3339
 

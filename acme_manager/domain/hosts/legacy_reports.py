@@ -1,6 +1,6 @@
 """Translates the sentences of agents that report no facts. No other module may search the sentences of a report.
 
-Servers before format 32 match the same phrases, so current agents still write them. Never change a phrase or a pattern.
+Stored reports and the agents of unsupported releases use these phrases. Never change a pattern.
 """
 
 from __future__ import annotations
@@ -21,8 +21,7 @@ _WRONG_CERTIFICATE_ERROR = re.compile(
 _REMOVED_NAME_SITE = re.compile(rf" for ([\w.*-]+), but {REMOVED_NAME_ERROR}")
 _OTHER_WRONG_SITES_PREFIX = "; other sites with a wrong certificate: "
 _OTHER_WRONG_SITES = re.compile(rf"{_OTHER_WRONG_SITES_PREFIX}([\w.*, -]+)")
-_COMPARED_ERROR_CHARACTERS = 60  # reports and attempts truncate an error at different lengths
-_UNRECOGNIZED = "unrecognized"  # the code of a translated step whose cause only a comparison of texts can show
+_UNRECOGNIZED = "unrecognized"  # the code of a translated step without a known phrase
 _TRANSLATED_STEP_CODES = frozenset(
     {
         ManualStepCode.NOT_LISTED,
@@ -77,17 +76,3 @@ def identify_step(step: ManualStep) -> str:
     The result therefore stays the same when the agent is upgraded.
     """
     return f"{step.subject} ({step.code if step.code in _TRANSLATED_STEP_CODES else ManualStepCode.OTHER})"
-
-
-def quotes_order_error(step: ManualStep, error: str) -> bool:
-    """Return True if a translated step repeats the error of a failed order."""
-    return step.code == _UNRECOGNIZED and _quotes(step.message.partition(": ")[2], error)
-
-
-def is_quoted_by_probe(step: ManualStep, probe_message: str) -> bool:
-    """Return True if the message of a probe repeats the reason for a translated step."""
-    return step.code == _UNRECOGNIZED and _quotes(probe_message, step.message.partition(": ")[2])
-
-
-def _quotes(text: str, error: str) -> bool:
-    return bool(error) and error[:_COMPARED_ERROR_CHARACTERS] in text

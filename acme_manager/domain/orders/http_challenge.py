@@ -1,8 +1,8 @@
 """The two names of the built-in HTTP-01 responder in `http_challenge`.
 
-Users read and write `builtin`. Older nodes and agents know only `kvring`, and an agent orders a new certificate if
-the stored value differs from its own. So input is converted to `kvring` when it is read. Storage, API responses and
-the agent's requests never contain `builtin`.
+Users read and write `builtin`. The Go program knows only `kvring`, and an agent orders a new certificate if the
+stored value differs from its own. So input is converted to `kvring` when it is read. Storage, API responses and the
+agent's requests never contain `builtin`.
 """
 
 from __future__ import annotations

@@ -130,7 +130,7 @@ class AcmeOrderTable(ReplicatedTable[AcmeOrder]):
         if order is not None and not order.csr_withheld:
             with suppress(Unavailable):
                 self.publish_order(replace(order, csr_withheld=True))
-        # A node of an older release reports None, and may have the client.
+        # A node without a report may have the client.
         return all(
             report is not None and order_id.encode() not in report for report in self._get_waiting_client_reports()
         )

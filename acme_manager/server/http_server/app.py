@@ -50,6 +50,7 @@ from acme_manager.server.http_server.requests.auth import (
 )
 from acme_manager.server.http_server.requests.copy_mode import refuse_changes_and_agents
 from acme_manager.server.http_server.requests.ignored_input import reject_ignored_input
+from acme_manager.server.http_server.requests.outdated_programs import refuse_changes_of_outdated_cli
 from acme_manager.server.http_server.requests.refusals import collect_refused_parameters
 from acme_manager.server.http_server.requests.request import (
     HOP_HEADER,
@@ -248,6 +249,7 @@ class ApiApplication(QuartTrio):
             raise NodeBusy("this node has too many open connections: retry in a few seconds, or use another node")
         if self._services.settings.common.test_copy:
             refuse_changes_and_agents(request)
+        refuse_changes_of_outdated_cli(request)
         handler = self.view_functions.get(request.endpoint or "")
         await reject_ignored_input(request)
         needs_state = request.path.startswith(_PATHS_NEEDING_STATE) and not request.path.startswith(_MANUAL_PATH)

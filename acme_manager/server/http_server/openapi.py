@@ -136,12 +136,6 @@ def get_route_description(handler: Callable[..., Any] | None) -> describe_route 
     return getattr(handler, _OPERATION_ATTRIBUTE, None)
 
 
-def accepts_api_key(handler: Callable[..., Any] | None) -> bool:
-    """Return whether the description of a route's handler lists the admin API key."""
-    description = get_route_description(handler)
-    return description is not None and API_KEY_SCHEME in description.security
-
-
 def build_openapi_document(app: Quart) -> dict[str, Any]:
     """Return the OpenAPI document of every described route."""
     # A rule with defaults is only another URL for a route that has its own rule.

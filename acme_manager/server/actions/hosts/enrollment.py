@@ -102,7 +102,6 @@ async def create_enrollment(
         permission = hosts.sync_permissions.build_permission(caller, certificate.next_issuer, creator.origin)
         current_request().audit_detail = f"sync issuer: {permission.issuer}"
     code, expires = await hosts.enrollment.create_enrollment_code(certificate, creator, permission)
-    # The default needs no flag, so its command also works with the agents of earlier releases.
     flags = [] if target.id == DEFAULT_TARGET_ID else [f"--{TARGET_FLAG}={target.id}"]
     return Enrollment(certificate=certificate, code=code, command=build_install_command(code, flags), expires=expires)
 

@@ -3,6 +3,9 @@
 Deleting a private CA's client certificate always does. With `common.revoke_by_default`, other such requests are treated
 as if they had set `revoke` too. The web UI, bulk operations and renewals call the services directly, so the setting
 does not apply to them.
+
+The CLI and the agent always send `revoke`. Their unsupported releases omit it while they tell their users that nothing
+is revoked, so their requests are refused instead.
 """
 
 from __future__ import annotations
@@ -19,6 +22,7 @@ from acme_manager.domain.certificates.certificate import (
 )
 from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.server.http_server.requests.bodies import read_sent_field_names
+from acme_manager.server.http_server.requests.outdated_programs import is_cli_or_agent, refuse_outdated_program
 from acme_manager.server.http_server.requests.query import list_sent_parameters
 from acme_manager.server.http_server.requests.request import current_request, current_services
 from acme_manager.server.services.impact.model import Impact
@@ -27,16 +31,13 @@ from acme_manager.server.services.orders import changes
 AUDIT_NOTE = "revocation requested by common.revoke_by_default"
 _CLIENT_CERTIFICATE_AUDIT_NOTE = "revoked by default as a client certificate"
 
-# Earlier releases of the CLI and the agent omit `revoke` while they tell their users that nothing is revoked.
-_EXEMPT_USER_AGENTS = ("acme-manager", "acme-manager-client")
-
 
 async def update_revokes_by_default(caller: Token, params: CertificateParams, moved_from: CertificateId | None) -> bool:
     """Return True if the current request omits `revoke`, and reissues a certificate that the setting applies to.
 
-    Raises the validation errors of the update.
+    Raises InvalidRequest, and the validation errors of the update.
     """
-    if not _applies_to_caller():
+    if not current_services().settings.common.revoke_by_default:
         return False
     sent_fields = await read_sent_field_names()
     if "revoke" in sent_fields:
@@ -50,6 +51,7 @@ async def update_revokes_by_default(caller: Token, params: CertificateParams, mo
         return False
     if not changes.fields_requiring_reissue(current, requested, params.move_to):
         return False
+    refuse_outdated_program(current_request())
     _reject_misplaced_revoke(sent_fields)
     return True
 
@@ -57,7 +59,7 @@ async def update_revokes_by_default(caller: Token, params: CertificateParams, mo
 async def explain_revocation_on_deletion(caller: Token, certificate_id: CertificateId) -> str:
     """Return why a deletion that omits `revoke` revokes, for the audit log; empty if it doesn't revoke.
 
-    Raises NameNotAllowed, StorageUnavailable, StorageDenied.
+    Raises InvalidRequest, NameNotAllowed, StorageUnavailable, StorageDenied.
     """
     certificates = current_services().certificates
     await certificates.actions.wait_until_current(certificate_id)
@@ -66,24 +68,25 @@ async def explain_revocation_on_deletion(caller: Token, certificate_id: Certific
     except CertificateNotFound:
         return ""  # a certificate that was deleted earlier stays as it is
     if await certificates.deletion.revokes_by_default(certificate):
-        return _CLIENT_CERTIFICATE_AUDIT_NOTE
-    return AUDIT_NOTE if _applies_to_caller() and _applies_to_certificate(certificate) else ""
+        note = _CLIENT_CERTIFICATE_AUDIT_NOTE
+    elif current_services().settings.common.revoke_by_default and _applies_to_certificate(certificate):
+        note = AUDIT_NOTE
+    else:
+        return ""
+    refuse_outdated_program(current_request())
+    return note
 
 
 def warn_about_default_revocation(impact: Impact, certificate: Certificate) -> Impact:
     """Add a warning to the preview of an update or a deletion, if the caller's request would revoke by default."""
-    if not (_applies_to_caller() and _applies_to_certificate(certificate)):
+    applies_to_caller = current_services().settings.common.revoke_by_default and not is_cli_or_agent(current_request())
+    if not (applies_to_caller and _applies_to_certificate(certificate)):
         return impact
     warning = (
         f"This preview assumes that the request sets 'revoke' to false. Otherwise, deleting or reissuing "
         f"{certificate.key} revokes the current certificate (common.revoke_by_default)."
     )
     return replace(impact, warnings=[*impact.warnings, warning])
-
-
-def _applies_to_caller() -> bool:
-    program = current_request().headers.get("User-Agent", "").partition("/")[0]
-    return current_services().settings.common.revoke_by_default and program not in _EXEMPT_USER_AGENTS
 
 
 def _applies_to_certificate(certificate: Certificate) -> bool:

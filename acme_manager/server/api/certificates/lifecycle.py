@@ -16,7 +16,6 @@ from acme_manager.common.errors import (
     AccessDenied,
     ApprovalPending,
     CertificateNotFound,
-    Conflict,
     ConnectionUnencrypted,
     InvalidRequest,
     NotAuthenticated,
@@ -33,7 +32,6 @@ from acme_manager.domain.certificates.certificate import (
     StoredCertificate,
     stored_certificate_to_json,
 )
-from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.certificates.lifetime import describe_shortened_lifetime
 from acme_manager.domain.hosts.event_stream import LIST_VERSION_HEADER
 from acme_manager.domain.request_bodies import (
@@ -635,7 +633,6 @@ async def _handle_certificate_deletion(issuer: str, domain: str, name: str) -> R
         await certificates.wait_until_current(id)
         with suppress(CertificateNotFound):  # the deletion reports the reason
             current = certificates.get_metadata(id, viewer.read_access)
-            _reject_pruning_of_imported_certificate(current)
             versions_before = await certificates.list_valid_versions(current.id)  # deleting hides the newest version
     await current_services().certificates.deletion.delete(
         id,
@@ -652,18 +649,6 @@ async def _handle_certificate_deletion(issuer: str, domain: str, name: str) -> R
     if notice:
         response.headers["Still-Valid"] = notice
     return response
-
-
-def _reject_pruning_of_imported_certificate(certificate: Certificate) -> None:
-    """Raise Conflict for `apply --prune` of a CLI that predates imports, and takes them for undeclared certificates.
-
-    In all builds of version 0.1.0, only `apply` sends a deletion with If-Match.
-    """
-    request = current_request()
-    program_and_version = request.headers.get("User-Agent", "").partition("+")[0]
-    is_pruning = program_and_version == "acme-manager/0.1.0" and "If-Match" in request.headers
-    if is_pruning and certificate.renewer is Renewer.PERSON:
-        raise Conflict(f"{certificate.key} is imported, so 'apply --prune' must not delete it: upgrade acme-manager")
 
 
 async def _list_valid_earlier_versions(certificate: Certificate) -> list[CertificateVersion]:

@@ -141,7 +141,7 @@ class EndpointsQuery(PageQuery, frozen=True, kw_only=True):
     owner: Annotated[str, Meta(description="Only the endpoints of this owner")] = ""
     certificate: Annotated[str, Meta(description="Only the endpoints of the managed certificate with this ID")] = ""
     health: Annotated[str, describe_choices("Only endpoints with this health", HealthLevel)] = ""
-    # Earlier releases of the CLI export and prune every endpoint that the default lists.
+    # The CLI exports and prunes every endpoint that the default lists.
     origin: Annotated[str, describe_choices("Which endpoints to list; by default, manual", _ORIGINS)] = ""
 
 

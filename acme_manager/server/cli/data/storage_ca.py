@@ -102,7 +102,7 @@ async def import_signed_file(config: Config, flags: CaImportFlags, source: str) 
     if flags.dry_run:
         _print_planned_import(contents)
         return
-    if rotation and not flags.yes and sys.stdin.isatty():  # scripts for earlier releases pass no --yes
+    if rotation and not flags.yes and sys.stdin.isatty():
         _confirm_rotation()
     detail = f"dropped revocations: {format_serials(confirmed_serials)}" if confirmed_serials else ""
     async with _open_storage_for_ca_command(config, "ca-import", file, detail) as storage:

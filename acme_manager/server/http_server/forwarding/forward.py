@@ -55,12 +55,10 @@ from acme_manager.server.http_server.forwarding.leader_client import (
     send_to_leader,
 )
 from acme_manager.server.http_server.middleware import begin_audited_change, with_audit_action
-from acme_manager.server.http_server.openapi import accepts_api_key
-from acme_manager.server.http_server.requests.auth import RouteHandler, decode_utf8_header, has_bearer_authorization
+from acme_manager.server.http_server.requests.auth import RouteHandler, decode_utf8_header
 from acme_manager.server.http_server.requests.plain_http import UNENCRYPTED_CLIENT_HEADER, is_connection_protected
 from acme_manager.server.http_server.requests.request import (
     API_KEY_CHALLENGE,
-    BEARER_CHALLENGE,
     HOP_HEADER,
     INTERNAL_HEADER_PREFIX,
     ApiRequest,
@@ -354,7 +352,7 @@ class LeaderForwarder:
         body = await response.get_data(as_text=False)
         status = response.status_code
         lacks_route = status == 405 or (status == 404 and _UNKNOWN_ROUTE_TITLE in body)
-        if lacks_route or (key_accepted and _demands_token_instead_of_api_key(request, response)):
+        if lacks_route:
             raise Unavailable(
                 f"the leader '{leader}' does not support this request, probably because it runs an older release: "
                 "upgrade all nodes, then retry",
@@ -608,13 +606,6 @@ async def serve_on_leader_or_locally(
     current_request().forwarded_to = ""
     current_request().error_without_effect = None
     return await handler()
-
-
-def _demands_token_instead_of_api_key(request: ApiRequest, response: Response) -> bool:
-    """Return True if the leader asks for a token on a route where this node's release accepts the API key."""
-    if response.headers.get("WWW-Authenticate") != BEARER_CHALLENGE or has_bearer_authorization():
-        return False
-    return accepts_api_key(current_app.view_functions.get(request.endpoint or ""))
 
 
 def _is_valid_api_key(header: str) -> bool:

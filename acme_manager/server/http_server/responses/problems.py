@@ -50,7 +50,7 @@ class ProblemDocument(msgspec.Struct, frozen=True, kw_only=True):
     - `pending_approvals`: the IDs of the approval requests that must be approved first.
     - `unconfirmed_addresses`: the LAN addresses to send as `confirmed_addresses`, if the server should check them.
     - `nothing_changed`: true if no leader has run the request, so it is safe to repeat. Otherwise missing.
-    - `error`, `err`, `owner`, `issuer`, `domain`, `name`: kept for older clients.
+    - `error`, `err`, `owner`, `issuer`, `domain`, `name`: the fields of the Go program's errors.
     """
 
     type: str

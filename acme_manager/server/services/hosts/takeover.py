@@ -60,7 +60,7 @@ class TakeoverGuard:
         return bool(own_hosts and requesters) and requesters.isdisjoint(own_hosts)
 
     def _list_hosts_without_request(self, certificate: Certificate) -> set[str]:
-        """Return the hosts that have a certificate without requesting it. An older agent doesn't report the reason."""
+        """Return the hosts that have a certificate without requesting it."""
         return {host.report.host for host, installed in self.reports.list_holdings(certificate) if not installed.listed}
 
     def _list_installers(self, certificate: Certificate, caller: Token) -> set[str]:

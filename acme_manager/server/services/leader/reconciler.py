@@ -419,7 +419,7 @@ class StorageReconciler:
             return
         await self.deps.storage.delete(legacy_path)
         _log.info(
-            "certificate moved from the storage path of an earlier release to its current path. No action is needed",
+            "certificate moved from the storage path of an early Go version to its current path. No action is needed",
             key=legacy_path,
             path=new_path,
         )

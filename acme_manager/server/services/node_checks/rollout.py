@@ -101,7 +101,7 @@ class StorageReachability:
         )
 
     def _read_other_endpoints(self) -> dict[str, StorageEndpoint]:
-        """Return the endpoints of the other running nodes, by node name. Older releases announce no endpoint."""
+        """Return the endpoints of the other running nodes, by node name."""
         endpoints = {}
         for name, value in self._attribute.values_of_other_nodes().items():
             with suppress(msgspec.DecodeError):

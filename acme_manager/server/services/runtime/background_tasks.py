@@ -46,7 +46,7 @@ _SHOW_IN_PROGRESS_AFTER = timedelta(seconds=5)  # most runs take less, and are s
 _FAILOVER_ERRORS = (NotLeader, NoQuorum, OutcomeUnknown, StaleVersion, StorageUnavailable)
 _FAILOVER_RETRY_DELAY_SECONDS = 10.0
 _MAX_ERROR_CHARS = 500
-# Other nodes get a run's cause as a prefix of its error, because earlier releases reject unknown fields.
+# Other nodes get a run's cause as a prefix of its error, because nodes of 0.6.0 reject unknown fields.
 _ERROR_PREFIX_BY_CAUSE = {"storage": "Storage error: ", "cluster": "Cluster error: "}
 _MIN_OVERDUE_GRACE = timedelta(seconds=2 * _PUBLISH_INTERVAL_SECONDS)  # other nodes learn of runs with a delay
 _RUN_RETENTION = timedelta(days=7)  # after the next run was due: the worker may have been switched off
@@ -60,7 +60,6 @@ _WORKER_TITLES = {
     "house CA": "private CA",
     "last backup": "backup age check",
     "left TXT records": "TXT record cleanup",
-    "limits": "rate limits",  # on nodes of earlier releases
     "map upkeep": "cluster state maintenance",
     "news of certificates": "discovery notifications",
     "operations": "bulk operations",

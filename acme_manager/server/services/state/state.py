@@ -197,8 +197,7 @@ class ClusterState:
 
     def get_access_loaded_stamp(self, term: int) -> str | None:
         """Return the version at which a term's leader had loaded what authorizes writes, or None if it has not."""
-        # Leaders of earlier releases announce only the complete load.
-        return self._get_stamp_of_term(_ACCESS_LOADED_KEY, term) or self.get_load_complete_stamp(term)
+        return self._get_stamp_of_term(_ACCESS_LOADED_KEY, term)
 
     def get_load_complete_stamp(self, term: int) -> str | None:
         """Return the version at which a term's leader had also loaded the certificates, or None if it has not."""

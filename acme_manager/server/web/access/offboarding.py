@@ -105,9 +105,9 @@ async def submit_demote(viewer: Viewer, form: Form) -> Response:
 
 
 def _list_chosen_ids(form: Form, choice: str) -> list[str]:
-    """Return the credentials with a choice. A page of an earlier release lists their IDs in a field of that name."""
+    """Return the credentials with a choice."""
     fields = (name for name in form if name.startswith(_CHOICE_FIELD_PREFIX) and form[name] == choice)
-    return [*(name.removeprefix(_CHOICE_FIELD_PREFIX) for name in fields), *form.get_values(choice)]
+    return [name.removeprefix(_CHOICE_FIELD_PREFIX) for name in fields]
 
 
 @form_handler(routes, "user-readmit", "user.readmit")

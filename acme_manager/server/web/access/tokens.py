@@ -319,8 +319,7 @@ async def submit_revoke_token(viewer: Viewer, form: Form) -> Response:
     """Revoke a token permanently."""
     token = _get_managed_token(viewer, form)
     add_token_owner_to_audit_entry(token)
-    if form["typed"] != token.username.strip():  # the forms of earlier releases ask for the owner
-        form.require_typed_confirmation(_get_revocation_confirmation(token))
+    form.require_typed_confirmation(_get_revocation_confirmation(token))
     await current_services().access.tokens.revoke_token(token.id, expected_version=form["known"])
     return redirect_to("tokens", flash="token-revoked")
 

@@ -419,8 +419,7 @@ async def show_revoke_earlier_versions_form(viewer: Viewer, form: Form, error: B
 async def submit_revoke_earlier_versions(viewer: Viewer, form: Form) -> Response:
     """Revoke the earlier versions of the certificate at their CAs."""
     certificate = await get_authorized_certificate(viewer, form, Scope.UPDATE)
-    if "typed" in form.fields:  # the form of earlier releases has no such field
-        form.require_typed_confirmation(format_certificate_title(certificate))
+    form.require_typed_confirmation(format_certificate_title(certificate))
     await current_services().certificates.deletion.revoke_replaced_versions(
         certificate.id, None if viewer.admin else viewer.get_acting_token(certificate.owner)
     )

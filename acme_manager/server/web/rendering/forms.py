@@ -357,7 +357,7 @@ def rebase_form(form: Form, current: Form, error: BaseException | None) -> Form:
 def check_no_concurrent_edit(form: Form, current: Form) -> None:
     """Raise Outdated if another user has changed a field, unless this form has the same new value.
 
-    A form without a baseline is accepted: it comes from a page of an earlier release, or from a script.
+    A form without a baseline is accepted: it comes from a script.
     """
     baseline = _parse_form_baseline(form)
     changes = [

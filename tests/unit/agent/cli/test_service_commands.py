@@ -437,7 +437,7 @@ def test_undo_ends_the_access_unless_another_entry_has_the_certificate(machine: 
 @pytest.mark.parametrize(
     ("error", "reason"),
     [
-        (ServerRejectedRequest("not found", 404), "release is too old"),
+        (ServerRejectedRequest("not found", 404), "not found"),
         (ServerRejectedRequest("other hosts may use it", 409), "other hosts may use it"),
         (None, "with --client.pull-only, the agent installs"),
     ],

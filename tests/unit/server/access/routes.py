@@ -848,7 +848,9 @@ CERTIFICATE_PAGES = (
     Route("POST /ui/certificate-resume", EDITORS, form=OF_SHOP, changes=False),
     Route("POST /ui/certificate-renew", EDITORS, form=OF_SHOP),
     Route("GET /ui/certificate-revoke-earlier", EDITORS, query=OF_SHOP, given=harness.given_renewal),
-    Route("POST /ui/certificate-revoke-earlier", EDITORS, form=OF_SHOP, given=harness.given_renewal),
+    Route(
+        "POST /ui/certificate-revoke-earlier", EDITORS, form=OF_SHOP | {"typed": DOMAIN}, given=harness.given_renewal
+    ),
     Route("GET /ui/certificate-import", EDITORS | Principal.RESTRICTED_TOKEN, query=SHOP),
     Route(
         "POST /ui/certificate-import",

@@ -129,7 +129,7 @@ def _merge_names(preferred: MonitoredName, other: MonitoredName) -> MonitoredNam
 
 
 def _iter_verified_sites(installed: InstalledCertificate, certificate: Certificate) -> Iterator[ProbeTarget]:
-    """Yield the reported sites. An earlier agent reports only a port, which stands for all names of the certificate."""
+    """Yield the reported sites. A report may have only a port, which stands for all names of the certificate."""
     yield from parse_verified_sites(installed)
     if installed.verified_sites or installed.served is None or not installed.served.ok:
         return

@@ -1,9 +1,8 @@
 """Identifies the versions that a report names only by a digest.
 
-Agents up to 0.4.0 report a serial number only for the server's current fingerprint. For a destination, they report the
-digest of the leaf's PEM text, which is not in a bundled certificate's metadata. So the leader looks up these digests in
-the stored certificate, and nodes of every release can judge the result. The expiry of a version that is no longer
-stored, or that such an agent reports with a serial number, stays unknown.
+The API accepts a report without a serial number. An agent sends one for a destination whose last delivery has only the
+digest of the leaf's PEM text in the state file, and that digest is not in a bundled certificate's metadata. So the
+leader looks up these digests in the stored certificate. The expiry of a version that is no longer stored stays unknown.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ _MAX_CONCURRENT_READS = 8
 async def identify_reported_versions(
     state: ClusterState, store: CertificateStore, owner: str, report: AgentHostReport
 ) -> AgentHostReport:
-    """Return the report as a current agent would send it, as far as the stored certificates are readable."""
+    """Return the report with serial numbers and expiries, as far as the stored certificates are readable."""
     ids_by_key: dict[str, CertificateId] = {}
     for installed in report.certificates:
         if installed.serial or not installed.fingerprint:

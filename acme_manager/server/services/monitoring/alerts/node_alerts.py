@@ -86,7 +86,7 @@ def _to_problem(alert: Alert) -> Problem:
         code=alert.runbook_key,
         severity=alert.severity,
         title=alert.title,
-        detail=alert.reason if alert.steps else alert.detail,  # older nodes send only `detail`
+        detail=alert.reason if alert.steps else alert.detail,
         steps=alert.steps,
         fix=Fix(alert.page, alert.action),
         # The node that has the problem may not be the node that places the next order.

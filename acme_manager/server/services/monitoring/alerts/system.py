@@ -474,7 +474,7 @@ def find_log_warnings(context: SystemAlertContext) -> Iterator[Problem]:
             reason=last.about,
             since=last.first,
             until=None if last.is_recurring else last.until,
-            fix=Fix("notifications" if last.row == "messages" else "cluster"),  # only earlier releases log that row
+            fix=Fix("cluster"),
             needs_person=last.is_recurring,
         )
 

@@ -13,7 +13,6 @@ from acme_manager.common.config.model import CommonConfig
 from acme_manager.common.errors import IssuerUnavailable
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.certificates.certificate import CertificateId
-from acme_manager.server.api.certificates import default_revocation
 from tests.fakes.ca import MemoryCa
 from tests.unit.admin_cli.declarative.site import Site
 from tests.unit.server.api.audit.helpers import audited, entries
@@ -112,19 +111,24 @@ async def test_certificates_from_imports_and_acme_clients_are_only_deleted():
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("user_agent", ["acme-manager/0.1.0", "acme-manager-client/0.1.0"])
-async def test_earlier_releases_of_the_cli_and_the_agent_revoke_nothing(user_agent):
+@pytest.mark.parametrize("user_agent", ["acme-manager/0.5.0", "acme-manager-client/0.1.0+3914.g7dfa86b3"])
+async def test_unsupported_cli_and_agent_are_refused_instead_of_revoking(user_agent):
     async with open_owner() as owner:
         owner.headers["User-Agent"] = user_agent
-        assert await list_preview_warnings(owner) == []
-        await owner.send("PUT", "certificate", **REISSUE)
-        await owner.send("DELETE", "certificate/web", 204)
-        assert owner.api.harness.ca.revoked == []
+        for method, path, body in (("PUT", "certificate", REISSUE), ("DELETE", "certificate/web", {})):
+            assert "0.6.0 or later" in (await owner.send(method, path, 400, **body))["detail"]
+        assert (len(owner.api.harness.ca.issued), owner.api.harness.ca.revoked) == (1, [])
+
+
+async def test_cli_and_agent_get_no_warning_because_they_send_revoke():
+    async with open_owner() as owner:
+        for user_agent in ("acme-manager/0.6.0 (interactive)", "acme-manager-client/0.6.0"):
+            owner.headers["User-Agent"] = user_agent
+            assert await list_preview_warnings(owner) == []
 
 
 @pytest.mark.exhaustive
-async def test_cli_revokes_nothing_if_a_proxy_replaces_its_user_agent(monkeypatch):
-    monkeypatch.setattr(default_revocation, "_EXEMPT_USER_AGENTS", ())
+async def test_cli_revokes_nothing():
     declaration = "version: 1\ncertificates:\n- {owner: web, name: %s, issuer: test, domain: %s}\n"
     async with open_server(common=COMMON) as server:
         site = Site(server)

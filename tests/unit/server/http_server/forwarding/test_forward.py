@@ -33,7 +33,6 @@ from acme_manager.server.http_server.app import ApiLimits
 from acme_manager.server.http_server.forwarding import held_requests
 from acme_manager.server.http_server.forwarding.forward import FORWARDER_EXTENSION, ForwardingTimeouts
 from acme_manager.server.http_server.forwarding.leader_client import send_to_leader
-from acme_manager.server.http_server.requests.request import BEARER_CHALLENGE
 from acme_manager.server.http_server.tls.contexts import ServerTlsManager
 from tests.support.tls import authority, self_signed, server_files
 from tests.unit.server.api.harness import ADMIN, open_api
@@ -269,18 +268,6 @@ async def test_route_unknown_to_older_leader_requires_upgrade(status: int, text:
     else:
         assert (response.status_code, response.headers["Retry-After"]) == (503, "60")
         assert "'node-b' does not support this request" in response.json()["detail"]
-
-
-async def test_api_key_on_a_route_where_an_older_leader_needs_a_token_requires_upgrade() -> None:
-    async def demand_token() -> Response:
-        return Response("this route needs an API token", 401, {"WWW-Authenticate": BEARER_CHALLENGE})
-
-    async with serving(Recorder(demand_token).app) as leader, follower(Follower(leader.url)) as client:
-        response = await client.post("/api/v1/certificate?owner=alice", json=BODY, headers=ADMIN)
-        token_only = await client.post("/api/v1/approvals", json=BODY, headers=ADMIN)
-    assert response.status_code == 503
-    assert "upgrade all nodes" in response.json()["detail"]
-    assert token_only.status_code == 401
 
 
 async def test_oversized_body_is_rejected_before_forwarding() -> None:

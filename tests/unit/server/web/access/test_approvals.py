@@ -117,15 +117,6 @@ async def test_denial_is_confirmed_and_its_reason_is_shown_to_the_requester():
         assert (await pay.get(f"approval-deny?id={form.values['id']}")).status == 409
 
 
-async def test_denial_from_a_page_of_an_earlier_release_needs_no_reason():
-    async with member() as site:
-        await site.api.services.access.teams.save_team("pay", PROTECTING)
-        await request_certificate(site.browser)
-        admin = await administrator(site.api)
-        await admin.post("approval-deny", (await admin.get("approvals")).form("approval-approve").values)
-        assert [request.status for request in site.api.services.features.approvals.list_requests()] == ["denied"]
-
-
 @pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("changed_team", "error"),

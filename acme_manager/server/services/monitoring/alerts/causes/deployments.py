@@ -16,10 +16,6 @@ from acme_manager.domain.endpoints.status import EndpointStatus, build_endpoint_
 from acme_manager.domain.health.condition import ConditionCode
 from acme_manager.domain.hosts.facts import ManualStep, ManualStepCode, ServiceFaultCode
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus
-from acme_manager.domain.hosts.legacy_reports import (
-    is_quoted_by_probe,
-    quotes_order_error,
-)
 from acme_manager.server.services.hosts.status.evaluator import HostDeployment, HostStatus
 from acme_manager.server.services.hosts.status.problems import HostFacts, HostProblemKind
 from acme_manager.server.services.hosts.status.refusal import RefusalReason
@@ -264,13 +260,11 @@ class DeploymentCauses:
         if certificate_key in self._certificates:
             key, case = self._certificates[certificate_key]
             error = case.condition.error
-            if error and (step.code == ManualStepCode.ORDER_FAILED or quotes_order_error(step, error)):
+            if error and step.code == ManualStepCode.ORDER_FAILED:
                 return key
         problem = self._deployments[certificate_key].get(host.name)
-        if problem is not None:
-            served = self._get_deployment(host, certificate_key).installed.served
-            if served is not None and (lacks_chain or is_quoted_by_probe(step, served.why)):
-                return problem.key
+        if problem is not None and lacks_chain and self._get_deployment(host, certificate_key).installed.served:
+            return problem.key
         return ""
 
     def _get_deployment(self, host: HostStatus, certificate_key: str) -> HostDeployment:

@@ -340,16 +340,6 @@ async def test_token_for_imports_gets_no_new_names_from_the_renewing_issuer():
         await Buyer(buyer.api, buyer.api.token(issuers=("imported", "test"))).send("PUT", "certificate", **edit)
 
 
-@pytest.mark.parametrize("cli_version", ["0.1.0", "0.1.0+3914.g7dfa86b3"])
-async def test_cli_that_predates_imports_cannot_prune_them(cli_version):
-    async with open_buyer() as buyer:
-        await buyer.buy()
-        cli_headers = {**buyer.headers, "User-Agent": f"acme-manager/{cli_version}"}
-        version = (await buyer.fetch())["updated_at"]
-        await Buyer(buyer.api, {**cli_headers, "If-Match": f'"{version}"'}).send("DELETE", "certificate/shop", 409)
-        await Buyer(buyer.api, cli_headers).send("DELETE", "certificate/shop", 204)
-
-
 async def test_certificate_that_the_private_ca_has_revoked_is_refused(monkeypatch):
     async with open_buyer() as buyer:
         services = buyer.api.services
