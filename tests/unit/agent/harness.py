@@ -84,7 +84,7 @@ class Server:
     discovery_report: Mapping[str, Any] = attrs.field(factory=dict)  # the last discovery report
     trust_bundle: tuple[str, str] = ("", "")  # roots and CRLs, in PEM
     retired_roots: tuple[RetiredRoot, ...] = ()
-    intermediates: str | None = None
+    intermediates: str = ""
     renewal_due: bool = False
     configured_url: str = ""
     node_urls: None = None

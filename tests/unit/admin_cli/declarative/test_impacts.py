@@ -84,10 +84,9 @@ async def test_saved_plan_is_outdated_once_a_further_host_is_affected(tmp_path):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("status", [404, 503])
-async def test_unknown_impact_is_not_taken_for_no_impact(status, monkeypatch):
+async def test_unknown_impact_is_not_taken_for_no_impact(monkeypatch):
     def fail(*_arguments, **_objects):
-        raise ApiError(status, {}, server_url="")
+        raise ApiError(503, {}, server_url="")
 
     async with open_site() as site:
         await site.apply(FILE)
@@ -95,4 +94,4 @@ async def test_unknown_impact_is_not_taken_for_no_impact(status, monkeypatch):
         assert (await site.run("apply", WITHOUT_CERTIFICATE, "--prune", "--yes")).exit_code == 1
         assert site.list_certificates() == ["web/www"]
         allowed = await site.run("apply", WITHOUT_CERTIFICATE, "--prune", "--yes", "--allow-in-use")
-        assert (allowed.exit_code == 0) == (status == 404)
+        assert allowed.exit_code == 1

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import shlex
 
-from acme_manager.admin_cli.resources import deleted_certificates
 from tests.unit.admin_cli.declarative.site import open_site
 
 
@@ -13,7 +12,7 @@ def declare(*names):
     return f"version: 1\ncertificates: [{entries}]\n"
 
 
-async def test_plan_gives_the_command_that_restores_a_pruned_certificate(monkeypatch):
+async def test_plan_gives_the_command_that_restores_a_pruned_certificate():
     async with open_site() as site:
 
         async def get_notes(*names):
@@ -29,9 +28,6 @@ async def test_plan_gives_the_command_that_restores_a_pruned_certificate(monkeyp
         assert [name for name, note in notes.items() if "restore" in note] == ["web/a", "web/b"]
         for name in "abc":  # more deleted certificates than new ones
             assert f"restore web/{name}" in (await get_notes(name))[f"web/{name}"]
-        with monkeypatch.context() as older_server:
-            older_server.setattr(deleted_certificates, "_DELETED_PATH", "/certificates/no-such-route")
-            assert await get_notes("a") == {"web/a": ""}
 
         command, *arguments = shlex.split(notes["web/a"].partition("acme-manager ")[2])
         assert (await site.run(command, None, *arguments)).exit_code == 0

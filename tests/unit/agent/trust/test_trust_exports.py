@@ -89,7 +89,6 @@ async def test_service_gets_the_intermediates_of_its_roots(host, folder):
     configure(host, folder, "openvpn")
     for offered, expected, reloads in (
         (to_pem(first, unrelated), [first], 1),
-        (None, [first], 1),  # from a node of an earlier release
         (to_pem(first, second), [first, second], 2),
         (to_pem(second), [second], 3),
     ):

@@ -309,8 +309,7 @@ async def test_named_token_is_found_renamed_and_unique() -> None:
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("typed", ["ann", "web"])
-async def test_named_token_is_revoked_by_typing_its_name_or_its_owner(typed: str) -> None:
+async def test_named_token_is_revoked_by_typing_its_name() -> None:
     async with open_api() as api:
         admin = await administrator(api)
         await admin.submit((await admin.get("token-create")).form("token-create"), username="web", token_name="ann")
@@ -318,8 +317,8 @@ async def test_named_token_is_revoked_by_typing_its_name_or_its_owner(typed: str
         page = await admin.get(f"token-revoke?id={token.id}")
         assert "Type ann to confirm" in page.text
         form = page.form("token-revoke")
-        assert (await admin.submit(form, typed="")).wrong() == {"typed": "type 'ann' to confirm"}
-        assert (await admin.submit(form, typed=typed)).goes_to == "tokens?said=token-revoked"
+        assert (await admin.submit(form, typed="web")).wrong() == {"typed": "type 'ann' to confirm"}
+        assert (await admin.submit(form, typed="ann")).goes_to == "tokens?said=token-revoked"
 
 
 async def test_tokens_of_an_owner_are_sorted_by_name() -> None:

@@ -9,7 +9,6 @@ import pytest
 import trio
 
 from acme_manager.agent.run.plan.deletions import NO_LONGER_ON_SERVER_REASON
-from acme_manager.agent.verification.probe import TlsProbeResult, select_worst_probe_result
 from acme_manager.common.errors import HookFailed, IssuerUnavailable, StorageUnavailable
 from acme_manager.common.util.concurrency import WakeupEvent, run_in_background
 from acme_manager.domain.certificates.certificate import Certificate
@@ -68,10 +67,10 @@ def publish(
         api.harness.state.publish_renewal_state(certificate.key, failure)
 
 
-def report(api: Api, host: str, probe: ServedCertificateProbe, *undone: str, fingerprint: str = "a1") -> None:
+def report(api: Api, host: str, probe: ServedCertificateProbe, *undone: str, fingerprint: str = "a1", **fields) -> None:
     installed = InstalledCertificate(issuer="test", domain=SHOP, fingerprint=fingerprint, served=probe)
     api.services.hosts.reports.accept_report(
-        "alice", AgentHostReport(host=host, certificates=(installed,), undone=undone)
+        "alice", AgentHostReport(host=host, certificates=(installed,), undone=undone, **fields)
     )
 
 
@@ -211,10 +210,12 @@ async def test_deletion_is_one_alert_unless_the_agent_reports_something_else() -
         assert await list_subjects(api) == [["web1", "web2", "web1"], ["web2"]]
 
 
-async def test_expired_certificate_explains_only_hosts_that_serve_it_or_quote_its_error() -> None:
+async def test_expired_certificate_explains_only_hosts_that_serve_it_or_report_its_failed_order() -> None:
     async with open_api() as api:
         publish(api, SHOP, "caa", days_left=-1, serial="a1")
-        report(api, "web1", ServedCertificateProbe(serial="a1", why="expired"), f"renew test/{SHOP}: 502: refused")
+        step = ManualStep(code=ManualStepCode.ORDER_FAILED, certificate=f"test/{SHOP}", action="renew", message="502")
+        probe = ServedCertificateProbe(serial="a1", why="expired")
+        report(api, "web1", probe, step.message, manual_steps=(step,))
         report(api, "down", ServedCertificateProbe(why="connection refused"))
         assert await list_subjects(api) == [["down"], [SHOP, "web1", "web1"]]
 
@@ -311,16 +312,6 @@ async def test_corrected_dns_credentials_retry_the_replacement_of_an_exposed_key
         await send(api, "POST /dns/credentials/corp/test", 200)
         waiting = [key for key, renewal in api.harness.state.renewals.items() if renewal.retry_at]
         assert waiting == ["alice/test/caa.example.com"]
-
-
-def test_agent_names_each_site_with_a_wrong_certificate() -> None:
-    names = ["a.test", "b.test", "c.test"]
-    first, *others = (
-        TlsProbeResult(ok=False, foreign=True, message=f"nginx serves a self-signed certificate for {name}: fix it")
-        for name in names
-    )
-    result = select_worst_probe_result([first, select_worst_probe_result(others), first])
-    assert ServedCertificateProbe(why=f"{result.message}; retried later").names_with_wrong_certificate == names
 
 
 async def test_broken_web_server_is_one_alert_that_predicts_the_failed_restart() -> None:
