@@ -88,7 +88,9 @@ from acme_manager.server.services.runtime.readiness import HealthCheck, NodeHeal
 from acme_manager.server.services.runtime.storage import exchange_hosts_with_free_disk_space, run_embedded_storage
 from acme_manager.server.services.settings import ConfigSubscriber, Reconfigurable
 from acme_manager.server.services.state.state import ClusterState
-from acme_manager.server.services.wiring import Services, make_node_deps, make_services
+from acme_manager.server.services.wiring import NodeParts, Services, make_node_deps, make_services
+from acme_manager.server.storage_upgrade.upgrade import stop_beside_older_nodes
+from acme_manager.server.storage_upgrade.wiring import build_upgrade_services
 from acme_manager.server.workers.config_watcher import register_config_watcher
 from acme_manager.server.workers.leader import register_leader_term
 from acme_manager.server.workers.process import handle_process_signals, register_process_tasks, report_status_to_systemd
@@ -101,7 +103,10 @@ if TYPE_CHECKING:
 async def open_cluster_membership(
     context: NodeContext, storage: VaultStorage, embedded: OpenBaoSupervisor | None
 ) -> AsyncIterator[Ring]:
-    """Start this node's gossip and leader election. Raises ConfigInvalid if listening on the gossip address fails."""
+    """Start this node's gossip and leader election.
+
+    Raises ConfigInvalid if listening on the gossip address fails, and Conflict beside nodes that are too old.
+    """
     config = context.settings.config
     markers = (embedded.markers if embedded else None) or StorageMarkers.from_config(config, context.flags)
 
@@ -148,9 +153,10 @@ async def open_cluster_membership(
             run_in_background(
                 partial(
                     markers.keep_current,
-                    lambda: "" if ring.storage.error else ring.storage.storage_id,
+                    lambda: "" if ring.storage.error or ring.storage.awaits_conversion else ring.storage.storage_id,
                     ring.storage.get_data_format,
-                )
+                ),
+                partial(stop_beside_older_nodes, ring.storage),
             ),
         ):
             yield ring
@@ -211,7 +217,7 @@ def make_issuer_pool(
     called only after the pool has started, because the node's dependencies need the pool first.
     """
 
-    storage = GuardedStorage(PackingStorage(vault, ring.get_data_format), ring.storage)
+    storage = GuardedStorage(PackingStorage(vault), ring.storage)
     built_in = context.settings.config.embedded is not None
 
     @cache
@@ -349,9 +355,7 @@ async def run_node(context: NodeContext, stopping: trio.Event, on_started: Calla
             issuer_nursery,
             get_collections=lambda: deps.collections,
         )
-        deps: NodeDeps = make_node_deps(
-            context, PackingStorage(storage, ring.get_data_format), ring, state, issuers, solvers
-        )
+        deps: NodeDeps = make_node_deps(context, PackingStorage(storage), ring, state, issuers, solvers)
         acme_clients = AcmeClientRegistry(deps)
         node = make_services(
             deps, http, acme_clients, storage_health=storage.check_health, storage_denial=storage.get_last_denial
@@ -378,7 +382,7 @@ async def run_node(context: NodeContext, stopping: trio.Event, on_started: Calla
         await _register_reconfiguration(
             deps, services, ring, issuer_pool, tls=tls, tls_subscriber=tls_subscriber, storage=storage
         )
-        register_leader_term(deps, node.leader, ring.replica.mark_reconciled)
+        _register_leader_tasks(deps, node, ring)
 
         terms = [partial(ring.election.run_in_each_leader_term, run_term) for run_term in tasks.term_tasks]
         closing = trio.Event()  # set when the node stops serving requests
@@ -421,6 +425,12 @@ async def run_node(context: NodeContext, stopping: trio.Event, on_started: Calla
                 await stopping.wait()
                 await _hand_over_before_stop(services.health.checker, ring, forwarder, embedded, flags.shutdown_delay)
                 closing.set()
+
+
+def _register_leader_tasks(deps: NodeDeps, node: NodeParts, ring: Ring) -> None:
+    """Register the storage upgrade, and then the term that runs all tasks of the leader."""
+    build_upgrade_services(deps, node)
+    register_leader_term(deps, node.leader, ring.replica.mark_reconciled)
 
 
 async def _register_reconfiguration(

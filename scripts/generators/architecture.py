@@ -23,7 +23,7 @@ def build_package_table(_current_rows: Rows) -> Rows:
         for package in ("server", "agent", "common")
         for layer in _read_layers(package)
     ]
-    protection = next(contract for contract in _read_contracts() if contract["type"] == "protected")
+    protection = next(contract for contract in _read_contracts() if "public modules" in contract["name"])
     rows = [["Layer", "Package", "Purpose", "Public modules"]]
     for number, layer in enumerate(layers, 1):
         for path in layer:

@@ -8,7 +8,7 @@ from typing import Any
 
 import trio
 
-from acme_manager.common.errors import Conflict, NotFound, NotLeader, Unavailable, WrongStorage
+from acme_manager.common.errors import Conflict, NotFound, NotLeader, StorageUnavailable, Unavailable, WrongStorage
 from acme_manager.domain.cluster import formats
 from acme_manager.server.ring.shared_map.store import MapChangeCallback, PrefixWatchers
 
@@ -19,10 +19,21 @@ class SingleStorage:
     def __init__(self) -> None:
         self.error: WrongStorage | None = None
         self.rolled_back = False
+        self.storage_id = "single"
+        self.awaits_conversion = False
+        self.older_nodes: list[str] = []
+
+    def list_older_nodes(self) -> list[str]:
+        return self.older_nodes
+
+    async def finish_conversion(self) -> None:
+        self.awaits_conversion = False
 
     async def require_usable(self) -> None:
         if self.error is not None:
             raise self.error
+        if self.awaits_conversion:
+            raise StorageUnavailable("storage has not been converted")
 
     def record_write(self, key: str, is_still_stored: Callable[[], Awaitable[bool]]) -> None:
         pass

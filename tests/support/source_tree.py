@@ -22,16 +22,21 @@ class SourceTree:
     @property
     def server_command(self) -> tuple[str, ...]:
         """The command that starts the server, for the `command` of `node` and `open_cluster`."""
-        return self._build_command("server")
+        return self._build_command("acme-manager-server")
 
     @property
     def agent_command(self) -> tuple[str, ...]:
         """The command that starts the agent, for the `command` of `Agent.serving`."""
-        return self._build_command("client")
+        return self._build_command("acme-manager-client")
+
+    @property
+    def cli_command(self) -> tuple[str, ...]:
+        """The command that starts the admin CLI."""
+        return self._build_command("acme-manager")
 
     def _build_command(self, program: str) -> tuple[str, ...]:
         project = tomllib.loads((self.folder / "pyproject.toml").read_text())["project"]
-        module, entry_point = project["scripts"][f"acme-manager-{program}"].split(":")
+        module, entry_point = project["scripts"][program].split(":")
         statements = (
             "import sys",
             f"sys.path[0] = {str(self.folder)!r}",

@@ -49,8 +49,22 @@ class StorageGuard(Protocol):
     def error(self) -> WrongStorage | None:
         """The reason why this node must not use its storage, or None if no reason is known."""
 
+    @property
+    def storage_id(self) -> str:
+        """The ID of this node's storage, or an empty string while it is unknown."""
+
+    @property
+    def awaits_conversion(self) -> bool:
+        """Whether storage is too old for the services, so that a leader must convert it first."""
+
+    def list_older_nodes(self) -> list[str]:
+        """Return the names of the running nodes that can't read this node's newest format."""
+
+    async def finish_conversion(self) -> None:
+        """As the leader, record that converted storage has the newest format. Raises Unavailable."""
+
     async def require_usable(self) -> None:
-        """Raise `error` if it is set, or StorageUnavailable while the status is unknown. Waits after start-up."""
+        """Raise `error`, or StorageUnavailable while storage is unchecked or unconverted. Waits after start-up."""
 
     def record_write(self, key: str, is_still_stored: Callable[[], Awaitable[bool]]) -> None:
         """Record a write to storage. `is_still_stored` checks whether storage still has the written data."""

@@ -165,6 +165,7 @@ CA_OFFLINE_CRL = RecordKind("private-ca/offline-crls/{digest}", OnRestore.MERGE)
 CA_RETIRED_ROOTS = RecordKind("private-ca/retired-roots", OnRestore.MERGE)
 # Changes with the CRLs and roots, so that no node serves old ones:
 CA_VERSION = RecordKind("private-ca/version", OnRestore.REVERT)
+COMPLETED_UPGRADE = RecordKind("completed-upgrade", OnRestore.REVERT)  # so that older data is upgraded again
 # Hashes of compromised keys that did not fit into PERSISTED_ENTRIES; written only once:
 COMPROMISED_KEY_BATCH = RecordKind("compromised-keys/{digest}", OnRestore.RECOVER)
 # A restorable certificate, with its private key:

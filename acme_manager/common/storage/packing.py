@@ -1,32 +1,25 @@
-"""Packs large records on write, once the storage format in use allows that."""
+"""Packs large records on write."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from typing_extensions import override
 
 from acme_manager.common.ports.storage import SecretVersionInfo, Storage, VersionedValue
 from acme_manager.common.storage.vault import VaultStorage
-from acme_manager.domain.cluster import formats
 
 
 class PackingStorage(Storage):
-    """A view of Vault that writes records with many strings in packed form, which older releases can't read.
+    """A view of Vault that writes records with many strings in packed form, because OpenBao limits their number."""
 
-    `storage_format` returns the format version to write (domain/cluster/formats.py). This is not part of
-    `VaultStorage`, because the cluster needs storage before it can determine that version.
-    """
-
-    def __init__(self, vault: VaultStorage, storage_format: Callable[[], int]) -> None:
+    def __init__(self, vault: VaultStorage) -> None:
         self._vault = vault
-        self._storage_format = storage_format
 
     @override
     async def put(self, key: str, value: Mapping[str, Any], *, expected: int) -> int:
-        may_pack = self._storage_format() >= formats.COMPACT
-        return await self._vault.put(key, value, expected=expected, may_pack=may_pack)
+        return await self._vault.put(key, value, expected=expected, may_pack=True)
 
     @override
     async def get(self, key: str, version: int | None = None) -> VersionedValue:

@@ -10,17 +10,6 @@ A release has one new format. The changelog lists the format of each release.
 from __future__ import annotations
 
 FIRST = 1
-COMPACT = 2
-WITHOUT_PASTED_KEYS = 3
-LEADER_HEARTBEATS = 6
-REPLACED_API_KEYS = 11
-ACCESS_CHANGE_LOG = 19
-STAMP_REQUESTS = 19
-TEST_COPIES = 25
-COMPROMISED_KEY_BATCHES = 26
-COLLECTIONS = 27
-STORAGE_GENERATIONS = 28
-LEADER_LEASE = 30
 RELEASE_0_7 = 38
 NEWEST = 38
 

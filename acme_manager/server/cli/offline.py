@@ -20,6 +20,7 @@ from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.server.services.audit.outbox import AuditedCommand, audit_command
 from acme_manager.server.services.issuer_settings.record import read_complete_config
 from acme_manager.server.services.runtime.storage import open_storage
+from acme_manager.server.storage_upgrade.commands import require_converted_storage
 
 _ROLLOVER_TIMEOUT_SECONDS = 120.0
 
@@ -112,6 +113,7 @@ async def roll_over(config: Config, flags: Flags, issuer_name: str) -> None:
             ) as issuer,
             audit_command(config.vault, command),
         ):
+            await require_converted_storage(storage, config.vault.certificate_prefix)
             await issuer.accounts.rotate_account_key()
     structlog.get_logger(__name__).info("account key rolled over", issuer=issuer_name)
 

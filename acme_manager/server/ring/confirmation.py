@@ -9,12 +9,11 @@ msgpack array `[term, sequence]`, or nil from a node that does not lead.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 
 import msgspec
 
 from acme_manager.common.util.coalesced_call import CoalescedCall
-from acme_manager.domain.cluster import formats
 from acme_manager.server.ring.election.leases import majority_size
 from acme_manager.server.ring.interfaces import LeaderStatus, MapTransport
 from acme_manager.server.ring.replica import SharedMapReplica
@@ -27,17 +26,10 @@ _REPLY_DECODER: msgspec.msgpack.Decoder[Stamp | None] = msgspec.msgpack.Decoder(
 class ReplicaConfirmation:
     """Confirms this node's copy with the leader, or with a majority of the voters. Callers set timeouts."""
 
-    def __init__(
-        self,
-        replica: SharedMapReplica,
-        transport: MapTransport,
-        leadership: LeaderStatus,
-        get_data_format: Callable[[], int],
-    ) -> None:
+    def __init__(self, replica: SharedMapReplica, transport: MapTransport, leadership: LeaderStatus) -> None:
         self._replica = replica
         self._transport = transport
         self._leadership = leadership
-        self._get_data_format = get_data_format
         self.confirm_with_leader = CoalescedCall(self._catch_up_with_leader)
 
     def answer_stamp_request(self) -> bytes:
@@ -58,9 +50,6 @@ class ReplicaConfirmation:
         leader = self._leadership.get_remote_leader()
         if leader is None:
             return None
-        if self._get_data_format() < formats.STAMP_REQUESTS:  # the leader may not know the request
-            is_synced = await self._replica.sync_with_peer(leader)
-            return self._replica.local_map.highest_stamp.term if is_synced else None
         stamp = await self._request_stamp(leader)
         if stamp is None:
             return None

@@ -15,7 +15,6 @@ from acme_manager.common.errors import NotLeader, StorageUnavailable, Unavailabl
 from acme_manager.common.observability.deduplication import DeduplicatingErrorLogger
 from acme_manager.common.ports.clock import Clock
 from acme_manager.common.util.concurrency import DeadlineTimer
-from acme_manager.domain.cluster import formats
 from acme_manager.server.ring.election import messages as election_messages
 from acme_manager.server.ring.election.fence import ElectionPeer, FenceRecord
 from acme_manager.server.ring.election.leadership import HANDING_OVER, ElectionStateMachine
@@ -242,7 +241,6 @@ class ElectionDriver:
 
     def update_members(self, peers: Iterable[ElectionPeer]) -> None:
         """Update the list of all members, including this node."""
-        self._apply_data_format()
         self._perform_effects(self._state_machine.update_members(peers, trio.current_time()))
 
     def forget_voter(self, name: str) -> None:
@@ -280,11 +278,6 @@ class ElectionDriver:
             await trio.sleep(_VACATE_RETRY_DELAY_SECONDS)
 
     # --- internal
-
-    def _apply_data_format(self) -> None:
-        data_format = self._fences.get_data_format()
-        self._state_machine.takeover_enabled = data_format >= formats.LEADER_HEARTBEATS
-        self._state_machine.leader_lease_enabled = data_format >= formats.LEADER_LEASE
 
     def _tick(self) -> None:
         self._perform_effects(self._state_machine.tick(trio.current_time()))
@@ -370,7 +363,6 @@ class ElectionDriver:
         else:
             self.read_error = None
             self._state_machine.record_established_term(self._shared_map.highest_stamp.term)
-            self._apply_data_format()
             if self._fences.view.is_switching_storage:
                 self._state_machine.on_storage_replaced()
             self._perform_effects(self._state_machine.on_fence_read(fence, version, trio.current_time()))

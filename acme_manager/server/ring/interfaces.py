@@ -81,9 +81,6 @@ class GuardedFence(Protocol):
     view: StorageVerificationState
     fence_read_attempted: bool  # True after the first attempt to read the record
 
-    def get_data_format(self) -> int:
-        """Return the storage format version to write."""
-
     async def read(self) -> tuple[FenceRecord | None, int]:
         """Return the fence record and its version. Raises Unavailable, or ValueError if the record is damaged."""
 

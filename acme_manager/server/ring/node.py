@@ -58,7 +58,7 @@ from acme_manager.server.ring.seeds import SeedResolver
 from acme_manager.server.ring.settings import RingSettings
 from acme_manager.server.ring.shared_map.entries import Stamp
 from acme_manager.server.ring.shared_map.store import ReplicatedMap
-from acme_manager.server.ring.storage_guard.driver import StorageGuardDriver
+from acme_manager.server.ring.storage_guard.driver import AWAITING_CONVERSION, StorageGuardDriver
 from acme_manager.server.ring.transport import GossipMessageTransport, UdpTcpTransport
 from acme_manager.server.ring.types import Address, Member, MemberStatus
 
@@ -166,7 +166,7 @@ class Ring(Cluster):
             clock=clock,
             nursery=nursery,
         )
-        self._confirmation = ReplicaConfirmation(replica, self.swim, self, self.get_data_format)
+        self._confirmation = ReplicaConfirmation(replica, self.swim, self)
         self.peer_discovery = PeerDiscovery(
             settings,
             self.address,
@@ -477,6 +477,8 @@ class Ring(Cluster):
         """Return the most specific error that explains why this node can't write."""
         if self.storage.error is not None:
             return self.storage.error
+        if self.storage.awaits_conversion:
+            return StorageUnavailable(AWAITING_CONVERSION)
         leader = self.election.get_leader_name()
         if leader is not None and leader != self.name:
             return NotLeader(

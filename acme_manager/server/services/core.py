@@ -44,7 +44,6 @@ from acme_manager.server.services.runtime.dependencies import NodeDeps
 
 _KEY_RULE_START_INTERVAL_SECONDS = 5.0  # keys are unprotected until the first run in the new format
 _KEY_RIGHT_CLEANUP_INTERVAL_SECONDS = 300.0
-_TOKEN_BINDING_INTERVAL_SECONDS = 3600.0  # most runs have nothing to do
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
@@ -100,7 +99,7 @@ def build_core(deps: NodeDeps, owners: OwnerDirectory, ports: CorePorts) -> Core
         state=deps.state, reports=host_reports, token_users=token_users, fetches=activity.fetches
     )
     restore_reviews = RestoreReviews(deps, activity.fetches)
-    host_token_binder = _build_host_token_binder(deps, tokens, audit)
+    host_token_binder = HostTokenBinder(deps=deps, tokens=tokens, audit=audit)
     _schedule_kept_key_rights(deps, audit, activity, host_reports, token_users)
 
     revocation = build_revocation_services(deps, activity.progress, certificate_audit)
@@ -226,12 +225,3 @@ def _schedule_kept_key_rights(
     workers.add_periodic_worker(
         _KEY_RIGHT_CLEANUP_INTERVAL_SECONDS, "key rights cleanup", rights.remove_superseded_rights
     )
-
-
-def _build_host_token_binder(deps: NodeDeps, tokens: Tokens, audit: AuditLog) -> HostTokenBinder:
-    """Build the service that binds the tokens of hosts to their certificates."""
-    binder = HostTokenBinder(deps=deps, tokens=tokens, audit=audit)
-    deps.tasks.on_leader.add_periodic_worker(
-        _TOKEN_BINDING_INTERVAL_SECONDS, "tokens of hosts", binder.bind_legacy_tokens
-    )
-    return binder

@@ -297,6 +297,7 @@ def make_node_deps(
         storage=logged_storage,
         raw_storage=guarded_storage,
         unguarded_storage=converting_storage,
+        unguarded_raw_storage=storage,
         dirty_log=dirty_log,
         access_changes=access_changes,
         collections=collections,

@@ -1,7 +1,8 @@
-"""A three-node cluster and an agent of an earlier release are upgraded one by one, and work while versions mix."""
+"""Upgrades a real cluster of the previous release node by node, and an older cluster with all nodes stopped."""
 
 from __future__ import annotations
 
+import json
 import os
 import subprocess
 from contextlib import suppress
@@ -14,54 +15,60 @@ import trio
 import yaml
 from cryptography import x509
 
+from acme_manager.common.util.concurrency import run_in_background
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.private_ca.crl_bundle import CRL_PEM_BLOCK
-from tests.fakes import unusual_csr as csrs
+from acme_manager.server.storage_upgrade.versions import RELEASE_0_6
 from tests.integration.site import case, eventually, leaf
 from tests.support.agent import agent_of
 from tests.support.earlier_releases import extract_release, upgrade_node
-from tests.support.embedded_cluster import open_embedded_cluster
+from tests.support.embedded_cluster import Traffic, open_embedded_cluster
 from tests.support.mutual_tls import CLIENT_ISSUER, ISSUERS
-from tests.support.node import AS_ADMINISTRATOR, COMMAND
-from tests.support.program import WAIT_TIMEOUT_SECONDS
+from tests.support.node import API_KEY, AS_ADMINISTRATOR, COMMAND
+from tests.support.program import WAIT_TIMEOUT_SECONDS, ProgramFailed
 from tests.support.source_tree import SourceTree
 
 ROOT = Path(__file__).parents[3]
-FORMAT_16_RELEASE = "4922e806fe355de419ee775895c315f20931b224"
-FORMAT_18_RELEASE = "7dfa86b393e5eec7ca289a90c4532da330e2e950"
-FORMAT_21_RELEASE = "fedddb83514ab8d2870e23aeb7e29a664167b0ff"
-FORMAT_25_RELEASE = "6d8de9554602d9705f42091734650a38255e6ee9"
-FORMAT_27_RELEASE = "013624dcf6cbb96599e960a4640b9be7573660a6"
-FORMAT_28_RELEASE = "e8b696279ac9d29b727dc1db7529551e37d66075"
-FORMAT_29_RELEASE = "e1720b18b32ff68d0c5b4d05a3c1b41af07c7e08"
-FORMAT_30_RELEASE = "233169b88fe253083c7ecf87151ba43ae0999bf3"
-FORMAT_31_RELEASE = "01d2a81a6cf14b1387244bd705c6eafe1f09bced"
-FORMAT_34_RELEASE = "25b50c68f8e0c32c895a2f35ddb1390527903fb0"
-FORMAT_35_RELEASE = "879bad2886429fb78bb7f0f133d389c105eb83b6"
+RELEASE_0_5_0 = "879bad2886429fb78bb7f0f133d389c105eb83b6"
 PREVIOUS_RELEASE = "6b7982b1d5712618608fb78863962a6702d1100b"  # 0.6.0
 CERTIFICATE = "/api/v1/certificate"
 MEMBERLIST_ACK = 2
 
 
-@pytest.fixture(
-    params=[
-        pytest.param(PREVIOUS_RELEASE, id="previous-release"),
-        pytest.param(FORMAT_16_RELEASE, id="format-16"),  # mixes the versions that differ most
-        pytest.param(FORMAT_18_RELEASE, id="format-18", marks=pytest.mark.long),
-        pytest.param(FORMAT_21_RELEASE, id="format-21", marks=pytest.mark.long),
-        pytest.param(FORMAT_25_RELEASE, id="format-25", marks=pytest.mark.long),
-        pytest.param(FORMAT_27_RELEASE, id="format-27", marks=pytest.mark.long),
-        pytest.param(FORMAT_28_RELEASE, id="format-28", marks=pytest.mark.long),
-        pytest.param(FORMAT_29_RELEASE, id="format-29", marks=pytest.mark.long),
-        pytest.param(FORMAT_30_RELEASE, id="format-30", marks=pytest.mark.long),
-        pytest.param(FORMAT_31_RELEASE, id="format-31", marks=pytest.mark.long),
-        pytest.param(FORMAT_34_RELEASE, id="format-34", marks=pytest.mark.long),
-        pytest.param(FORMAT_35_RELEASE, id="format-35", marks=pytest.mark.long),
-    ]
-)
-def earlier_release(request, tmp_path):
-    """The source of the earlier release, from the history of this checkout."""
-    return extract_release(request.param, tmp_path / request.param).folder
+def start_release(cluster, release):
+    for node in cluster.nodes:
+        node.program.env = {"PYTHONPATH": str(release.folder), "SSL_CERT_FILE": os.environ["SSL_CERT_FILE"]}
+        # An earlier release's first check can fail while the cluster forms, and the default interval is 10 minutes.
+        node.program.argv = (*node.program.argv, "--check-issuer-interval=10s")
+        node.program.start()
+
+
+async def run_old_cli(release, node, *arguments):
+    """Run a command of a release's admin CLI as an administrator, and return its JSON output."""
+    environment = {
+        "ACME_MANAGER_URL": node.url,
+        "ACME_MANAGER_API_KEY": API_KEY,
+        "ACME_MANAGER_CONFIG_DIR": str(node.folder / "cli"),
+        "SSL_CERT_FILE": os.environ["SSL_CERT_FILE"],
+    }
+    with trio.fail_after(WAIT_TIMEOUT_SECONDS):
+        done = await trio.run_process(
+            [*release.cli_command, *arguments, "--json"],
+            env=environment,
+            capture_stdout=True,
+            capture_stderr=True,
+            check=False,
+        )
+    assert done.returncode == 0, done.stderr.decode()
+    return json.loads(done.stdout)
+
+
+async def check_old_cli(release, node):
+    """Let a release's CLI create a token and a team, and read the token and the certificates."""
+    await run_old_cli(release, node, "token", "create", "cli/from-old-cli", "--scope", "read")
+    await run_old_cli(release, node, "team", "create", "support", "--max-certificates", "5")
+    assert "from-old-cli" in json.dumps(await run_old_cli(release, node, "token", "list"))
+    assert "old.shop.example" in json.dumps(await run_old_cli(release, node, "certificate", "list"))
 
 
 async def run_agent(agent, source):
@@ -201,7 +208,7 @@ async def use_every_node(stage, cluster, token, agents, revoked):
 
 
 def keep_issuers_unrestricted(node):
-    """Take the upgrade step for tokens without a grant. The oldest releases don't know the setting."""
+    """Take the upgrade step for tokens without a grant."""
     path = node.folder / "config.yml"
     config = yaml.safe_load(path.read_text())
     for name in ISSUERS:
@@ -209,14 +216,12 @@ def keep_issuers_unrestricted(node):
     path.write_text(yaml.safe_dump(config))
 
 
-async def test_rolling_upgrade_keeps_data_and_clients_working(tmp_path, earlier_release):
+async def test_rolling_upgrade_keeps_data_and_clients_working(tmp_path):
+    release = extract_release(PREVIOUS_RELEASE, tmp_path / "release")
+    earlier_release = release.folder
     issuers = {name: {"type": issuer["type"], "role": issuer["role"]} for name, issuer in ISSUERS.items()}
     async with open_embedded_cluster(tmp_path, issuers=issuers, command=COMMAND) as cluster:
-        for node in cluster.nodes:
-            node.program.env = {"PYTHONPATH": str(earlier_release), "SSL_CERT_FILE": os.environ["SSL_CERT_FILE"]}
-            # An earlier release's first check can fail while the cluster forms, and the default interval is 10 minutes.
-            node.program.argv = (*node.program.argv, "--check-issuer-interval=10s")
-            node.program.start()
+        start_release(cluster, release)
         first = cluster.nodes[0]
         await cluster.until_whole()
         await first.answering()
@@ -230,12 +235,6 @@ async def test_rolling_upgrade_keeps_data_and_clients_working(tmp_path, earlier_
                 assert (await request(client, name)).status_code == 403
             approval_ids = {entry["name"]: entry["id"] for entry in (await admin.get("/api/v1/approvals")).json()}
             (await admin.post(f"/api/v1/approvals/{approval_ids['approved.pay.example']}/approve")).raise_for_status()
-        async with first.client(token) as client:
-            subject = [csrs.rdn((csrs.CN, name)) for name in ("evil.shop.example", "admin")]
-            csr = csrs.build_csr(subject, [csrs.extension_request(csrs.san("evil.shop.example"))])
-            # Only the oldest release overlooks the second common name.
-            has_hidden_name = (await request(client, "evil.shop.example", csr=csrs.as_parameter(csr))).is_success
-            assert has_hidden_name == (earlier_release.name == FORMAT_16_RELEASE)
 
         agents = {}
         # The first agent is repeated until the CRL is current, and a run of the new agent takes less CPU time.
@@ -247,12 +246,18 @@ async def test_rolling_upgrade_keeps_data_and_clients_working(tmp_path, earlier_
         await use_every_node("before", cluster, token, agents, revoked)
         # An earlier release logs tracebacks if its storage starts slowly.
         log_offsets = {node.name: len(node.program.log()) for node in cluster.nodes}
+        traffic = Traffic(cluster.nodes)
         for node in reversed(cluster.nodes):
             assert all([await answers_plaintext_gossip(member) for member in cluster.nodes])
+            assert node.read_api("/cluster")["storage_format"] == RELEASE_0_6
             keep_issuers_unrestricted(node)
-            await upgrade_node(node)
+            async with run_in_background(traffic.run):
+                await upgrade_node(node)
             await wait_until_usable(cluster, token)
             await use_every_node(f"after-{node.name}", cluster, token, agents, revoked)
+        await check_old_cli(release, first)
+        assert traffic.made
+        assert traffic.made <= {entry["id"] for entry in first.read_api("/token")}
         await run_agent(agents[earlier_release], ROOT)
 
         async with first.anonymous(**AS_ADMINISTRATOR) as admin, first.client(visitor) as client:
@@ -262,17 +267,37 @@ async def test_rolling_upgrade_keeps_data_and_clients_working(tmp_path, earlier_
                     return False
                 return (await request(client, "kept.example", reuse_key=True)).is_success
 
-            async def hidden_name_raises_an_alert():
-                home = (await admin.get("/ui/", headers={"Accept": "application/json"})).json()
-                return any("evil.shop.example" in alert["detail"] + alert["title"] for alert in home["troubles"])
-
             await eventually(new_format_is_in_use)
             await check_gossip_becomes_encrypted(cluster)
-            if has_hidden_name:
-                await eventually(hidden_name_raises_an_alert)
             (await request(client, "approved.pay.example")).raise_for_status()
             pending = (await admin.get("/api/v1/approvals?status=pending")).json()
             assert [entry["name"] for entry in pending] == ["pending.pay.example"]
         for node in cluster.nodes:
             await check_no_removed_worker_is_listed(node)
             assert "Traceback" not in node.program.log()[log_offsets[node.name] :]
+
+
+async def test_older_cluster_is_refused_until_all_its_nodes_are_stopped(tmp_path):
+    release = extract_release(RELEASE_0_5_0, tmp_path / "release")
+    async with open_embedded_cluster(tmp_path, count=2, command=COMMAND) as cluster:
+        start_release(cluster, release)
+        first, second = cluster.nodes
+        for node in cluster.nodes:
+            await node.answering()
+        await cluster.until_whole(voters=1)
+        token = await first.new_token("shop")
+
+        with pytest.raises(ProgramFailed, match="ended with status 1"):
+            await upgrade_node(second)
+        assert f"(still running: {first.name}). Storage has not been changed. Stop all nodes" in second.program.log()
+
+        await first.program.stop()
+        second.program.start()
+        await upgrade_node(first)
+        await second.answering()
+        async with second.client(token) as client:
+            (await client.get("/api/v1/token/self")).raise_for_status()
+        await second.new_token("after")
+        assert [node.read_api("/cluster")["storage_format"] for node in cluster.nodes] == [formats.NEWEST] * 2
+        (backup,) = tmp_path.glob("**/before-upgrade/*.age")
+        assert any(f"file={backup}" in node.program.log() for node in cluster.nodes)

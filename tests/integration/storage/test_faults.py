@@ -16,7 +16,6 @@ from acme_manager.common.errors import RecordTooLarge, StaleVersion, StorageUnav
 from acme_manager.common.ports.storage import VersionedValue
 from acme_manager.common.storage.packing import PackingStorage
 from acme_manager.common.storage.vault import VaultStorage, open_vault
-from acme_manager.domain.cluster import formats
 from tests.integration.site import eventually
 from tests.integration.storage.wire import relay_to
 from tests.support.program import WAIT_TIMEOUT_SECONDS
@@ -71,7 +70,7 @@ async def test_record_with_too_many_strings_is_rejected_unless_packed(
         assert registry.get_sample_value("acme_manager_vault_records_too_large_total") == 1
         for others in ("request_retries", "put_secret_failed"):
             assert registry.get_sample_value(f"acme_manager_vault_{others}_total") == 0
-        packing = PackingStorage(storage, lambda: formats.NEWEST)
+        packing = PackingStorage(storage)
         assert await packing.put(KEY, record, expected=0) == 1
         assert await storage.get(KEY) == VersionedValue(record, 1)
 

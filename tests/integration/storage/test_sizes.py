@@ -61,7 +61,7 @@ async def node(storage: VaultStorage, clock: MovableClock) -> AsyncIterator[Harn
             with trio.fail_after(30):
                 while not (ring.is_leader() and ring.get_data_format() > 1):  # noqa: ASYNC110
                     await trio.sleep(0.05)
-            packing = PackingStorage(storage, ring.get_data_format)
+            packing = PackingStorage(storage)
             async with open_harness(packing, cluster=ring, clock=clock) as harness:  # type: ignore[arg-type]
                 yield harness
 

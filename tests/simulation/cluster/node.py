@@ -116,6 +116,7 @@ class Node:
     peers: dict[str, ElectionPeer] = attrs.field(factory=dict)
     leading_since: float = 0.0
     _config: LeaseConfig = CONFIG
+    _config_without_lease: LeaseConfig = CONFIG
     _queue: list[tuple[Callable[..., None], tuple[Any, ...]]] = attrs.field(factory=list)
     _timer: float = 0.0
     _alarm: int = 0
@@ -156,10 +157,10 @@ class Node:
             self._config = self.harness.rng.choice([EARLIER, FIXED_LEASE])
         else:
             self._config = attrs.evolve(CONFIG, leader_lease=self.harness.rng.choice(self.leases))
+        self._config_without_lease = attrs.evolve(self._config, leader_lease=0.0)
         self.core = ElectionStateMachine(
-            self._config, self.name, random.Random(self.harness.rng.random()), self.local()
+            self._config_without_lease, self.name, random.Random(self.harness.rng.random()), self.local()
         )
-        self.core.takeover_enabled = True
         self.harness.note(
             self.name, f"starts with lease {self._config.leader_lease}" + " (fixed)" * self.has_fixed_lease
         )
@@ -275,7 +276,8 @@ class Node:
     def see(self, peers: dict[str, ElectionPeer]) -> None:
         """Apply the failure detector's view of the other nodes."""
         assert self.core is not None
-        self.core.leader_lease_enabled = self.harness.now >= self.upgraded_at and not self.has_fixed_lease
+        states_lease = self.harness.now >= self.upgraded_at and not self.has_fixed_lease
+        self.core._config = self._config if states_lease else self._config_without_lease
         if self.is_earlier:  # then every node may vote
             peers = {name: replace(peer, has_cluster_storage=True) for name, peer in peers.items()}
         if peers != self.peers:

@@ -16,7 +16,7 @@ from acme_manager.common.errors import BackupInvalid
 from acme_manager.common.storage.markers import FORMAT_KEY, _derive_marker_names
 from acme_manager.domain.cluster import formats
 from acme_manager.server.embedded_storage.stateful_set import VOTERS_KEY
-from acme_manager.server.services.backup.backup import check_data_format_supported
+from acme_manager.server.storage_upgrade.versions import require_readable_format
 from tests.support.program import find_program
 from tests.unit.packages.chart import render
 
@@ -149,7 +149,7 @@ def fail_vault_check(message):
 
 def describe_newer_format():
     with pytest.raises(BackupInvalid) as raised:
-        check_data_format_supported(formats.NEWEST + 1, "storage")
+        require_readable_format(formats.NEWEST + 1, "storage")
     return str(raised.value)
 
 

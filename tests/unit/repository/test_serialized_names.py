@@ -28,7 +28,7 @@ def test_serialized_names_match_the_snapshot(places):
 
 
 def test_each_prefix_of_the_shared_map_belongs_to_one_module(places):
-    migration = {"acme_manager.server.services.collections.kept_entries"}
+    migration = {"acme_manager.server.storage_upgrade.kept_entries"}
     owners = {line: set(modules) - migration for line, modules in places.items() if line.startswith("shared-map ")}
     # These collections use tables of other modules.
     owners["shared-map disclosed/"].remove("acme_manager.server.services.state.state")

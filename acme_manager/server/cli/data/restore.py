@@ -75,7 +75,7 @@ async def restore_data(config: Config, flags: Flags, backup: VerifiedBackup) -> 
     async with open_storage(
         config, flags, CollectorRegistry(), connections=_STORAGE_CONNECTIONS, may_create=True
     ) as storage:
-        packing_storage = PackingStorage(storage, lambda: footer.format)
+        packing_storage = PackingStorage(storage)
         restorer = BackupRestorer(
             storage=packing_storage,
             prefixes=get_backup_prefixes(config.vault),

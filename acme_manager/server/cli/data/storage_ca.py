@@ -49,6 +49,7 @@ from acme_manager.server.services.features.private_ca.offline_changes import (
     preview_root_rotation,
 )
 from acme_manager.server.services.features.private_ca.publication import read_engine_cas
+from acme_manager.server.storage_upgrade.commands import require_converted_storage
 
 
 async def write_intermediate_csr(config: Config, flags: DryRunFlags, target: str) -> None:
@@ -85,6 +86,7 @@ async def import_signed_file(config: Config, flags: CaImportFlags, source: str) 
     prefix = config.vault.certificate_prefix
     preview_warnings: Sequence[str] = ()
     async with open_vault(config.vault, CollectorRegistry()) as storage:
+        await require_converted_storage(storage, prefix)
         engine_cas = await read_engine_cas(storage.get_pki_engine(path) for path in _list_external_engines(config))
         import_file = partial(
             import_from_offline_root,
@@ -169,5 +171,7 @@ async def _open_storage_for_ca_command(
 ) -> AsyncIterator[Storage]:
     """Open storage for a private CA command, and record the command in the audit log."""
     command = AuditedCommand(f"storage {action}", "storage.ca", Ref(kind=ObjectKind.FILE, name=str(file)), detail)
-    async with open_vault(config.vault, CollectorRegistry()) as storage, audit_command(config.vault, command):
-        yield storage
+    async with open_vault(config.vault, CollectorRegistry()) as storage:
+        await require_converted_storage(storage, config.vault.certificate_prefix)
+        async with audit_command(config.vault, command):
+            yield storage

@@ -34,7 +34,6 @@ from acme_manager.common.installation.secret_files import ConfigEdit, separate_s
 from acme_manager.common.util.clock import SystemClock
 from acme_manager.common.util.files import read_text_file
 from acme_manager.domain.access.token import hash_secret
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.times import format_go_duration
 from acme_manager.server.cli.dry_run import describe_file_write
@@ -318,26 +317,21 @@ async def _store_key_rotation(
     """Apply a change to the key rotations in storage, which all nodes read.
 
     Returns False if no server has run yet, so that there is no node to inform. Raises Conflict if storage is
-    unavailable or some nodes run an older release.
+    unavailable or not converted yet.
     """
     from prometheus_client import CollectorRegistry
 
     from acme_manager.common.storage.keys import IDENTITY
     from acme_manager.common.storage.vault import open_vault
-    from acme_manager.server.ring.storage_guard.identity import identity_from_json
     from acme_manager.server.services.audit.outbox import AuditedCommand, audit_command
+    from acme_manager.server.storage_upgrade.commands import require_converted_storage
 
     prefix = config.vault.certificate_prefix
     try:
         async with open_vault(config.vault, CollectorRegistry()) as storage:
-            identity = (await storage.get(IDENTITY.build_path(prefix))).value
-            if identity is None:
+            await require_converted_storage(storage, prefix)
+            if (await storage.get(IDENTITY.build_path(prefix))).value is None:
                 return False
-            if identity_from_json(identity).format < formats.REPLACED_API_KEYS:
-                raise Conflict(
-                    "the API key can't be rotated cluster-wide until every node runs this release of ACME Manager; "
-                    f"upgrade all nodes first{remedy}"
-                )
             async with audit_command(config.vault, AuditedCommand(command, action, subject)):
                 await ApiKeyRotationStore(storage, prefix).update_rotations(change)
             return True

@@ -65,8 +65,6 @@ class ElectionStateMachine:
         self._takeover = TakeoverTracker(config=config)
         self._storage_was_replaced = False  # True if the last leader used a different storage
         self._newest_fence_version = 0  # the highest version that this node knows of
-        self.takeover_enabled = False  # True once all leaders are known to object to claims (domain/cluster/formats.py)
-        self.leader_lease_enabled = False  # True once all candidates are known to respect the lease in the fence record
         self._scheduled_releases: list[tuple[float, SendElectionMessage]] | None = None  # not None after `resign`
         self._effects: list[Effect] = []
 
@@ -101,7 +99,7 @@ class ElectionStateMachine:
 
     @property
     def _lease_ms(self) -> int:
-        return round(self._config.leader_lease * 1000) if self.leader_lease_enabled else 0
+        return round(self._config.leader_lease * 1000)
 
     @property
     def fence(self) -> FenceRecord | None:
@@ -110,9 +108,7 @@ class ElectionStateMachine:
 
     def seconds_until_takeover(self, now: float) -> float | None:
         """Return the seconds until this node takes over without a majority, if no leader objects; None if it won't."""
-        awaits_takeover = (
-            self.takeover_enabled and self._scheduled_releases is None and self.get_leader_name(now) is None
-        )
+        awaits_takeover = self._scheduled_releases is None and self.get_leader_name(now) is None
         if not awaits_takeover:
             return None
         seconds = self._takeover.seconds_until_takeover(now)
@@ -423,7 +419,7 @@ class ElectionStateMachine:
             candidacy.voters = (self._local_name,)
             candidacy.forced = True
             self._request_votes(candidacy, now)
-        elif self.takeover_enabled and self._fence is not None and self._takeover.can_claim(now):
+        elif self._fence is not None and self._takeover.can_claim(now):
             self._effects.append(candidacy.begin_takeover_claim(self._fence, now))
         else:
             self._abandon_candidacy(now)
@@ -434,7 +430,7 @@ class ElectionStateMachine:
         Such a record was read from a lagging standby, or storage was restored from a snapshot. A leader with other
         voters may exist, and will write its own record again. So neither the record's voters nor a vacancy are trusted.
         """
-        return self.takeover_enabled and version < self._newest_fence_version
+        return version < self._newest_fence_version
 
     def _handle_takeover_claim_result(self, candidacy: Candidacy, outcome: FenceWriteOutcome, now: float) -> None:
         if outcome is FenceWriteOutcome.OK:

@@ -42,6 +42,7 @@ from acme_manager.server.ring.storage_guard.identity import (
     watermark_to_json,
 )
 from acme_manager.server.ring.types import MemberStatus
+from acme_manager.server.storage_upgrade.versions import RELEASE_0_6, needs_conversion
 
 _log = structlog.get_logger(__name__)
 T = TypeVar("T")
@@ -52,6 +53,13 @@ _IDLE_CHECK_INTERVAL_SECONDS = 20.0
 _MIN_CHECK_INTERVAL_SECONDS = 1.0  # between two reads or writes, however much changes
 _STARTUP_READ_TIMEOUT_SECONDS = 1.0  # how long startup waits for the storage identity
 _REREAD_DELAY_SECONDS = 0.5  # a Vault standby may lag for a moment
+_CONVERSION_TIMEOUT_SECONDS = 15.0  # how long an operation waits for an election and the conversion of old storage
+_CONVERSION_POLL_SECONDS = 0.1
+
+AWAITING_CONVERSION = (
+    "storage has the format of a release before 0.6.0, and no leader has converted it yet. Stop all nodes of earlier "
+    "releases. If this persists, see the log of the leader"
+)
 
 _WATERMARK_KEY = "ring/identity"
 _MAX_TRACKED_CHANGES = 4  # some changes leave no trace, such as the deletion of a missing key
@@ -148,6 +156,8 @@ class StorageGuardDriver:
         self._loss_reason = ""  # why this node must not start a new cluster on empty storage
         self._first_check_finished = trio.Event()  # set even if the check failed
         self._unverified_reason = "storage has not been read yet"  # empty once a check has succeeded
+        self._has_stored_records = False  # the last check has found an identity record or a fence record
+        self._founded_format = formats.FIRST  # of the cluster that this node has founded
         self._verified_fence: tuple[FenceRecord | None, int] | None = None  # last seen in the cluster's storage
         self.view = StorageVerificationState(token_path=record_store.token_path)
         self._rolled_back = trio.Event()  # set during a rollback, then replaced
@@ -179,16 +189,41 @@ class StorageGuardDriver:
         return ""
 
     def get_data_format(self) -> int:
-        """Return the format version to write: the newest that storage is known to use, if this program can read it."""
+        """Return the format to write: the newest that storage is known to use, if this program can read it.
+
+        While the format is unknown or `awaits_conversion`, this is the oldest format in which services run.
+        """
+        return min(self._max_readable_format, max(self._get_known_format(), RELEASE_0_6))
+
+    def _get_known_format(self) -> int:
         stored_identity = None if self.error else self.view.identity
         if stored_identity is not None and stored_identity.format >= self._max_readable_format:
-            return self._max_readable_format  # the usual case, in which the watermark need not be parsed
+            return stored_identity.format  # the usual case, in which the watermark need not be parsed
         watermark = self.watermark
         identities = (stored_identity, watermark.identity if watermark else None)
-        return min(
-            self._max_readable_format,
-            max((identity.format for identity in identities if identity is not None), default=formats.FIRST),
-        )
+        return max([self._founded_format, *(identity.format for identity in identities if identity is not None)])
+
+    @property
+    def awaits_conversion(self) -> bool:
+        """Whether the cluster's storage is known to be too old for the services. Unused storage has no format."""
+        if self.error is not None or not needs_conversion(self._get_known_format()):
+            return False
+        return self._has_stored_records or self.watermark is not None
+
+    def list_older_nodes(self) -> list[str]:
+        """Return the names of the running nodes that can't read this node's newest format."""
+        peers = self._member_registry.iter_election_peers(self._max_readable_format)
+        return sorted(peer.name for peer in peers if peer.outdated and peer.is_present)
+
+    async def finish_conversion(self) -> None:
+        """As the leader, record that converted storage has the newest format. Raises Unavailable."""
+        await self._verify_storage()
+        if self.error is not None:
+            raise self.error
+        async with self._identity_lock:
+            if not await self._write_identity(min_format=self._max_readable_format):
+                raise StorageUnavailable("another node has changed the storage identity at the same time")
+            await self._update_identity_and_watermark()
 
     def list_hosts_blocking_new_format(self) -> list[str]:
         """Return the absent members of embedded storage, if all other nodes can read a newer format.
@@ -202,8 +237,15 @@ class StorageGuardDriver:
         return sorted(set(self._settings.get_storage_hosts() or ()) - recent_hosts)
 
     async def require_usable(self) -> None:
-        """Wait for the first check of storage. Raises WrongStorage or StorageUnavailable unless it is the cluster's."""
+        """Wait for the first check of storage, and briefly for its conversion.
+
+        Raises WrongStorage or StorageUnavailable unless storage is the cluster's, in a format that services can use.
+        """
         await self._first_check_finished.wait()
+        if self.awaits_conversion:
+            with raise_on_timeout(_CONVERSION_TIMEOUT_SECONDS, StorageUnavailable(AWAITING_CONVERSION)):
+                while self.awaits_conversion:  # noqa: ASYNC110 both storage and gossip can end this state
+                    await trio.sleep(_CONVERSION_POLL_SECONDS)
         if self.error is not None:
             raise self.error
         if self._unverified_reason:
@@ -296,8 +338,8 @@ class StorageGuardDriver:
     async def write(self, fence: FenceRecord, expected: int) -> FenceWriteOutcome:
         """Replace the fence record if its version is `expected`, and this storage is the cluster's.
 
-        A new cluster's storage gets its identity record before there is a leader, because no node can take over from
-        that leader without the record.
+        A new cluster's storage gets its identity record before there is a leader, because storage with only a fence
+        record counts as that of the first release.
         """
         if self.error is not None:
             return FenceWriteOutcome.STALE  # the resulting read raises the error
@@ -306,7 +348,8 @@ class StorageGuardDriver:
         )
         if outcome is FenceWriteOutcome.OK:
             self._verified_fence = fence, expected + 1
-            if expected == 0 and self.watermark is None:
+            if expected == 0 and self.watermark is None and self.view.identity is None:
+                self._founded_format = self._max_readable_format
                 async with self._identity_lock:
                     with suppress(Unavailable):
                         await self._write_identity()
@@ -325,7 +368,7 @@ class StorageGuardDriver:
 
     def schedule_identity_write_if_due(self) -> None:
         """As the leader, wake the background loop if the identity record must be written."""
-        if self._is_leader() and self._is_identity_write_due():
+        if self._is_leader() and not self.awaits_conversion and self._is_identity_write_due():
             self._wakeup.notify()
 
     def _on_watermark_changed(self, _key: str, _value: bytes | None) -> None:
@@ -372,7 +415,7 @@ class StorageGuardDriver:
         return self._quorum.get_leader_name() == self._settings.name
 
     async def _update_identity_and_watermark(self) -> None:
-        if self.error is not None or self._rolled_back.is_set():
+        if self.error is not None or self._rolled_back.is_set() or self.awaits_conversion:
             return
         if self._is_identity_write_due() and not await self._write_identity():
             self._wakeup.notify()  # another node has written the record: check again
@@ -382,8 +425,8 @@ class StorageGuardDriver:
             self._shared_map.write(_WATERMARK_KEY, json.dumps(watermark_to_json(watermark)).encode())
         self._set_view(replace(self.view, accepted_watermark=None))
 
-    async def _write_identity(self) -> bool:
-        desired = self._compute_desired_identity()
+    async def _write_identity(self, min_format: int = formats.FIRST) -> bool:
+        desired = self._compute_desired_identity(min_format)
         joined_peers = self._list_joined_peer_processes()
         change_count = self._recent_writes.total_count
         if (
@@ -413,23 +456,21 @@ class StorageGuardDriver:
             or self._compute_desired_identity() != self.view.identity
         )
 
-    def _compute_desired_identity(self) -> StorageIdentity:
+    def _compute_desired_identity(self, min_format: int = formats.FIRST) -> StorageIdentity:
         watermark = self.watermark
         identity = self.view.identity or (watermark.identity if watermark else None)
         if identity is None or self.view.is_switching_storage:  # accepted storage may be a copy, so it needs a new ID
-            identity = StorageIdentity(id=secrets.token_hex(8), format=identity.format if identity else formats.FIRST)
-        data_format = self.get_data_format()
+            identity = StorageIdentity(id=secrets.token_hex(8))
+        data_format = max(self.get_data_format(), min_format)
         if not self._must_keep_format():
             data_format = max(data_format, self._compute_common_readable_format())
         (superseded,) = self.view.accepted_watermark or (None,)
-        if superseded is not None and data_format >= formats.STORAGE_GENERATIONS:
+        if superseded is not None:
             identity = replace(identity, generation=max(identity.generation, superseded.identity.generation + 1))
         return replace(identity, format=data_format, test_copy=self._settings.is_test_copy, overwritten=None)
 
     def _must_keep_format(self) -> bool:
-        """Return True if a backup or a member of embedded storage needs the current format. New storage has none."""
-        if self.view.identity is None:
-            return False
+        """Return True if a backup or a member of embedded storage needs the current format."""
         if self._settings.is_format_switch_delayed():
             return True
         return self._settings.get_storage_hosts() is None or bool(self.list_hosts_blocking_new_format())
@@ -501,6 +542,7 @@ class StorageGuardDriver:
         if version != self.view.version:  # another leader may have overwritten this node's changes
             self._recent_writes.clear_tracked_changes()
         self.view = replace(self.view, identity=identity, version=version)
+        self._has_stored_records = identity is not None or fence is not None
         published_state = self.watermark, self._quorum.fence
         view = self.view.after_watermark_check(*published_state, fence, is_leader=self._is_leader())
         if view.status is StorageStatus.SAME and self.view.is_proven_original and self._is_leader():

@@ -61,6 +61,11 @@ from acme_manager.server.services.collections.declaration import Declaration, Re
 from acme_manager.server.services.collections.layouts import RecordPerKey
 from acme_manager.server.services.collections.offline import OfflineCollection
 from acme_manager.server.services.collections.stored import StoredCollection
+from acme_manager.server.storage_upgrade.versions import (
+    choose_test_copy_format,
+    is_without_identity,
+    require_readable_format,
+)
 
 _log = structlog.get_logger(__name__)
 
@@ -133,15 +138,6 @@ async def list_stored_keys(storage: Storage, prefixes: Mapping[Prefix, str]) -> 
     return sorted({key for prefix in prefixes.values() for key in await storage.list(prefix)})
 
 
-def check_data_format_supported(format: int, source_name: str) -> None:
-    """Raise BackupInvalid if the data format is newer than this release can read."""
-    if format > formats.NEWEST:
-        raise BackupInvalid(
-            f"{source_name} has data format {format}, but this release reads only formats up to {formats.NEWEST}: use "
-            "the release that wrote the data, or a newer release"
-        )
-
-
 class BackupWriter:
     """Serializes and compresses the lines of a backup, and sends the result in chunks."""
 
@@ -198,7 +194,7 @@ class BackupReader:
         """Return the header and the footer. Raises BackupInvalid unless the backup is complete."""
         if self._start is None or self._end is None or self._end.secrets != self.totals.secrets:
             raise BackupInvalid("the backup is not complete: use another backup file")
-        check_data_format_supported(self._end.format, "the backup")
+        require_readable_format(self._end.format, "the backup")
         return self._start, self._end
 
     def is_authenticated_by(self, storage_secret: StorageSecret) -> bool:
@@ -335,7 +331,7 @@ class BackupCreator:
         record = (await self.storage.get(keys.IDENTITY.build_path(self.prefixes["certificate_prefix"]))).value
         identity = StorageIdentity(id="none") if record is None else identity_from_json(record)
         if not self.allow_newer_format:
-            check_data_format_supported(identity.format, "storage")
+            require_readable_format(identity.format, "storage")
         if identity.restoring:
             raise BackupInvalid(
                 "a restore into this storage has not finished: wait for the restore, or run it again if it was "
@@ -409,8 +405,8 @@ class BackupRestorer:
             self.storage.purge, self.select_keys_to_erase(existing_keys), max_concurrency=_MAX_CONCURRENT_REQUESTS
         )
         identity = StorageIdentity(id=secrets.token_hex(8), format=footer.format, restoring=header.id)
-        if self.as_test_copy:  # the format keeps out the releases that would ignore the mark
-            identity = replace(identity, test_copy=True, format=max(footer.format, formats.TEST_COPIES))
+        if self.as_test_copy:
+            identity = replace(identity, test_copy=True, format=choose_test_copy_format(footer.format))
         if not await self._fence_store.create_identity_if_missing(identity):
             raise Conflict("another process is writing to this storage: stop all nodes and other restores first")
         return overwritten
@@ -448,7 +444,7 @@ class BackupRestorer:
             )
         if (
             is_backup_empty
-            and footer.format == formats.FIRST
+            and is_without_identity(footer.format)
             and not all(RECORD_OWNER in key.split("/") for key in existing_keys)
         ):
             raise Conflict(

@@ -11,14 +11,9 @@ from acme_manager.server.services.backup.offline_root import OFFLINE_CRLS, read_
 from acme_manager.server.services.backup.revoked_credentials import REVOKED_CREDENTIALS, revoke_restored_credentials
 from acme_manager.server.services.collections.catalog import list_declarations
 from acme_manager.server.services.collections.declaration import Declaration
-from acme_manager.server.services.collections.kept_entries import (
-    copy_kept_entries,
-    get_kept_prefix,
-    list_unreadable_kept_paths,
-    read_kept_entries,
-)
 from acme_manager.server.services.collections.layouts import Entries, RecordValue
 from acme_manager.server.services.collections.offline import OfflineCollection
+from acme_manager.server.storage_upgrade.kept_entries import move_kept_entries, read_kept_entries
 
 Facts = Mapping[Declaration[Any], Entries]
 
@@ -44,19 +39,18 @@ class StoredFacts:
     async def read(self) -> Facts:
         """Return all readable facts."""
         facts = {}
+        unmoved = await read_kept_entries(self._storage, self._prefix)
         for declaration, stored in self._collections.items():
-            kept_prefix = get_kept_prefix(declaration)
-            if kept_prefix:
-                entries = await read_kept_entries(self._storage, self._prefix, [declaration])
-                facts[declaration] = {key.removeprefix(kept_prefix): text.encode() for key, text in entries.items()}
-            else:
-                facts[declaration] = (await stored.read_all()).encoded
+            entries = (await stored.read_all()).encoded
+            for key, value in unmoved.select(declaration).items():
+                entries[key] = declaration.merge_encoded(key, entries.get(key), value) or value
+            facts[declaration] = entries
         facts[OFFLINE_CRLS] |= await read_imported_crls(self._storage, self._prefix)
         return facts
 
     async def list_unreadable_paths(self) -> list[str]:
         """Return the paths of the records with facts that a restore can't keep."""
-        paths = list(await list_unreadable_kept_paths(self._storage, self._prefix))
+        paths = list((await read_kept_entries(self._storage, self._prefix)).unreadable_paths)
         for stored in self._collections.values():
             paths.extend((await stored.read_all()).unreadable_paths)
         return paths
@@ -74,7 +68,7 @@ class StoredFacts:
                 await self._storage.purge(path)
             if contents.unreadable_paths:
                 await stored.merge_entries(contents.encoded)
-        await copy_kept_entries(self._storage, self._prefix, self._collections)
+        await move_kept_entries(self._storage, self._prefix)
         self._overwritten_crls = await read_imported_crls(self._storage, self._prefix)
         await self.merge({OFFLINE_CRLS: self._overwritten_crls})
 

@@ -12,6 +12,7 @@ from typing import BinaryIO
 import trio
 
 from acme_manager.common.config.model import EmbeddedConfig
+from acme_manager.common.ports.storage import Storage
 from acme_manager.common.util.concurrency import raise_on_timeout
 from acme_manager.common.util.files import open_for_atomic_replace
 from acme_manager.domain.audit.entries import SYSTEM_ACTOR
@@ -45,7 +46,7 @@ class LocalBackups:
 
     async def find_newest(self, folder: Path) -> BackupFile | None:
         """Return this cluster's newest backup in one of the two folders."""
-        next_backup = await self._name_next_backup(folder)
+        next_backup = await self._name_next_backup(self._deps.raw_storage, folder)
         return await trio.to_thread.run_sync(folders.find_newest_backup, folder, next_backup.cluster, next_backup.made)
 
     async def find_current(self) -> BackupFile | None:
@@ -66,22 +67,22 @@ class LocalBackups:
         """Make a backup, which replaces an earlier backup of the same day."""
         async with self._lock:
             digest = self._compute_setup_digest(self._count_setup_certificates())
-            backup = await self._write_backup(self.folder, folders.KEPT_DAYS)
+            backup = await self._write_backup(self._deps.raw_storage, self.folder, folders.KEPT_DAYS)
             await self._digest_file.write_bytes(digest)
         return backup
 
     async def back_up_before_upgrade(self) -> BackupFile:
-        """Make a backup that daily backups don't displace."""
+        """Make a backup that daily backups don't displace, also of unconverted storage. The caller checks storage."""
         async with self._lock:
-            return await self._write_backup(self.upgrade_folder, _KEPT_UPGRADE_DAYS)
+            return await self._write_backup(self._deps.unguarded_raw_storage, self.upgrade_folder, _KEPT_UPGRADE_DAYS)
 
     async def back_up_for_download(self, max_bytes: int) -> tuple[str, bytes]:
         """Return the file name and up to `max_bytes` of a new backup, which is not kept and displaces no backup."""
         async with self._lock:
-            backup = await self._name_next_backup(self.folder)
+            backup = await self._name_next_backup(self._deps.raw_storage, self.folder)
             await trio.to_thread.run_sync(folders.prepare_local_folder, self.folder)
             with tempfile.TemporaryFile(dir=self.folder) as output:
-                await self._write_content(output, backup)
+                await self._write_content(self._deps.raw_storage, output, backup)
                 output.seek(0)
                 return backup.path.name, await trio.to_thread.run_sync(output.read, max_bytes)
 
@@ -96,26 +97,28 @@ class LocalBackups:
         setup = f"{self._deps.settings.config.digest} {certificate_count}"
         return hmac.digest(self._digest_key, setup.encode(), "sha256")
 
-    def _make_creator(self) -> BackupCreator:
-        return BackupCreator(storage=self._deps.raw_storage, prefixes=get_backup_prefixes(self._deps.settings.vault))
+    def _make_creator(self, storage: Storage) -> BackupCreator:
+        return BackupCreator(storage=storage, prefixes=get_backup_prefixes(self._deps.settings.vault))
 
-    async def _name_next_backup(self, folder: Path) -> BackupFile:
-        identity = await self._make_creator().read_storage_identity()
+    async def _name_next_backup(self, storage: Storage, folder: Path) -> BackupFile:
+        identity = await self._make_creator(storage).read_storage_identity()
         return name_new_backup(folder, self._deps.clock.now(), identity.id)
 
-    async def _write_content(self, output: BinaryIO, backup: BackupFile) -> None:
+    async def _write_content(self, storage: Storage, output: BinaryIO, backup: BackupFile) -> None:
         config = self._deps.settings.config
         recipients = list(map(parse_recipient_key, config.backup.recipients))
         header = BackupHeader(id=secrets.token_hex(8), made=format_rfc3339(backup.made), cluster=backup.cluster)
-        await write_server_backup(output, self._make_creator(), header, config, self._deps.context.flags, recipients)
+        await write_server_backup(
+            output, self._make_creator(storage), header, config, self._deps.context.flags, recipients
+        )
 
-    async def _write_backup(self, folder: Path, kept_days: int) -> BackupFile:
+    async def _write_backup(self, storage: Storage, folder: Path, kept_days: int) -> BackupFile:
         config = self._deps.settings.config
-        backup = await self._name_next_backup(folder)
+        backup = await self._name_next_backup(storage, folder)
         await trio.to_thread.run_sync(folders.prepare_local_folder, folder)
         timeout_error = OSError(f"the backup did not finish within {_BACKUP_TIMEOUT_SECONDS:g} s")
         with raise_on_timeout(_BACKUP_TIMEOUT_SECONDS, timeout_error), open_for_atomic_replace(backup.path) as output:
-            await self._write_content(output, backup)
+            await self._write_content(storage, output, backup)
             await trio.to_thread.run_sync(os.fsync, output.fileno())  # so that closing doesn't block the event loop
             folders.require_space_for_storage(folder)
         self._audit.record_action(

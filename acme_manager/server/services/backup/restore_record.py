@@ -19,7 +19,6 @@ from acme_manager.common.ports.storage import Storage
 from acme_manager.common.storage import keys
 from acme_manager.domain.audit.entries import build_gap_entry
 from acme_manager.domain.bulk_operations.operation import BulkOperationState
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.server.ring.fence_store import FenceRecordStore
 from acme_manager.server.ring.storage_guard.identity import StorageIdentity, identity_to_json
@@ -47,16 +46,11 @@ from acme_manager.server.services.backup.review_record import (
 )
 from acme_manager.server.services.collections.catalog import list_declarations
 from acme_manager.server.services.collections.declaration import Declaration
-from acme_manager.server.services.collections.kept_entries import (
-    MapEntries,
-    copy_kept_entries,
-    edit_kept_entries,
-    get_kept_prefix,
-)
 from acme_manager.server.services.collections.offline import OfflineCollection
 from acme_manager.server.services.collections.stored import StoredCollection
-from acme_manager.server.services.issuers.dns_status import drop_successful_results
+from acme_manager.server.services.issuers.dns_status import DNS_ORDER_RESULTS, DNS_TEST_RESULTS
 from acme_manager.server.services.runtime.bulk_operation_records import BULK_OPERATIONS
+from acme_manager.server.storage_upgrade.kept_entries import move_kept_entries
 
 _UNREADABLE_FACTS_TITLE = "Unreadable records of revocations, keys or offboardings"
 
@@ -98,10 +92,9 @@ def _list_reviewed_declarations() -> list[Declaration[Any]]:
 
 
 async def _read_reviewed_entries(storage: Storage, prefix: str) -> Inventory:
-    declarations = _list_reviewed_declarations()
-    with suppress(Conflict):  # the inventory names damaged records
-        await copy_kept_entries(storage, prefix, declarations)
-    return await read_inventory(storage, prefix, declarations)
+    with suppress(Conflict):  # the inventory names damaged records, and a running leader moves the entries too
+        await move_kept_entries(storage, prefix)
+    return await read_inventory(storage, prefix, _list_reviewed_declarations())
 
 
 async def _list_changes(
@@ -124,7 +117,8 @@ async def record_restore(
     """Open the review of storage that was restored while no node was running. Raises the errors of storage."""
     await _stop_restored_activity(storage, prefix)
     overwritten = overwritten or OverwrittenState()
-    await edit_kept_entries(storage, prefix, list_declarations(), drop_successful_results)
+    await move_kept_entries(storage, prefix)
+    await _forget_working_dns_credentials(storage, prefix)
     reviews = OfflineCollection(RESTORE_REVIEWS, storage, prefix)
     restored_reviews = await reviews.read_all()
     for path in restored_reviews.unreadable_paths:  # damage must not prevent the new review
@@ -140,7 +134,7 @@ async def record_restore(
         unknown_serials -= list_serials(restored)
         # The PKI engine may still list these revocations, so no node would notice that the backup lacks them.
         holds = find_holds(restored, overwritten.later_revocations)
-        await edit_kept_entries(storage, prefix, [HELD_NAMES], partial(_add_holds, holds))
+        await _add_holds(storage, prefix, holds)
     review = replace(
         review,
         restored_at=now,
@@ -160,13 +154,23 @@ async def record_restore(
     await AuditInbox(storage, prefix).submit_batch([gap])
 
 
-def _add_holds(holds: Mapping[str, set[str]], entries: MapEntries) -> MapEntries:
-    merged = dict(entries)
+async def _forget_working_dns_credentials(storage: Storage, prefix: str) -> None:
+    """Remove the results of the DNS credentials whose latest use worked, because a restored secret may be outdated."""
+    tests = OfflineCollection(DNS_TEST_RESULTS, storage, prefix)
+    orders = OfflineCollection(DNS_ORDER_RESULTS, storage, prefix)
+    latest_results = (await tests.read_all()).entries | (await orders.read_all()).entries
+    names = [name for name, result in latest_results.items() if result.ok]
+    await tests.remove_entries(names)
+    await orders.remove_entries(names)
+
+
+async def _add_holds(storage: Storage, prefix: str, holds: Mapping[str, set[str]]) -> None:
+    def add_certificates(certificate_keys: set[str], earlier: list[str] | None) -> list[str]:
+        return sorted(certificate_keys.union(earlier or ()))
+
+    held_names = OfflineCollection(HELD_NAMES, storage, prefix)
     for hold_key, certificate_keys in holds.items():
-        map_key = get_kept_prefix(HELD_NAMES) + hold_key
-        earlier = HELD_NAMES.decode(hold_key, entries.get(map_key, "[]").encode()) or []
-        merged[map_key] = HELD_NAMES.encode(hold_key, sorted({*earlier, *certificate_keys})).decode()
-    return merged
+        await held_names.edit(hold_key, partial(add_certificates, certificate_keys))
 
 
 def open_fence_store(storage: Storage, prefix: str) -> FenceRecordStore:
@@ -181,7 +185,7 @@ async def announce_restore(
 ) -> None:
     """Tell running nodes which state a snapshot has replaced. Raises the errors of storage, including StaleVersion."""
     await _stop_restored_activity(storage, prefix)
-    if previous is None or previous.format < formats.STORAGE_GENERATIONS:
+    if previous is None:
         return  # the nodes still compare versions, as after a restore of Vault
     try:
         restored, version = await open_fence_store(storage, prefix).read_identity()
@@ -201,7 +205,7 @@ async def record_restore_under_running_nodes(storage: Storage, prefix: str, star
 
     Call `announce_restore` first. A leader with a current copy replaces this review with the exact differences.
     """
-    entries = compare_inventories(None, await read_inventory(storage, prefix, _list_reviewed_declarations()))
+    entries = compare_inventories(None, await _read_reviewed_entries(storage, prefix))
     paths = await storage.list(prefix, skip=keys.build_internal_records_prefix(prefix))
     certificate_ids = filter(None, (keys.parse_certificate_path(prefix, path) for path in paths))
     certificate_keys = {certificate_id.key for certificate_id in certificate_ids}

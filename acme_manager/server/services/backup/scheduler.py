@@ -66,8 +66,9 @@ class BackupScheduler:
 
     async def _back_up_before_upgrade_if_due(self) -> BackupFile | None:
         """Make one backup in the earlier storage format, and then allow this node to switch the format."""
+        await self._deps.ring.storage.require_usable()
         is_made = self._deps.context.upgrade_backup_made
-        if is_made.is_set() or self._deps.ring.get_data_format() >= formats.NEWEST:
+        if is_made.is_set() or self._deps.ring.get_data_format() >= formats.RELEASE_0_7:
             return await self._local.find_newest(self._local.upgrade_folder)
         backup = await self._local.back_up_before_upgrade()
         is_made.set()

@@ -24,7 +24,6 @@ from acme_manager.server.services.certificates.former_ids import FormerIds
 from acme_manager.server.services.certificates.identity_scan import schedule_identity_scan
 from acme_manager.server.services.certificates.leaked_keys import LeakedKeyTracker
 from acme_manager.server.services.certificates.leaked_versions import LeakedVersionFinder
-from acme_manager.server.services.certificates.pasted_keys import PastedKeyRemover
 from acme_manager.server.services.certificates.pending_moves import PendingMoves
 from acme_manager.server.services.certificates.restoration import RestorationService
 from acme_manager.server.services.hosts.access.enrollment import HostTokenBinder
@@ -58,7 +57,6 @@ class CertificateServices:
     request_choices: RequestChoiceService
     leaked_keys: LeakedKeyTracker
     leaked_versions: LeakedVersionFinder
-    pasted_keys: PastedKeyRemover
     shared_names: SharedNameMonitor
     pending_moves: PendingMoves
     former_ids: FormerIds
@@ -104,12 +102,8 @@ def build_certificate_services(  # noqa: PLR0913 one parameter for each dependen
         restore_reviews=restore_reviews,
         build_manual_order=build_manual_order,
     )
-    pasted_keys = PastedKeyRemover(
-        deps=deps, disclosures=KeyDisclosures(deps), audit=audit, revocations=revocation.actions
-    )
     shared_names = SharedNameMonitor(deps=deps, audit=audit, with_new_names=orders.store.with_new_names)
     leader_tasks.add_periodic_worker(_SHARED_NAMES_INTERVAL_SECONDS, "shared names", shared_names.run_once)
-    leader_tasks.add_periodic_worker(_TASK_INTERVAL_SECONDS, "pasted keys", pasted_keys.run_once, pasted_keys.wakeup)
     leaked_versions = LeakedVersionFinder(
         deps=deps, reports=reports, revoked=revocation.revoked, revocations=revocation.actions
     )
@@ -161,7 +155,6 @@ def build_certificate_services(  # noqa: PLR0913 one parameter for each dependen
         ),
         leaked_keys=_build_leaked_key_tracker(deps, orders, revocation.revoked),
         leaked_versions=leaked_versions,
-        pasted_keys=pasted_keys,
         pending_moves=pending_moves,
         former_ids=FormerIds(deps),
         shared_names=shared_names,

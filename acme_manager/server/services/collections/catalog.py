@@ -11,7 +11,11 @@ from typing import Any
 
 from acme_manager.server.services.collections.declaration import Declaration
 
-_DECLARING_PACKAGES = ("acme_manager.server.services", "acme_manager.server.acme_server")
+_DECLARING_PACKAGES = (
+    "acme_manager.server.services",
+    "acme_manager.server.acme_server",
+    "acme_manager.server.storage_upgrade",
+)
 
 
 @cache

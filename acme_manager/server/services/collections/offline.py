@@ -40,6 +40,16 @@ class OfflineCollection(StoredCollection[T]):
 
         await self.visit(group_by_record(self._layout, entries), merge)
 
+    async def remove_entries(self, keys: Sequence[str]) -> None:
+        """Remove entries from storage that no leader has loaded yet. An unreadable record stays. Raises Conflict."""
+
+        async def remove(record: Record, removed_keys: Sequence[str]) -> None:
+            remaining = {key: encoded for key, encoded in record.entries.items() if key not in removed_keys}
+            if remaining != record.entries:
+                await self.write(record, self.pack(record, remaining))
+
+        await self.visit(group_by_record(self._layout, keys), remove)
+
     async def merge_record(self, name: str, value: RecordValue) -> None:
         """Add the entries of a record from other storage, whose shards may differ. Raises ValueError, Conflict."""
         if value and value != self._declaration.tombstone and not self._is_split(Record(name, "", 0, value, {})):

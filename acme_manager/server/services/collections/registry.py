@@ -16,7 +16,6 @@ from acme_manager.common.util.concurrency import WakeupEvent, map_concurrently
 from acme_manager.domain.relations import CERTIFICATE_REFERENCES, TOKEN_REFERENCES
 from acme_manager.server.services.collections.collection import Collection
 from acme_manager.server.services.collections.declaration import Declaration, ShareRevisions, ShareValues
-from acme_manager.server.services.collections.kept_entries import KeptEntries, get_kept_prefix
 from acme_manager.server.services.collections.replicas import Replica, RevisionReplica, ValueReplica
 from acme_manager.server.services.collections.stored import StoredCollection
 from acme_manager.server.services.collections.synchronizer import CollectionDeps, Difference, LoadStatus, Pace
@@ -44,7 +43,6 @@ class CollectionRegistry:
         self._collections: dict[Declaration[Any], Collection[Any]] = {}
         self._subscriptions: list[Callable[[], AbstractContextManager[None]]] = []
         self._active_subscriptions: ExitStack | None = None
-        self._kept_entries = KeptEntries(storage, certificate_prefix, deps)
         self._revision_announced = WakeupEvent()
         self.references = ReferenceIndex()
         self.references.add_source(ReferenceSource("Certificates", deps.state.certificates), CERTIFICATE_REFERENCES)
@@ -65,10 +63,6 @@ class CollectionRegistry:
                     declaration.title, collection.table, declaration.label, lambda: collection.is_complete
                 )
                 self.references.add_source(source, declaration.references)
-            kept_prefix = get_kept_prefix(declaration)
-            if kept_prefix:
-                self._kept_entries.collections[kept_prefix] = self._collections[declaration]
-                self._subscribe(partial(self._deps.cluster.watch, kept_prefix, self._kept_entries.log_change))
         return self._collections[declaration]
 
     @contextmanager
@@ -114,8 +108,7 @@ class CollectionRegistry:
                     await synchronizer.sync_all()
                     await synchronizer.settle()
 
-        load_collections = partial(self._run_for_each, take_over, max_concurrency=SERVER_READ_CONNECTIONS)
-        await self._kept_entries.take_over(previous, load_collections)
+        await self._run_for_each(take_over, max_concurrency=SERVER_READ_CONNECTIONS)
 
     async def reconcile(self, *, after_rollback: bool, pace: Pace | None = None) -> Sequence[Difference]:
         """Compare the copies with storage, and return what rollbacks have changed since `forget_differences`.
@@ -130,7 +123,6 @@ class CollectionRegistry:
                     await collection.synchronizer.sync_all(pace if _is_large(collection) else None)
 
         if after_rollback:
-            await self._kept_entries.repair_rollback()
             with suppress(Conflict):  # a damaged record has its own alert, and must not stop the repair
                 await self._run_for_each(Collection.store_remembered_facts)
         await self._run_for_each(reconcile, _is_shared)
@@ -143,7 +135,6 @@ class CollectionRegistry:
 
     async def flush(self) -> None:
         """Store all unsaved changes."""
-        await self._kept_entries.save()
         await self._run_for_each(Collection.flush)
 
     async def catch_up(self) -> None:
@@ -154,7 +145,6 @@ class CollectionRegistry:
             await collection.synchronizer.settle()
             await collection.flush()
 
-        await self._kept_entries.save()
         await self._run_for_each(catch_up)
 
     async def clean_up(self) -> None:
@@ -203,7 +193,6 @@ class CollectionRegistry:
 
     async def _store_unsaved(self, collection: Collection[Any]) -> None:
         with self._tolerate_denial(collection):
-            await self._kept_entries.save_changes_of(collection.declaration)
             await collection.flush()
 
     async def _run_for_each(

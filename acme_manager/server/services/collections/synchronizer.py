@@ -119,7 +119,6 @@ class Synchronizer(Generic[T]):
         self, declaration: Declaration[T], stored: StoredCollection[T], replica: Replica[T], deps: CollectionDeps
     ) -> None:
         self.differences: dict[str, Difference] = {}  # by key, until the review has them
-        self.awaits_move = False  # the entries are still saved in `kept-entries` (kept_entries.py)
         self._declaration = declaration
         self._stored = stored
         self._replica = replica
@@ -138,8 +137,8 @@ class Synchronizer(Generic[T]):
 
     @property
     def is_supported(self) -> bool:
-        """Whether all nodes run a release that knows the records, and the entries are stored there."""
-        return self._cluster.get_data_format() >= self._declaration.first_format and not self.awaits_move
+        """Whether all nodes run a release that knows the records."""
+        return self._cluster.get_data_format() >= self._declaration.first_format
 
     @property
     def status(self) -> bytes | None:
@@ -363,7 +362,7 @@ class Synchronizer(Generic[T]):
 
     def _classify_situation(self, record: Record, key: str, *, is_rolled_back: bool) -> Situation:
         stored = record.entries.get(key)
-        if self.awaits_move or self._has_valid_unsaved_change(key, stored):
+        if self._has_valid_unsaved_change(key, stored):
             return Situation.UNSAVED
         if is_rolled_back:
             return Situation.ROLLED_BACK

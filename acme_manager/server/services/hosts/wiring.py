@@ -22,7 +22,6 @@ from acme_manager.server.services.hosts.access.enrollment import HostEnrollment,
 from acme_manager.server.services.hosts.access.inspector import HostAccessInspector
 from acme_manager.server.services.hosts.access.name_verifier import NameVerifier
 from acme_manager.server.services.hosts.access.sync_permissions import SyncPermissions
-from acme_manager.server.services.hosts.access.token_migration import HostTokenMigration
 from acme_manager.server.services.hosts.reports.changes import HostChanges
 from acme_manager.server.services.hosts.reports.registry import HOSTS_WORKER, HostReportRegistry
 from acme_manager.server.services.hosts.reports.renames import HostRenames
@@ -38,7 +37,6 @@ from acme_manager.server.services.node_checks.isolation import IsolationMonitor
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
 _HOST_COUNT_INTERVAL_SECONDS = 60.0
-_TOKEN_MIGRATION_INTERVAL_SECONDS = 60.0
 _UNMANAGED_CHECK_INTERVAL_SECONDS = 60.0
 
 
@@ -114,10 +112,6 @@ def build_host_services(  # noqa: PLR0913 one parameter for each dependency
     changes = HostChanges(reports=reports, on_host_removed=discovery.remove_host_observations)
     renames = HostRenames(reports=reports, changes=changes, tokens=deps.state.tokens)
     tasks.on_leader.add_periodic_worker(_HOST_COUNT_INTERVAL_SECONDS, HOSTS_WORKER, changes.load_reports)
-    migration = HostTokenMigration(deps=deps, tokens=access.tokens, audit=core.audit)
-    tasks.on_leader.add_periodic_worker(
-        _TOKEN_MIGRATION_INTERVAL_SECONDS, "host token migration", migration.remove_default_end_dates
-    )
     unmanaged_check = tasks.on_every_node.make_periodic_loop(
         _UNMANAGED_CHECK_INTERVAL_SECONDS,
         "unmanaged certificates on hosts",

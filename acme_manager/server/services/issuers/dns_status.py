@@ -225,19 +225,6 @@ class DnsStatusRecords:
         )
 
 
-def drop_successful_results(entries: Mapping[str, str]) -> dict[str, str]:
-    """Return persisted entries without the results of credentials that worked. A restored secret may be outdated."""
-    remaining = dict(entries)
-    names = {key.partition("/")[2] for key in entries if key.startswith((_TEST_PREFIX, _ORDER_PREFIX))}
-    for name in names:
-        latest = entries.get(_ORDER_PREFIX + name) or entries.get(_TEST_PREFIX + name, "")
-        with suppress(msgspec.DecodeError):  # an unreadable result must not stop a restore
-            if msgspec.json.decode(latest, type=DnsCredentialsTest).ok:
-                remaining.pop(_ORDER_PREFIX + name, None)
-                remaining.pop(_TEST_PREFIX + name, None)
-    return remaining
-
-
 def _find_zone(credentials: DnsCredentials, domain: str) -> str:
     return max((zone for zone in credentials.zones if is_within_zone(domain, zone)), key=len, default=UNKNOWN_ZONE)
 

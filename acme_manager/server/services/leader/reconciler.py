@@ -7,6 +7,7 @@ from contextlib import suppress
 from datetime import datetime
 from functools import partial
 from itertools import islice
+from typing import Protocol
 
 import attrs
 import msgspec
@@ -23,6 +24,7 @@ from acme_manager.common.util.concurrency import CooperativeIterator, PeriodicYi
 from acme_manager.domain.access.token import Token
 from acme_manager.domain.certificates.certificate import (
     Certificate,
+    CertificateId,
     StoredCertificate,
     stored_certificate_from_json,
     stored_certificate_to_json,
@@ -59,6 +61,13 @@ _PUBLISH_BATCH_SIZE = 50
 _THROTTLE_SLEEP_FACTOR = 2.0  # a throttled comparison sleeps this multiple of each read's duration
 
 
+class StoragePreparation(Protocol):
+    """Converts the data of earlier releases, before a new leader or the repair of a rollback reads storage."""
+
+    async def __call__(self, *, after_rollback: bool) -> None:
+        """Convert what is due. Raises Conflict and the errors of storage."""
+
+
 class _TokenComparison(msgspec.Struct, frozen=True):
     """A finished comparison of all tokens: the tokens that the shared map had before, and the differences."""
 
@@ -86,6 +95,9 @@ class StorageReconciler:
     take_over: CertificateTakeOver
     open_orders: OpenOrders
     attempts: IssuanceAttemptLog
+    storage_preparations: list[StoragePreparation] = attrs.field(factory=list, init=False)
+    # Called with the path and ID of each certificate whose metadata contains a private key:
+    pasted_key_listeners: list[Callable[[str, CertificateId], None]] = attrs.field(factory=list, init=False)
     _lock: trio.Lock = attrs.field(factory=trio.Lock, init=False)
     _started_count: int = attrs.field(default=0, init=False)  # of comparisons
     # The result of the comparison that started last.
@@ -102,6 +114,7 @@ class StorageReconciler:
         compared.
         """
         self.restore_reviews.end_reload()  # of an earlier term
+        await retry_forever(partial(self._prepare_storage, after_rollback=False))
         async with trio.open_nursery() as nursery:  # the two claims are independent, and writes wait for both
             nursery.start_soon(retry_forever, self.snapshot.begin_term)
             changes = await retry_forever(self.deps.access_changes.claim)
@@ -123,6 +136,10 @@ class StorageReconciler:
             every_secret=compared,
         )
         return compared
+
+    async def _prepare_storage(self, *, after_rollback: bool) -> None:
+        for prepare in self.storage_preparations:
+            await prepare(after_rollback=after_rollback)
 
     async def _resume_unfinished_work(self) -> Collection[OrderRecord]:
         """Resume the orders and deletions of earlier leaders, and return the orders."""
@@ -213,6 +230,7 @@ class StorageReconciler:
         rolled_back = await self.deps.ring.storage.is_rolled_back()
         if rolled_back:
             self.restore_reviews.begin_reload(compared_tokens.started_at if compared_tokens else self.deps.clock.now())
+            await self._prepare_storage(after_rollback=True)
         differences: Sequence[Difference] = ()
         if rolled_back or compared_tokens is None:  # otherwise this new leader has just read the collections too
             pace = partial(self._process_keys, throttled=True) if throttled and not rolled_back else None
@@ -334,7 +352,8 @@ class StorageReconciler:
             )
             return
         if strip_pasted_private_keys(value) is not value:
-            self.lifecycle.pasted_keys.schedule_removal(path, stored.certificate.id)
+            for listener in self.pasted_key_listeners:
+                listener(path, stored.certificate.id)
         if path != expected_path:
             if keys.parse_legacy_named_certificate_path(self.deps.certificate_prefix, path) != stored.certificate.id:
                 _log.warning(

@@ -34,14 +34,13 @@ from acme_manager.common.storage import keys
 from acme_manager.common.util.backoff import Backoff
 from acme_manager.common.util.concurrency import WakeupEvent, map_concurrently
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.limits.sizes import truncate_text
 from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.times import from_unix_milliseconds, to_unix_milliseconds
 from acme_manager.server.services.audit.context import acting_for, get_current_origin
 from acme_manager.server.services.certificate_store.revocation_facts import RevocationNotStored
 from acme_manager.server.services.certificate_store.versions import LoadedVersion
-from acme_manager.server.services.revocation.requests import OldRequestRecords, RevocationEffect, RevocationRequest
+from acme_manager.server.services.revocation.requests import RequestMirror, RevocationEffect, RevocationRequest
 from acme_manager.server.services.revocation.revoker import Revoker
 from acme_manager.server.services.revocation.status import RevocationStatus, RevocationStatuses
 from acme_manager.server.services.revocation.unrevoked import UnrevokedCertificates, build_copy_key
@@ -70,7 +69,6 @@ class OpenRevocation:
     request: RevocationRequest
     error: str = ""
     needs_person: bool = False  # the last failure was neither an outage nor a rate limit
-    has_old_record: bool = False
     failures: int = 0
     retry_at: float = 0.0  # on Trio's clock
 
@@ -99,9 +97,9 @@ class PendingRevocations:
     deps: NodeDeps
     revoker: Revoker
     copies: UnrevokedCertificates
-    old_records: OldRequestRecords
     statuses: RevocationStatuses
     effect_handlers: dict[RevocationEffect, EffectHandler] = attrs.field(factory=dict, init=False)
+    mirrors: list[RequestMirror] = attrs.field(factory=list, init=False)
     wakeup: WakeupEvent = attrs.field(factory=WakeupEvent, init=False)
     _open: dict[str, OpenRevocation] = attrs.field(factory=dict, init=False)  # by key
     _refused_keys: set[str] = attrs.field(factory=set, init=False)
@@ -179,23 +177,20 @@ class PendingRevocations:
         self._open.clear()
         self._refused_keys.clear()
         await self.copies.load()
+        for mirror in self.mirrors:
+            await mirror.load()
         self.wakeup.notify()
 
-    async def open(
-        self, version: LoadedVersion, request: RevocationRequest, *, has_old_record: bool = False
-    ) -> OpenRevocation:
+    async def open(self, version: LoadedVersion, request: RevocationRequest) -> OpenRevocation:
         """Store a request, or merge it with the version's open request. The caller then uses `ask_ca` and `close`."""
-        revocation = OpenRevocation(version=version, request=request, has_old_record=has_old_record)
+        revocation = OpenRevocation(version=version, request=request)
         earlier = await self.read_record(revocation.certificate.id, version.info.serial)
         if earlier is not None:
             revocation = attrs.evolve(earlier, request=earlier.request.merge(request))
-            revocation.has_old_record |= has_old_record
             if version.stored is not None and version.stored.private_key:
                 revocation.version = version
-        has_effect = revocation.request.effect is not RevocationEffect.NONE
-        if has_effect and self.deps.ring.get_data_format() < formats.RELEASE_0_7:
-            await self.old_records.save(revocation.certificate.id, version.info.serial, revocation.request)
-            revocation.has_old_record = True
+        for mirror in self.mirrors:
+            await mirror.save(revocation.certificate.id, version.info.serial, revocation.request)
         revocation.retry_at = trio.current_time() + _RETRY_BACKOFF.initial_delay  # in case the caller fails
         await self._save(revocation)
         self._open[revocation.key] = revocation
@@ -383,20 +378,20 @@ class PendingRevocations:
             f"The CA has refused to revoke the version with the serial number {info.serial}: {message}",
             expires_at=info.not_after,
         )
-        await self._remove_old_record(revocation)
+        await self._remove_from_mirrors(revocation)
         await self.copies.save_request(revocation.version, revocation.request, message, is_refused=True)
         self._refused_keys.add(revocation.key)
         self._forget(revocation)
 
     async def _remove(self, revocation: OpenRevocation) -> None:
         await self.deps.follow_ups.resolve(FollowUpKind.MANUAL_REVOCATION, _describe_version(revocation))
-        await self._remove_old_record(revocation)
+        await self._remove_from_mirrors(revocation)
         await self.copies.remove_copy(revocation.certificate.id, revocation.version.info.serial)
         self._forget(revocation)
 
-    async def _remove_old_record(self, revocation: OpenRevocation) -> None:
-        if revocation.has_old_record:
-            await self.old_records.remove(revocation.certificate.id, revocation.version.info.serial)
+    async def _remove_from_mirrors(self, revocation: OpenRevocation) -> None:
+        for mirror in self.mirrors:
+            await mirror.remove(revocation.certificate.id, revocation.version.info.serial)
 
     def _forget(self, revocation: OpenRevocation) -> None:
         self._open.pop(revocation.key, None)

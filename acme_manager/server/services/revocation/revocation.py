@@ -30,7 +30,6 @@ from acme_manager.domain.certificates.issued import NO_STORAGE_VERSION, IssuedCe
 from acme_manager.domain.certificates.keys import extract_leaf_public_key
 from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.domain.request_bodies import RevocationReason
-from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.server.issuance.manual import MANUAL_REVOCATION_MESSAGE
 from acme_manager.server.services.audit.certificates import CertificateAudit
 from acme_manager.server.services.certificate_store.archive import (
@@ -48,7 +47,7 @@ from acme_manager.server.services.certificate_store.versions import (
     with_certificate_details,
 )
 from acme_manager.server.services.revocation.pending import OpenRevocation, PendingRevocations
-from acme_manager.server.services.revocation.requests import OldRequestRecords, RevocationEffect, RevocationRequest
+from acme_manager.server.services.revocation.requests import RevocationEffect, RevocationRequest
 from acme_manager.server.services.revocation.revoker import Revoker
 from acme_manager.server.services.revocation.unrevoked import (
     UnrevokedCertificates,
@@ -58,8 +57,6 @@ from acme_manager.server.services.runtime.dependencies import NodeDeps
 from acme_manager.server.services.runtime.follow_ups import FollowUpKind, FollowUps
 
 _log = structlog.get_logger(__name__)
-
-_MAX_OLD_REQUEST_AGE_MS = 86_400_000  # earlier releases give up after a day
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
@@ -73,7 +70,6 @@ class RevocationService:
     deps: NodeDeps
     revoker: Revoker
     pending: PendingRevocations
-    old_records: OldRequestRecords
     versions: CertificateVersionStore
     unrevoked: UnrevokedCertificates
     archive: CertificateArchive
@@ -90,27 +86,6 @@ class RevocationService:
     async def load(self) -> None:
         """As a new leader, take over the open revocations. Raises StorageUnavailable, StorageDenied."""
         await self.pending.load()
-        oldest = to_unix_milliseconds(self.deps.clock.now()) - _MAX_OLD_REQUEST_AGE_MS
-        for id, serial, request in await self.old_records.read_all():
-            version = await self._find_version_of_old_request(id, serial, request.effect)
-            if version is not None and (request.at > oldest or version.info.unrevoked):
-                revocation = await self.pending.open(version, request, has_old_record=True)
-                self.pending.retry_now(revocation)
-            else:
-                await self.old_records.remove(id, serial)
-
-    async def _find_version_of_old_request(
-        self, id: CertificateId, serial: str, effect: RevocationEffect
-    ) -> LoadedVersion | None:
-        versions: Sequence[LoadedVersion]
-        if effect is RevocationEffect.DELETE:  # applies to no later version
-            versions = [version for version in (await self.read_own_versions(id))[:1] if not version.info.deleted]
-        else:
-            versions = await self.find_by_serial(serial, [id])
-        for version in versions:
-            if version.stored is not None and (version.stored.certificate.id, version.info.serial) == (id, serial):
-                return version
-        return None
 
     async def read_all_versions(self, id: CertificateId) -> Sequence[LoadedVersion]:
         """Return all versions, newest first, followed by the record's other certificates that are still valid.

@@ -13,7 +13,6 @@ from acme_manager.server.services.certificate_store.archiver import CertificateA
 from acme_manager.server.services.certificate_store.versions import CertificateVersionStore, RevokedSerials
 from acme_manager.server.services.revocation.copies import REVOCATION_COPIES
 from acme_manager.server.services.revocation.pending import PendingRevocations
-from acme_manager.server.services.revocation.requests import OldRequestRecords
 from acme_manager.server.services.revocation.revocation import RevocationService
 from acme_manager.server.services.revocation.revoker import Revoker
 from acme_manager.server.services.revocation.shared_keys import SharedKeyFinder
@@ -53,17 +52,13 @@ def build_revocation_services(
     archiver = CertificateArchiver(deps=deps, archive=archive, versions=versions)
     revoker = Revoker(deps=deps, progress=progress, revoked=revoked, signer=signer, audit=audit, archive=archive)
     unrevoked = UnrevokedCertificates(deps=deps, copies=deps.collections.open(REVOCATION_COPIES))
-    old_records = OldRequestRecords(deps.collections)
     statuses = RevocationStatuses(deps)
-    pending = PendingRevocations(
-        deps=deps, revoker=revoker, copies=unrevoked, old_records=old_records, statuses=statuses
-    )
+    pending = PendingRevocations(deps=deps, revoker=revoker, copies=unrevoked, statuses=statuses)
     pending.register_metrics()
     revocations = RevocationService(
         deps=deps,
         revoker=revoker,
         pending=pending,
-        old_records=old_records,
         versions=versions,
         unrevoked=unrevoked,
         archive=archive,

@@ -71,11 +71,11 @@ _WORKER_TITLES = {
     "sightings": "discovery",
     "storage picture": "index snapshot",
     "strangers": "check for nodes of other clusters",
-    "tokens of hosts": "host token cleanup",
 }
 # A worker also reports its metrics under the names of the workers that it has replaced, so that queries keep working.
 # List every removed worker of the leader here, or its last run is reported as overdue after a rolling upgrade.
 _REPLACED_WORKERS = {
+    "pasted keys": ("host token migration", "tokens of hosts"),
     "record storage": ("limits", "sightings", "silences"),
     "revocations": ("cut-off revocations", "deletions"),
 }

@@ -91,6 +91,7 @@ class NodeDeps:
     storage: GuardedStorage  # returns certificates and tokens in their current shape
     raw_storage: Storage  # only for reading records exactly as they are stored
     unguarded_storage: Storage  # only for reading storage that may not be the cluster's
+    unguarded_raw_storage: Storage  # only for the leader that backs up and converts old storage
     dirty_log: DirtyLog  # `storage` records each change of a certificate here first
     access_changes: AccessChangeLog  # services record each change of a token, team, approval or ACME account here first
     collections: CollectionRegistry

@@ -76,15 +76,19 @@ class NodeHealthChecker:
 def get_write_unavailable_error(cluster: Cluster) -> Unavailable | None:
     """Return why this node accepts no writes at the moment, or None if it does."""
     has_leader = cluster.is_leader() or cluster.get_leader_url() is not None
-    return None if has_leader and cluster.storage.error is None else cluster.explain_why_not_writable()
+    is_storage_usable = cluster.storage.error is None and not cluster.storage.awaits_conversion
+    return None if has_leader and is_storage_usable else cluster.explain_why_not_writable()
 
 
 async def check_cluster_readiness(cluster: Cluster) -> str | None:
     """Return why the component `ring` fails `/ready`, or None.
 
     It fails when other nodes serve better: this node hasn't received their state yet, or uses the wrong storage.
+    It also fails until old storage is converted.
     """
     error = get_write_unavailable_error(cluster)
+    if cluster.storage.awaits_conversion:
+        return str(error)
     if isinstance(error, WrongStorage) and cluster.get_leader_name() in {None, cluster.name}:
         return None
     return _format_error_with_advice(error) if isinstance(error, WrongStorage | ClusterNotReady) else None

@@ -8,8 +8,6 @@ digest, only the listed records have to be read.
 The log also fences former leaders. Each change starts with a check-and-set write of the log, which fails once a later
 leader has claimed the log. That leader rewrites the records whose change was in progress, so that a delayed
 check-and-set write of such a record fails too.
-
-Below format 27, the log also carries the values of some entries (collections/kept_entries.py).
 """
 
 from __future__ import annotations
@@ -30,7 +28,6 @@ from acme_manager.common.ports.storage import Storage, VersionedValue
 from acme_manager.common.storage import keys
 from acme_manager.common.util.coalesced_call import CoalescedCall
 from acme_manager.common.util.concurrency import WakeupEvent, map_concurrently
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.cluster.formats import RECORD_OWNER
 from acme_manager.server.services.state.state import TOKEN_PREFIX, ClusterState
 from acme_manager.server.services.state.tables import unavailable_as_outcome_unknown
@@ -46,13 +43,9 @@ _DIGEST_MODULUS = 2**128
 
 
 class LoggedChange(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The storage paths of a changed record, the current path last. Only a token can have several paths.
-
-    An entry that exists only in the shared map has no paths, but a `value`, which is None after a removal.
-    """
+    """The storage paths of a changed record, the current path last. Only a token can have several paths."""
 
     paths: tuple[str, ...] = ()
-    value: bytes | None = None
     in_progress: bool = False
 
 
@@ -91,9 +84,6 @@ class AccessChangeLog:
         self._path = keys.ACCESS_CHANGES.build_path(prefix)
         self._changes: dict[str, LoggedChange] = {}  # by shared map key
         self._claimed_term: int | None = None
-        self._restored_term: int | None = None
-        self._entry_change_count = 0
-        self._saved_entry_change_count = 0
         self._finished_at: dict[str, float] = {}  # by key, the oldest first
         self._in_progress = Counter[str]()  # by key
         self._unknown_outcomes: set[str] = set()  # keys whose failed write may still arrive in storage
@@ -106,11 +96,6 @@ class AccessChangeLog:
         self._save = CoalescedCall(self._write_log)
         state.tokens.add_listener(self._on_token_changed)
 
-    @property
-    def _is_enabled(self) -> bool:
-        """Whether every possible leader keeps the log, and storage allows it."""
-        return not self._is_denied and self._cluster.get_data_format() >= formats.ACCESS_CHANGE_LOG
-
     async def claim(self) -> PreviousChanges:
         """As a new leader, take over the log, stop the writes of former leaders, and return the logged changes."""
         term = self._cluster.leader_term()
@@ -119,11 +104,10 @@ class AccessChangeLog:
         self._version = 0
         content = _LogContent()
         self._reset(content)
-        if self._is_enabled:
-            try:
-                content = await self._claim_log_record()
-            except StorageDenied as error:
-                self._disable(error)
+        try:
+            content = await self._claim_log_record()
+        except StorageDenied as error:
+            self._disable(error)
         self._reset(content)
         self._claimed_term = term
         unfinished_records = sorted({change.paths for change in content.changes.values() if change.in_progress})
@@ -144,28 +128,6 @@ class AccessChangeLog:
                     self._cluster.remove(key)
                 else:
                     self._cluster.put(key, value)
-        self._restored_term = self._cluster.leader_term()
-
-    def record_value(self, key: str, value: bytes | None) -> None:
-        """On the leader, log the new value of a shared map entry. `flush` stores the value."""
-        if self._restored_term is not None and self._restored_term == self._cluster.leader_term():
-            self._changes[key] = LoggedChange(value=value)
-            self._finished_at.pop(key, None)
-            self._finished_at[key] = trio.current_time()
-            self._entry_change_count += 1
-            self._changed.notify()
-
-    async def replace_restored_values(self) -> None:
-        """After a rollback, store the log with current values, so that no later leader publishes the restored ones."""
-        for key, change in self._changes.items():
-            if not change.paths:
-                self._changes[key] = LoggedChange(value=self._cluster.get(key))
-        await self._save()
-
-    async def flush(self) -> None:
-        """Store the changes that `record_value` has logged."""
-        if self._saved_entry_change_count < self._entry_change_count:
-            await self._save()
 
     def record_change(self, key: str, *paths: str) -> AbstractAsyncContextManager[None]:
         """Log a record's shared map key and storage paths, before the block stores and publishes the record."""
@@ -197,7 +159,6 @@ class AccessChangeLog:
                 if self._saved_digest != self._compute_digest() and not self._is_denied:
                     await self._save()
                 else:
-                    await self.flush()
                     await self._changed.wait()
             await trio.sleep(_SAVE_INTERVAL_SECONDS)
 
@@ -206,8 +167,6 @@ class AccessChangeLog:
         self._finished_at = dict.fromkeys(content.changes, trio.current_time())
         self._unknown_outcomes.clear()
         self._saved_digest = content.token_digest
-        self._saved_entry_change_count = self._entry_change_count
-        self._restored_term = None
 
     async def _claim_log_record(self) -> _LogContent:
         while True:
@@ -227,12 +186,11 @@ class AccessChangeLog:
     async def _write_log(self) -> None:
         self._forget_old_changes()
         claimed_term = self._claimed_term
-        while self._is_enabled:
+        while not self._is_denied:
             unfinished_keys = self._in_progress.keys() | self._unknown_outcomes
             changes = {
                 key: replace(change, in_progress=key in unfinished_keys) for key, change in self._changes.items()
             }
-            entry_change_count = self._entry_change_count
             content = _LogContent(changes=changes, token_digest=self._compute_digest())
             try:
                 self._version = await self._storage.put(self._path, _encode_log(content), expected=self._version)
@@ -248,7 +206,6 @@ class AccessChangeLog:
                 self._disable(error)
             else:
                 self._saved_digest = content.token_digest
-                self._saved_entry_change_count = entry_change_count
                 return
 
     def _forget_old_changes(self) -> None:
@@ -289,6 +246,7 @@ def _encode_log(content: _LogContent) -> Mapping[str, str]:
 def _decode_log(stored: VersionedValue) -> _LogContent:
     """Return the content of the log. A missing or damaged log matches no tokens."""
     try:
-        return msgspec.json.decode(str((stored.value or {}).get("record")), type=_LogContent)
+        content = msgspec.json.decode(str((stored.value or {}).get("record")), type=_LogContent)
     except ValueError:
         return _LogContent()
+    return replace(content, changes={key: change for key, change in content.changes.items() if change.paths})

@@ -41,6 +41,7 @@ async def has_stored_grants(api):
 
 async def test_undo_takes_back_only_what_the_recorded_migration_has_granted():
     async with open_api(storage=await build_storage_with(RECORDED["storage"])) as api:
+        await api.harness.upgrade.storage.run_due_steps()
         older = get_recorded_host(api, "older")
         await get_recorded_host(api, "newer").report("undone", SHOP)
         assert await older.list_readable() == [UNFORWARDED, "news", SHOP]
@@ -54,6 +55,7 @@ async def test_undo_takes_back_only_what_the_recorded_migration_has_granted():
 
 async def test_failure_keeps_what_a_newer_recorded_migration_uses():
     async with open_api(storage=await build_storage_with(RECORDED["storage"])) as api:
+        await api.harness.upgrade.storage.run_due_steps()
         older = get_recorded_host(api, "older")
         await older.report("not_migrated", SHOP)
         assert SHOP in await older.list_readable()
@@ -63,6 +65,7 @@ async def test_failure_keeps_what_a_newer_recorded_migration_uses():
 
 async def test_undo_takes_back_the_replacement_of_a_recorded_certificate():
     async with open_api(storage=await build_storage_with(RECORDED["storage"])) as api:
+        await api.harness.upgrade.storage.run_due_steps()
         await api.harness.removal.delete(CertificateId("alice", "test", SHOP), revoke=False, actor=SYSTEM_ACTOR)
         await api.harness.certificates.request(ALICE, certificate_params(domain=SHOP))
         older = get_recorded_host(api, "older")

@@ -9,7 +9,6 @@ from pathlib import Path
 import pytest
 
 from acme_manager.domain.access.team import Team
-from acme_manager.server.services.hosts.access.token_migration import HostTokenMigration
 from tests.unit.server.api.harness import ADMIN, open_api
 from tests.unit.server.services.harness import MovableClock
 from tests.unit.server.services.stored_data import build_storage_with
@@ -18,10 +17,8 @@ RECORDED = json.loads((Path(__file__).parents[3] / "data" / "host-tokens-31.json
 
 
 async def migrate(api):
-    """Run the migration, and return the hosts whose records have changed."""
-    services = api.services
-    migration = HostTokenMigration(deps=services.impact.deps, tokens=services.access.tokens, audit=services.audit)
-    await migration.remove_default_end_dates()
+    """Run the upgrade, and return the hosts whose records have changed."""
+    await api.harness.upgrade.storage.run_due_steps()
     return {
         record["provenance"]["host"]
         for path, record in RECORDED["storage"].items()

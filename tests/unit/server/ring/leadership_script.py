@@ -22,6 +22,7 @@ from acme_manager.server.ring.election.messages import (
 from acme_manager.server.ring.types import MemberStatus
 
 CONFIG = LeaseConfig()
+SHORT_LEASE = LeaseConfig(leader_lease=0.0)  # a lease is then as short as a vote
 THREE = ["node1", "node2", "node3"]
 
 
@@ -39,7 +40,7 @@ class Script:
     log: list[tuple[float, str, Effect]] = attrs.field(factory=list)
     write: Callable[[WriteFence], FenceWriteOutcome] | None = None
     cores: dict[str, ElectionStateMachine] = attrs.field(factory=dict)
-    lease: float = 0.0  # of the nodes that start from now on; 0 as before storage format 30
+    lease: float = 0.0  # of the nodes that start from now on; with 0, a lease is as short as a vote
 
     def __attrs_post_init__(self) -> None:
         for name in self.names:
@@ -48,9 +49,8 @@ class Script:
     def start(self, name: str) -> ElectionStateMachine:
         self.down.discard(name)
         self.statuses[name] = MemberStatus.ALIVE
-        config = LeaseConfig(leader_lease=self.lease) if self.lease else CONFIG
+        config = LeaseConfig(leader_lease=self.lease)
         self.cores[name] = ElectionStateMachine(config, name, random.Random(f"{name} {self.now}"), self.now)
-        self.cores[name].leader_lease_enabled = bool(self.lease)
         self.notify_members()
         return self.cores[name]
 

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 import pytest
 import trio
 
+from acme_manager.domain.cluster import formats
 from acme_manager.server.ring.cluster_identity import ClusterIdentity
 from acme_manager.server.ring.election.fence import FenceRecord
 from acme_manager.server.ring.protocol.meta import UNKNOWN_ORIGIN, ClusterOrigin, encode_meta
@@ -80,6 +81,7 @@ def test_two_clusters_that_meet_are_unaffected() -> None:
     async def scenario(harness: Harness) -> None:
         other = MemoryFence(delay=0.01, place="elsewhere")
         other.fence, other.version = FenceRecord(term=9, holder="n4", voters=("n4",)), 1
+        other.identity, other.identity_version = StorageIdentity(id="theirs", format=formats.NEWEST), 1
         await harness.cluster(4)
         harness.kill(harness.nodes["n4"])  # a voter, which comes back in the other cluster
         harness.network.partition({f"10.0.0.{n}" for n in (1, 2, 3)}, {f"10.0.0.{n}" for n in (4, 5, 6)})

@@ -30,6 +30,7 @@ from acme_manager.server.ring.node import Ring, open_ring
 from acme_manager.server.ring.settings import RingAddress, RingSettings
 from acme_manager.server.ring.shared_map.entries import MAX_VALUE_BYTES
 from acme_manager.server.ring.types import Address
+from acme_manager.server.storage_upgrade.versions import RELEASE_0_6
 from tests.fakes.clock import virtual_clock
 from tests.fakes.fences import MemoryFence
 from tests.fakes.network import MemoryNetwork, MemoryTransport, NetworkConditions
@@ -228,7 +229,7 @@ def test_a_node_that_is_not_kept_after_its_stop_is_shown_no_more() -> None:
     virtually(scenario)
 
 
-OLD = {"max_readable_format": formats.FIRST}
+OLD = {"max_readable_format": RELEASE_0_6}
 
 
 async def all_write(harness: Harness, format: int, within: float) -> None:
@@ -246,7 +247,7 @@ def test_new_format_is_enabled_permanently_once_all_nodes_support_it() -> None:
     async def scenario(harness: Harness) -> None:
         await harness.cluster(**OLD)
         for number in (1, 2, 3):
-            await all_write(harness, formats.FIRST, within=1)
+            await all_write(harness, RELEASE_0_6, within=1)
             await upgrade(harness, number)
         await all_write(harness, formats.NEWEST, within=10)
         for node in tuple(harness.nodes.values()):
@@ -266,7 +267,7 @@ def test_absent_voter_blocks_new_format() -> None:
         for number in (1, 2):
             await upgrade(harness, number)
         await trio.sleep(60)
-        await all_write(harness, formats.FIRST, within=1)
+        await all_write(harness, RELEASE_0_6, within=1)
         await harness.start(3)
         await all_write(harness, formats.NEWEST, within=20)
 
@@ -310,15 +311,15 @@ def test_absent_member_of_embedded_storage_blocks_new_format(remedy: str) -> Non
 
         await harness.cluster(**OLD)
         await restart_first_two_nodes()
-        await check_after(10, formats.FIRST, [])
+        await check_after(10, RELEASE_0_6, [])
         harness.kill(harness.nodes["n3"])
-        await check_after(90, formats.FIRST, ["host3"])
+        await check_after(90, RELEASE_0_6, ["host3"])
 
         hosts = None  # storage has not reported its members yet, and no node remembers n3
         await restart_first_two_nodes()
-        await check_after(30, formats.FIRST, [])
+        await check_after(30, RELEASE_0_6, [])
         hosts = ["host1", "host2", "host3"]
-        await check_after(30, formats.FIRST, ["host3"])
+        await check_after(30, RELEASE_0_6, ["host3"])
 
         if remedy == "upgrade":
             await start_upgraded(3)
@@ -340,7 +341,7 @@ def test_new_storage_gets_newest_format_without_waiting_for_its_members() -> Non
 def test_single_node_leads_in_the_old_format_until_its_backup_is_made() -> None:
     async def scenario(harness: Harness) -> None:
         old = await harness.start(1, joins=(), max_readable_format=formats.NEWEST - 1)
-        await all_write(harness, formats.NEWEST - 1, within=30)
+        await until(old.ring.is_leader, 30)
         harness.kill(old)
         backup_made = trio.Event()
         node = await harness.start(1, joins=(), is_format_switch_delayed=lambda: not backup_made.is_set())
@@ -367,7 +368,7 @@ def test_node_that_cannot_read_stored_format_reports_it_and_does_not_lead() -> N
             await trio.sleep(60)
         assert not old.ring.is_leader()
         [error] = [entry["error"] for entry in logs if "can't become leader or write" in entry["event"]]
-        assert error.endswith("this release reads only up to version 1. Upgrade ACME Manager on this node")
+        assert error.endswith("this release reads only up to version 37. Upgrade ACME Manager on this node")
         assert error == str(old.ring.explain_why_not_writable())
 
     virtually(scenario)
@@ -577,7 +578,7 @@ def test_leader_task_is_cancelled_on_partition_and_started_by_next_leader() -> N
             await until(lambda: at_work, 1.0)
             assert at_work == {old.name: old.ring.election.leader_term()}
             harness.network.partition({old.host}, {node.host for node in nodes if node is not old})
-            await until(lambda: not at_work, 5.0)
+            await until(lambda: not at_work, old.ring.settings.lease.leader_lease)
             new = await harness.agreed(*(node for node in nodes if node is not old), instead=old)
             await until(lambda: at_work == {new.name: new.ring.election.leader_term()}, 1.0)
             nursery.cancel_scope.cancel()

@@ -148,17 +148,3 @@ def test_node_cut_off_from_leader_knows_the_leader_name() -> None:
         assert apart.ring.get_statistics()["leader_elsewhere"] is None
 
     virtually(scenario)
-
-
-@pytest.mark.exhaustive
-def test_no_takeover_from_leader_that_cannot_object() -> None:
-    async def scenario(harness: Harness) -> None:
-        await harness.cluster(2, max_readable_format=formats.LEADER_HEARTBEATS - 1)
-        for node in tuple(harness.nodes.values()):
-            harness.kill(node)
-        node = await harness.start(3)
-        await trio.sleep(300)
-        assert not node.ring.is_leader()
-        assert "takes over" not in str(node.ring.explain_why_not_writable())
-
-    virtually(scenario)

@@ -59,6 +59,7 @@ from acme_manager.server.services.settings import ConfigSubscriber, Settings
 from acme_manager.server.services.state.access_changes import AccessChangeLog
 from acme_manager.server.services.state.state import ClusterState
 from acme_manager.server.services.wiring import Services, make_node_deps, make_services
+from acme_manager.server.storage_upgrade.wiring import UpgradeServices, build_upgrade_services
 from tests.fakes.ca import MemoryCa
 from tests.fakes.dns import MemoryLookup
 from tests.fakes.single_node import SingleNode
@@ -223,6 +224,7 @@ class Harness:
     jobs: JobRunner
     reconciler: StorageReconciler
     leader: LeaderServices
+    upgrade: UpgradeServices
     issuer_health: IssuerHealthRegistry
 
 
@@ -316,6 +318,7 @@ async def open_harness(
     state, issuers, context = base.state, base.issuers, base.context
     acme_clients = AcmeClientRegistry(base)
     made = make_services(base, challenges, acme_clients, storage_health=always_healthy)
+    upgrade = build_upgrade_services(base, made)
 
     def open_stored_issuers(changed) -> None:
         from_file = {name: entry for name, entry in issuers._issuers.items() if not entry.config.is_stored}
@@ -349,6 +352,7 @@ async def open_harness(
             jobs=base.jobs,
             reconciler=made.leader.reconciler,
             leader=made.leader,
+            upgrade=upgrade,
             issuer_health=context.issuer_health,
         )
         async with (

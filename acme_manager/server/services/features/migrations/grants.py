@@ -20,7 +20,6 @@ from acme_manager.server.services.access.tokens.service import Tokens
 from acme_manager.server.services.audit.change import record_system_change
 from acme_manager.server.services.audit.log import AuditLog
 from acme_manager.server.services.certificates.deletion import DeletionService
-from acme_manager.server.services.features.migrations.legacy_grants import LegacyGrants
 from acme_manager.server.services.features.migrations.orders import MigrationOrders
 from acme_manager.server.services.features.migrations.record import Migration, Selection
 from acme_manager.server.services.features.migrations.removals import SyncRemovals
@@ -45,7 +44,6 @@ class MigrationGrants:
     store: MigrationStore
     rights: MigrationRights
     orders: MigrationOrders
-    legacy: LegacyGrants
     sync_rules: SyncRules
     removals: SyncRemovals
     enrollment: HostEnrollment
@@ -113,7 +111,6 @@ class MigrationGrants:
         certificates = _list_distinct(issued.values())
         added = {selection: certificate for selection, certificate in issued.items() if not host.can_read(certificate)}
         grants_by_uid = _build_grants_by_uid(migration, added)
-        migration = self.legacy.add(migration, added)
         new_token = self.enrollment.creating_host_token(host, migration.owner, certificates, origin, migration.id)
         async with new_token as (token, bearer):
             if confirmer.creator != origin.creator:  # either person may have run the command
@@ -142,7 +139,7 @@ class MigrationGrants:
             if self.enrollment.needs_grant(host, certificate)
         }
         if not migration.sync:
-            await self.store.save(replace(self.legacy.add(migration, missing), token_id=host.token.id))
+            await self.store.save(replace(migration, token_id=host.token.id))
         grants_by_uid = _build_grants_by_uid(migration, pending)
         await self.tokens.add_further_grants(host.token.id, grants_by_uid)
         if not missing:
@@ -171,7 +168,7 @@ class MigrationGrants:
                 if selection.is_abandoned and selection in reported and not selection.changed_uid
             ]
             if abandoned and migration.token_id:
-                migration = await self._withdraw_grants(migration, abandoned)
+                await self._withdraw_grants(migration, abandoned)
             for selection in abandoned:
                 await self._delete_unused_certificate(migration, selection)
             if migration.sync:
@@ -219,13 +216,10 @@ class MigrationGrants:
     def _has_certificates(self, token: Token) -> bool:
         return not token.has_copied_patterns or any(map(self.deps.state.certificates.get, token.certificates))
 
-    async def _withdraw_grants(self, migration: Migration, abandoned: Sequence[Selection]) -> Migration:
+    async def _withdraw_grants(self, migration: Migration, abandoned: Sequence[Selection]) -> None:
         """Withdraw the grants of abandoned selections, which removes the bindings that no other command needs."""
-        is_converted = self.legacy.is_obsolete
-        legacy_grants = await self.legacy.derive_grants(migration, abandoned)
 
-        def withdraw(stored: CertificateBinding) -> CertificateBinding | None:
-            binding = stored.with_grants(stored.grants or legacy_grants.get(stored.uid, ()))
+        def withdraw(binding: CertificateBinding) -> CertificateBinding | None:
             for selection in abandoned:
                 is_undone = selection.outcome is SwitchOutcome.UNDONE
                 remaining = binding.withdraw_grant(migration.build_grant(selection), is_undone=is_undone)
@@ -235,7 +229,6 @@ class MigrationGrants:
             return binding
 
         await self.tokens.change_grants(migration.token_id, withdraw)
-        return self.legacy.prune(migration, is_converted=is_converted)
 
     async def _delete_unused_certificate(self, migration: Migration, selection: Selection) -> None:
         """Delete an ordered certificate that nothing else uses: without the host's route, its renewals would fail."""

@@ -141,7 +141,7 @@ class Migration(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     token_id: str = ""  # of the host; the token's revocation ends the migration
     sync_permission: SyncPermission | None = None  # which the install command grants together with the token
     sync_token_id: str = ""  # of the token that has received that permission
-    legacy_grants: tuple[str, ...] = msgspec.field(default=(), name="granted_keys")  # only for `legacy_grants.py`
+    legacy_grants: tuple[str, ...] = msgspec.field(default=(), name="granted_keys")  # only for the storage upgrade
     sync: SyncDetails | None = None
 
     @property

@@ -10,7 +10,6 @@ from acme_manager.server.services.deployments.collector import MonitoredEndpoint
 from acme_manager.server.services.features.dane.tlsa_monitor import TlsaMonitor
 from acme_manager.server.services.features.migrations.changes import MigrationChangeFinder
 from acme_manager.server.services.features.migrations.grants import MigrationGrants
-from acme_manager.server.services.features.migrations.legacy_grants import LegacyGrants
 from acme_manager.server.services.features.migrations.name_changes import NameChanges
 from acme_manager.server.services.features.migrations.orders import MigrationOrders
 from acme_manager.server.services.features.migrations.planner import MigrationPlanner
@@ -113,7 +112,6 @@ def build_migration_services(  # noqa: PLR0913 one parameter for each dependency
         store=store,
         rights=rights,
         orders=orders,
-        legacy=LegacyGrants(store=store, rights=rights, tokens=access.tokens),
         sync_rules=sync_rules,
         removals=removals,
         enrollment=enrollment,

@@ -7,12 +7,11 @@ CRLs holds only the owner, and its token can read no certificate.
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from contextlib import asynccontextmanager, suppress
 from datetime import datetime
 from functools import partial
-from itertools import islice, takewhile
+from itertools import islice
 from operator import attrgetter
 
 import attrs
@@ -25,23 +24,20 @@ from acme_manager.common.errors import (
     Conflict,
     InvalidRequest,
     NotFound,
-    StaleVersion,
-    StorageDenied,
     TokenNotFound,
     Unavailable,
 )
 from acme_manager.common.portable.object_ids import shorten_id
-from acme_manager.common.storage import keys
 from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.access.binding import INSTALL_COMMAND_GRANT
-from acme_manager.domain.access.filter import CertificateAccessFilter, normalize_primary_name
+from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.access.holder import MachineKind
 from acme_manager.domain.access.invitation_code import InvitationCode
 from acme_manager.domain.access.origin import INSTALL_COMMAND_PARENT, CredentialOrigin
 from acme_manager.domain.access.session import compute_truncated_sha256
 from acme_manager.domain.access.sync_permission import SyncPermission
 from acme_manager.domain.access.token import HOST_PURPOSE_PREFIX, Scope, Token
-from acme_manager.domain.certificates.certificate import SERVER_OWNER, Certificate, CertificateId, certificate_from_json
+from acme_manager.domain.certificates.certificate import SERVER_OWNER, Certificate, CertificateId
 from acme_manager.domain.hosts.sharing import explain_unshareable, is_shareable
 from acme_manager.domain.relations import Relation
 from acme_manager.domain.request_bodies import TokenParams
@@ -372,50 +368,11 @@ _log = structlog.get_logger(__name__)
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class HostTokenBinder:
-    """Binds host tokens to their certificates, where the binding is missing or outdated. Runs on the leader.
-
-    A token that an earlier release created or wrote has only domain names. Names that were added to its certificate
-    since then are not among them, so the certificate's history is searched too.
-    """
+    """Keeps the bindings of host tokens current when their certificates change. Runs on the leader."""
 
     deps: NodeDeps
     tokens: Tokens
     audit: AuditLog
-
-    async def bind_legacy_tokens(self) -> dict[str, int]:
-        """Limit each legacy host token to the certificates that it was created for, if they still exist.
-
-        Raises StorageUnavailable, StorageDenied.
-        """
-        unbound_tokens = defaultdict[str, list[Token]](list)  # by owner
-        async for token in CooperativeIterator(self.tokens.list_tokens()):
-            if _is_unbound_host_token(token):
-                unbound_tokens[token.username].append(token)
-        bound_count = 0
-        for owner, tokens in unbound_tokens.items():
-            certificates_by_pattern = defaultdict[str, list[Certificate]](list)  # by the domain pattern in their tokens
-            async for certificate in CooperativeIterator(self.deps.state.certificates.records_of_owner(owner)):
-                certificates_by_pattern[normalize_primary_name(certificate).replace("*", "[*]")].append(certificate)
-            async for token in CooperativeIterator(tokens):
-                candidates = [
-                    certificate for domain in token.domains for certificate in certificates_by_pattern[domain]
-                ]
-                refs = [
-                    candidate.ref
-                    for candidate in candidates
-                    if await self._covers_current_or_past_names(token.write_access, candidate)
-                ]
-                if refs:
-                    with suppress(TokenNotFound, StaleVersion):  # the token is being changed or revoked concurrently
-                        await self._bind_token(token, partial(Token.with_added_certificates, refs=refs))
-                        _log.info(
-                            "a host token from an earlier release now grants access to the listed certificates, "
-                            "instead of to any certificate with the same domain name",
-                            id=token.id,
-                            certificates=[ref.name for ref in refs],
-                        )
-                        bound_count += 1
-        return {"tokens": bound_count}
 
     async def prepare_for_replacement(self, id: CertificateId) -> None:
         """Store a certificate's last issuer and names in its bindings, so that these accept a replacement.
@@ -449,7 +406,7 @@ class HostTokenBinder:
         )
         async for token in CooperativeIterator(bound_tokens):
             with suppress(TokenNotFound):
-                await self._bind_token(token, change)
+                await self.bind_token(token, change)
 
     def _follow_certificate(self, certificate: Certificate, token: Token) -> Token:
         """Return a token with the bindings that it has once a certificate is stored under an unused ID."""
@@ -470,27 +427,13 @@ class HostTokenBinder:
                 bindings.append(moved)
         return token.with_bindings(bindings) if token.certificates else token
 
-    async def _bind_token(self, token: Token, change: Callable[[Token], Token]) -> None:
+    async def bind_token(self, token: Token, change: Callable[[Token], Token]) -> None:
+        """Store and audit a change of a token's bindings. Raises TokenNotFound, StaleVersion and storage errors."""
         changed = change(token)
         if changed != token:
             detail = " ".join(sorted(binding.key for binding in changed.bindings))
             with record_system_change(self.audit, "token.bind", token, detail):
                 await self.tokens.change_keeping_secret(token.id, change)
-
-    async def _covers_current_or_past_names(self, access: CertificateAccessFilter, certificate: Certificate) -> bool:
-        """Return True if a token's access covers a certificate's current names, or those of an earlier version."""
-        if access.covers(certificate) or not access.covers(replace(certificate, san="")):
-            return access.covers(certificate)
-        key = keys.build_certificate_path(self.deps.certificate_prefix, certificate.id)
-        with suppress(StorageDenied):  # permission to read the history is optional
-            for version in takewhile(
-                lambda entry: not entry.deleted, reversed(await self.deps.storage.list_versions(key))
-            ):
-                value = (await self.deps.storage.get(key, version.version)).value
-                with suppress(ValueError):
-                    if value and access.covers(certificate_from_json(value)):
-                        return True
-        return False
 
 
 def _is_covered_by_copied_patterns(certificate: Certificate, token: Token) -> bool:
@@ -505,9 +448,3 @@ def _record_issuer_and_names(certificate: Certificate, token: Token) -> Token:
         return token
     updated = bound.with_issuer_and_names(certificate)
     return token.with_bindings(updated if binding == bound else binding for binding in token.bindings)
-
-
-def _is_unbound_host_token(token: Token) -> bool:
-    """Return True for an enrolled host's token that has literal names, no wildcard patterns and no certificates."""
-    patterns = "".join(token.domains).replace("[*]", "")
-    return bool(token.rules.is_enrolled and token.domains and not token.certificates) and not set(patterns) & set("*?[")

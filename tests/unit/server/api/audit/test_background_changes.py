@@ -49,8 +49,9 @@ async def test_workers_change_user_data_only_inside_an_audited_change(
         unbound = token_params(username=OWNER, purpose=f"host {name}", domains=(name,), issuers=("test",))
         await node.api.harness.tokens.create_token(unbound, host=name)
         monkeypatch.setattr(GuardedStorage, "_guard_and_report_change", observe_change)
+        node.workers["storage upgrade"] = node.api.harness.upgrade.storage.run_due_steps
         for worker in node.workers:
             with suppress(Unavailable):
                 await node.workers[worker]()
     assert not unrecorded, "make these changes inside record_system_change"
-    assert recorded >= {"token expiry", "tokens of hosts"}
+    assert recorded >= {"token expiry", "storage upgrade"}

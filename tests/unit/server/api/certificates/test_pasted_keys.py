@@ -120,7 +120,7 @@ async def test_private_key_in_url_is_rejected_and_not_logged() -> None:
 
 async def test_previously_stored_key_is_redacted_and_flagged() -> None:
     async with open_api(storage=await first_release()) as api:
-        await api.harness.services.certificates.pasted_keys.run_once()
+        await api.harness.upgrade.pasted_keys.run_once()
         response = await api.client.get("/api/v1/certificate/metadata", headers=api.token(Scope.CREATE))
         listed = {entry["domain"]: entry for entry in await response.get_json()}
         assert {name: entry.get("key_disclosed") for name, entry in listed.items()} == {

@@ -219,8 +219,6 @@ async def test_recreated_certificate_reaches_old_host_only_with_same_names() -> 
             assert await list_visible_domains(api, enrollment["token"]) == set()
             await api.harness.certificates.request(ALICE, certificate_params(san=san))
             assert await list_visible_domains(api, enrollment["token"]) == reached
-            await api.services.hosts.token_binder.bind_legacy_tokens()
-            assert await list_visible_domains(api, enrollment["token"]) == reached
 
 
 async def test_host_and_install_command_apply_to_a_replacement_from_the_same_issuer_only() -> None:
@@ -274,7 +272,6 @@ async def test_previous_release_token_follows_its_original_certificates() -> Non
         "purpose": "host web-1",
     }
     async with open_api() as api:
-        at = api.services.hosts.token_binder
         await api.harness.storage.put("tokens/alice/t-1", record, expected=0)
         api.harness.state.tokens.publish("t-1", token_from_json("t-1", record))
         bearer = encode_bearer_token("t-1", "s")
@@ -287,8 +284,7 @@ async def test_previous_release_token_follows_its_original_certificates() -> Non
         await edit(api, "shop.example.com", san="new.example.com")
         assert await list_visible_domains(api, bearer) == {"*.example.com"}
 
-        assert await at.bind_legacy_tokens() == {"tokens": 1}
-        assert await at.bind_legacy_tokens() == {"tokens": 0}
+        await api.harness.upgrade.storage.run_due_steps()
         assert await list_visible_domains(api, bearer) == {"*.example.com", "shop.example.com"}
         stored = (await api.harness.storage.get("tokens/alice/t-1")).value
         assert stored.pop("provenance")["host"] == record["purpose"].removeprefix("host ")

@@ -40,7 +40,7 @@ class Commands:
             monkeypatch.setattr(module, "audit_command", lambda *_: nullcontext())
         for module in (backup, backup_source):
             monkeypatch.setattr(module, "SystemClock", lambda: SimpleNamespace(now=lambda: self.now))
-        monkeypatch.setattr(restore, "PackingStorage", lambda storage, _get_format: storage)
+        monkeypatch.setattr(restore, "PackingStorage", lambda storage: storage)
 
     async def back_up(self, storage, target=None, **flags):
         self.storage = storage

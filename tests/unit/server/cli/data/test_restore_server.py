@@ -112,7 +112,7 @@ async def recovery(tmp_path, monkeypatch):
     recovery = Recovery(tmp_path)
     monkeypatch.setattr(restore, "open_storage", lambda *_, **_options: nullcontext(recovery.storage))
     monkeypatch.setattr(restore, "audit_command", lambda *_: nullcontext())
-    monkeypatch.setattr(restore, "PackingStorage", lambda storage, _get_format: storage)
+    monkeypatch.setattr(restore, "PackingStorage", lambda storage: storage)
     await recovery.back_up()
     return recovery
 

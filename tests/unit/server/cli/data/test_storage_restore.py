@@ -6,6 +6,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from acme_manager.domain.bulk_operations.operation import BulkOperationState
+from acme_manager.domain.cluster import formats
 from acme_manager.server.cli.data import storage as command
 from acme_manager.server.ring.storage_guard.identity import StorageIdentity, StorageVerificationState, StorageWatermark
 from acme_manager.server.services.backup.inventory import RestoredEntries
@@ -64,14 +65,10 @@ async def test_restored_bulk_operation_is_paused(storage, monkeypatch, tmp_path,
     assert (await operations.read("1")).state is BulkOperationState.PAUSED
 
 
-@pytest.mark.parametrize(
-    ("data_format", "known_version", "is_copy_used"), [(28, 5, True), (28, 4, False), (27, 5, True)]
-)
-async def test_only_a_current_copy_outranks_the_review_of_the_command(
-    storage, tmp_path, data_format, known_version, is_copy_used
-):
+@pytest.mark.parametrize(("known_version", "is_copy_used"), [(5, True), (4, False)])
+async def test_only_a_current_copy_outranks_the_review_of_the_command(storage, tmp_path, known_version, is_copy_used):
     records = open_fence_store(storage, "certificates")
-    identity = StorageIdentity(id="cluster", format=data_format)
+    identity = StorageIdentity(id="cluster", format=formats.NEWEST)
     await records.write_identity(identity, 0)
     snapshot = storage.take_snapshot()
     for version in range(1, 5):
@@ -84,7 +81,6 @@ async def test_only_a_current_copy_outranks_the_review_of_the_command(
     view = StorageVerificationState(identity=restored, version=version, is_proven_original=True)
     watermark = StorageWatermark(identity=identity, version=known_version)
     assert view.after_watermark_check(watermark, None, None, is_leader=True).is_rolled_back == is_copy_used
-    assert (restored == identity) == (data_format == 27)
 
 
 async def test_entry_that_two_rollbacks_have_changed_is_listed_once():

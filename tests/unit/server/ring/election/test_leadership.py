@@ -24,7 +24,7 @@ from acme_manager.server.ring.election.messages import (
     WriteFence,
 )
 from acme_manager.server.ring.types import MemberStatus
-from tests.unit.server.ring.leadership_script import CONFIG, THREE, Script, leader_of, three
+from tests.unit.server.ring.leadership_script import CONFIG, SHORT_LEASE, THREE, Script, leader_of, three
 
 
 def test_a_node_that_finds_no_record_founds_the_ring_at_once_and_alone() -> None:
@@ -44,7 +44,7 @@ def test_one_of_three_new_nodes_founds_ring_and_adds_others_one_by_one() -> None
 
 
 def test_voter_change_keeps_term_start_time() -> None:
-    core = ElectionStateMachine(CONFIG, "node1", random.Random(1), 0)
+    core = ElectionStateMachine(SHORT_LEASE, "node1", random.Random(1), 0)
     assert core.tick(0) == [ReadFence()]
     (write,) = core.on_fence_read(None, 0, 0)
     assert isinstance(write, WriteFence)
@@ -223,16 +223,16 @@ def test_a_node_of_another_program_never_becomes_a_voter() -> None:
     ] == []
 
 
-def test_a_node_that_is_no_voter_does_not_found_a_second_ring() -> None:
+def test_a_node_that_is_no_voter_does_not_found_a_second_ring_at_once() -> None:
     script = Script(["node9"], fence=FenceRecord(term=4, holder="node1", voters=tuple(THREE)), version=7)
-    script.run(60)
+    script.run(CONFIG.takeover_quiet_period)
     assert script.leader() is None
     assert script.version == 7
 
 
 def test_a_minority_that_restarts_waits_for_the_others() -> None:
     script = Script(["node1"], fence=FenceRecord(term=4, holder="node1", voters=tuple(THREE)), version=7)
-    script.run(60)
+    script.run(20)  # less than a takeover needs
     assert script.leader() is None
     script.start("node2")
     script.run(10)
@@ -345,7 +345,7 @@ def test_pending_voter_change_requires_lease_from_both_lists() -> None:
 
 
 def test_pre_vote_makes_no_promise_but_vote_does() -> None:
-    core = ElectionStateMachine(CONFIG, "node1", random.Random(1), -10)
+    core = ElectionStateMachine(SHORT_LEASE, "node1", random.Random(1), -10)
     for trial, number in ((True, 1), (True, 2), (False, 3)):
         (sent,) = core.handle_message("node2", VoteRequest(5, 1, number, trial), 0)
         assert sent == SendElectionMessage(
@@ -359,7 +359,7 @@ def test_pre_vote_makes_no_promise_but_vote_does() -> None:
 
 
 def test_each_leader_change_is_reported_once_per_node() -> None:
-    core = ElectionStateMachine(CONFIG, "node1", random.Random(1), 0)
+    core = ElectionStateMachine(SHORT_LEASE, "node1", random.Random(1), 0)
     assert core.handle_message("node2", LeaseRenewalRequest(3, 8, 1), 0)[0] == LeaderChanged("node2", 3)
     assert not any(
         isinstance(effect, LeaderChanged) for effect in core.handle_message("node2", LeaseRenewalRequest(3, 8, 2), 1)
@@ -379,7 +379,7 @@ def test_after_a_tick_the_next_one_is_due_later() -> None:
 
 
 def test_node_waiting_for_storage_has_no_deadline() -> None:
-    core = ElectionStateMachine(CONFIG, "node1", random.Random(1), 5)
+    core = ElectionStateMachine(SHORT_LEASE, "node1", random.Random(1), 5)
     assert core.next_deadline() == 5
     assert core.tick(5) == [ReadFence()]
     assert core.next_deadline() == math.inf
@@ -400,7 +400,7 @@ def asked_for_votes(core: ElectionStateMachine) -> list[Effect]:
 
 @pytest.mark.parametrize("stopped", [False, True])
 def test_voters_of_failed_candidacy_are_released(stopped: bool) -> None:
-    core = ElectionStateMachine(CONFIG, "node1", random.Random(1), -CONFIG.vote_promise_seconds)
+    core = ElectionStateMachine(SHORT_LEASE, "node1", random.Random(1), -CONFIG.vote_promise_seconds)
     life = asked_for_votes(core)[0].message.boot_id
     assert core.next_deadline() == CONFIG.resend_interval
     after = core.resign(0.5) if stopped else core.tick(CONFIG.vote_timeout)
@@ -413,7 +413,7 @@ def test_voters_of_failed_candidacy_are_released(stopped: bool) -> None:
 
 
 def test_only_last_stopping_node_marks_fence_vacant() -> None:
-    core = ElectionStateMachine(CONFIG, "node1", random.Random(1), 0)
+    core = ElectionStateMachine(SHORT_LEASE, "node1", random.Random(1), 0)
     core.tick(0)
     (write,) = core.on_fence_read(None, 0, 0)
     core.on_fence_written(write, FenceWriteOutcome.OK, 0)
@@ -432,7 +432,7 @@ def test_only_last_stopping_node_marks_fence_vacant() -> None:
 
 def test_minority_node_knows_fence_writer_or_takeover_time() -> None:
     core, fence = (
-        ElectionStateMachine(CONFIG, "node9", random.Random(1), -CONFIG.vote_promise_seconds),
+        ElectionStateMachine(SHORT_LEASE, "node9", random.Random(1), -CONFIG.vote_promise_seconds),
         FenceRecord(term=4, holder="node1", voters=("node1",)),
     )
 
@@ -444,8 +444,6 @@ def test_minority_node_knows_fence_writer_or_takeover_time() -> None:
         core.on_fence_read(fence_record, version, now)
         return now
 
-    assert core.seconds_until_takeover(0) is None
-    core.takeover_enabled = True
     assert core.seconds_until_takeover(0) is None  # it has read nothing yet
     now = read(fence, 7)
     assert core.get_unreachable_leader(now) is None

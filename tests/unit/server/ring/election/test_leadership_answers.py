@@ -28,7 +28,7 @@ from acme_manager.server.ring.election.messages import (
     encode_election_message,
     parse_election_message_untrusted,
 )
-from tests.unit.server.ring.leadership_script import CONFIG, THREE
+from tests.unit.server.ring.leadership_script import CONFIG, SHORT_LEASE, THREE
 
 FENCE = FenceRecord(term=1, holder="node1", voters=("node1",))
 VOTERS = FenceRecord(term=4, holder="node2", voters=tuple(THREE))
@@ -43,7 +43,7 @@ class Chance(random.Random):
 
 def node(name: str = "node1") -> ElectionStateMachine:
     """A node that has been up for long enough to vote, at time 0."""
-    core = ElectionStateMachine(CONFIG, name, Chance(1), -CONFIG.vote_promise_seconds)
+    core = ElectionStateMachine(SHORT_LEASE, name, Chance(1), -CONFIG.vote_promise_seconds)
     members = ["node0", *THREE]  # the first is no voter
     core.update_members([ElectionPeer(name=member, joined_at=place) for place, member in enumerate(members)], 0)
     return core
@@ -51,7 +51,7 @@ def node(name: str = "node1") -> ElectionStateMachine:
 
 def founder() -> tuple[ElectionStateMachine, int]:
     """A node that leads alone since time 0, with another that is no voter yet; and its life."""
-    core = ElectionStateMachine(CONFIG, "node1", Chance(1), 0)
+    core = ElectionStateMachine(SHORT_LEASE, "node1", Chance(1), 0)
     assert core.tick(0) == [ReadFence()]
     assert core.on_fence_read(None, 0, 0) == [WriteFence(FENCE, 0)]
     assert core.on_fence_written(WriteFence(FENCE, 0), FenceWriteOutcome.OK, 0) == [
@@ -171,7 +171,8 @@ def test_candidacy_delay_grows_with_failed_attempts_and_rank() -> None:
         for _ in range(6):
             now = core.next_deadline()
             assert core.tick(now) == [ReadFence()]
-            assert len(core.on_fence_read(VOTERS, 7, now)) == 2  # it asks the others, who are silent
+            version = 7 + len(delays)  # another node writes the record, so this node doesn't claim it
+            assert len(core.on_fence_read(VOTERS, version, now)) == 2  # it asks the others, who are silent
             core.tick(now + CONFIG.vote_timeout)
             delays.append((core.next_deadline() - now - CONFIG.vote_timeout) / CONFIG.candidacy_stagger)
         assert delays == pytest.approx([place + 0.5 * 2**number for number in (1, 2, 3, 4, 4, 4)])
@@ -204,7 +205,6 @@ def test_an_older_record_is_believed_only_if_storage_was_replaced(
     replaced: bool, read_version: int, sent_versions: list[int]
 ) -> None:
     core = node()
-    core.takeover_enabled = True
     core.handle_message("node2", LeaseRenewalRequest(4, 1, 1, version=9), 0)
     if replaced:
         core.on_storage_replaced()
@@ -216,7 +216,7 @@ def test_an_older_record_is_believed_only_if_storage_was_replaced(
 
 @pytest.mark.parametrize("seed", range(5))
 def test_winner_writes_fence_and_then_notifies_all_nodes(seed: int) -> None:
-    core = ElectionStateMachine(CONFIG, "node1", random.Random(seed), -CONFIG.vote_promise_seconds)
+    core = ElectionStateMachine(SHORT_LEASE, "node1", random.Random(seed), -CONFIG.vote_promise_seconds)
     core.tick(0)
     effects = core.on_fence_read(VOTERS, 7, 0)
     for term, trial in ((0, True), (5, False)):

@@ -7,14 +7,14 @@ import random
 from acme_manager.server.ring.election.fence import FenceRecord
 from acme_manager.server.ring.election.leadership import ElectionStateMachine
 from acme_manager.server.ring.election.messages import Effect, ReadFence, SendElectionMessage, WriteFence
-from tests.unit.server.ring.leadership_script import CONFIG, THREE
+from tests.unit.server.ring.leadership_script import CONFIG, SHORT_LEASE, THREE
 
 FENCE = FenceRecord(term=1, holder="node3", voters=tuple(THREE))
 Cores = dict[str, ElectionStateMachine]
 
 
 def start_nodes(*names: str) -> Cores:
-    return {name: ElectionStateMachine(CONFIG, name, random.Random(name), 0) for name in names}
+    return {name: ElectionStateMachine(SHORT_LEASE, name, random.Random(name), 0) for name in names}
 
 
 def run_simultaneous_candidacies(cores: Cores, now: float, deaf_node: str = "") -> list[str]:

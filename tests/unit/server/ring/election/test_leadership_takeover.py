@@ -19,7 +19,7 @@ from acme_manager.server.ring.election.messages import (
     WriteFence,
 )
 from acme_manager.server.ring.election.takeover import TakeoverTracker
-from tests.unit.server.ring.leadership_script import CONFIG, THREE, Script, leader_of, three
+from tests.unit.server.ring.leadership_script import CONFIG, SHORT_LEASE, THREE, Script, leader_of, three
 
 TAKEN_OVER = 60.0
 
@@ -27,7 +27,7 @@ TAKEN_OVER = 60.0
 def left_alone(name: str = "node9") -> Script:
     """A node that finds the record of three others."""
     script = Script([], fence=FenceRecord(term=4, holder="node1", voters=tuple(THREE)), version=7)
-    script.start(name).takeover_enabled = True
+    script.start(name)
     return script
 
 
@@ -87,8 +87,7 @@ def test_a_leader_that_slept_knows_that_others_may_have_taken_over_even_if_it_is
 def test_a_vote_needs_the_newest_record_and_a_program_that_reads_storage(
     version: int, outdated: bool, granted: bool
 ) -> None:
-    core = ElectionStateMachine(CONFIG, "node1", random.Random(1), -10)
-    core.takeover_enabled = True
+    core = ElectionStateMachine(SHORT_LEASE, "node1", random.Random(1), -10)
     core.handle_message("node3", LeaseRenewalRequest(4, 1, 1, version=9), 0)
     core.update_members([ElectionPeer(name="node2", outdated=outdated)], 0)
     (reply,) = [

@@ -9,7 +9,7 @@ import pytest
 from acme_manager.server.ring.election.fence import fence_from_json, fence_to_json
 from acme_manager.server.ring.election.leadership import ElectionStateMachine
 from acme_manager.server.ring.election.messages import VoteReply
-from tests.unit.server.ring.leadership_script import CONFIG, THREE, Script, leader_of, three
+from tests.unit.server.ring.leadership_script import CONFIG, SHORT_LEASE, THREE, Script, leader_of, three
 
 
 def pause(script, name, seconds):
@@ -45,8 +45,7 @@ def test_paused_single_node_stops_leading_before_an_unknown_node_takes_over():
     script = Script(["node1"])
     script.run(6)
     script.down.add("node1")
-    script.cores["node2"] = ElectionStateMachine(CONFIG, "node2", random.Random(0), script.now)
-    script.cores["node2"].takeover_enabled = True
+    script.cores["node2"] = ElectionStateMachine(SHORT_LEASE, "node2", random.Random(0), script.now)
     for _ in range(1000):
         script.run(0.1)
         leaders = [name for name, core in script.cores.items() if core.get_leader_term(script.now)]
@@ -67,7 +66,7 @@ def test_lease_is_used_only_once_the_fence_record_states_it():
     script = three()
     core = script.cores[leader_of(script)]
     assert "lease_ms" not in fence_to_json(script.fence)
-    core.leader_lease_enabled = True
+    core._config = CONFIG
     script.away = True
     script.run(CONFIG.fence_heartbeat_interval)
     assert core.get_leader_term(script.now + 2) is None
@@ -93,7 +92,7 @@ def test_restarted_voters_wait_for_the_lease_of_a_paused_leader(new_lease):
 
 @pytest.mark.parametrize(("uptime_ms", "counts"), [(0, False), (5999, False), (6000, True)])
 def test_vote_counts_only_if_the_voter_has_run_for_the_last_leaders_lease(uptime_ms, counts):
-    core = ElectionStateMachine(CONFIG, "node2", random.Random(0), 0)
+    core = ElectionStateMachine(SHORT_LEASE, "node2", random.Random(0), 0)
     core.tick(60)
     request = core.on_fence_read(three(6).fence, 1, 60)[0].message
     reply = VoteReply(request.term, request.boot_id, request.request_number, True, True, 1, uptime_ms)

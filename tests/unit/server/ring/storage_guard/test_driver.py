@@ -374,33 +374,6 @@ def test_records_that_come_and_go_are_not_missed() -> None:
     virtually(scenario)
 
 
-def test_an_upgraded_ring_identifies_its_storage_once_a_new_node_leads(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def scenario(harness: Harness) -> None:
-        old = await harness.start(1)
-
-        async def nothing() -> None:
-            await trio.lowlevel.checkpoint()
-
-        monkeypatch.setattr(old.ring.storage, "_write_identity", nothing)  # as in the first release
-        await until(old.ring.is_leader, SOON)
-        await harness.start(2)
-        await harness.start(3)
-        await trio.sleep(60)
-        assert harness.fences.identity is None
-        assert not any(storage_errors(harness).values())
-        stranger = await restart(harness, harness.nodes["n3"], MemoryFence())
-        await until(lambda: stranger.ring.storage.error, NOTICED)  # although there is no identity to compare
-        await restart(harness, stranger, harness.fences)
-        old.stop.set()
-        await old.ended.wait()
-        del harness.nodes["n1"]
-        await harness.agreed()
-        await until(lambda: harness.fences.identity, SOON)
-        assert not any(storage_errors(harness).values())
-
-    virtually(scenario)
-
-
 def test_idle_storage_costs_three_reads_a_minute(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(harness: Harness) -> None:
         nodes = await harness.cluster()

@@ -11,7 +11,6 @@ from structlog.testing import capture_logs
 from acme_manager.common.config.model import CommonConfig, Flags
 from acme_manager.common.errors import BackupInvalid, ConfigInvalid, Conflict
 from acme_manager.common.util.concurrency import run_in_background
-from acme_manager.domain.cluster import formats
 from acme_manager.server.cli.data.copy_mode import require_isolated_test_copy
 from acme_manager.server.workers.leader import register_leader_term
 from tests.unit.server.api.harness import ADMIN, open_api
@@ -62,7 +61,7 @@ async def test_restore_marks_the_copy_and_never_replaces_production():
     for replacing in (False, True):
         await restore(backup, copy, replacing=replacing, as_test_copy=True)
     identity = (await copy.get(IDENTITY)).value
-    assert (identity["test_copy"], identity["format"]) == (True, formats.TEST_COPIES)
+    assert (identity["test_copy"], identity["format"]) == (True, 25)
     with pytest.raises(BackupInvalid, match="test copy"):
         await create_backup_bytes(copy)
     await restore(backup, copy, replacing=True)

@@ -51,7 +51,7 @@ async def test_review_of_a_snapshot_names_lost_certificates(monkeypatch):
         assert (group["kind"], group["change"], group["names"]) == ("Certificates", "lost", ["alice/shop"])
 
 
-async def test_replacing_restore_keeps_revocations_where_earlier_releases_read_them():
+async def test_replacing_restore_keeps_revocations_and_the_record_that_the_earlier_release_reads():
     storage = create_storage("production")
     await write_old_entries(storage, {"revoked/a0/public": "1"})
     backup = await create_backup_bytes(storage)
@@ -59,7 +59,8 @@ async def test_replacing_restore_keeps_revocations_where_earlier_releases_read_t
     await write_old_entries(storage, later)
     await restore(backup, storage, replacing=True)
     record = await storage.get(keys.PERSISTED_ENTRIES.build_path("certificates"))
-    assert json.loads(record.value["entries"]) == {"revoked/a0/public": "1", **later}
+    assert json.loads(record.value["entries"]) == {"revoked/a0/public": "1"}
+    assert await read_entries(storage) == {"revoked/a0/public": "1", **later}
 
 
 @pytest.mark.parametrize("is_row_cached", [True, False])

@@ -21,7 +21,7 @@ from acme_manager.common.storage import keys
 from acme_manager.domain.access.token import hash_secret
 from acme_manager.domain.cluster import formats
 from acme_manager.server.services.backup import folders, scheduler
-from acme_manager.server.services.backup.backup import track_backup_outcome
+from acme_manager.server.services.backup.backup import BackupSecretRecord, BackupWriter, track_backup_outcome
 from acme_manager.server.services.backup.directory import list_backups, name_new_backup
 from acme_manager.server.services.backup.encryption import parse_private_keys
 from acme_manager.server.services.backup.secret_keys import derive_key_file
@@ -31,6 +31,7 @@ from tests.fakes.offline_ca import CA_BUNDLE, sign_csr
 from tests.unit.server.api.audit.helpers import ADMIN, audited, entries
 from tests.unit.server.api.harness import open_api
 from tests.unit.server.services import harness
+from tests.unit.server.services.collections.old_data import read_entries, write_old_entries
 from tests.unit.server.services.features.imports.buyer import OWN_CSR, OWN_KEY, Buyer
 from tests.unit.server.web.access.helpers import configure_common
 from tests.unit.server.web.browser import Form, administrator
@@ -229,9 +230,40 @@ async def test_hanging_mount_takes_one_thread_and_blocks_nothing(open_node, tmp_
             released.set()
 
 
+async def test_old_storage_is_converted_only_after_a_backup_of_its_raw_records(open_node, monkeypatch):
+    async with open_node(daily=False) as node:
+        storage = node.api.harness.storage
+        old_token = {"tokenHash": hash_secret("s"), "username": "alice", "scope": ["read"], "expires": "Never"}
+        storage.seed("tokens/alice/old", old_token)
+        await write_old_entries(storage, {"restore-hold/x": '["x"]'})
+        guard = node.deps.ring.storage
+        guard.awaits_conversion = True
+        upgrade = node.api.harness.upgrade.storage
+        with monkeypatch.context() as patch:
+            fill_disk(patch)
+            with pytest.raises(
+                StorageUnavailable, match=r"only after a backup, which failed .* the disk is almost full"
+            ):
+                await upgrade.prepare_storage(after_rollback=False)
+        assert (guard.awaits_conversion, await read_entries(storage)) == (True, {})
+        backed_up = {}
+        write_line = BackupWriter.write_line
+
+        async def record_line(writer, line):
+            if isinstance(line, BackupSecretRecord):
+                backed_up[line.key] = line.versions[-1]
+            await write_line(writer, line)
+
+        monkeypatch.setattr(BackupWriter, "write_line", record_line)
+        await upgrade.prepare_storage(after_rollback=False)
+        assert (guard.awaits_conversion, await read_entries(storage)) == (False, {"restore-hold/x": '["x"]'})
+        assert backed_up["alice/old"] == old_token
+        assert "moved" not in backed_up[".acme-manager/kept-entries"]
+        assert len(list_backups(node.local.upgrade_folder)) == 1
+
+
 async def test_format_switch_waits_for_a_backup_without_daily_backups(open_node, monkeypatch):
     async with open_node(daily=False) as node:
-        monkeypatch.setattr(formats, "NEWEST", formats.NEWEST + 1)
         monkeypatch.setattr(type(node.deps.ring), "get_data_format", lambda _ring: formats.NEWEST - 1)
         with monkeypatch.context() as patch:
             fill_disk(patch)
@@ -264,7 +296,6 @@ def test_backups_are_in_a_folder_that_is_writable_and_lasts(tmp_path, monkeypatc
 async def test_format_switch_waits_for_a_backup_that_outlasts_daily_backups(open_node, monkeypatch):
     async with open_node() as node:
         await node.issue()
-        monkeypatch.setattr(formats, "NEWEST", formats.NEWEST + 1)
         monkeypatch.setattr(type(node.deps.ring), "get_data_format", lambda _ring: formats.NEWEST - 1)
         with monkeypatch.context() as patch:
             fill_disk(patch)

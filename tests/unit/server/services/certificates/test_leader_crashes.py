@@ -25,7 +25,7 @@ from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.server.services.leader.reconciler import StorageReconciler
-from acme_manager.server.services.revocation.requests import PendingSerialRevocation
+from acme_manager.server.storage_upgrade.revocation_requests import PendingSerialRevocation
 from tests.fakes.ca import MemoryCa
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
@@ -416,7 +416,7 @@ async def test_revocation_record_of_an_earlier_release_is_finished_unless_that_r
     async with open_harness(before=before) as harness:
         made, notes = (
             (await harness.certificates.request(ALICE, certificate_params())).certificate,
-            harness.removal.pending.old_records.withdrawals,
+            harness.upgrade.old_requests.withdrawals,
         )
         note = {
             "serial": made.serial,
@@ -429,9 +429,9 @@ async def test_revocation_record_of_an_earlier_release_is_finished_unless_that_r
         )
     async with open_harness(harness.storage, ca=harness.ca) as harness:
         await harness.removal.revocations.run_once()
-        assert len(await notes.stored.read_all_or_skip()) == expects_revocation
+        assert await notes.stored.read_all_or_skip() == {}
         away = False
         await trio.sleep(60)
         await harness.removal.revocations.run_once()
-        assert (await notes.stored.read_all_or_skip(), len(harness.ca.revoked)) == ({}, expects_revocation)
+        assert len(harness.ca.revoked) == expects_revocation
         assert bool(harness.certificates.get_metadata(EXAMPLE).revoked_at) is expects_revocation

@@ -3,7 +3,8 @@
 import json
 
 from acme_manager.server.services.collections.catalog import list_declarations
-from acme_manager.server.services.collections.kept_entries import read_kept_entries
+from acme_manager.server.services.collections.stored import StoredCollection
+from acme_manager.server.storage_upgrade.kept_entries import _get_prefix
 
 RECORD_PATH = "certificates/.acme-manager/kept-entries"
 BATCH_FOLDER = "certificates/.acme-manager/compromised-keys"
@@ -21,4 +22,9 @@ async def write_old_entries(storage, entries, *, batch_size=1000):
 
 
 async def read_entries(storage):
-    return await read_kept_entries(storage, "certificates", list_declarations())
+    """Return the entries that the collections' shards have of the kinds in `kept-entries`, by their map key."""
+    entries = {}
+    for declaration in filter(_get_prefix, list_declarations()):
+        stored = await StoredCollection(declaration, storage, "certificates").read_all()
+        entries |= {_get_prefix(declaration) + key: value.decode() for key, value in stored.encoded.items()}
+    return entries

@@ -318,7 +318,7 @@ async def test_certificate_that_had_a_pasted_key_can_still_be_revoked() -> None:
         await harness.storage.put(KEY, {**value, "labels": pasted}, expected=4)  # like a manual restore
         await harness.certificates.renew(EXAMPLE, "a test")
         await harness.storage.destroy_versions(KEY, [2])
-        await harness.services.certificates.pasted_keys.run_once()
+        await harness.upgrade.pasted_keys.run_once()
         assert 5 not in await readable(harness)
         await harness.removal.delete(EXAMPLE, revoke=True)
         assert {stored.cert for stored in made} < {cert for cert, _ in harness.ca.revoked}

@@ -14,7 +14,6 @@ from acme_manager.common.errors import NotAuthenticated, NotLeader, StaleVersion
 from acme_manager.common.storage import keys
 from acme_manager.common.util.concurrency import run_in_background
 from acme_manager.domain.access.team import Team
-from acme_manager.domain.cluster import formats
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
 from tests.unit.server.services.harness import FixedClock, Harness, open_harness, token_params
@@ -44,13 +43,6 @@ class ObservedStorage(MemoryStorage):
             self.delayed_prefix = ""
             await self.release.wait()
         return await super().put(key, value, expected=expected)
-
-
-class Format18(SingleNode):
-    """A cluster in which some nodes run the release before the log."""
-
-    def get_data_format(self) -> int:
-        return formats.ACCESS_CHANGE_LOG - 1
 
 
 class Deposed(SingleNode):
@@ -93,12 +85,11 @@ async def create_old_tokens(harness: Harness, count: int):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("log", ["kept", "denied", "not in the format yet", "damaged"])
+@pytest.mark.parametrize("log", ["kept", "denied", "damaged"])
 async def test_new_leader_knows_the_changes_that_gossip_has_lost(log, autojump_clock):
     storage = ObservedStorage()
     storage.denies_log = log == "denied"
-    cluster_type = Format18 if log == "not in the format yet" else SingleNode
-    async with open_harness(storage, cluster=cluster_type()) as former:
+    async with open_harness(storage) as former:
         (revoked, revoked_bearer), (narrowed, narrowed_bearer), (moved, _), *_ = await create_old_tokens(former, 30)
         await former.services.access.teams.save_team("shop", Team(names=("*.a.test", "*.b.test")))
         shared_map = copy_shared_map(former)
@@ -110,7 +101,7 @@ async def test_new_leader_knows_the_changes_that_gossip_has_lost(log, autojump_c
     if log == "damaged":
         await storage.put(LOG_PATH, {"record": "{"}, expected=(await storage.get(LOG_PATH)).version)
 
-    async with next_leader(storage, shared_map, cluster_type("next")) as leader:
+    async with next_leader(storage, shared_map, SingleNode("next")) as leader:
         with pytest.raises(NotAuthenticated):
             leader.tokens.authenticate(revoked_bearer)
         assert leader.tokens.authenticate(narrowed_bearer).scope == ("read",)
@@ -119,7 +110,7 @@ async def test_new_leader_knows_the_changes_that_gossip_has_lost(log, autojump_c
         assert leader.state.get_team("shop").names == ("*.a.test",)
         if log == "kept":
             assert storage.read_tokens == {revoked.id, narrowed.id, moved.id, created.id}
-    assert ((await storage.get(LOG_PATH)).value is None) == (log in {"denied", "not in the format yet"})
+    assert ((await storage.get(LOG_PATH)).value is None) == (log == "denied")
 
 
 async def test_new_leader_reads_all_tokens_if_it_has_missed_a_change_that_has_left_the_log(autojump_clock):

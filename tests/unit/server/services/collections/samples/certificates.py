@@ -5,7 +5,7 @@ from acme_manager.server.services.certificate_store.pending_csrs import PENDING_
 from acme_manager.server.services.certificates.former_ids import FORMER_IDS, FormerId
 from acme_manager.server.services.certificates.pending_moves import PENDING_MOVES, PendingMove
 from acme_manager.server.services.revocation.copies import REVOCATION_COPIES, RevocationCopy
-from acme_manager.server.services.revocation.requests import (
+from acme_manager.server.storage_upgrade.revocation_requests import (
     PENDING_DELETIONS,
     PENDING_REVOCATIONS,
     PendingDeletion,

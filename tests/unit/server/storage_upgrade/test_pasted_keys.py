@@ -16,25 +16,15 @@ import trio.testing
 
 from acme_manager.common.errors import InvalidRequest, StorageDenied, StorageUnavailable
 from acme_manager.domain.certificates.certificate import CertificateId
-from acme_manager.domain.cluster import formats
-from acme_manager.server.services.certificates.pasted_keys import KEY_SEARCH, KeySearchProgress
 from acme_manager.server.services.collections.stored import StoredCollection
 from acme_manager.server.services.runtime.jobs import Job
+from acme_manager.server.storage_upgrade.pasted_keys import KEY_SEARCH, KeySearchProgress
 from tests.fakes.single_node import SingleNode
 from tests.unit.server.services.certificates.first_release import FIRST_RELEASE, CountingStorage, first_release
 from tests.unit.server.services.certificates.helpers import csr_for
 from tests.unit.server.services.harness import ALICE, Harness, certificate_params, open_harness
 
 WEB, OLD, MADE = (CertificateId("alice", "test", f"{name}.example.com") for name in ("web", "old", "made"))
-
-
-class Mixed(SingleNode):
-    """A cluster in which nodes of the first release may still lead."""
-
-    version = formats.FIRST
-
-    def get_data_format(self) -> int:
-        return self.version
 
 
 @asynccontextmanager
@@ -80,7 +70,7 @@ async def test_pasted_keys_are_removed_csrs_preserved_and_certificates_marked() 
         assert base64.b64decode(csr).decode() == before[before.index("-----BEGIN CERTIFICATE REQUEST") :]
         assert keys_in(harness)
         with structlog.testing.capture_logs() as logs:
-            done = await harness.services.certificates.pasted_keys.run_once()
+            done = await harness.upgrade.pasted_keys.run_once()
         assert done == {"removed": 3, "waiting": 0}
         assert keys_in(harness) == []
         warnings = [entry["key"] for entry in logs if entry["event"].startswith("a private key had been pasted")]
@@ -96,27 +86,27 @@ async def test_pasted_keys_are_removed_csrs_preserved_and_certificates_marked() 
         with pytest.raises(InvalidRequest, match="compromised"):
             await harness.certificates.renew(WEB, "test")
         await harness.certificates.update(ALICE, certificate_params(domain=WEB.domain, csr=csr_for(WEB.domain)))
-        await harness.services.certificates.pasted_keys.run_once()
+        await harness.upgrade.pasted_keys.run_once()
         assert not harness.state.is_key_disclosed(harness.certificates.get_metadata(WEB))
         assert await harness.storage.list("certificates/.acme-manager/disclosed/alice/test/web.example.com") == []
 
 
 async def test_storage_is_searched_once() -> None:
     async with after() as harness:
-        await harness.services.certificates.pasted_keys.run_once()
+        await harness.upgrade.pasted_keys.run_once()
     storage = cast("CountingStorage", harness.storage)
     async with open_harness(storage) as following:
-        await following.services.certificates.pasted_keys.run_once()
+        await following.upgrade.pasted_keys.run_once()
         assert {key for key, _ in following.state.disclosures.items()} == {WEB.key, MADE.key}
         storage.calls = 0
-        assert await following.services.certificates.pasted_keys.run_once() == {"removed": 0, "waiting": 0}
+        assert await following.upgrade.pasted_keys.run_once() == {"removed": 0, "waiting": 0}
         assert storage.calls == 1
 
 
 @pytest.mark.exhaustive
 async def test_later_key_is_removed_without_a_new_scan_unless_interrupted() -> None:
     async with after() as harness:
-        await harness.services.certificates.pasted_keys.run_once()
+        await harness.upgrade.pasted_keys.run_once()
     searched, ends = harness.storage, list[bool]()
     for last in (None, *range(0, 24, 2)):
         storage = cast("CountingStorage", copy.deepcopy(searched))
@@ -125,13 +115,13 @@ async def test_later_key_is_removed_without_a_new_scan_unless_interrupted() -> N
             await harness.reconciler.resync()
             storage.calls, storage.last = 0, last
             with structlog.testing.capture_logs() as logs, suppress(StorageUnavailable):
-                assert await harness.services.certificates.pasted_keys.run_once() == {"removed": 1, "waiting": 0}
+                assert await harness.upgrade.pasted_keys.run_once() == {"removed": 1, "waiting": 0}
                 assert keys_in(harness) == []
             assert not any(entry["event"].startswith("searching") for entry in logs)
             ends.append(storage.calls == last)
         storage.last = None
         async with open_harness(storage) as following:
-            await following.services.certificates.pasted_keys.run_once()
+            await following.upgrade.pasted_keys.run_once()
             assert keys_in(following) == [], last
     assert ends[:2] == [False, True]
 
@@ -148,17 +138,14 @@ async def test_foreign_secrets_are_not_modified() -> None:
     own = {"profile": FIRST_RELEASE["storage"]["certificates/alice/test/made.example.com"][0]["profile"]}
     await storage.put("certificates/alice/notes", own, expected=0)
     async with open_harness(storage) as harness:
-        await harness.services.certificates.pasted_keys.run_once()
+        await harness.upgrade.pasted_keys.run_once()
         assert keys_in(harness) == ["certificates/alice/notes 1"]
 
 
-async def test_a_leader_of_the_first_release_brings_no_key_back() -> None:
-    cluster = Mixed()
-    async with after(cluster) as harness:
-        keys = harness.services.certificates.pasted_keys
-        assert (await keys.run_once())["removed"] == 2
-        # Keys in older versions only are removed once no such node can lead, since it may still add more.
-        assert keys_in(harness) == ["certificates/alice/test/old.example.com 1"]
+async def test_a_program_that_drops_unknown_fields_brings_no_key_back() -> None:
+    async with after() as harness:
+        keys = harness.upgrade.pasted_keys
+        assert (await keys.run_once())["removed"] == 3
         await edit_as_before(harness, labels="team=web")
         await harness.reconciler.resync()
         assert harness.state.is_key_disclosed(harness.certificates.get_metadata(WEB))
@@ -166,8 +153,6 @@ async def test_a_leader_of_the_first_release_brings_no_key_back() -> None:
         await edit_as_before(harness, csr=FIRST_RELEASE["storage"]["certificates/alice/test/web.example.com"][0]["csr"])
         await harness.reconciler.resync()
         assert "PRIVATE" not in base64.b64decode(harness.certificates.get_metadata(WEB).csr).decode()
-        assert (await keys.run_once())["removed"] == 1
-        cluster.version = formats.NEWEST
         assert (await keys.run_once())["removed"] == 1
         assert keys_in(harness) == []
 
@@ -187,17 +172,17 @@ async def test_a_removal_that_is_interrupted_anywhere_is_finished_by_the_next_le
     async with after() as harness:
         storage = cast("CountingStorage", harness.storage)
         storage.calls = 0
-        await harness.services.certificates.pasted_keys.run_once()
+        await harness.upgrade.pasted_keys.run_once()
     assert storage.calls > 30
     for last in range(0, storage.calls, 4):
         async with after() as harness:
             ending = cast("CountingStorage", harness.storage)
             ending.calls, ending.last = 0, last
             with pytest.raises(StorageUnavailable):
-                await harness.services.certificates.pasted_keys.run_once()
+                await harness.upgrade.pasted_keys.run_once()
         ending.last = None
         async with open_harness(ending) as following:
-            await following.services.certificates.pasted_keys.run_once()
+            await following.upgrade.pasted_keys.run_once()
             assert keys_in(following) == [], last
             assert {key for key, _ in following.state.disclosures.items()} == {WEB.key, MADE.key}, last
 
@@ -205,7 +190,7 @@ async def test_a_removal_that_is_interrupted_anywhere_is_finished_by_the_next_le
 @pytest.mark.exhaustive
 async def test_busy_certificate_is_deferred_and_vault_denial_is_reported() -> None:
     async with after() as harness:
-        keys, go = harness.services.certificates.pasted_keys, trio.Event()
+        keys, go = harness.upgrade.pasted_keys, trio.Event()
 
         async def work(_job: Job[None]) -> None:
             await go.wait()
@@ -213,7 +198,7 @@ async def test_busy_certificate_is_deferred_and_vault_denial_is_reported() -> No
         harness.jobs.start_or_join(WEB.key, "busy", work)
         assert await keys.run_once() == {"removed": 2, "waiting": 1}
         async with open_harness(copy.deepcopy(harness.storage)) as next_leader:
-            await next_leader.services.certificates.pasted_keys.run_once()
+            await next_leader.upgrade.pasted_keys.run_once()
             assert keys_in(next_leader) == []
         go.set()
         await trio.testing.wait_all_tasks_blocked()
@@ -221,18 +206,18 @@ async def test_busy_certificate_is_deferred_and_vault_denial_is_reported() -> No
     async with after() as harness:
         cast("CountingStorage", harness.storage).denies = True
         with structlog.testing.capture_logs() as logs:
-            assert await harness.services.certificates.pasted_keys.run_once() == {"removed": 0, "waiting": 0}
+            assert await harness.upgrade.pasted_keys.run_once() == {"removed": 0, "waiting": 0}
         assert "PRIVATE" not in base64.b64decode(harness.certificates.get_metadata(WEB).csr).decode()
         denied = {entry["key"] for entry in logs if "private key could not be removed" in entry["event"]}
         assert denied == {f"certificates/{certificate_id.key}" for certificate_id in (WEB, MADE)}
     cast("CountingStorage", harness.storage).denies = False
     async with open_harness(harness.storage) as following:
-        await following.services.certificates.pasted_keys.run_once()
+        await following.upgrade.pasted_keys.run_once()
         assert keys_in(following) == []
 
 
 async def test_key_that_storage_refuses_to_destroy_opens_a_follow_up(monkeypatch) -> None:
     async with after() as harness:
         monkeypatch.setattr(harness.storage, "destroy_versions", AsyncMock(side_effect=StorageDenied("denied")))
-        await harness.services.certificates.pasted_keys.run_once()
+        await harness.upgrade.pasted_keys.run_once()
         assert {follow_up.kind for follow_up in harness.base.follow_ups.list_open().values()} == {"undestroyed_keys"}

@@ -7,7 +7,7 @@ from datetime import timedelta
 
 import attrs
 
-from acme_manager.common.errors import StaleVersion, TokenNotFound
+from acme_manager.common.errors import TokenNotFound
 from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.access.holder import MachineKind
 from acme_manager.domain.access.origin import INSTALL_COMMAND_PARENT, CreatorRole
@@ -30,18 +30,18 @@ _AUDIT_DETAIL = "the default end date of the host's install command was removed"
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class HostTokenMigration:
-    """Converts host tokens into agent tokens. The leader repeats this, because a restore can bring old tokens."""
+    """Converts host tokens into agent tokens."""
 
     deps: NodeDeps
     tokens: Tokens
     audit: AuditLog
 
     async def remove_default_end_dates(self) -> None:
-        """Convert every token that qualifies. Raises StillStarting, StorageUnavailable, StorageDenied."""
+        """Convert every token that qualifies. Raises StillStarting, StaleVersion and storage errors."""
         async for token in CooperativeIterator(self.tokens.list_tokens()):
             if self._qualifies(token):
                 with (
-                    suppress(TokenNotFound, StaleVersion),  # the token is being changed or revoked concurrently
+                    suppress(TokenNotFound),  # the token has just been revoked
                     record_system_change(self.audit, "token.extend", token, _AUDIT_DETAIL),
                 ):
                     await self.tokens.change_keeping_secret(token.id, self._convert)

@@ -4,8 +4,9 @@ Anyone allowed to list a certificate could read such a key, so the certificate i
 nodes strip the keys from everything that they read (domain/certificates/certificate.py). Here the leader removes them
 from storage:
 
-- from a certificate's secret and its versions, as soon as reconciliation finds a key, whichever node wrote it;
-- from older versions of all other certificates in one scan, once no node that accepts such keys can become leader.
+- from a certificate's secret and its versions, as soon as reconciliation finds a key, which the Go program may have
+  written at any time;
+- from older versions of all other certificates in one scan.
 """
 
 from __future__ import annotations
@@ -23,7 +24,6 @@ from acme_manager.common.storage import keys
 from acme_manager.common.util.concurrency import WakeupEvent, map_concurrently
 from acme_manager.domain.certificates.certificate import CertificateId, certificate_from_json, strip_pasted_private_keys
 from acme_manager.domain.certificates.disclosure import derive_key_identifier
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.relations import STANDALONE
 from acme_manager.server.services.audit.log import AuditLog
 from acme_manager.server.services.certificates.disclosures import KeyDisclosures
@@ -86,7 +86,7 @@ class PastedKeyRemover:
         """Remove the keys found so far, and scan for more if that was never done. Raises StorageUnavailable."""
         await self.disclosures.clear_replaced_keys()
         removed = await self._process_pending_removals()
-        if not self._denied and self.deps.ring.get_data_format() >= formats.WITHOUT_PASTED_KEYS:
+        if not self._denied:
             removed += await self._scan_all_versions()
         return {"removed": removed, "waiting": len(self._pending_removals)}
 

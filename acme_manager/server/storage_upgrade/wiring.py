@@ -1,0 +1,59 @@
+"""Creates the storage upgrade, and connects it with the leader's term."""
+
+from __future__ import annotations
+
+import attrs
+
+from acme_manager.server.services.certificates.disclosures import KeyDisclosures
+from acme_manager.server.services.runtime.dependencies import NodeDeps
+from acme_manager.server.services.wiring import NodeParts
+from acme_manager.server.storage_upgrade.host_token_bindings import LegacyTokenBinder
+from acme_manager.server.storage_upgrade.host_token_lifetimes import HostTokenMigration
+from acme_manager.server.storage_upgrade.migration_grants import MigrationGrantConverter
+from acme_manager.server.storage_upgrade.pasted_keys import PastedKeyRemover
+from acme_manager.server.storage_upgrade.revocation_requests import OldRequestRecords
+from acme_manager.server.storage_upgrade.upgrade import StorageUpgrade, UpgradeStep
+
+_PASTED_KEYS_INTERVAL_SECONDS = 60.0
+
+
+@attrs.frozen(kw_only=True, eq=False, repr=False)
+class UpgradeServices:
+    """The services that convert the data of earlier releases."""
+
+    storage: StorageUpgrade
+    pasted_keys: PastedKeyRemover
+    old_requests: OldRequestRecords
+
+
+def build_upgrade_services(deps: NodeDeps, node: NodeParts) -> UpgradeServices:
+    """Create the services, and register their tasks. Call this before `register_leader_term`."""
+    services = node.services
+    reconciler = node.leader.reconciler
+    tokens = services.access.tokens
+    migrations = services.features.migrations
+    revocations = services.revocation.actions
+
+    old_requests = OldRequestRecords(deps, revocations, lambda: upgrade.is_complete)
+    revocations.pending.mirrors.append(old_requests)
+    steps: list[UpgradeStep] = [
+        MigrationGrantConverter(
+            store=migrations.store, rights=migrations.rights, tokens=tokens
+        ).move_grants_into_bindings,
+        LegacyTokenBinder(deps=deps, tokens=tokens, binder=services.hosts.token_binder).bind_legacy_tokens,
+        HostTokenMigration(deps=deps, tokens=tokens, audit=services.audit).remove_default_end_dates,
+        old_requests.dissolve,
+    ]
+    upgrade: StorageUpgrade = StorageUpgrade(deps, services.backups.local, steps)
+    reconciler.storage_preparations.append(upgrade.prepare_storage)
+    deps.tasks.on_leader.add_loops(upgrade.run_steps_until_complete)
+
+    # Not a step, because the Go program can store such a key after the upgrade.
+    pasted_keys = PastedKeyRemover(
+        deps=deps, disclosures=KeyDisclosures(deps), audit=services.audit, revocations=revocations
+    )
+    reconciler.pasted_key_listeners.append(pasted_keys.schedule_removal)
+    deps.tasks.on_leader.add_periodic_worker(
+        _PASTED_KEYS_INTERVAL_SECONDS, "pasted keys", pasted_keys.run_once, pasted_keys.wakeup
+    )
+    return UpgradeServices(storage=upgrade, pasted_keys=pasted_keys, old_requests=old_requests)
