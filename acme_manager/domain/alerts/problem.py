@@ -127,7 +127,6 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
     is_urgent: bool = False  # notify without delay
     silence_parts: tuple[str, ...] = ()  # a new part ends a silence, but repeats no notification
     notified_as: str = ""  # the key in the notification history, if that is not the group's key
-    former_keys: tuple[str, ...] = ()  # under which earlier releases silence the problem
     supersedes: tuple[str, ...] = ()  # the keys of the subject's lesser problems, whose silences end
 
     @property

@@ -36,9 +36,6 @@ class AlertSubject(msgspec.Struct, frozen=True):
     """One problem of one certificate, host or other object. `owner` is empty if no single owner has the object.
 
     `supersedes` has the digests of the object's lesser problems, whose place this problem takes.
-
-    `former_digests` and `former_causes` are the digests that earlier releases use instead. They make a silence apply,
-    but never end a silence, because those releases grouped the problems differently.
     """
 
     digest: str
@@ -47,8 +44,6 @@ class AlertSubject(msgspec.Struct, frozen=True):
     supersedes: tuple[str, ...] = ()
     ref: Ref | None = None  # if the object is an issuer or DNS credentials
     causes: tuple[str, ...] = ()  # digests
-    former_digests: tuple[str, ...] = ()
-    former_causes: tuple[str, ...] = ()
 
     @classmethod
     def from_problem(cls, problem: Problem, now: datetime, causes: Collection[Problem] = ()) -> AlertSubject:
@@ -61,13 +56,11 @@ class AlertSubject(msgspec.Struct, frozen=True):
             supersedes=tuple(map(compute_subject_digest, problem.supersedes)),
             ref=ref if ref is not None and ref.kind in {ObjectKind.ISSUER, ObjectKind.DNS_CREDENTIALS} else None,
             causes=tuple(compute_subject_digest(cause.key) for cause in causes),
-            former_digests=tuple(map(compute_subject_digest, problem.former_keys)),
-            former_causes=tuple(compute_subject_digest(key) for cause in causes for key in cause.former_keys),
         )
 
     def is_within(self, levels: Mapping[str, Level]) -> bool:
         """Return True if the levels have this problem or one of its causes, and this problem is not worse."""
-        digests = (self.digest, *self.causes, *self.former_digests, *self.former_causes)
+        digests = (self.digest, *self.causes)
         recorded = (levels[digest] for digest in digests if digest in levels)
         return any(not self.level.is_worse_than(level) for level in recorded)
 
@@ -111,8 +104,7 @@ def record_levels(subjects: Iterable[AlertSubject]) -> Mapping[str, Level]:
     levels = dict[str, Level]()
     for subject in subjects:
         if not subject.is_within(levels):
-            for digest in (subject.digest, *subject.former_digests):  # the next leader may run an earlier release
-                levels[digest] = subject.level
+            levels[subject.digest] = subject.level
     return levels
 
 

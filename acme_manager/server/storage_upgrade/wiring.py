@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import attrs
 
 from acme_manager.server.services.certificates.disclosures import KeyDisclosures
+from acme_manager.server.services.monitoring.alerts.problem_list import ProblemList
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 from acme_manager.server.services.wiring import NodeParts
+from acme_manager.server.storage_upgrade.approval_requests import complete_approval_requests
 from acme_manager.server.storage_upgrade.host_token_bindings import LegacyTokenBinder
 from acme_manager.server.storage_upgrade.host_token_lifetimes import HostTokenMigration
 from acme_manager.server.storage_upgrade.migration_grants import MigrationGrantConverter
 from acme_manager.server.storage_upgrade.pasted_keys import PastedKeyRemover
 from acme_manager.server.storage_upgrade.revocation_requests import OldRequestRecords
+from acme_manager.server.storage_upgrade.silence_digests import SilenceConverter
 from acme_manager.server.storage_upgrade.upgrade import StorageUpgrade, UpgradeStep
 
 _PASTED_KEYS_INTERVAL_SECONDS = 60.0
@@ -36,17 +41,26 @@ def build_upgrade_services(deps: NodeDeps, node: NodeParts) -> UpgradeServices:
 
     old_requests = OldRequestRecords(deps, revocations, lambda: upgrade.is_complete)
     revocations.pending.mirrors.append(old_requests)
+    silences = SilenceConverter(silences=services.monitoring.silences, alerts=services.monitoring.alerts.collector)
     steps: list[UpgradeStep] = [
+        partial(complete_approval_requests, deps),
         MigrationGrantConverter(
             store=migrations.store, rights=migrations.rights, tokens=tokens
         ).move_grants_into_bindings,
         LegacyTokenBinder(deps=deps, tokens=tokens, binder=services.hosts.token_binder).bind_legacy_tokens,
         HostTokenMigration(deps=deps, tokens=tokens, audit=services.audit).remove_default_end_dates,
         old_requests.dissolve,
+        silences.convert_all,
     ]
     upgrade: StorageUpgrade = StorageUpgrade(deps, services.backups.local, steps)
     reconciler.storage_preparations.append(upgrade.prepare_storage)
     deps.tasks.on_leader.add_loops(upgrade.run_steps_until_complete)
+
+    async def convert_silences_early(problems: ProblemList) -> None:
+        if not upgrade.is_complete:  # the first notifications may come before the steps
+            await silences.convert(problems)
+
+    services.monitoring.silencer.converters.append(convert_silences_early)
 
     # Not a step, because the Go program can store such a key after the upgrade.
     pasted_keys = PastedKeyRemover(

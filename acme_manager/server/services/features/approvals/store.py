@@ -1,8 +1,7 @@
-"""Stores approval requests, in the current format and in that of earlier releases.
+"""Stores approval requests.
 
-Earlier releases recorded no issuer. Their open requests are `LegacyApprovalEntry` values in the shared map, and their
-approvals are the team's approved names. Both appear here as requests for `ALL_ISSUERS`. Such requests are also written
-in the old format, so approvals keep working while a cluster has nodes of an earlier release.
+Most requests are for one issuer. A team's approved names appear here as approved requests for `ALL_ISSUERS`, and the
+other facts about such a request are an `AllIssuersEntry`.
 """
 
 from __future__ import annotations
@@ -30,17 +29,14 @@ from acme_manager.server.services.runtime.dependencies import NodeDeps
 RETENTION = timedelta(days=30)  # of everything but approvals, after the last change
 
 
-class LegacyApprovalEntry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """An approval request as format 16 shares it, keyed by `<owner>/<name>`.
-
-    Earlier releases ignore `request`, and may drop it.
-    """
+class AllIssuersEntry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A request for all issuers, keyed by `<owner>/<name>`."""
 
     by: str  # the ID of the requester
     at: int  # when the request last changed, in Unix milliseconds
-    refused_by: str = ""
-    person: str = ""  # the person who created the token `by`
-    request: ApprovalRequest | None = None
+    refused_by: str = ""  # only for the storage upgrade
+    person: str = ""  # likewise
+    request: ApprovalRequest | None = None  # missing until the storage upgrade
 
 
 def _is_expired(request: ApprovalRequest, now: datetime) -> bool:
@@ -73,17 +69,17 @@ APPROVALS = Declaration[ApprovalRequest](
     label=lambda _key, request: f"{request.owner}/{request.issuer}/{request.name}",
     merge=_choose_later_request,
 )
-LEGACY_APPROVALS = Declaration[LegacyApprovalEntry](
+ALL_ISSUER_APPROVALS = Declaration[AllIssuersEntry](
     kind=keys.LEGACY_APPROVALS,
     title="Approval requests for all issuers",
-    entry_type=LegacyApprovalEntry,
+    entry_type=AllIssuersEntry,
     layout=GrowingShards(),
     sharing=ShareValues("asked/"),
     retention=Retention(
         f"{RETENTION.days} days after the last change",
         lambda entry, now: now - from_unix_milliseconds(entry.at) >= RETENTION,
     ),
-    references=NotIndexed("Only clusters with nodes of format 16 have these records"),
+    references=NotIndexed("The teams' records have the approved names, and these entries expire"),
     allows_batches=True,
 )
 
@@ -97,8 +93,8 @@ class ApprovalStore:
     def __init__(self, deps: NodeDeps, teams: TeamStore) -> None:
         self._state = deps.state
         self._teams = teams
-        self._current = deps.collections.open(APPROVALS)
-        self._legacy = deps.collections.open(LEGACY_APPROVALS)
+        self._for_one_issuer = deps.collections.open(APPROVALS)
+        self._for_all_issuers = deps.collections.open(ALL_ISSUER_APPROVALS)
         self._keys_by_id: dict[str, str] = {}
 
     def find_protecting_teams(self, owner: str, name: str) -> Sequence[str]:
@@ -110,8 +106,10 @@ class ApprovalStore:
     def get_request(self, owner: str, issuer: str, name: str) -> ApprovalRequest | None:
         """Return the request for exactly this issuer, as it was last written."""
         if issuer == ALL_ISSUERS:
-            return self._read_legacy_request(owner, name)
-        return self._drop_ended_decisions(self._current.table.get(f"{owner}/{derive_approval_id(owner, issuer, name)}"))
+            return self._read_request_for_all_issuers(owner, name)
+        return self._drop_ended_decisions(
+            self._for_one_issuer.table.get(f"{owner}/{derive_approval_id(owner, issuer, name)}")
+        )
 
     def _drop_ended_decisions(self, request: ApprovalRequest | None) -> ApprovalRequest | None:
         """Drop the decisions of a predecessor of a team, or for a predecessor of the issuer; None if that is all."""
@@ -127,8 +125,8 @@ class ApprovalStore:
         return replace(request, decisions=decisions) if decisions else None
 
     def list_stored_requests(self, owner: str = "") -> Sequence[ApprovalRequest]:
-        """Return the requests in the current format of an owner, or of all owners, with their ended decisions."""
-        table = self._current.table
+        """Return the requests for single issuers of an owner, or of all owners, with their ended decisions."""
+        table = self._for_one_issuer.table
         return list(table.records_of_owner(owner) if owner else table.records())
 
     def iter_requests(self, owner: str = "") -> Iterator[ApprovalRequest]:
@@ -139,31 +137,31 @@ class ApprovalStore:
     def find_request_by_id(self, request_id: str, owner: str = "") -> ApprovalRequest | None:
         """Return the request with an ID, as it was last written. Works only while `watch_requests` is active.
 
-        `owner` shortens the search among the requests in the old format.
+        `owner` shortens the search among the requests for all issuers.
         """
         if request_id in self._keys_by_id:
-            return self._drop_ended_decisions(self._current.table.get(self._keys_by_id[request_id]))
+            return self._drop_ended_decisions(self._for_one_issuer.table.get(self._keys_by_id[request_id]))
         return next(
             (request for request in self._iter_requests_without_issuer(owner) if request.id == request_id), None
         )
 
     def _iter_requests_without_issuer(self, owner: str) -> Iterator[ApprovalRequest]:
-        table = self._legacy.table
-        legacy_keys = set(table.records_of_owner_by_key(owner) if owner else table.keys())
+        table = self._for_all_issuers.table
+        entry_keys = set(table.records_of_owner_by_key(owner) if owner else table.keys())
         approved_names = self._state.team_index.approved_names
         for team in [owner] if owner else approved_names:
-            legacy_keys.update(f"{team}/{name}" for name in approved_names.get(team, ()))
-        for key in legacy_keys:
-            request = self._read_legacy_request(*key.split("/", 1))
+            entry_keys.update(f"{team}/{name}" for name in approved_names.get(team, ()))
+        for key in entry_keys:
+            request = self._read_request_for_all_issuers(*key.split("/", 1))
             if request is not None:
                 yield request
 
     @contextmanager
     def watch_requests(self, listener: Callable[[str, ApprovalRequest | None], None]) -> Iterator[None]:
-        """Call `listener` with the key and value of each existing or changed request in the current format."""
+        """Call `listener` with the key and value of each existing or changed request for one issuer."""
 
         def index_and_notify(key: str) -> None:
-            request = self._current.table.get(key)
+            request = self._for_one_issuer.table.get(key)
             request_id = key.rpartition("/")[2]
             if request is None:
                 self._keys_by_id.pop(request_id, None)
@@ -176,20 +174,20 @@ class ApprovalStore:
         def on_identity_changed(identity_key: str) -> None:
             identity = identities.get(identity_key)
             if identity is not None and identity.uid:
-                for key, request in self._current.table.items():
+                for key, request in self._for_one_issuer.table.items():
                     if identity.name == request.issuer or identity.name in request.teams:
                         index_and_notify(key)
 
         with (
             identities.replay_and_watch_changes(on_identity_changed),
-            self._current.table.replay_and_watch_changes(index_and_notify),
+            self._for_one_issuer.table.replay_and_watch_changes(index_and_notify),
         ):
             yield
 
-    def iter_legacy_requests(self) -> Iterator[ApprovalRequest]:
-        """Yield the requests in the old format, without the approved names that are only in a team's record."""
-        for key in tuple(self._legacy.table.keys()):
-            request = self._read_legacy_request(*key.split("/", 1))
+    def iter_recorded_requests_for_all_issuers(self) -> Iterator[ApprovalRequest]:
+        """Yield the requests for all issuers, without the approved names that are only in a team's record."""
+        for key in tuple(self._for_all_issuers.table.keys()):
+            request = self._read_request_for_all_issuers(*key.split("/", 1))
             if request is not None:
                 yield request
 
@@ -198,84 +196,75 @@ class ApprovalStore:
         is_repeated = request == self.get_request(request.owner, request.issuer, request.name)
         if request.issuer == ALL_ISSUERS:
             if is_repeated:
-                batch.include(self._legacy, f"{request.owner}/{request.name}")
+                batch.include(self._for_all_issuers, f"{request.owner}/{request.name}")
             else:
-                self._publish_legacy_request(batch, request)
+                self._publish_request_for_all_issuers(batch, request)
         elif is_repeated:
-            batch.include(self._current, _build_request_key(request))
+            batch.include(self._for_one_issuer, _build_request_key(request))
         else:
-            batch.put(self._current, _build_request_key(request), request)
-            self._remove_legacy_request(batch, request)  # the request with an issuer replaces it
+            batch.put(self._for_one_issuer, _build_request_key(request), request)
+            self._remove_request_for_all_issuers(batch, request)  # the request with an issuer replaces it
 
     async def store_decision(self, request: ApprovalRequest, decide: Callable[[], ApprovalRequest]) -> ApprovalRequest:
         """Bring a request up to date with storage, then store and return the result of `decide`."""
         if request.issuer == ALL_ISSUERS:
             decided = decide()
-            await self._store_legacy_decision(decided)
+            await self._store_decision_for_all_issuers(decided)
             return decided
-        return await self._current.edit(_build_request_key(request), lambda _request: decide()) or request
+        return await self._for_one_issuer.edit(_build_request_key(request), lambda _request: decide()) or request
 
     async def refresh(self, request: ApprovalRequest) -> None:
         """Bring a request up to date with storage. The two differ after a write whose outcome was unknown."""
         if request.issuer != ALL_ISSUERS:
-            await self._current.reread(_build_request_key(request))
+            await self._for_one_issuer.reread(_build_request_key(request))
 
-    async def _store_legacy_decision(self, request: ApprovalRequest) -> None:
+    async def _store_decision_for_all_issuers(self, request: ApprovalRequest) -> None:
         await self._set_name_approved(request, approved=request.status is ApprovalStatus.APPROVED)
         async with write_batch() as batch:
-            if request.status is ApprovalStatus.WITHDRAWN:  # earlier releases would show the entry as pending
-                self._remove_legacy_request(batch, request)
+            if request.status is ApprovalStatus.WITHDRAWN:
+                self._remove_request_for_all_issuers(batch, request)
             else:
-                self._publish_legacy_request(batch, request)
+                self._publish_request_for_all_issuers(batch, request)
 
     async def remove(self, request: ApprovalRequest) -> None:
         """Remove a request. A name in the team's approved names stays there."""
         if request.issuer == ALL_ISSUERS:
             async with write_batch() as batch:
-                self._remove_legacy_request(batch, request)
+                self._remove_request_for_all_issuers(batch, request)
         else:
-            await self._current.delete(_build_request_key(request))
+            await self._for_one_issuer.delete(_build_request_key(request))
 
     async def remove_requests_of_owner(self, owner: str) -> None:
         """Remove all requests of an owner."""
         for request in [*self.list_stored_requests(owner), *self._iter_requests_without_issuer(owner)]:
             await self.remove(request)
 
-    def _read_legacy_request(self, owner: str, name: str) -> ApprovalRequest | None:
-        entry = self._legacy.table.get(f"{owner}/{name}")
-        approved = self._state.team_index.is_name_approved(owner, name)
-        if entry is not None and entry.request is not None:
-            was_approved = entry.request.status is ApprovalStatus.APPROVED
-            if was_approved == approved:
-                return entry.request
-            if was_approved:
-                return None  # an administrator has removed the name from the team
-        if entry is None and not approved:
+    def _read_request_for_all_issuers(self, owner: str, name: str) -> ApprovalRequest | None:
+        entry = self._for_all_issuers.table.get(f"{owner}/{name}")
+        recorded = entry.request if entry is not None else None
+        is_approved = self._state.team_index.is_name_approved(owner, name)
+        if recorded is not None and (recorded.status is ApprovalStatus.APPROVED) == is_approved:
+            return recorded
+        if not is_approved:  # an administrator may have removed the name from the team
             return None
         request = ApprovalRequest(owner=owner, name=name, teams=tuple(self.find_protecting_teams(owner, name)))
-        if entry is not None:
-            applicants = tuple(filter(None, (entry.by, entry.person)))
-            request = replace(request, requested_by=entry.by, requested_at=entry.at, applicants=applicants)
-        if approved:
-            return request.with_decision(request.teams, ApprovalStatus.APPROVED)
-        if entry is not None and entry.refused_by:
-            return request.with_decision(request.teams, ApprovalStatus.DENIED, by=entry.refused_by, at=entry.at)
-        return request
+        if recorded is not None:
+            request = replace(
+                request,
+                requested_by=recorded.requested_by,
+                requested_at=recorded.requested_at,
+                applicants=recorded.applicants,
+            )
+        return request.with_decision(request.teams, ApprovalStatus.APPROVED)
 
-    def _publish_legacy_request(self, batch: WriteBatch, request: ApprovalRequest) -> None:
-        entry = LegacyApprovalEntry(
-            by=request.requested_by,
-            at=request.changed_at,
-            refused_by=", ".join(request.list_deciders(ApprovalStatus.DENIED)),
-            person=next((person for person in request.applicants if person != request.requested_by), ""),
-            request=request,
-        )
-        batch.put(self._legacy, f"{request.owner}/{request.name}", entry)
+    def _publish_request_for_all_issuers(self, batch: WriteBatch, request: ApprovalRequest) -> None:
+        entry = AllIssuersEntry(by=request.requested_by, at=request.changed_at, request=request)
+        batch.put(self._for_all_issuers, f"{request.owner}/{request.name}", entry)
 
-    def _remove_legacy_request(self, batch: WriteBatch, request: ApprovalRequest) -> None:
+    def _remove_request_for_all_issuers(self, batch: WriteBatch, request: ApprovalRequest) -> None:
         key = f"{request.owner}/{request.name}"
-        if self._legacy.table.get(key) is not None:
-            batch.remove(self._legacy, key)
+        if self._for_all_issuers.table.get(key) is not None:
+            batch.remove(self._for_all_issuers, key)
 
     async def _set_name_approved(self, request: ApprovalRequest, *, approved: bool) -> None:
         def update_approved_names(team: Team) -> Team:

@@ -161,9 +161,9 @@ class Approvals:
     async def count_pending_requests(self, participant: ApprovalParticipant) -> int:
         """Count the pending requests that the participant may view. Raises StillStarting."""
         self._deps.state.require_loaded()
-        legacy_requests = map(self._with_current_teams, self._store.iter_legacy_requests())
-        legacy_pending = [request for request in legacy_requests if request.status is ApprovalStatus.PENDING]
-        pending = CooperativeIterator([*await self._pending_index.list_pending(), *legacy_pending])
+        for_all_issuers = map(self._with_current_teams, self._store.iter_recorded_requests_for_all_issuers())
+        pending_for_all_issuers = [request for request in for_all_issuers if request.status is ApprovalStatus.PENDING]
+        pending = CooperativeIterator([*await self._pending_index.list_pending(), *pending_for_all_issuers])
         return sum([participant.may_view(request) async for request in pending])
 
     def get_request(self, request_id: str, participant: ApprovalParticipant) -> ApprovalRequest:

@@ -8,8 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from msgspec.structs import replace
-
 from acme_manager.domain.alerts.problem import Problem
 from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.certificates.identity import has_derived_uid
@@ -97,14 +95,6 @@ def build_host_problem_key(facts: HostFacts) -> str:
     elif facts.kind is HostProblemKind.REFUSED:
         detail = ""
     return f"{facts.host.alert_key} {_get_stored_kind(facts).name} {detail}"
-
-
-def list_former_host_problem_keys(facts: HostFacts) -> tuple[str, ...]:
-    """Return the keys under which earlier releases silence a host's problem: manual steps by their messages."""
-    if facts.kind is not HostProblemKind.MANUAL_STEPS:
-        return ()
-    messages = tuple(facts.host.undone[: len(facts.details)])
-    return (build_host_problem_key(replace(facts, details=messages)),)
 
 
 def _get_stored_kind(facts: HostFacts) -> HostProblemKind:

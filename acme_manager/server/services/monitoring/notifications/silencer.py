@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 
 import attrs
 
@@ -25,9 +25,13 @@ class Silencer:
 
     store: Silences
     audit: AuditLog
+    # Called before the silences are compared with problems:
+    converters: list[Callable[[ProblemList], Awaitable[None]]] = attrs.field(factory=list, init=False)
 
     async def end_exceeded_silences(self, problems: ProblemList) -> None:
         """End each silence whose alert has become worse. Raises the errors of storage."""
+        for convert in self.converters:
+            await convert(problems)
         # A silence that is newer than the list may have recorded an improvement that the list lacks.
         silences = [silence for silence in self.store.list_active() if silence.created_at <= problems.at]
         if not silences:

@@ -59,7 +59,6 @@ from acme_manager.server.services.hosts.status.texts import (
 from acme_manager.server.services.monitoring.alerts.compatibility import (
     build_host_problem_key,
     get_host_notification_key,
-    list_former_host_problem_keys,
 )
 from acme_manager.server.services.monitoring.alerts.grouping import worst_severity
 from acme_manager.server.services.monitoring.alerts.health.crl_expiry import (
@@ -191,7 +190,6 @@ def build_problems_of_host(
         problems[kind, details] = [
             Problem(
                 key=build_host_problem_key(facts),
-                former_keys=list_former_host_problem_keys(facts),
                 code=rating.code,
                 subject=subject,
                 severity=rating.severity,

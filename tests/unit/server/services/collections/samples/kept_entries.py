@@ -11,7 +11,7 @@ from acme_manager.server.services.activity.removed_hosts import REMOVED_HOST_TOK
 from acme_manager.server.services.backup.review_record import HELD_NAMES
 from acme_manager.server.services.certificate_store import revocation_facts
 from acme_manager.server.services.certificates.identity_scan import IDENTITY_REPORTS, IdentityReport
-from acme_manager.server.services.features.approvals.store import LEGACY_APPROVALS, LegacyApprovalEntry
+from acme_manager.server.services.features.approvals.store import ALL_ISSUER_APPROVALS, AllIssuersEntry
 from acme_manager.server.services.features.discovery.inventory import IGNORE_RULES
 from acme_manager.server.services.get_started import DISMISSED_STEPS
 from acme_manager.server.services.impact.losses import CERTIFICATE_LOSSES, CertificateLoss
@@ -58,7 +58,7 @@ SAMPLES = [
         PENDING_ACME_ACCOUNTS,
         lambda key, number: PendingAccount(id=key, key="{}", created_at=to_unix_milliseconds(NOW) + number),
     ),
-    Sample(LEGACY_APPROVALS, lambda key, number: LegacyApprovalEntry(by=key, at=to_unix_milliseconds(NOW) + number)),
+    Sample(ALL_ISSUER_APPROVALS, lambda key, number: AllIssuersEntry(by=key, at=to_unix_milliseconds(NOW) + number)),
     Sample(IGNORE_RULES, lambda key, number: DiscoveryIgnoreRule(reason="lab", by=key, until=4_000_000_000 + number)),
     Sample(HELD_NAMES, lambda _key, number: [f"shop/{number}"]),
     Sample(IDENTITY_REPORTS, lambda _key, number: IdentityReport(total=number)),

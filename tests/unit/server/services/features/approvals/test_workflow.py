@@ -260,6 +260,7 @@ async def test_records_of_format_16_keep_their_meaning():
         await harness.services.access.teams.save_team("alice", Team(approved_names=(NAME, "unused.pay.example")))
         harness.cluster.put("asked/alice/open.pay.example", b'{"by":"t-1","at":%d,"person":"oidc pay-member"}' % now)
         harness.cluster.put("asked/alice/no.pay.example", b'{"by":"t-1","at":%d,"refused_by":"sam"}' % now)
+        await harness.upgrade.storage.run_due_steps()
         ids = {request.name: request.id for request in approvals.list_requests()}
         for issuer in ("test", "other"):
             await harness.certificates.request(ALICE, certificate_params(domain=NAME, issuer=issuer))

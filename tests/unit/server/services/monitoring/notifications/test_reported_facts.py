@@ -10,7 +10,7 @@ import pytest
 
 from acme_manager.agent.monitoring.manual_steps import Topic, build_certificate_step, build_general_step
 from acme_manager.agent.run.report import add_manual_steps
-from acme_manager.domain.alerts.silence import compute_subject_digest, record_levels
+from acme_manager.domain.alerts.silence import compute_subject_digest
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.hosts import legacy_reports
 from acme_manager.domain.hosts.facts import ManualStepCode, ServiceFault
@@ -128,13 +128,17 @@ async def test_hosts_with_the_same_steps_share_a_notification(monkeypatch):
         assert "web: test/shop.test: disk full" in alert.summary.detail
 
 
-async def test_silences_of_manual_steps_are_shared_with_format_32(monkeypatch):
+@pytest.mark.parametrize("converted_by", ["step", "notifications"])
+async def test_silence_of_manual_steps_from_before_format_32_is_converted(monkeypatch, converted_by):
     digest = compute_subject_digest("host alice/web MANUAL_STEPS test/shop.test: disk full")
     async with open_site(monkeypatch) as site:
         body = await build_report(site, [step("other", "disk full")])
         await send(site, body)
-        monkeypatch.setattr(silences, "record_levels", lambda subjects: {digest: record_levels(subjects)[digest]})
+        monkeypatch.setattr(silences, "record_levels", lambda subjects: {digest: next(iter(subjects)).level})
         await site.silence("web", "alice", duration="1d")
+        await (site.api.harness.upgrade.storage.run_due_steps() if converted_by == "step" else site.dispatch())
+        (alert,) = await site.call("GET", "alerts?q=web", "alice")
+        assert alert["silenced_until"]
         await send(site, scramble(body, random.Random(0)) | {"host": "web2"})  # a separate alert in format 32
         await send(site, await build_report(site) | {"host": "web2"})
         (alert,) = await site.call("GET", "alerts?q=web", "alice")

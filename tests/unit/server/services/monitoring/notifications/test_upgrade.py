@@ -12,9 +12,9 @@ import msgspec
 import pytest
 
 from acme_manager.domain.alerts.silence import Silence
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.notifications.state import NotificationState
 from acme_manager.server.services.monitoring.notifications.history import SENT_NOTIFICATIONS
+from acme_manager.server.storage_upgrade.silence_digests import _map_former_digests
 from tests.unit.server.services.monitoring.notifications.incident import (
     start_incident,
     start_incident_with_unrenewable_certificates,
@@ -60,20 +60,8 @@ async def test_ids_digests_and_levels_are_those_of_the_earlier_release(data_form
         START_BY_FORMAT[data_format](site)
         assert [alert["title"] for alert in await site.call("GET", "alerts") if alert["id"] not in earlier_ids] == []
         problems = await site.api.services.monitoring.alerts.collector.list_all_problems()
-    levels = {
-        digest: subject.level
-        for subject in problems.iter_silence_subjects(problems.problems)
-        for digest in subject.former_digests or [subject.digest]
+    levels = {subject.digest: subject.level for subject in problems.iter_silence_subjects(problems.problems)}
+    current_digests = await _map_former_digests(problems)
+    assert levels == {
+        current_digests.get(digest, digest): level for silence in silences for digest, level in silence.levels.items()
     }
-    assert levels == {digest: level for silence in silences for digest, level in silence.levels.items()}
-
-
-async def test_fields_of_format_29_wait_for_all_nodes(monkeypatch):
-    monkeypatch.setattr(formats, "ALERT_LEVELS", formats.NEWEST + 1)
-    async with open_site(monkeypatch) as site:
-        start_incident(site)
-        await site.silence("revoked.test")
-        assert await site.dispatch()
-        history = await site.api.harness.base.collections.open(SENT_NOTIFICATIONS).reread("")
-        stored = msgspec.json.encode([history, site.api.services.monitoring.silencer.store.list_active()]).decode()
-        assert not [field for field in ("rank", "cause", "outages", "includes_consequences") if f'"{field}"' in stored]
