@@ -207,6 +207,7 @@ async def try_to_get_name_of_other_host(lab: Lab, owner: Machine, other: Machine
     set_site_names(owner, MAIN, MAIN, LAWYER, alias)
     add_site(other, LAWYER)
     set_site_names(other, BLOG, BLOG, alias)
+    assert not (await sync_as_script(other))["certificates"], "the new site only gets the route"
     with expect_nothing_changed(lab, other):
         result = await sync_as_script(other)
     assert not result["changed"]

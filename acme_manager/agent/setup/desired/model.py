@@ -55,4 +55,5 @@ class DesiredState:
     renewals_to_stop: Sequence[ClientCertificate] = ()
     renewals_to_stop_for_port_80: Sequence[ClientCertificate] = ()  # only if they compete for that port
     keeps_site_files: bool = False  # templates own the sites: web servers only get reloads and the route's own file
+    wanted_names: Collection[str] | None = None  # that lack a certificate, and may keep their route; None: unknown
     force: bool = False  # accept files that lose their renewals, and sites that can't be restored

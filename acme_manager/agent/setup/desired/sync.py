@@ -11,9 +11,7 @@ from acme_manager.agent.setup.journal.changes import ChangeMetadata, CommandKind
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 
 
-def build_state_with_certificates(
-    bindings: Sequence[Binding], request_id: str, group: str, *, keeps_site_files: bool
-) -> DesiredState:
+def build_state_with_certificates(bindings: Sequence[Binding], request_id: str, group: str) -> DesiredState:
     """Return the state in which the sites have their new, changed or restored certificates."""
     return DesiredState(
         command=_build_metadata([binding.enrollment.title for binding in bindings], request_id, group),
@@ -21,7 +19,6 @@ def build_state_with_certificates(
         replaced_certificates=[
             renewal for binding in bindings if binding.candidate for renewal in binding.candidate.renewals
         ],
-        keeps_site_files=keeps_site_files,
     )
 
 
@@ -31,8 +28,6 @@ def build_state_without_certificates(
     dropped_names: Collection[str],
     request_id: str,
     group: str,
-    *,
-    keeps_site_files: bool,
 ) -> DesiredState:
     """Return the state without some entries, and without the old client's renewals of the dropped names.
 
@@ -46,7 +41,6 @@ def build_state_without_certificates(
         command=_build_metadata(sorted(identities) or sorted(dropped_names), request_id, group),
         agent_files={facts.places.config: editor.text} if removed else {},
         renewals_to_stop=facts.find_replaced_certificates(dropped_names),
-        keeps_site_files=keeps_site_files,
     )
 
 

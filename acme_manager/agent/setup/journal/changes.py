@@ -43,6 +43,9 @@ class RecordedBinding(msgspec.Struct, frozen=True, kw_only=True):
     needs_route: bool | None = None  # whether its challenges pass this host's relay; None: unknown
     route_listener: str = ""  # the web server that the command has given the route, or PUBLIC_RELAY
     routed_names: tuple[str, ...] = ()  # whose route has worked there; stored after the change
+    waiting_names: tuple[
+        str, ...
+    ] = ()  # that keep the route without a certificate, until DNS changes or a person confirms
 
 
 class ChangeMetadata(msgspec.Struct, frozen=True, kw_only=True):

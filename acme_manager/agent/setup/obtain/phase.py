@@ -86,12 +86,20 @@ class _Phase:
         return add_order_routes(self._facts, self._host, attempts, interruption, self._recorder)
 
     def _prepare_orders(self, attempts: Sequence[Attempt]) -> Sequence[Attempt]:
-        """Return the attempts for the certificates that are still wanted, each with the names that remain."""
-        by_key = {attempt.wanted.key: attempt for attempt in attempts}
-        still_wanted = self._session.prepare_orders([attempt.wanted for attempt in attempts])
-        for wanted in still_wanted:
-            by_key[wanted.key].wanted = wanted
-        return [by_key[wanted.key] for wanted in still_wanted]
+        """Return the attempts for the certificates that are still wanted, each with the names that remain.
+
+        The other names keep their route, so that the next command can have them verified without a reload.
+        """
+        prepared = self._session.prepare_orders([attempt.wanted for attempt in attempts])
+        still_wanted = {wanted.key: wanted for wanted in prepared}
+        for attempt in attempts:
+            remaining = still_wanted.get(attempt.wanted.key)
+            names = remaining.expected.names if remaining else ()
+            waiting_names = tuple(name for name in attempt.record.routed_names if name not in names)
+            attempt.record = replace(attempt.record, waiting_names=waiting_names)
+            attempt.wanted = remaining or attempt.wanted
+        self._recorder.record_bindings([attempt.record for attempt in attempts])
+        return [attempt for attempt in attempts if attempt.wanted.key in still_wanted]
 
     def _order(self, attempts: Sequence[Attempt]) -> None:
         if not attempts:

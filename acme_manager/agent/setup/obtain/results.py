@@ -20,6 +20,7 @@ class RequestResult:
 
     unobtained: Sequence[CertificateProgress] = ()
     deployed: HostResult = attrs.field(factory=HostResult)
+    has_waiting_names: bool = False  # which have got their route, but no order
 
     @property
     def progress_by_key(self) -> Mapping[str, CertificateProgress]:

@@ -47,4 +47,5 @@ def obtain_and_deploy(
         if plan.routes.addition:  # nobody has seen this plan
             output(plan.routes.addition.change.warnings)
         deployed = command.apply(facts, plan, ServerSession(host))
-    return RequestResult(unobtained=failed, deployed=deployed)
+    has_waiting_names = any(attempt.record.waiting_names for attempt in attempts)
+    return RequestResult(unobtained=failed, deployed=deployed, has_waiting_names=has_waiting_names)

@@ -63,7 +63,9 @@ def plan_host(facts: HostFacts, desired: DesiredState) -> HostPlan:
     remaining = [record for record in facts.changes if record not in desired.undone]
     renewals = plan_renewals(facts, desired, remaining)
     site_edits = merge_edits([*restoration.edits, *bindings.edits])
-    routes = plan_host_routes(facts, bindings, retirement, renewals, remaining, site_edits)
+    routes = plan_host_routes(
+        facts, bindings, retirement, renewals, remaining, site_edits, wanted_names=desired.wanted_names
+    )
     if desired.keeps_site_files:
         routes = routes.without_site_edits()
     return HostPlan(

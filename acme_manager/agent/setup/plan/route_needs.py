@@ -1,4 +1,4 @@
-"""Decides which names need the challenge route and the relay: those of the certificates that the host installs."""
+"""Decides which names need the challenge route and the relay: those of installed and of awaited certificates."""
 
 from __future__ import annotations
 
@@ -23,12 +23,13 @@ def decide_route_needs(
     remaining: Sequence[RecordedBinding],
     entries: Mapping[str, Collection[str]],
     new_names: Collection[str] = (),
+    wanted_names: Collection[str] | None = None,
 ) -> RouteNeeds:
     """Return what follows from the journal's bindings before and after a command.
 
     `entries` has the agent's entries after the command, each with its certificate's current names. An entry of which
     the journal doesn't know whether it needs a route keeps the routes of its names, and so do the command's
-    `new_names`.
+    `new_names`. A waiting name keeps its route, unless a comparison of the sites has left it out of `wanted_names`.
     """
     live = [binding for binding in remaining if binding.identity in entries]
     decided_identities = {binding.identity for binding in live if binding.needs_route is not None}
@@ -44,13 +45,28 @@ def decide_route_needs(
         if binding.route_listener != PUBLIC_RELAY
         for name in (*binding.names, *entries[binding.identity])
     }
+    waiting = _index_waiting_names(remaining, wanted_names)
+    kept_names.update(name for name, listener in waiting.items() if listener != PUBLIC_RELAY)
     site_names = {name for binding in released if binding.route_listener != PUBLIC_RELAY for name in binding.names}
     kept_names |= site_names & undecided_names
 
     port_80_names = {name for binding in released if binding.route_listener == PUBLIC_RELAY for name in binding.names}
     needs_port_80 = any(binding.route_listener in {PUBLIC_RELAY, ""} for binding in needing)
+    needs_port_80 |= PUBLIC_RELAY in waiting.values()
     return RouteNeeds(
         kept_names=frozenset(kept_names),
         released_names=frozenset(site_names - kept_names),
         releases_port_80=bool(port_80_names) and not needs_port_80 and port_80_names.isdisjoint(undecided_names),
     )
+
+
+def _index_waiting_names(
+    bindings: Sequence[RecordedBinding], wanted_names: Collection[str] | None
+) -> Mapping[str, str]:
+    """Return the route's listener for each name that still waits for its certificate. The newest binding is first."""
+    listeners = dict[str, str]()
+    for binding in reversed(bindings):
+        for name in binding.names if binding.identity else ():
+            listeners.pop(name, None)
+        listeners |= dict.fromkeys(binding.waiting_names, binding.route_listener)
+    return {name: listener for name, listener in listeners.items() if wanted_names is None or name in wanted_names}

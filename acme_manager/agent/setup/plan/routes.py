@@ -82,6 +82,8 @@ def plan_host_routes(
     renewals: RenewalsPlan,
     remaining: Sequence[ChangeRecord],
     site_edits: Sequence[ConfigFileEdit],
+    *,
+    wanted_names: Collection[str] | None,
 ) -> RoutesPlan:
     """Plan the routes for the sites as `site_edits` leave them. The `remaining` changes stay in the journal."""
     recorded = list_bindings(facts.changes)
@@ -94,7 +96,7 @@ def plan_host_routes(
         identities = {binding.identity for binding in live if binding.identity}
     entries = {identity: facts.installed_names.get(identity, ()) for identity in identities}
     new_names = {name for item in bindings.items for name in item.binding.enrollment.names}
-    needs = decide_route_needs(recorded, live, entries, new_names)
+    needs = decide_route_needs(recorded, live, entries, new_names, wanted_names)
     plan = _plan_removals(facts, needs, {binding.route_listener for binding in recorded}, site_edits)
     routed = [binding for binding in live if binding.identity in entries and binding.routed_names]
     plan = attrs.evolve(plan, addition=addition, missing=_plan_missing_route(facts, routed, new_names, site_edits))

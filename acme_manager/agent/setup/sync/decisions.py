@@ -50,6 +50,12 @@ class NameChecks:
         result = self.get_result(name)
         return result.detail or result.status.replace("_", " ")
 
+    def describe_all(self, names: Sequence[str]) -> str:
+        """Return what the server has observed for some names, with each name only if the observations differ."""
+        if len(set(map(self.describe, names))) == 1:
+            return self.describe(names[0])
+        return "; ".join(f"for {name}, {self.describe(name)}" for name in names)
+
 
 class TaskReview:
     """Reduces one task to what can succeed, and collects a notice for each part that is left out."""
@@ -63,7 +69,7 @@ class TaskReview:
     def remove_forbidden_names(self) -> None:
         """Leave out the added names that the owner may not have, so that they hold back no other name."""
         for name in self._checks.select(self.task.added_names, NameStatus.NOT_ALLOWED):
-            self._skip_added_name(name, f"gets no certificate: {self._checks.describe(name)}.", is_failure=True)
+            self._skip_added_names([name], f"gets no certificate: {self._checks.describe(name)}.", is_failure=True)
 
     @property
     def needs_examination(self) -> bool:
@@ -127,11 +133,14 @@ class TaskReview:
         checks = self._checks
         if not self._options.always_proposes:
             self.remove_forbidden_names()
-            for name in checks.list_departed(self.task.added_names):
-                self._skip_added_name(name, f"does not point to this host: {checks.describe(name)}. {_ABSENT_ADVICE}")
-            for name in checks.select(self.task.added_names, NameStatus.UNREACHABLE):
-                message = f"could not be verified: {checks.describe(name)}. {_UNKNOWN_ADVICE}"
-                self._skip_added_name(name, message, is_failure=True)
+            absent = checks.list_departed(self.task.added_names)
+            if absent:
+                message = f"does not point to this host: {checks.describe_all(absent)}. {_ABSENT_ADVICE}"
+                self._skip_added_names(absent, message)
+            unknown = checks.select(self.task.added_names, NameStatus.UNREACHABLE)
+            if unknown:
+                message = f"could not be verified: {checks.describe_all(unknown)}. {_UNKNOWN_ADVICE}"
+                self._skip_added_names(unknown, message, is_failure=True)
         departed = checks.list_departed(self.task.kept_names)
         if not departed or (self._options.always_proposes and self.task.needs_order):
             return
@@ -184,9 +193,9 @@ class TaskReview:
             message = f"does not point to this host: {self._checks.describe(name)}. {advice}"
             self.notices.append(SyncNotice(subjects=[name], message=message))
 
-    def _skip_added_name(self, name: str, message: str, *, is_failure: bool = False) -> None:
-        self.notices.append(SyncNotice(subjects=[name], message=message, is_failure=is_failure))
-        self.task = attrs.evolve(self.task, added_names=[other for other in self.task.added_names if other != name])
+    def _skip_added_names(self, names: Sequence[str], message: str, *, is_failure: bool = False) -> None:
+        self.notices.append(SyncNotice(subjects=names, message=message, is_failure=is_failure))
+        self.task = attrs.evolve(self.task, added_names=[name for name in self.task.added_names if name not in names])
 
     def cancel_order(self, message: str) -> None:
         """Leave the names of the certificate as they are."""

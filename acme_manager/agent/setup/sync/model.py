@@ -112,6 +112,7 @@ class SyncPlan:
     issuer: str = ""
     requested_names: Sequence[str] = ()  # that are proposed because of --propose, in this command or an earlier one
     retired_names: Collection[str] = ()  # of removed sites, for which a default site may still send the old certificate
+    wanted_names: Collection[str] | None = None  # of all sites, that lack a certificate; None: not all could be read
     uses_port_80: bool = False  # the tasks need the relay there, because no web server listens on that port
 
     @property

@@ -21,7 +21,12 @@ from acme_manager.agent.setup.sync.candidates import CandidateBuilder, build_syn
 from acme_manager.agent.setup.sync.decisions import NameChecks, TaskReview
 from acme_manager.agent.setup.sync.model import SyncAction, SyncNotice, SyncOptions, SyncPlan, SyncTask
 from acme_manager.agent.setup.sync.open_requests import list_requested_names
-from acme_manager.agent.setup.sync.tasks import describe_unchanged_sites, list_retired_names, list_tasks
+from acme_manager.agent.setup.sync.tasks import (
+    describe_unchanged_sites,
+    list_retired_names,
+    list_tasks,
+    list_wanted_names,
+)
 from acme_manager.agent.site_changes.blocks import HAPROXY
 from acme_manager.agent.site_changes.model import SiteComparison
 from acme_manager.agent.web_config.files import ConfigFiles
@@ -73,6 +78,7 @@ def plan_sync(facts: HostFacts, host: HostEnroller, candidates: CandidateBuilder
         issuer=examination.issuer,
         requested_names=sorted(requested_names),
         retired_names=list_retired_names(comparison),
+        wanted_names=list_wanted_names(comparison),
         uses_port_80=any(task.needs_route for task in tasks) and facts.web_servers.on_port_80 is None,
     )
 

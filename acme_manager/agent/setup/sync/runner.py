@@ -70,7 +70,7 @@ class HostSync:
         """The first step. Without tasks, the plan has only what follows from the host's state, such as a lost route."""
         if self._direct.tasks:
             return self._plan_session(self._facts, self._direct)
-        return plan_host(self._facts, DesiredState(keeps_site_files=self._options.keeps_site_files))
+        return self._plan_host(self._facts, DesiredState())
 
     def list_host_plans(self) -> Iterator[HostPlan]:
         """Yield the changes to the host that the steps expect, each for the host as it is now."""
@@ -120,22 +120,24 @@ class HostSync:
     def _create_session(self, request: HostRequest, tasks: Sequence[SyncTask]) -> SyncSession:
         return SyncSession(self._host, request, number_tasks(tasks), self._candidates, self.plan, self._options)
 
+    def _plan_host(self, facts: HostFacts, desired: DesiredState) -> HostPlan:
+        keeps_site_files = self._options.keeps_site_files
+        return plan_host(
+            facts, attrs.evolve(desired, keeps_site_files=keeps_site_files, wanted_names=self.plan.wanted_names)
+        )
+
     def _plan_session(self, facts: HostFacts, session: SyncSession) -> HostPlan:
         """Return the preview for a session's tasks."""
         bindings = [wanted.bind(wanted.expected) for wanted in session.list_wanted()]
-        desired = build_state_with_certificates(
-            bindings, session.request.id, self._group, keeps_site_files=self._options.keeps_site_files
-        )
-        return plan_host(facts, desired)
+        desired = build_state_with_certificates(bindings, session.request.id, self._group)
+        return self._plan_host(facts, desired)
 
     def _plan_removals(
         self, facts: HostFacts, removals: Sequence[SyncTask], dropped_names: Collection[str], request_id: str
     ) -> HostPlan:
         identities = [task.identity for task in removals]
-        desired = build_state_without_certificates(
-            facts, identities, dropped_names, request_id, self._group, keeps_site_files=self._options.keeps_site_files
-        )
-        return plan_host(facts, desired)
+        desired = build_state_without_certificates(facts, identities, dropped_names, request_id, self._group)
+        return self._plan_host(facts, desired)
 
     def _apply(
         self, facts: HostFacts, plan: HostPlan, output: Output, session: ServerSession | None = None
@@ -150,7 +152,8 @@ class HostSync:
         results = session.report(run)
         self._result.results += results
         self._result.notices += session.notices
-        if any(result.state is TaskState.DONE for result in results) or plan.routes.missing:
+        has_succeeded = any(result.state is TaskState.DONE for result in results)
+        if has_succeeded or plan.routes.missing or run.has_waiting_names:
             self._result.has_changed = True
         else:
             self._forget_failed_attempt(session.request)

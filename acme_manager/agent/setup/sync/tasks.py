@@ -71,6 +71,13 @@ def list_retired_names(comparison: SiteComparison) -> Collection[str]:
     }
 
 
+def list_wanted_names(comparison: SiteComparison) -> Collection[str] | None:
+    """Return the names that still need a certificate; None if not all sites could be read."""
+    if comparison.read_errors:
+        return None
+    return {name for change in comparison.changes for name in change.added_names}
+
+
 def describe_unchanged_sites(comparison: SiteComparison, options: SyncOptions) -> Iterator[SyncNotice]:
     """Yield the sites that stay as they are until a person names or edits them, and what could not be read."""
     for status, message in _UNCHANGED_SITE_MESSAGES.items():
