@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from acme_manager.agent.cli.setup_flags import SetupFlags
 from acme_manager.agent.flags import AgentFlags
-from acme_manager.agent.setup.apply.model import HostResult
+from acme_manager.agent.setup.apply.model import HostResult, Unlock
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.journal.store import Journal
 from acme_manager.agent.setup.obtain.results import describe_port_80_conflict
@@ -24,12 +24,25 @@ NO_SERVICE_NOTICE = (
     "The agent has no service here. For renewals, run `acme-manager-client --client.once` hourly as root."
 )
 NOTHING_CHANGED = "Nothing was changed."
+_RELOCK_TIMEOUT_SECONDS = 1800.0  # outlasts the orders of another command
 _ENROLLMENT_TOKEN_VARIABLE = "ACME_MANAGER_CODE"  # noqa: S105 not a secret
 
 
-def lock_setup(places: AgentInstallation, *, is_dry_run: bool) -> AbstractContextManager[None]:
+@contextmanager
+def lock_setup(places: AgentInstallation, *, is_dry_run: bool) -> Iterator[Unlock]:
     """Keep other commands out during the block. A dry run takes no lock, because the lock creates a folder."""
-    return nullcontext() if is_dry_run else Journal(places).lock()
+    journal = Journal(places)
+    with ExitStack() as held:
+
+        @contextmanager
+        def unlock() -> Iterator[None]:
+            held.close()
+            yield
+            held.enter_context(journal.lock(_RELOCK_TIMEOUT_SECONDS))
+
+        if not is_dry_run:
+            held.enter_context(journal.lock())
+        yield unlock
 
 
 def print_lines(lines: Iterable[str]) -> None:

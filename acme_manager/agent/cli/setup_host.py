@@ -114,7 +114,7 @@ def _set_up_host(flags: SetupFlags) -> int:
     dialogue = SettingPrompter(variables=os.environ, is_interactive=_attach_stdin_to_terminal())
     places = AgentInstallation(Path(flags.root))
     places.require_writable()
-    with lock_setup(places, is_dry_run=flags.dry_run):
+    with lock_setup(places, is_dry_run=flags.dry_run) as unlock:
         if flags.undo:
             return undo_setups(places, dialogue, flags)
         for attribute, run_command in _SEPARATE_COMMANDS.items():
@@ -130,7 +130,7 @@ def _set_up_host(flags: SetupFlags) -> int:
             return _install(places, dialogue, flags, retried)
         if retried or flags.migrate:
             _reject_flags_of_single_certificates(flags)
-            return migrate_host(places, dialogue, flags, retried)
+            return migrate_host(places, dialogue, flags, retried, unlock)
         return _install(places, dialogue, flags, None)
 
 

@@ -18,6 +18,8 @@ from acme_manager.agent.cli.setup_dialogue import (
     print_plan,
 )
 from acme_manager.agent.cli.setup_flags import SetupFlags
+from acme_manager.agent.cli.setup_pending import waiting_for_person
+from acme_manager.agent.setup.apply.model import Unlock
 from acme_manager.agent.setup.enrollment.enroller import HostEnroller
 from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
@@ -45,7 +47,7 @@ _HEARTBEAT_ADVICE = (
 
 
 def migrate_host(
-    places: AgentInstallation, prompter: SettingPrompter, flags: SetupFlags, retried: HostRequest | None
+    places: AgentInstallation, prompter: SettingPrompter, flags: SetupFlags, retried: HostRequest | None, unlock: Unlock
 ) -> int:
     """Start or continue a migration, and return the exit code. Raises AcmeManagerError."""
     enrollment_token = ""
@@ -64,7 +66,7 @@ def migrate_host(
         if flags.no_wait:
             print(f"After the confirmation, run `{RETRY_COMMAND}`.")
             return EXIT_NOT_SERVED
-    status = _wait_for_confirmation(session, status)
+    status = _wait_for_confirmation(session, status, unlock)
     address_change = plan_server_address_change(session.host) if enrollment_token else None
     if address_change:
         print_lines(address_change.describe())
@@ -109,10 +111,12 @@ def _print_dry_run(session: MigrationSession, status: MigrationStatus) -> None:
     print("Nothing was changed, and no enrollment token was used.")
 
 
-def _wait_for_confirmation(session: MigrationSession, status: MigrationStatus) -> MigrationStatus:
+def _wait_for_confirmation(session: MigrationSession, status: MigrationStatus, unlock: Unlock) -> MigrationStatus:
     if status.state is MigrationState.PROPOSED:
         print(f"Waiting for the confirmation. If you stop this command, continue with `{RETRY_COMMAND}`.", flush=True)
-        status = session.client.wait_for_decision()
+        with waiting_for_person(session.host.places, unlock):
+            status = session.client.wait_for_decision()
+        status = session.catch_up(status)
     if status.state is MigrationState.PROPOSED:
         raise Conflict(f"nobody has confirmed the proposal yet, so nothing was changed. {_CONTINUE_ADVICE}")
     print_lines(f"Warning: {warning}" for warning in status.warnings)

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+
 from acme_manager.agent.cli.setup_dialogue import EXIT_NOT_SERVED, NOTHING_CHANGED, RETRY_COMMAND, confirm, print_lines
 from acme_manager.agent.cli.setup_flags import SetupFlags
 from acme_manager.agent.setup.apply.confirmation import (
@@ -9,7 +12,7 @@ from acme_manager.agent.setup.apply.confirmation import (
     describe_discarding,
     discard_pending_changes,
 )
-from acme_manager.agent.setup.apply.model import Confirmation
+from acme_manager.agent.setup.apply.model import Confirmation, Unlock
 from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.journal.store import Journal
@@ -45,6 +48,14 @@ def require_finished_changes(places: AgentInstallation, *, is_dry_run: bool) -> 
     if failures:
         raise Conflict("\n".join([*failures, PENDING_ADVICE]))
     return has_pending_changes
+
+
+@contextmanager
+def waiting_for_person(places: AgentInstallation, unlock: Unlock) -> Iterator[None]:
+    """Let other commands run during the block, and finish the changes that they leave pending. Raises Conflict."""
+    with unlock():
+        yield
+    require_finished_changes(places, is_dry_run=False)
 
 
 def report_confirmation(confirmation: Confirmation) -> int:

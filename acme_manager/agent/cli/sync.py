@@ -16,9 +16,10 @@ from acme_manager.agent.cli.setup_dialogue import (
     print_agent_problems,
     print_lines,
 )
-from acme_manager.agent.cli.setup_pending import PENDING_ADVICE, require_finished_changes
+from acme_manager.agent.cli.setup_pending import PENDING_ADVICE, require_finished_changes, waiting_for_person
 from acme_manager.agent.cli.sync_flags import SyncFlags
 from acme_manager.agent.cli.sync_output import convert_to_json, describe_notices, describe_results, describe_sync_plan
+from acme_manager.agent.setup.apply.model import Unlock
 from acme_manager.agent.setup.enrollment.enroller import HostEnroller
 from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
@@ -60,14 +61,17 @@ def _run_command(flags: SyncFlags, options: SyncOptions) -> int:
             f"this host is not enrolled, because {places.config} does not exist: run the install command from "
             "`acme-manager host add`, or from the Hosts page of the web UI"
         )
-    with lock_setup(places, is_dry_run=flags.dry_run), redirect_stdout(sys.stderr) if flags.json else nullcontext():
-        result = _sync_host(HostEnroller.for_enrolled_host(places), flags, options)
+    with (
+        lock_setup(places, is_dry_run=flags.dry_run) as unlock,
+        redirect_stdout(sys.stderr) if flags.json else nullcontext(),
+    ):
+        result = _sync_host(HostEnroller.for_enrolled_host(places), flags, options, unlock)
     if flags.json:
         print(json.dumps(convert_to_json(result), indent=2))
     return 0 if result.is_complete else EXIT_NOT_SERVED
 
 
-def _sync_host(host: HostEnroller, flags: SyncFlags, options: SyncOptions) -> SyncResult:
+def _sync_host(host: HostEnroller, flags: SyncFlags, options: SyncOptions, unlock: Unlock) -> SyncResult:
     had_pending_changes = require_finished_changes(host.places, is_dry_run=flags.dry_run)
     if not flags.dry_run:
         close_interrupted_requests(host)
@@ -84,7 +88,7 @@ def _sync_host(host: HostEnroller, flags: SyncFlags, options: SyncOptions) -> Sy
         is_confirmed_elsewhere = prompter.is_interactive and sync.is_only_proposal
         if not confirm(prompter, "Make these changes?", assume_yes=flags.yes or is_confirmed_elsewhere):
             raise Conflict(NOTHING_CHANGED)
-        result = sync.run(print_lines)
+        result = sync.run(print_lines, partial(waiting_for_person, host.places, unlock))
         print_agent_problems(result.agent_problems)
         print_lines(describe_results(result.results))
         print_lines(describe_notices(result.notices[len(plan.notices) :]))

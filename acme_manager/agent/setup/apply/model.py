@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager
 
 import attrs
 
@@ -19,6 +20,9 @@ from acme_manager.domain.certificates.certificate import Certificate
 
 Output = Callable[[Iterable[str]], None]
 """Shows lines to the user at once, so that a later error doesn't lose them."""
+
+Unlock = Callable[[], AbstractContextManager[None]]
+"""Lets other commands change the host during a block. What the command knows about the host is outdated afterwards."""
 
 
 class ServerSession:

@@ -51,6 +51,7 @@ class HostRequest(msgspec.Struct, kw_only=True):
     is_sync: bool = False  # `sync` has made the request, and only `sync` continues it
     needs_confirmation: bool = False  # of a sync that the host's permission does not cover
     is_declined: bool = False
+    is_replaced: bool = False  # by a newer proposal, for which the server declines this one unless it is confirmed
     requested_names: tuple[str, ...] = ()  # for which a person has chosen a proposal over the host's permission
     removed_uids: dict[str, str] = {}  # of the entries that a sync has removed, by identity
 

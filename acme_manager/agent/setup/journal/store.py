@@ -9,6 +9,7 @@ from __future__ import annotations
 import fcntl
 import os
 import shutil
+import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -30,6 +31,7 @@ _CHANGE_FILE = "set-up.json"
 _REQUEST_FILE = "request.json"
 _INSTALL_KEY = "install"
 _RELEASE_KEY = "release"
+_LOCK_POLL_INTERVAL_SECONDS = 0.2
 
 
 class _StoredRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -72,10 +74,13 @@ class Journal:
         return self.places.journal
 
     @contextmanager
-    def lock(self) -> Iterator[None]:
-        """Keep all other commands out during the block, and complete the records of a killed command."""
+    def lock(self, timeout_seconds: float = 0) -> Iterator[None]:
+        """Keep all other commands out during the block, and complete the records of a killed command.
+
+        Raises Conflict if another command still holds the lock after `timeout_seconds`.
+        """
         new_parents = [parent for parent in self.folder.parents if not parent.exists()]
-        descriptor = self._lock_folder()
+        descriptor = self._wait_for_lock(timeout_seconds)
         try:
             self._repair()
             try:
@@ -196,6 +201,14 @@ class Journal:
             _encode(self.create_folder() / _REQUEST_FILE, new)
         for folder in reversed(outdated):
             shutil.rmtree(folder)
+
+    def _wait_for_lock(self, timeout_seconds: float) -> int:
+        deadline = time.monotonic() + timeout_seconds
+        while time.monotonic() < deadline:
+            with suppress(Conflict):
+                return self._lock_folder()
+            time.sleep(_LOCK_POLL_INTERVAL_SECONDS)
+        return self._lock_folder()
 
     def _lock_folder(self) -> int:
         """Return the locked folder's descriptor. The previous holder of the lock may delete an empty folder."""

@@ -93,6 +93,17 @@ class MigrationSession(RequestSession):
         self.save()
         return self.client.propose(enrollment_token, draft.proposal)
 
+    def catch_up(self, status: MigrationStatus) -> MigrationStatus:
+        """Take over what another run has done while this run has waited, and return the current status."""
+        stored = Journal(self.host.places).index_host_requests().get(self.request.id)
+        if stored is None and status.certificates:
+            raise Conflict("another command has undone this migration: to start again, run a new install command")
+        if not (stored and stored.selections):
+            return status
+        self.request.selections = stored.selections
+        self.request.results = stored.results
+        return self.find_status(is_retry=True) or status
+
     def forget(self) -> None:
         """Forget a migration in which nothing was selected."""
         Journal(self.host.places).delete_host_request(self.request.id)

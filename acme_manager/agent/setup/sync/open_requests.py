@@ -4,16 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from http import HTTPStatus
+from itertools import filterfalse
 
+import attrs
 import trio
 
 from acme_manager.agent.server.errors import ServerRejectedRequest
 from acme_manager.agent.setup.enrollment.enroller import HostEnroller
 from acme_manager.agent.setup.host_request_client import HostRequestClient
-from acme_manager.agent.setup.inventory.model import Candidate
 from acme_manager.agent.setup.journal.requests import HostRequest
 from acme_manager.agent.setup.journal.store import Journal
-from acme_manager.domain.hosts.migration import MigrationStatus, SwitchOutcome, SwitchResult
+from acme_manager.agent.setup.sync.model import SyncTask
+from acme_manager.domain.hosts.migration import MigrationState, MigrationStatus, SwitchOutcome, SwitchResult
 
 _INTERRUPTED_DETAIL = "the command was interrupted"
 
@@ -41,31 +43,70 @@ def close_interrupted_requests(host: HostEnroller) -> None:
         journal.save_host_request(request)
 
 
-def find_open_proposal(
-    host: HostEnroller, candidates: Mapping[str, Candidate]
-) -> tuple[HostRequest, MigrationStatus] | None:
-    """Return the unfinished proposal for the same certificates, with its status. Forget all undecided others.
+@attrs.frozen(kw_only=True, eq=False, repr=False)
+class OpenProposal:
+    """An unfinished proposal, its status, and the present tasks that are in the proposal, by their key there."""
 
-    Raises AcmeManagerError and OSError.
+    request: HostRequest
+    status: MigrationStatus
+    tasks: Mapping[str, SyncTask]
+
+    @property
+    def is_decided(self) -> bool:
+        """Whether a person has confirmed or declined the proposal."""
+        return self.status.state is not MigrationState.PROPOSED
+
+
+def list_open_proposals(host: HostEnroller, tasks: Sequence[SyncTask]) -> Sequence[OpenProposal]:
+    """Return the proposals that are undecided, newly decided, or confirmed for any of these tasks, the newest first.
+
+    Forgets the proposals that have ended without a decision. Raises AcmeManagerError and OSError.
     """
     journal = Journal(host.places)
-    found = None
-    for request in _list_sync_requests(journal):
-        if not _is_open_proposal(request):
+    proposals = []
+    for request in filter(_is_open_proposal, _list_sync_requests(journal)):
+        matched = match_tasks(request, tasks)
+        if request.selections and not matched:
             continue
-        if found is None and _summarize(request.candidates) == _summarize(candidates):
-            status = _find_status(HostRequestClient(host, request))
-            if status is not None:
-                found = request, status
-                continue
-        if not request.selections:
+        status = _find_status(HostRequestClient(host, request))
+        if status and not (request.is_replaced and status.state is MigrationState.DECLINED):
+            proposals.append(OpenProposal(request=request, status=status, tasks=matched))
+        elif not request.selections:
             journal.delete_host_request(request.id)
-    return found
+        elif request.requested_names:  # an undo still needs the record
+            request.requested_names = ()
+            journal.save_host_request(request)
+    return proposals
+
+
+def match_tasks(request: HostRequest, tasks: Sequence[SyncTask]) -> Mapping[str, SyncTask]:
+    """Return, by key, the tasks that ask for exactly one of a proposal's unfinished certificates.
+
+    A certificate that a person has left out matches only until the host has recorded that decision.
+    """
+    tasks_by_certificate = {
+        (task.installed.uid if task.installed else "", frozenset(task.names)): task
+        for task in tasks
+        if task.needs_order
+    }
+    matched = {}
+    for key in filterfalse(request.is_migrated, request.selections or request.candidates):
+        candidate = request.candidates[key]
+        confirmed_names = request.selections[key].names if request.selections else candidate.names
+        for names in (candidate.names, confirmed_names):
+            task = tasks_by_certificate.get((candidate.installed_uid, frozenset(names)))
+            if task:
+                matched[key] = task
+    return matched
 
 
 def list_requested_names(requests: Mapping[str, HostRequest]) -> Collection[str]:
     """Return the names whose proposal from `--propose` is still open. The host's permission must not overtake it."""
-    return {name for request in requests.values() if _is_open_proposal(request) for name in request.requested_names}
+    names = set[str]()
+    for request in filter(_is_open_proposal, requests.values()):
+        finished = (request.candidates[key] for key in filter(request.is_migrated, request.selections))
+        names.update(set(request.requested_names).difference(*(candidate.names for candidate in finished)))
+    return names
 
 
 def _is_open_proposal(request: HostRequest) -> bool:
@@ -84,7 +125,3 @@ def _find_status(client: HostRequestClient) -> MigrationStatus | None:
         if error.status != HTTPStatus.FORBIDDEN:
             raise
         return None
-
-
-def _summarize(candidates: Mapping[str, Candidate]) -> Mapping[str, tuple[str, ...]]:
-    return {key: (candidate.installed_uid, *candidate.names) for key, candidate in candidates.items()}

@@ -7,18 +7,19 @@ comes last, because a person may take long to confirm.
 from __future__ import annotations
 
 import secrets
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import cached_property
 
 import attrs
 
 from acme_manager.agent.files.layout import get_certificate_paths
-from acme_manager.agent.setup.apply.model import Confirmation, HostResult, Output, ServerSession
+from acme_manager.agent.setup.apply.model import Confirmation, HostResult, Output, ServerSession, Unlock
 from acme_manager.agent.setup.apply.runner import apply_plan
 from acme_manager.agent.setup.desired.model import DesiredState
 from acme_manager.agent.setup.desired.sync import build_state_with_certificates, build_state_without_certificates
 from acme_manager.agent.setup.enrollment.enroller import HostEnroller
 from acme_manager.agent.setup.facts import HostFacts
+from acme_manager.agent.setup.host_request_client import HostRequestClient
 from acme_manager.agent.setup.journal.requests import HostRequest
 from acme_manager.agent.setup.journal.store import Journal
 from acme_manager.agent.setup.obtain.runner import obtain_and_deploy
@@ -26,7 +27,7 @@ from acme_manager.agent.setup.plan.planner import HostPlan, plan_host
 from acme_manager.agent.setup.sync.candidates import CandidateBuilder
 from acme_manager.agent.setup.sync.links import LinkedSite
 from acme_manager.agent.setup.sync.model import SyncNotice, SyncOptions, SyncPlan, SyncTask, TaskResult, TaskState
-from acme_manager.agent.setup.sync.open_requests import find_open_proposal
+from acme_manager.agent.setup.sync.open_requests import OpenProposal, list_open_proposals, match_tasks
 from acme_manager.agent.setup.sync.planning import plan_sync
 from acme_manager.agent.setup.sync.session import SyncSession, create_sync_request, number_tasks, submit_sync_request
 from acme_manager.domain.hosts.migration import MigrationState, MigrationStatus
@@ -62,7 +63,7 @@ class HostSync:
         self._candidates = CandidateBuilder(self._facts)
         self.plan: SyncPlan = plan_sync(self._facts, host, self._candidates, options)
         self._group = secrets.token_hex(8)
-        self._direct = self._create_session(create_sync_request(host), self.plan.direct_tasks)
+        self._direct = self._create_session(create_sync_request(host), number_tasks(self.plan.direct_tasks))
         self._result = SyncResult(notices=list(self.plan.notices))
 
     @cached_property
@@ -80,7 +81,7 @@ class HostSync:
         if dropped_names or self.plan.removals:
             yield self._plan_removals(self._facts, self.plan.removals, dropped_names, "").without_consequences()
         if self.plan.proposed_tasks:
-            session = self._create_session(create_sync_request(self._host), self.plan.proposed_tasks)
+            session = self._create_session(create_sync_request(self._host), number_tasks(self.plan.proposed_tasks))
             yield self._plan_session(self._facts, session).without_consequences()
 
     @property
@@ -94,8 +95,8 @@ class HostSync:
         tasks = self.plan.tasks
         return self._direct_plan.is_empty and tasks == self.plan.proposed_tasks and not _list_dropped_names(tasks)
 
-    def run(self, output: Output) -> SyncResult:
-        """Make the changes, while holding the journal's lock."""
+    def run(self, output: Output, unlock: Unlock) -> SyncResult:
+        """Make the changes, while holding the journal's lock, except during the wait for a person."""
         if self._direct.tasks:
             self._deploy(self._facts, self._direct_plan, self._direct, output)
         elif not self._direct_plan.is_empty:
@@ -107,7 +108,9 @@ class HostSync:
         proposed_tasks = [*self.plan.proposed_tasks, *self._direct.deferred_tasks]
         if proposed_tasks:
             earlier_count = len(self._result.results)
-            self._propose(proposed_tasks, output)
+            self._propose(proposed_tasks, output, unlock)
+            removable = {task.identity for task in self.plan.removals}  # also after a wait
+            still_read = [task for task in still_read if task.identity in removable]
             still_read = self._remove(still_read, self._result.results[earlier_count:], output)
         for task in still_read:
             message = "stays installed, because a site or service still reads its files."
@@ -117,8 +120,8 @@ class HostSync:
     def _observe(self) -> HostFacts:
         return HostFacts(self._host.places, self._host.tls)
 
-    def _create_session(self, request: HostRequest, tasks: Sequence[SyncTask]) -> SyncSession:
-        return SyncSession(self._host, request, number_tasks(tasks), self._candidates, self.plan, self._options)
+    def _create_session(self, request: HostRequest, tasks: Mapping[str, SyncTask]) -> SyncSession:
+        return SyncSession(self._host, request, tasks, self._candidates, self.plan, self._options)
 
     def _plan_host(self, facts: HostFacts, desired: DesiredState) -> HostPlan:
         keeps_site_files = self._options.keeps_site_files
@@ -197,45 +200,92 @@ class HostSync:
             self._result.results.append(TaskResult(task=task, state=state, detail=detail))
         return still_read
 
-    def _propose(self, tasks: Sequence[SyncTask], output: Output) -> None:
-        """Submit or continue a proposal, and deploy what a person confirms."""
-        session = self._create_session(create_sync_request(self._host), tasks)
+    def _propose(self, tasks: Sequence[SyncTask], output: Output, unlock: Unlock) -> None:
+        """Deploy what a person has confirmed, and submit or continue a proposal for the other tasks."""
+        proposals = list_open_proposals(self._host, tasks)
+        for proposal in proposals:
+            if proposal.is_decided:
+                decided = {key: task for key, task in proposal.tasks.items() if task in tasks}
+                tasks = [task for task in tasks if task not in decided.values()]
+                self._deploy_decision(attrs.evolve(proposal, tasks=decided), output)
+        if not tasks:
+            return
+        proposal = self._submit(tasks, [proposal for proposal in proposals if not proposal.is_decided])
+        output(
+            [f"\nConfirm the proposal at {proposal.status.confirmation_url}", _format_confirm_command(proposal.status)]
+        )
+        if self._options.waits_for_confirmation:
+            output([f"Waiting for the confirmation. If you stop this command, continue with `{SYNC_COMMAND}`."])
+            with unlock():
+                status = HostRequestClient(self._host, proposal.request).wait_for_decision()
+            proposal = attrs.evolve(proposal, status=status)
+        if proposal.is_decided:
+            self._continue_after_waiting(proposal, output)
+            return
+        self._result.proposal = proposal.status
+        detail = f"After the confirmation, run `{SYNC_COMMAND}` again."
+        self._result.results += [TaskResult(task=task, state=TaskState.WAITING, detail=detail) for task in tasks]
+
+    def _submit(self, tasks: Sequence[SyncTask], undecided: Sequence[OpenProposal]) -> OpenProposal:
+        """Return the undecided proposal that has all these tasks, or else submit one that replaces the others."""
+        journal = Journal(self._host.places)
+        for proposal in undecided:
+            matched = match_tasks(proposal.request, tasks)
+            if len(matched) == len(tasks) and not proposal.request.is_replaced:
+                return attrs.evolve(proposal, tasks=matched)
+        for proposal in undecided:  # a person may still confirm before the server gets the new proposal
+            proposal.request.is_replaced = True
+            journal.save_host_request(proposal.request)
+        session = self._create_session(create_sync_request(self._host), number_tasks(tasks))
         session.request.needs_confirmation = True
         session.request.requested_names = tuple(self.plan.requested_names)
         session.propose_tasks(list(session.tasks))
-        earlier = find_open_proposal(self._host, session.request.candidates)
-        if earlier:
-            session = self._create_session(earlier[0], tasks)
-            status = earlier[1]
-        else:
-            status = submit_sync_request(self._host, session.request)
-            self._result.has_changed = True
-        if status.state is MigrationState.PROPOSED:
-            output([f"\nConfirm the proposal at {status.confirmation_url}", _format_confirm_command(status)])
-            if self._options.waits_for_confirmation:
-                output([f"Waiting for the confirmation. If you stop this command, continue with `{SYNC_COMMAND}`."])
-                status = session.client.wait_for_decision()
-        if status.state is MigrationState.PROPOSED:
-            self._result.proposal = status
-            detail = f"After the confirmation, run `{SYNC_COMMAND}` again."
-            self._result.results += [TaskResult(task=task, state=TaskState.WAITING, detail=detail) for task in tasks]
-            return
-        self._deploy_decision(session, status, output)
+        status = submit_sync_request(self._host, session.request)
+        self._result.has_changed = True
+        return OpenProposal(request=session.request, status=status, tasks=session.tasks)
 
-    def _deploy_decision(self, session: SyncSession, status: MigrationStatus, output: Output) -> None:
-        request = session.request
-        request.is_declined = status.state is MigrationState.DECLINED
+    def _continue_after_waiting(self, waited: OpenProposal, output: Output) -> None:
+        """Plan again, because the sites or another command may have changed, and deploy only the proposal's tasks."""
+        facts = self._observe()
+        self._candidates = CandidateBuilder(facts)
+        self.plan = plan_sync(facts, self._host, self._candidates, self._options)
+        deployed_keys: Collection[str] = ()
+        for proposal in list_open_proposals(self._host, self.plan.tasks):
+            if proposal.request.id == waited.request.id:
+                tasks = {key: task for key, task in proposal.tasks.items() if key in waited.tasks}
+                self._deploy_decision(attrs.evolve(proposal, tasks=tasks), output)
+                deployed_keys = tasks.keys()
+        request = facts.host_requests.get(waited.request.id, waited.request)
+        for key, task in waited.tasks.items():
+            if key not in deployed_keys:
+                self._result.results.append(_describe_overtaken_task(task, is_done=request.is_migrated(key)))
+
+    def _deploy_decision(self, proposal: OpenProposal, output: Output) -> None:
+        """Record a person's decision, and deploy the confirmed certificates that a task still asks for."""
+        request = proposal.request
+        request.is_declined = proposal.status.state is MigrationState.DECLINED
         if not request.is_declined:
-            request.update(status)
+            request.update(proposal.status)
         Journal(self._host.places).save_host_request(request)
-        for key, task in session.tasks.items():
-            if request.is_declined or key not in request.selections:
-                detail = f"Left out on the server. To propose the site again, run `{SYNC_COMMAND} {task.names[-1]}`."
-                self._result.results.append(TaskResult(task=task, state=TaskState.SKIPPED, detail=detail))
-        session.tasks = {key: task for key, task in session.tasks.items() if key in request.selections}
-        if session.tasks and not request.is_declined:
+        confirmed = {}
+        for key, task in proposal.tasks.items():
+            if key in request.selections and not request.is_declined:
+                confirmed[key] = task
+                continue
+            detail = f"Left out on the server. To propose the site again, run `{SYNC_COMMAND} {task.names[-1]}`."
+            self._result.results.append(TaskResult(task=task, state=TaskState.SKIPPED, detail=detail))
+        if confirmed:
             facts = self._observe()
+            session = self._create_session(request, confirmed)
             self._deploy(facts, self._plan_session(facts, session), session, output)
+
+
+def _describe_overtaken_task(task: SyncTask, *, is_done: bool) -> TaskResult:
+    """Return the result of a task that no longer exists after the wait for its confirmation."""
+    if is_done:
+        return TaskResult(task=task, state=TaskState.DONE, detail="Another `sync` has made this change.")
+    detail = f"The site or the proposal has changed during the wait. Run `{SYNC_COMMAND}` again."
+    return TaskResult(task=task, state=TaskState.WAITING, detail=detail)
 
 
 def _describe_removal(task: SyncTask, confirmation: Confirmation) -> Sequence[str]:

@@ -107,6 +107,7 @@ class MigratingHost:
         self.uninstallable = ""
         self.events: list[str] = []
         self.on_event: Callable[[], None] = lambda: None
+        self.during_wait: Callable[[], object] = lambda: None  # for a confirmation
         self.output = ""
         self._capsys = capsys
         write(root, {"etc/nginx/sites": ""})
@@ -227,11 +228,16 @@ class MigratingHost:
                 raise ServerRejectedRequest("no such route", 404)
             return self.server.renewal_failures.get(entry["domain"], [])
 
+        def wait_for_decision(client, wait=host_request_client.HostRequestClient.wait_for_decision):
+            self.during_wait()
+            return wait(client)
+
         def get_marker(socket):
             return self.root / f"etc/{socket.name}.socket"
 
         monkeypatch.setenv("ACME_MANAGER_CODE", "gwu7-a3ub-vcgi-tric-gj2g-yvjm")
         monkeypatch.setattr(ServerClient, "send_migration_request", send)
+        monkeypatch.setattr(host_request_client.HostRequestClient, "wait_for_decision", wait_for_decision)
         monkeypatch.setattr(host_request_client, "_MIN_POLL_INTERVAL_SECONDS", 0)
         monkeypatch.setattr(host_request_client, "DECISION_TIMEOUT_SECONDS", 0)
         monkeypatch.setattr(HostEnroller, "list_readable_certificates", lambda _: [])

@@ -178,6 +178,13 @@ def test_nothing_changes_without_a_confirmation(host, decision, retry_code):
     assert host.setup("--retry") == retry_code, host.output
 
 
+def test_other_run_can_finish_the_migration_while_the_first_run_waits(host):
+    exit_codes = []
+    host.during_wait = lambda: exit_codes.append(host.setup("--retry"))
+    assert (host.migrate(), exit_codes, host.server.ordered) == (0, [0], list(NAMES)), host.output
+    host.expect_migrated(*NAMES)
+
+
 def test_no_wait_only_submits_the_proposal(host):
     files = host.read_files()
     assert (host.migrate("--no-wait"), host.read_files(), host.events) == (3, files, ["POST ", "POST "])

@@ -6,6 +6,7 @@ import pytest
 
 from acme_manager.agent.cli.service_flags import ServiceRemoveFlags
 from acme_manager.agent.cli.service_remove import remove_service
+from acme_manager.agent.setup.journal.store import Journal
 from acme_manager.domain.hosts.migration import MigrationState
 from acme_manager.domain.hosts.sync import NameStatus
 from tests.unit.agent.cli.syncing_host import SyncingHost
@@ -74,3 +75,62 @@ def test_shared_name_reloads_nothing_while_its_proposal_waits(host):
     host.statuses = {"pair.test": NameStatus.SHARED}
     assert list_states(host.sync()) == {"pair.test": "waiting"}
     assert (host.sync()["changed"], host.events, len(host.proposals)) == (False, [], 1)
+
+
+def test_confirmation_counts_only_for_its_unchanged_certificates(host):
+    propose_sites(host, "same.test", "grown.test", "gone.test")
+    host.sync()
+    confirm(host)
+    host.remove_site("gone.test")
+    host.sites.write_text(host.sites.read_text().replace("grown.test;", "grown.test more.test;"))
+    propose_sites(host, "later.test")
+    assert list_states(host.sync()) == {"same.test": "done", "grown.test": "waiting", "later.test": "waiting"}
+    assert host.list_ordered_names() == ["same.test"]
+    confirm(host)
+    assert list_states(host.sync()) == {"grown.test": "done", "later.test": "done"}
+    assert host.list_ordered_names() == ["grown.test", "later.test", "same.test"]
+
+
+def test_replaced_proposal_is_not_taken_for_a_refusal(host):
+    propose_sites(host, "first.test")
+    host.sync()
+    propose_sites(host, "second.test")
+    host.sync()
+    assert list_states(host.sync()) == {"first.test": "waiting", "second.test": "waiting"}
+    host.proposals[-1].decision = MigrationState.DECLINED
+    assert list_states(host.sync()) == {"first.test": "skipped", "second.test": "skipped"}
+    assert (list_states(host.sync()), len(host.proposals)) == ({}, 2)
+
+
+def test_other_sync_runs_during_the_wait_and_later_sites_stay_untouched(host):
+    def add_sites_and_confirm():
+        host.add_site("permitted.test")
+        assert list_states(host.sync()) == {"permitted.test": "done", "proposed.test": "waiting"}
+        host.add_site("unseen.test")
+        confirm(host)
+
+    propose_sites(host, "proposed.test")
+    host.during_wait = add_sites_and_confirm
+    assert list_states(host.sync(waits=True)) == {"proposed.test": "done"}
+    assert host.list_ordered_names() == ["permitted.test", "proposed.test"]
+
+
+@pytest.mark.parametrize(
+    ("meanwhile", "state"), [("deployed", "done"), ("replaced", "waiting"), ("removed", "waiting")]
+)
+def test_waiting_sync_repeats_nothing_that_has_been_overtaken(host, meanwhile, state):
+    def overtake():
+        if meanwhile == "replaced":
+            propose_sites(host, "other.test")
+        else:
+            confirm(host)
+        if meanwhile == "removed":
+            host.remove_site("proposed.test")
+        else:
+            host.sync()
+
+    propose_sites(host, "proposed.test")
+    host.during_wait = overtake
+    assert list_states(host.sync(waits=True)) == {"proposed.test": state}
+    assert host.list_ordered_names() == (["proposed.test"] if meanwhile == "deployed" else [])
+    assert not any(request.is_declined for request in Journal(host.places).index_host_requests().values())
