@@ -67,7 +67,7 @@ def describe_notices(notices: Sequence[SyncNotice]) -> Iterator[str]:
     if notices:
         yield "\nNot changed:"
     for notice in notices:
-        prefix = f"{format_truncated_name_list(notice.subjects)}: " if notice.subjects else ""
+        prefix = f"{', '.join(notice.subjects)}: " if notice.subjects else ""
         yield indent(f"{prefix}{notice.message}", "  ")
 
 

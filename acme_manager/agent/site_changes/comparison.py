@@ -17,12 +17,16 @@ from acme_manager.agent.site_changes.model import (
     ManagedCertificate,
     SiteComparison,
     SiteHistory,
+    UnchangedName,
+    UnchangedReason,
 )
-from acme_manager.agent.site_changes.names import remove_redundant_names, toggle_www
+from acme_manager.agent.site_changes.names import remove_redundant_names, select_site_names, toggle_www
 from acme_manager.agent.site_changes.removals import RemovalFinder
 from acme_manager.agent.site_changes.site_needs import SiteExaminer, SiteNeeds
 from acme_manager.domain.certificates.wildcards import is_name_covered
 from acme_manager.domain.hosts.sites import SiteStatus
+
+_PLACEHOLDER_NAMES = frozenset({"", "_", "*", "localhost", "localhost.localdomain", "127.0.0.1", "::1", "[::1]"})
 
 
 def compare_sites(
@@ -43,11 +47,14 @@ def compare_sites(
     changes = list(_list_new_certificates(all_needs))
     removals = RemovalFinder(host, history, {name for change in changes for name in change.added_names})
     sites = {needs.site.key: needs.site for needs in all_needs}
+    unchanged_names = list(_list_skipped_names(host, {name for site in sites.values() for name in site.names}))
     for certificate in certificates:
         change = _find_change(certificate, needs_by_identity[certificate.identity], removals)
         if change:
             changes.append(change)
             sites.update((site.key, site) for site in change.sites)
+        if not (change and change.is_unused):
+            unchanged_names += removals.explain_kept_names(certificate, change.dropped_names if change else ())
     return SiteComparison(
         sites=list(sites.values()),
         changes=changes,
@@ -55,8 +62,25 @@ def compare_sites(
         unlisted_names={
             certificate.identity: removals.list_unlisted_names(certificate) for certificate in certificates
         },
+        unchanged_names=unchanged_names,
         read_errors=host.read_errors,
     )
+
+
+def _list_skipped_names(host: HostBlocks, site_names: Collection[str]) -> Iterator[UnchangedName]:
+    """Yield the names of blocks that belong to none of the compared sites, and that have no managed certificate."""
+    for block in host.blocks:
+        for name in block.names:
+            if name in site_names or name in _PLACEHOLDER_NAMES:
+                continue
+            if any(file.identity and is_name_covered(file.names, name) for file in block.certificates):
+                continue
+            if is_name_covered(host.proxied_names, name):
+                yield UnchangedName(name=name, reason=UnchangedReason.PROXIED)
+            elif not select_site_names([name]):
+                yield UnchangedName(name=name, reason=UnchangedReason.NO_DNS_NAME)
+            elif not block.is_editable:
+                yield UnchangedName(name=name, reason=UnchangedReason.NOT_EDITABLE)
 
 
 def _list_new_certificates(all_needs: Sequence[SiteNeeds]) -> Iterator[CertificateChange]:

@@ -112,6 +112,7 @@ class ComparedSite(msgspec.Struct, frozen=True, kw_only=True):
     uncovered_names: Sequence[str] = ()  # that get a managed certificate which does not cover them
     names_without_tls: Sequence[str] = ()  # that redirect to HTTPS, but are missing from the TLS block in `file`
     left_out_names: Sequence[str] = ()  # that a person has left out of the site's managed certificate
+    own_certificate_names: Sequence[str] = ()  # that keep an unmanaged certificate, unlike the site's other names
 
     @property
     def key(self) -> tuple[object, ...]:
@@ -135,6 +136,27 @@ class CertificateChange(msgspec.Struct, frozen=True, kw_only=True):
     is_unused: bool = False
 
 
+class UnchangedReason(enum.Enum):
+    """Why a name stays on its certificate although no site lists it, or why a site's name gets no certificate."""
+
+    DEFAULT_SITE = enum.auto()
+    FILES_IN_USE = enum.auto()
+    NEVER_LISTED = enum.auto()
+    FIXED_CERTIFICATE = enum.auto()
+    OTHER_USES = enum.auto()
+    NO_DNS_NAME = enum.auto()
+    NOT_EDITABLE = enum.auto()
+    PROXIED = enum.auto()
+
+
+class UnchangedName(msgspec.Struct, frozen=True, kw_only=True):
+    """A name that `sync` keeps on the certificate with this `identity`, or else skips."""
+
+    name: str
+    reason: UnchangedReason
+    identity: str = ""
+
+
 class SiteComparison(msgspec.Struct, frozen=True, kw_only=True):
     """All sites, and the changes that they need. With `read_errors`, no change drops a name or a certificate.
 
@@ -145,4 +167,5 @@ class SiteComparison(msgspec.Struct, frozen=True, kw_only=True):
     changes: Sequence[CertificateChange]
     certificates: Sequence[ManagedCertificate] = ()
     unlisted_names: Mapping[str, Sequence[str]] = {}
+    unchanged_names: Sequence[UnchangedName] = ()
     read_errors: Collection[str] = ()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from fnmatch import fnmatchcase
 
 from acme_manager.agent.site_changes.model import (
@@ -13,6 +13,8 @@ from acme_manager.agent.site_changes.model import (
     SiteBlock,
     SiteHistory,
     SiteSource,
+    UnchangedName,
+    UnchangedReason,
 )
 from acme_manager.agent.site_changes.names import select_site_names
 from acme_manager.domain.certificates.wildcards import get_covering_wildcard, is_name_covered
@@ -74,6 +76,31 @@ class RemovalFinder:
         if any(block.is_catch_all or block.is_default for block in blocks):
             return []
         return [name for name in self.list_unlisted_names(certificate) if self.find_former_source(certificate, name)]
+
+    def explain_kept_names(self, certificate: ManagedCertificate, dropped: Collection[str]) -> Iterator[UnchangedName]:
+        """Yield the names that stay on a certificate although no site lists them, unless a site never had to."""
+        blocks = self._blocks_by_identity.get(certificate.identity, ())
+        for name in () if self._host.read_errors else certificate.names:
+            if name in dropped or name in self._listed_names or name in self._needed_names:
+                continue
+            if any(is_name_covered([name], site_name) for block in blocks for site_name in block.names):
+                continue
+            reason = self._explain_kept_name(certificate, name, blocks)
+            if reason:
+                yield UnchangedName(name=name, reason=reason, identity=certificate.identity)
+
+    def _explain_kept_name(
+        self, certificate: ManagedCertificate, name: str, blocks: Sequence[SiteBlock]
+    ) -> UnchangedReason | None:
+        may_be_served = any(block.is_catch_all or block.is_default or _may_list(block, name) for block in blocks)
+        if self.find_former_source(certificate, name) is None:
+            is_unexpected = blocks and not may_be_served and self._may_shrink(certificate)
+            return UnchangedReason.NEVER_LISTED if is_unexpected else None
+        if certificate.is_fixed:
+            return UnchangedReason.FIXED_CERTIFICATE
+        if certificate.has_other_uses:
+            return UnchangedReason.OTHER_USES
+        return UnchangedReason.DEFAULT_SITE if may_be_served else UnchangedReason.FILES_IN_USE
 
     def find_former_source(self, certificate: ManagedCertificate, name: str) -> SiteSource | None:
         """Return the configuration that had a site for a certificate's name; None unless it could be read again."""

@@ -75,7 +75,9 @@ class SiteExaminer:
         if not is_named:
             if present is None and any(map(_has_own_certificate, group.blocks)):
                 return SiteNeeds(replace(site, status=SiteStatus.OWN_CERTIFICATE))
-            wanted = [name for name in wanted if not _has_only_own_certificates(group.blocks_by_name[name])]
+            own_names = [name for name in wanted if _has_only_own_certificates(group.blocks_by_name[name])]
+            site = replace(site, own_certificate_names=own_names)
+            wanted = [name for name in wanted if name not in own_names]
         site = replace(site, names_without_tls=[name for name in wanted if self._lacks_tls_block(group, name)])
         certificate = present or self._find_certificate_for(wanted)
         if certificate is None:

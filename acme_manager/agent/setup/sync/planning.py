@@ -22,6 +22,7 @@ from acme_manager.agent.setup.sync.decisions import NameChecks, TaskReview
 from acme_manager.agent.setup.sync.model import SyncAction, SyncNotice, SyncOptions, SyncPlan, SyncTask
 from acme_manager.agent.setup.sync.open_requests import list_requested_names
 from acme_manager.agent.setup.sync.tasks import (
+    describe_unchanged_names,
     describe_unchanged_sites,
     list_retired_names,
     list_tasks,
@@ -67,12 +68,16 @@ def plan_sync(facts: HostFacts, host: HostEnroller, candidates: CandidateBuilder
     if tasks:
         _require_certificate_files(comparison, options)
     tasks, stopped_server_notices = _omit_tasks_of_stopped_web_servers(facts, tasks, options)
+    notices = [notice for review in reviews for notice in review.notices]
+    mentioned_names = {name for notice in notices for name in notice.subjects}
+    mentioned_names.update(name for task in tasks for name in task.dropped_names)
     return SyncPlan(
         tasks=tasks,
         notices=[
-            *(notice for review in reviews for notice in review.notices),
+            *notices,
             *stopped_server_notices,
             *describe_unchanged_sites(comparison, options),
+            *describe_unchanged_names(comparison, options, mentioned_names),
         ],
         owner=examination.owner,
         issuer=examination.issuer,

@@ -10,7 +10,13 @@ import attrs
 from acme_manager.agent.files.layout import SITE_LINKS_FOLDER_NAME
 from acme_manager.agent.server.client import HostEnrollment
 from acme_manager.agent.setup.sync.model import SyncNotice, SyncOptions, SyncTask
-from acme_manager.agent.site_changes.model import CertificateChange, ComparedSite, ManagedCertificate, SiteComparison
+from acme_manager.agent.site_changes.model import (
+    CertificateChange,
+    ComparedSite,
+    ManagedCertificate,
+    SiteComparison,
+    UnchangedReason,
+)
 from acme_manager.common.errors import NotFound
 from acme_manager.domain.certificates.wildcards import is_name_covered
 from acme_manager.domain.hosts.sites import SYNC_COMMAND, SiteStatus
@@ -20,6 +26,31 @@ _UNCHANGED_SITE_MESSAGES = {
     SiteStatus.OWN_CERTIFICATE: (
         f"keeps a certificate that the agent does not manage. To replace that certificate, run `{SYNC_COMMAND} NAME`."
     ),
+}
+_DROP_ADVICE = "To drop the name, run `acme-manager certificate update {primary_name} --remove-domain NAME`."
+_UNCHANGED_NAME_MESSAGES = {
+    UnchangedReason.DEFAULT_SITE: (
+        "has no site any more, but stays on {identity}, because a default site or a pattern may still answer for the "
+        f"name. {_DROP_ADVICE} If the server finds the name in use, add --allow-in-use."
+    ),
+    UnchangedReason.FILES_IN_USE: (
+        "has no site any more, but stays on {identity}, because a site still names that certificate's files."
+    ),
+    UnchangedReason.NEVER_LISTED: (
+        f"stays on {{identity}}, because no site of this host has had the name. {_DROP_ADVICE}"
+    ),
+    UnchangedReason.FIXED_CERTIFICATE: (
+        "has no site any more, but stays on {identity}, because that certificate is imported, or requested by an entry "
+        "of the agent's configuration."
+    ),
+    UnchangedReason.OTHER_USES: (
+        f"has no site any more, but stays on {{identity}}, which another service of this host also uses. {_DROP_ADVICE}"
+    ),
+    UnchangedReason.NO_DNS_NAME: "gets no certificate, because it is a pattern, an address or a local name.",
+    UnchangedReason.NOT_EDITABLE: (
+        "gets no certificate, because its site does not listen on port 80, or its web server is stopped."
+    ),
+    UnchangedReason.PROXIED: "gets no certificate, because Caddy provides TLS for the name.",
 }
 
 
@@ -81,9 +112,11 @@ def list_wanted_names(comparison: SiteComparison) -> Collection[str] | None:
 def describe_unchanged_sites(comparison: SiteComparison, options: SyncOptions) -> Iterator[SyncNotice]:
     """Yield the sites that stay as they are until a person names or edits them, and what could not be read."""
     for status, message in _UNCHANGED_SITE_MESSAGES.items():
-        names = [site.names[0] for site in comparison.sites if site.status is status and site.names]
+        names = [name for site in comparison.sites if site.status is status for name in site.names]
         if status is SiteStatus.LEFT_OUT:
             names += [name for site in comparison.sites for name in site.left_out_names]
+        else:
+            names += [name for site in comparison.sites for name in site.own_certificate_names]
         if names and not options.site_names:
             yield SyncNotice(subjects=names, message=message)
     for site in comparison.sites:
@@ -104,6 +137,22 @@ def describe_unchanged_sites(comparison: SiteComparison, options: SyncOptions) -
     for error in comparison.read_errors:
         message = f"Not all sites could be read, so nothing is dropped: {error}"
         yield SyncNotice(subjects=(), message=message, is_failure=True)
+
+
+def describe_unchanged_names(
+    comparison: SiteComparison, options: SyncOptions, mentioned_names: Collection[str]
+) -> Iterator[SyncNotice]:
+    """Yield the names that are kept without a site, or skipped, unless the plan has already mentioned them."""
+    primary_names = {certificate.identity: certificate.names[0] for certificate in comparison.certificates}
+    names_by_message = defaultdict[str, dict[str, None]](dict)
+    for unchanged in comparison.unchanged_names:
+        is_selected = not options.site_names or unchanged.name in options.site_names
+        if is_selected and unchanged.name not in mentioned_names:
+            template = _UNCHANGED_NAME_MESSAGES[unchanged.reason]
+            message = template.format(identity=unchanged.identity, primary_name=primary_names.get(unchanged.identity))
+            names_by_message[message][unchanged.name] = None
+    for message, names in names_by_message.items():
+        yield SyncNotice(subjects=list(names), message=message)
 
 
 def _build_update(

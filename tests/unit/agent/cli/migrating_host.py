@@ -183,13 +183,16 @@ class MigratingHost:
 
     def _run_agent(self) -> AgentRunResult:
         self._record("agent")
-        for selection in self.server.selected.values():
+        self._install_files(self.server)
+        return AgentRunResult()
+
+    def _install_files(self, server: FakeServer) -> None:
+        for selection in server.selected.values():
             stem = self.places.get_certificate_dir() / "le" / selection.names[0]
             if selection.entry and stem.name != self.uninstallable:
                 _write_certificate(Path(f"{stem}.fullchain.pem"), selection.names)
                 shutil.copy(f"{stem}.fullchain.pem", f"{stem}.crt")
                 Path(f"{stem}.key").touch()
-        return AgentRunResult()
 
     def _verify_service(self, _host, folder, settings, *_, **_options) -> TargetResult:
         mail_files = [*self.root.glob("etc/postfix/main.cf"), *self.root.glob("etc/dovecot/*.conf")]

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import re
+from contextlib import redirect_stdout
+from io import StringIO
 
 from msgspec.structs import replace
 
@@ -41,7 +43,6 @@ class SyncingHost(InstallingHost):
         monkeypatch.setattr(WebServerFacts, "installed", {"nginx": nginx.WEB_SERVER})
         self.add_site(*names, file=self.add_lineage(*names))
         assert self.migrate() == 0, self.output
-        self._migration = self.server
         self._replace_sync_requests(monkeypatch)
 
     def sync(self, *, waits: bool = False):
@@ -49,9 +50,10 @@ class SyncingHost(InstallingHost):
         self.events.clear()
         flags = SyncFlags(yes=True, prune=True, json=True, root=str(self.root))
         self._capsys.readouterr()
-        sync._run_command(flags, SyncOptions(may_drop=True, waits_for_confirmation=waits))
-        document, self.output = self._capsys.readouterr()
-        return json.loads(document)
+        with redirect_stdout(StringIO()) as document:
+            sync._run_command(flags, SyncOptions(may_drop=True, waits_for_confirmation=waits))
+        self.output = self._capsys.readouterr().err
+        return json.loads(document.getvalue())
 
     def remove_site(self, name: str) -> None:
         blocks = re.split(r"(?m)^(?=server \{)", self.sites.read_text())
@@ -61,8 +63,8 @@ class SyncingHost(InstallingHost):
         return sorted(name for request in self.requests.values() for name in request.ordered)
 
     def _run_agent(self):
-        for self.server in self.requests.values():
-            super()._run_agent()
+        for request in self.requests.values():
+            self._install_files(request)
         return super()._run_agent()
 
     def _replace_sync_requests(self, monkeypatch) -> None:
@@ -79,7 +81,7 @@ class SyncingHost(InstallingHost):
             installed = HostFacts(self.places).config.certificates_by_identity
             return {
                 f"le/{item.names[0]}": HostEnrollment("web", item.names, item.entry, "", uid=item.uid)
-                for request in (self._migration, *self.requests.values())
+                for request in (self.server, *self.requests.values())
                 for item in request.selected.values()
                 if item.entry and f"le/{item.names[0]}" in installed
             }

@@ -134,3 +134,13 @@ def test_waiting_sync_repeats_nothing_that_has_been_overtaken(host, meanwhile, s
     assert list_states(host.sync(waits=True)) == {"proposed.test": state}
     assert host.list_ordered_names() == (["proposed.test"] if meanwhile == "deployed" else [])
     assert not any(request.is_declined for request in Journal(host.places).index_host_requests().values())
+
+
+def test_name_that_the_default_site_has_lost_is_listed(host):
+    text = host.sites.read_text().replace("443 ssl", "443 ssl default_server")
+    host.sites.write_text(text.replace("a.test www.a.test;", "a.test;"))
+    (notice,) = host.sync()["notices"]
+    assert notice["subjects"] == ["www.a.test"]
+    assert "stays on le/a.test, because a default site" in notice["message"]
+    assert "certificate update a.test --remove-domain NAME" in notice["message"]
+    assert "Nothing to change" not in host.output

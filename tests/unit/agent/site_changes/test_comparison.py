@@ -256,3 +256,28 @@ def test_full_history_keeps_the_installed_certificates(monkeypatch: pytest.Monke
     monkeypatch.setattr(history_module, "MAX_HISTORY_NAMES", 2)
     history = add_to_history(SiteHistory(), [tls(BOTH, A), tls("b.test uncovered.test", B)], ["B"])
     assert history == SiteHistory(site_names={"B": frozenset({"b.test"})}, sources={"b.test": NGINX})
+
+
+FORMER = [tls(BOTH, A)]
+
+
+@pytest.mark.parametrize(
+    ("blocks", "certificate", "earlier", "expected"),
+    [
+        ([tls("a.test", A)], A, FORMER, {}),
+        ([tls("a.test", A, is_default=True)], A, FORMER, {"www.a.test": "DEFAULT_SITE"}),
+        ([tls("a.test ~^w", A)], A, FORMER, {"www.a.test": "DEFAULT_SITE", "~^w": "NO_DNS_NAME"}),
+        ([tls("a.test", A)], A, [], {"www.a.test": "NEVER_LISTED"}),
+        ([tls("_", A, is_catch_all=True)], A, [], {}),
+        ([tls("", A)], A, FORMER, {"a.test": "FILES_IN_USE", "www.a.test": "FILES_IN_USE"}),
+        ([tls("a.test", A)], replace(A, is_fixed=True), FORMER, {"www.a.test": "FIXED_CERTIFICATE"}),
+        ([tls("a.test", A)], replace(A, has_other_uses=True), FORMER, {"www.a.test": "OTHER_USES"}),
+        ([tls(BOTH, A), plain("localhost intranet")], A, [], {"intranet": "NO_DNS_NAME"}),
+        ([tls(BOTH, A), plain("a.test api.test", is_editable=False)], A, [], {"api.test": "NOT_EDITABLE"}),
+        ([tls("x.w.test", WILDCARD)], WILDCARD, [], {}),
+    ],
+)
+def test_each_kept_or_skipped_name_has_a_reason(blocks, certificate, earlier, expected) -> None:
+    history = add_to_history(SiteHistory(), earlier, {certificate.identity})
+    comparison = compare_sites(HostBlocks(blocks=blocks, sources=[NGINX]), [certificate], history)
+    assert {item.name: item.reason.name for item in comparison.unchanged_names} == expected
