@@ -29,6 +29,7 @@ from acme_manager.agent.setup.site_observation import compare_host_sites, record
 from acme_manager.agent.setup.sync.links import list_linked_sites, plan_site_links, write_site_links
 from acme_manager.agent.setup.sync.model import SyncOptions, TaskResult, TaskState
 from acme_manager.agent.setup.sync.open_requests import close_interrupted_requests
+from acme_manager.agent.setup.sync.planning import require_accepted_configurations
 from acme_manager.agent.setup.sync.runner import HostSync, SyncResult
 from acme_manager.common.cli.commands import ParsedCommandLine
 from acme_manager.common.cli.goflags import parse_flags_or_exit, split_arguments_and_flags
@@ -110,6 +111,8 @@ def _update_site_links(
     if not is_dry_run:
         write_site_links(changes)
         record_site_history(facts, list_left_out_names(facts))
+    if not (result.results or (is_dry_run and changes)):  # a plan with tasks has tested the configurations
+        require_accepted_configurations(facts, comparison, options)
     result.has_changed |= bool(changes)
     result.linked_sites = list_linked_sites(facts.common, comparison, facts.installed_names, changes)
 

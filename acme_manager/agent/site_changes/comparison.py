@@ -63,6 +63,7 @@ def compare_sites(
             certificate.identity: removals.list_unlisted_names(certificate) for certificate in certificates
         },
         unchanged_names=unchanged_names,
+        web_servers={source.web_server for source in host.sources},
         read_errors=host.read_errors,
     )
 

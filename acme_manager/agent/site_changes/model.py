@@ -168,4 +168,5 @@ class SiteComparison(msgspec.Struct, frozen=True, kw_only=True):
     certificates: Sequence[ManagedCertificate] = ()
     unlisted_names: Mapping[str, Sequence[str]] = {}
     unchanged_names: Sequence[UnchangedName] = ()
+    web_servers: Collection[str] = ()  # whose configuration was read
     read_errors: Collection[str] = ()

@@ -31,7 +31,8 @@ from acme_manager.agent.setup.sync.tasks import (
 from acme_manager.agent.site_changes.blocks import HAPROXY
 from acme_manager.agent.site_changes.model import SiteComparison
 from acme_manager.agent.web_config.files import ConfigFiles
-from acme_manager.common.errors import Conflict
+from acme_manager.common.errors import AcmeManagerError, Conflict
+from acme_manager.common.installation.host_commands import HostCommandFailed
 from acme_manager.domain.hosts.migration import MAX_PROPOSED_CERTIFICATES, MAX_PROPOSED_NAMES
 from acme_manager.domain.hosts.sync import NameStatus, SyncExamination, SyncExaminationParams
 
@@ -65,8 +66,8 @@ def plan_sync(facts: HostFacts, host: HostEnroller, candidates: CandidateBuilder
         removal = examination.removals.get(review.task.installed.uid) if review.task.installed else None
         review.apply_removal(removal, _list_other_local_users(facts, review.task.identity) if options.may_drop else ())
     tasks = [review.task for review in reviews if review.task.action is not SyncAction.KEEP]
-    if tasks:
-        _require_certificate_files(comparison, options)
+    if tasks or not options.keeps_site_files:  # or else the command may yet restore a link that a site names
+        require_accepted_configurations(facts, comparison, options)
     tasks, stopped_server_notices = _omit_tasks_of_stopped_web_servers(facts, tasks, options)
     notices = [notice for review in reviews for notice in review.notices]
     mentioned_names = {name for notice in notices for name in notice.subjects}
@@ -96,6 +97,29 @@ def _select_requested_names(tasks: Sequence[SyncTask], options: SyncOptions, ear
         if task.needs_order and (options.always_proposes or not set(earlier).isdisjoint(task.names))
         for name in task.names
     }
+
+
+def require_accepted_configurations(facts: HostFacts, comparison: SiteComparison, options: SyncOptions) -> None:
+    """Raise Conflict if a web server rejects its configuration, whose sites then say nothing about what is served.
+
+    A stopped web server counts only if the host has no other.
+    """
+    for name in sorted(comparison.web_servers):
+        server = facts.web_servers.installed[name]
+        if len(comparison.web_servers) > 1 and not server.is_running:
+            continue
+        try:
+            server.require_safe_to_run(())
+        except AcmeManagerError:  # root must not load these files, and each edit is refused with that reason
+            continue
+        try:
+            server.test_configuration()
+        except HostCommandFailed as error:
+            _require_certificate_files(comparison, options)
+            raise Conflict(
+                f"{server.kind.name} rejects its configuration: {error}\n"
+                "Fix the configuration, and run this command again"
+            ) from None
 
 
 def _require_certificate_files(comparison: SiteComparison, options: SyncOptions) -> None:

@@ -7,6 +7,7 @@ import pytest
 from acme_manager.agent.cli.service_flags import ServiceRemoveFlags
 from acme_manager.agent.cli.service_remove import remove_service
 from acme_manager.agent.setup.journal.store import Journal
+from acme_manager.common.errors import Conflict
 from acme_manager.domain.hosts.migration import MigrationState
 from acme_manager.domain.hosts.sync import NameStatus
 from tests.unit.agent.cli.syncing_host import SyncingHost
@@ -144,3 +145,14 @@ def test_name_that_the_default_site_has_lost_is_listed(host):
     assert "stays on le/a.test, because a default site" in notice["message"]
     assert "certificate update a.test --remove-domain NAME" in notice["message"]
     assert "Nothing to change" not in host.output
+
+
+@pytest.mark.parametrize("has_new_site", [False, True])
+def test_rejected_configuration_is_an_error(host, has_new_site):
+    if has_new_site:
+        host.add_site("new.test")
+    host.configuration_error = 'unknown directive "srver"'
+    files = host.read_files()
+    with pytest.raises(Conflict, match='nginx rejects its configuration: unknown directive "srver"'):
+        host.sync()
+    assert (host.read_files(), host.requests) == (files, {})
