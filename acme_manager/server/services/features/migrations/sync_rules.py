@@ -108,7 +108,11 @@ class SyncRules:
         return ""
 
     async def require_droppable(self, host: SyncingHost, certificate: Certificate, names: Sequence[str]) -> None:
-        """Raise Conflict if these names lack a name of a certificate that anything else uses."""
+        """Raise Conflict if these names lack a name of a certificate that anything else uses.
+
+        The rule for names in use can't replace this limit of a host's rights. That rule knows only reports and
+        endpoints, but no token or download, and would count the requesting host's own report.
+        """
         dropped = [name for name in list_certificate_names(certificate) if name not in names]
         holders = await self.list_other_holders(host, certificate, names) if dropped else ()
         if holders:
