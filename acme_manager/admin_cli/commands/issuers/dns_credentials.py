@@ -245,7 +245,7 @@ def _read_fields(provider: JsonObject, values: Mapping[str, str], secret_files: 
         if name not in fields:  # the name is not quoted: it may be a pasted secret that ends with =
             raise InvalidInput(
                 f"{provider['title']} has only the fields {', '.join(fields)}",
-                f"For their descriptions, run: {format_command('dns', 'providers', provider['name'])}",
+                f"For their descriptions, run: {format_command('dns', 'list-providers', provider['name'])}",
             )
         if name in values and fields[name]["secret"]:
             raise InvalidInput(

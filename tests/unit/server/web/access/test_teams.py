@@ -169,6 +169,7 @@ async def test_admin_creates_updates_and_deletes_a_team() -> None:
         error_page = await admin.submit(form, owner="shop", most_certificates="many", names="a_b c..d")
         assert {"names", "most_certificates"} <= error_page.wrong().keys()
         assert error_page.form("team").values["most_certificates"] == "many"
+        assert (await admin.submit(form, owner="shop", guards="c..d")).wrong().keys() == {"guards"}
         saved = await admin.submit(form, owner="shop", groups="Web Team\nothers", names="*.shop.example, shop.example")
         assert saved.goes_to == "teams?said=team-created"
         assert site.api.services.access.teams.list_teams() == {
