@@ -108,8 +108,7 @@ async def test_the_largest_requests_are_stored_shared_and_there_after_a_restart(
             clock.at += timedelta(minutes=1)
             selection = OperationParams(serials=(issued.certificate.serial, *serials))
             operation = await harness.operations.start_operation(BulkOperationKind.RENEW, selection, "")
-        storage_format = harness.base.ring.get_data_format
-        order_records = OrderRecordStore(PackingStorage(storage, storage_format), "certificates")
+        order_records = OrderRecordStore(PackingStorage(storage), "certificates")
         order = order_of(issued.certificate)
         await order_records.write(order)
         assert await order_records.read_all() == [order]

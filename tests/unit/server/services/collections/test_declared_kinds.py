@@ -58,11 +58,15 @@ def test_only_listed_modules_write_without_a_leader() -> None:
     }
 
 
-def test_only_collections_and_the_reconciler_ask_whether_storage_was_rolled_back() -> None:
+def test_only_collections_the_reconciler_and_the_upgrade_ask_whether_storage_was_rolled_back() -> None:
     callers = {
         path for path in find_modules_with(".is_rolled_back") if not path.startswith("server/ring/storage_guard/")
     }
-    assert callers == {"server/services/collections/synchronizer.py", "server/services/leader/reconciler.py"}
+    assert callers == {
+        "server/services/collections/synchronizer.py",
+        "server/services/leader/reconciler.py",
+        "server/storage_upgrade/upgrade.py",  # its steps wait for the repair
+    }
 
 
 def test_no_two_kinds_overlap_in_the_shared_map() -> None:
@@ -108,6 +112,7 @@ def test_only_listed_modules_read_a_table_without_checking_that_it_is_loaded() -
         "server/services/preflight/results.py",
         "server/services/runtime/follow_ups.py",
         "server/services/runtime/identities.py",
+        "server/storage_upgrade/approval_requests.py",  # runs after the leader has loaded the state
     }, "call `require_loaded()` before answering from `table`, or list the module if its callers do"
 
 

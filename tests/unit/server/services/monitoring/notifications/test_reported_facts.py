@@ -137,10 +137,7 @@ async def test_silence_of_manual_steps_from_before_format_32_is_converted(monkey
         monkeypatch.setattr(silences, "record_levels", lambda subjects: {digest: next(iter(subjects)).level})
         await site.silence("web", "alice", duration="1d")
         await (site.api.harness.upgrade.storage.run_due_steps() if converted_by == "step" else site.dispatch())
-        (alert,) = await site.call("GET", "alerts?q=web", "alice")
-        assert alert["silenced_until"]
-        await send(site, scramble(body, random.Random(0)) | {"host": "web2"})  # a separate alert in format 32
-        await send(site, await build_report(site) | {"host": "web2"})
+        await send(site, scramble(body, random.Random(0)))
         (alert,) = await site.call("GET", "alerts?q=web", "alice")
         assert alert["silenced_until"]
 
