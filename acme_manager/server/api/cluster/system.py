@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gzip
 from typing import Annotated, Literal
 
 import msgspec
@@ -11,7 +12,6 @@ from prometheus_client import exposition
 from quart import Blueprint, Response, abort
 
 from acme_manager.common.errors import InvalidRequest, StillStarting
-from acme_manager.common.util.gzip_parts import compress_with_gzip
 from acme_manager.domain.alerts.visibility import Reader
 from acme_manager.server.http_server.openapi import Text, describe_route
 from acme_manager.server.http_server.requests.auth import authenticate_metrics_reader
@@ -145,7 +145,9 @@ async def show_metrics() -> Response:
     if "gzip" not in headers.get("Accept-Encoding", ""):
         return build_chunked_response(parts, {}, content_type)
     # With many certificates, the response has megabytes and compresses to a fiftieth.
-    compressed = await trio.to_thread.run_sync(compress_with_gzip, parts, limiter=_COMPRESSION_LIMITER)
+    compressed = await trio.to_thread.run_sync(
+        lambda: gzip.compress(b"".join(parts), compresslevel=1), limiter=_COMPRESSION_LIMITER
+    )
     return Response(compressed, content_type=content_type, headers={"Content-Encoding": "gzip"})
 
 

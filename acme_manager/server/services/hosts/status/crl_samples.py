@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
-from acme_manager.common.observability.sample_blocks import SampleBlocks
 from acme_manager.common.ports.clock import Clock
 from acme_manager.common.util.concurrency import PeriodicYielder
 from acme_manager.domain.access.token import Token
@@ -37,7 +36,7 @@ class HostCrlSamples:
         self._tokens = tokens
         self._clock = clock
         self._format_sample = format_sample
-        self._all = SampleBlocks[bytes]()  # by host key
+        self._all: dict[str, bytes] = {}  # by host key
         self._expiring: dict[str, bytes] = {}
         self._transitions = TransitionSchedule()
         self._changed_hosts = set(reports.all_reports())
@@ -52,9 +51,7 @@ class HostCrlSamples:
         while self._changed_hosts:
             self._refresh_host(self._changed_hosts.pop())
             await checkpoints.yield_if_due()
-        if expiring_only:
-            return [b"".join(self._expiring.values())]
-        return self._all.render(b"".join)
+        return [b"".join((self._expiring if expiring_only else self._all).values())]
 
     def _on_token_changed(self, token_id: str) -> None:
         for host in self._reports.list_reports_sent_with_token(token_id):
@@ -62,7 +59,7 @@ class HostCrlSamples:
 
     def _on_host_changed(self, key: str) -> None:
         host = self._reports.all_reports().get(key)
-        if self._all.get(key) is not None or (host is not None and host.report.crls):
+        if key in self._all or (host is not None and host.report.crls):
             self._changed_hosts.add(key)
         else:
             self._changed_hosts.discard(key)
@@ -72,13 +69,13 @@ class HostCrlSamples:
         self._transitions.forget(key)
         host = self._reports.all_reports().get(key)
         if host is None or not host.report.crls:
-            self._all.put(key, None)
+            self._all.pop(key, None)
             return
         now = self._clock.now()
         labels = {"owner": host.owner, "host": host.report.host}
         crls = list_most_urgent_crls(host, now, find_refusal(host, self._tokens, now))
         lines = {crl: self._format_sample(labels, crl).encode(errors="replace") for crl in crls}
-        self._all.put(key, b"".join(lines.values()))
+        self._all[key] = b"".join(lines.values())
         if any(crl.expiring for crl in lines):
             self._expiring[key] = b"".join(line for crl, line in lines.items() if crl.expiring)
         times = [*iter_crl_transition_times(host), *iter_refusal_transition_times(host, self._tokens)]

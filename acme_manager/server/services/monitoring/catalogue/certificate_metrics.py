@@ -4,8 +4,8 @@ The metrics are the same on every node, except `certificate_total`, which counts
 the tables that mirror the shared map; nothing is counted here. Values that depend only on the record of a certificate,
 token or host are cached between scrapes.
 
-The client library would format every sample again, which is several times slower, and add `_total` to the name of every
-counter (https://prometheus.io/docs/instrumenting/exposition_formats/).
+The client library writes the HELP and TYPE lines, but not the samples: it would validate, sort and escape the labels of
+every sample for every scrape (docs/internals/decisions.md).
 """
 
 from __future__ import annotations
@@ -20,8 +20,9 @@ from typing import Literal
 
 import msgspec
 import trio
+from prometheus_client import Metric, exposition
+from prometheus_client.openmetrics import exposition as openmetrics_exposition
 
-from acme_manager.common.observability.sample_blocks import SampleBlocks
 from acme_manager.common.ports.clock import Clock
 from acme_manager.common.ports.cluster import Cluster
 from acme_manager.common.util.concurrency import CooperativeIterator
@@ -64,8 +65,6 @@ TokenSample = tuple[bytes, float]  # the start of the line, and the Unix time of
 
 _SAMPLES_PER_CHECKPOINT = 500  # samples rendered before other tasks may run: about a millisecond
 _ROW_BUILD_COST_SAMPLES = 20  # samples that could be rendered in the time it takes to make a row
-_MAX_EXACT_TOKEN_SAMPLES = 1000
-_MAX_TOKEN_SAMPLE_AGE_SECONDS = 600.0  # with more tokens than that; less than 0.01 of the metric's unit, a day
 
 
 class MetricFamily(msgspec.Struct, frozen=True):
@@ -76,10 +75,14 @@ class MetricFamily(msgspec.Struct, frozen=True):
     help: str
 
     def format_header(self, *, openmetrics: bool) -> str:
-        """Return the HELP and TYPE lines. In OpenMetrics, these name a counter without `_total`."""
-        type = "untyped" if self.type == "unknown" and not openmetrics else self.type
-        name = self.name.removesuffix("_total") if self.type == "counter" and openmetrics else self.name
-        return f"# HELP {name} {self.help}\n# TYPE {name} {type}\n"
+        """Return the HELP and TYPE lines."""
+        encode = openmetrics_exposition.generate_latest if openmetrics else exposition.generate_latest
+        return encode(self).decode().removesuffix("# EOF\n")
+
+    def collect(self) -> list[Metric]:
+        """Return the family without its samples, as a collector of the client library does."""
+        name = self.name.removesuffix("_total") if self.type == "counter" else self.name
+        return [Metric(name, self.help, self.type)]
 
 
 def _define_gauge(name: str, help: str) -> MetricFamily:
@@ -234,7 +237,7 @@ class CertificateMetrics:
             CRL_EXPIRY: HostCrlSamples(reports, state.tokens, clock, partial(_format_crl_expiry_sample, formatter)),
             CRL_WARNING: HostCrlSamples(reports, state.tokens, clock, partial(_format_crl_warning_sample, formatter)),
         }
-        self._token_samples = SampleBlocks[TokenSample]()
+        self._token_samples: dict[str, TokenSample] = {}
         if formatter.shows_tokens:
             for token_id in state.tokens.keys():  # noqa: SIM118 not a mapping
                 self._on_token_changed(token_id)
@@ -378,19 +381,23 @@ class CertificateMetrics:
     def _on_token_changed(self, token_id: str) -> None:
         token = self._state.tokens.get(token_id)
         sample = None if token is None else _build_token_sample(token_id, token, self._formatter)
-        self._token_samples.put(token_id, sample)
+        if sample is None:
+            self._token_samples.pop(token_id, None)
+        else:
+            self._token_samples[token_id] = sample
 
     async def _render_token_samples(self, now: datetime, *, due_only: bool) -> list[bytes]:
-        """Return the lines of the tokens' expiry in chunks. Large fleets reuse the text, as each host has a token."""
-        format_samples = partial(_format_token_samples, now.timestamp())
+        """Return the lines of the tokens' expiry in chunks."""
         if due_only:
             tokens = self._state.token_index.list_expiring_before(now + EXPIRY_NOTICE)
             samples = list(filter(None, (self._token_samples.get(token.id) for token in tokens)))
-            offsets = CooperativeIterator(range(0, len(samples), _SAMPLES_PER_CHECKPOINT))
-            return [format_samples(samples[offset : offset + _SAMPLES_PER_CHECKPOINT]) async for offset in offsets]
-        if len(self._token_samples) <= _MAX_EXACT_TOKEN_SAMPLES:
-            return [format_samples(self._token_samples)]
-        return self._token_samples.render(format_samples, now.timestamp() / _MAX_TOKEN_SAMPLE_AGE_SECONDS)
+        else:
+            samples = list(self._token_samples.values())
+        chunks = []
+        for offset in range(0, len(samples), _SAMPLES_PER_CHECKPOINT):
+            chunks.append(_format_token_samples(now.timestamp(), samples[offset : offset + _SAMPLES_PER_CHECKPOINT]))
+            await trio.lowlevel.checkpoint()
+        return chunks
 
 
 def _build_token_sample(token_id: str, token: Token, formatter: LabelFormatter) -> TokenSample | None:

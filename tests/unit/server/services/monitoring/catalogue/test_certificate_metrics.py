@@ -226,7 +226,7 @@ async def test_token_metrics_show_scopes_and_expiry_but_no_secret(shelf: Shelf) 
     assert [labels["id"] for labels, _ in (await shelf.read())["token_expiry"]] == ["t2"]
 
 
-async def test_text_of_many_tokens_is_reused_until_a_token_changes_or_ten_minutes_pass(shelf: Shelf) -> None:
+async def test_samples_of_many_tokens_are_complete_and_current(shelf: Shelf) -> None:
     def put_token(token_id: str, days: int) -> None:
         expires = format_go_time(NOW + timedelta(days=days))
         shelf.state.tokens.put(token_id, Token(id=token_id, token_hash="", username="bob", scope=(), expires=expires))
@@ -241,7 +241,7 @@ async def test_text_of_many_tokens_is_reused_until_a_token_changes_or_ten_minute
         put_token(f"t{number}", 2)
     assert list((await read_days()).values()) == [2] * 1100
     shelf.clock.at += timedelta(minutes=5)
-    assert set((await read_days()).values()) == {2, 1.99653}
+    assert set((await read_days()).values()) == {1.99653}
     assert set((await read_days(due_only=True)).values()) == {1.99653}
     put_token("t5", 3)
     put_token("new", 4)
