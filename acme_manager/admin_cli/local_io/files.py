@@ -6,7 +6,7 @@ import hashlib
 import os
 import sys
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import click
@@ -14,6 +14,7 @@ import click
 from acme_manager.admin_cli.local_io.overwriting import KEEP_ALL_SECRETS, OverwriteRule, check_overwrite
 from acme_manager.admin_cli.messages.errors import CliError, InvalidInput
 from acme_manager.admin_cli.messages.text import escape_control_characters
+from acme_manager.common.portable.atomic_files import AtomicWriter
 from acme_manager.common.portable.text_files import decode_text
 
 STANDARD_STREAM = "-"
@@ -120,36 +121,30 @@ def prepare_file(
         raise InvalidInput(f"can't write {path}: it is a folder", "Give the name of a file.")
     check_overwrite(path, rule)
     is_device_or_pipe = path.exists() and not path.is_file()  # such as /dev/stdout, which must not be replaced
-    target = path if is_device_or_pipe else path.resolve()
-    temporary = target.with_name(f".{target.name}.{os.urandom(4).hex()}.tmp")
-    mode = 0o600 if private else 0o666
     try:
-        if is_device_or_pipe:
-            file = path.open("wb")
-        else:
-            file = open(temporary, "xb", opener=lambda name, flags: os.open(name, flags, mode))  # noqa: SIM115
+        writer = None if is_device_or_pipe else AtomicWriter(path.resolve(), mode=0o600 if private else 0o666)
+        file = path.open("wb") if writer is None else writer.file
     except OSError as error:
         raise InvalidInput(f"can't write {path}: {error.strerror}") from None
 
     def write(content: bytes | Iterable[bytes]) -> None:
         try:
-            with file:
-                file.writelines([content] if isinstance(content, bytes) else content)
-                file.flush()
-                if not is_device_or_pipe:
-                    os.fsync(file.fileno())
-            if not is_device_or_pipe:
+            file.writelines([content] if isinstance(content, bytes) else content)
+            if writer is None:
+                file.close()
+            else:
                 _back_up_if_needed(path, rule)
-                temporary.replace(target)
+                writer.commit()
         except OSError as error:
             raise CliError(f"can't write {path}: {error.strerror}") from None
 
     try:
         yield write
     finally:
-        file.close()
-        if not is_device_or_pipe:
-            temporary.unlink(missing_ok=True)
+        if writer is not None:
+            writer.close()
+        with suppress(OSError):  # `write` has reported a failure
+            file.close()
 
 
 def _back_up_if_needed(path: Path, rule: OverwriteRule) -> None:

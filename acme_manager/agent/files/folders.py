@@ -25,7 +25,7 @@ import msgspec
 
 from acme_manager.agent.files.layout import VERSIONS_FOLDER_NAME, CertificatePaths
 from acme_manager.agent.files.permissions import FilePermissions, chmod_preserving_acl, read_file_permissions
-from acme_manager.common.util.files import fsync_folder
+from acme_manager.common.portable.atomic_files import AtomicWriter, fsync_folder
 
 OWNER_FULL_ACCESS = 0o700  # an agent that is not root needs these bits
 _DEFAULT_FOLDER_MODE = 0o700
@@ -205,11 +205,10 @@ def create_private_file(path: Path) -> Iterator[BinaryIO]:
 @contextmanager
 def replace_file_atomically(path: Path, temporary_path: Path) -> Iterator[BinaryIO]:
     """Yield a new private file at `temporary_path`, then rename it to `path` atomically. Raises OSError."""
-    temporary_path.unlink(missing_ok=True)
-    with create_private_file(temporary_path) as file:
-        yield file
-    temporary_path.replace(path)
-    fsync_folder(path.parent)
+    with AtomicWriter(path, temporary_path=temporary_path) as writer:
+        _chown_to_folder_owner(writer.file.fileno(), path.parent)
+        yield writer.file
+        writer.commit()
 
 
 def write_text_durably(path: Path, text: str) -> None:

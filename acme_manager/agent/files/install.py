@@ -66,7 +66,7 @@ from acme_manager.agent.files.permissions import (
 from acme_manager.agent.files.replaced_keys import save_last_key_copies
 from acme_manager.agent.host.service_config import find_config_file_referencing
 from acme_manager.common.errors import AcmeManagerError
-from acme_manager.common.util.files import fsync_folder
+from acme_manager.common.portable.atomic_files import fsync_folder
 from acme_manager.domain.certificates.client_validation import is_issued_by
 from acme_manager.domain.certificates.keys import encode_public_key_info, read_private_key
 

@@ -1,1 +1,1 @@
-"""Rules that `acme-manager` shares with the other programs, and that therefore need only the standard library."""
+"""Rules that `acme-manager` shares with the other programs, and that therefore need no compiled library."""

@@ -17,12 +17,12 @@ from pathlib import Path
 from shlex import quote
 from typing import Any, BinaryIO, Self, cast
 
+from acme_manager.common.portable.atomic_files import AtomicWriter
 from acme_manager.common.portable.text_files import decode_text
 from acme_manager.common.util.service_manager import is_in_container
 
 DISK_FULL_ERRNOS = frozenset({errno.ENOSPC, errno.EDQUOT})
 _MAX_VALUE_FILE_BYTES = 65536  # for a file that holds a single value
-_MAX_TEMP_PREFIX_CHARS = 50  # of a file's name that are used in the name of its temporary file
 _MFD_CLOEXEC = 1
 _FILE_DESCRIPTOR_PATH = re.compile(r"/dev/(stdout|stderr|fd/\d+)|/proc/\w+/(task/\d+/)?fd/\d+")
 
@@ -34,9 +34,9 @@ PrivilegeContextFactory = Callable[[], AbstractContextManager[None]]
 def open_for_atomic_replace(path: Path, privileges: PrivilegeContextFactory = nullcontext) -> Iterator[BinaryIO]:
     """Open a file, readable only by its owner, that atomically replaces `path` if the block succeeds.
 
-    A process that is killed meanwhile leaves `.NAME.….new` next to the path. Symbolic links are followed. A special
-    file, such as a pipe, is not replaced, and receives the content if the block succeeds. The path is accessed inside
-    the `privileges` context.
+    This function is for paths that a user has chosen, so symbolic links are followed. A special file, such as a pipe,
+    is not replaced, and receives the content if the block succeeds. The path is accessed inside the `privileges`
+    context.
     """
     with privileges():
         special_file = _open_special_file(path)
@@ -55,37 +55,15 @@ def open_for_atomic_replace(path: Path, privileges: PrivilegeContextFactory = nu
     with privileges():
         while path.is_symlink():  # not `resolve`: a folder may be in another mount namespace (/proc/PID/root)
             path = path.parent / path.readlink()
-        prefix = f".{path.name[:_MAX_TEMP_PREFIX_CHARS]}."
-        try:
-            temporary_file = tempfile.NamedTemporaryFile(dir=path.parent, prefix=prefix, suffix=".new", delete=False)  # noqa: SIM115
-        except OSError as error:
-            error.filename = str(path)  # the temporary name means nothing to the user
-            raise
-    with _add_path_to_disk_full_error(path), temporary_file as file:
-        temporary_path = Path(file.name)
-        try:
-            yield cast("BinaryIO", file)
-            file.flush()
-            os.fsync(file.fileno())
+        writer = AtomicWriter(path)
+    try:
+        with _add_path_to_disk_full_error(path):
+            yield writer.file
             with privileges():
-                temporary_path.replace(path)
-                fsync_folder(path.parent)
-        finally:
-            with privileges():
-                temporary_path.unlink(missing_ok=True)
-
-
-def fsync_folder(folder: Path) -> None:
-    """Flush a folder's entries to disk. A failure is ignored: the entries exist, but a crash may lose them.
-
-    A writable folder may be unreadable, and some file systems can't flush folders.
-    """
-    with suppress(OSError):
-        descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
-        try:
-            os.fsync(descriptor)
-        finally:
-            os.close(descriptor)
+                writer.commit()
+    finally:
+        with privileges():
+            writer.close()
 
 
 @contextmanager

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import os
 import shutil
-import tempfile
 from datetime import datetime
 from pathlib import Path
 
-from acme_manager.common.util.files import fsync_folder
+from acme_manager.common.portable.atomic_files import AtomicWriter
 from acme_manager.common.util.service_manager import is_in_container
 from acme_manager.server.services.backup.directory import (
     UNKNOWN_CLUSTER,
@@ -105,13 +104,6 @@ def copy_to_mounted_folder(backup: BackupFile, folder: Path, now: datetime) -> B
 
 def _copy_atomically(source: Path, target: Path) -> None:
     """Copy a file. A symbolic link at the target is replaced, not followed: other machines may write to the folder."""
-    descriptor, partial_name = tempfile.mkstemp(dir=target.parent, prefix=f".{target.name}.", suffix=".new")
-    try:
-        with os.fdopen(descriptor, "wb") as output, source.open("rb") as content:
-            shutil.copyfileobj(content, output)
-            output.flush()
-            os.fsync(descriptor)
-        Path(partial_name).replace(target)
-        fsync_folder(target.parent)
-    finally:
-        Path(partial_name).unlink(missing_ok=True)
+    with AtomicWriter(target) as writer, source.open("rb") as content:
+        shutil.copyfileobj(content, writer.file)
+        writer.commit()

@@ -13,6 +13,9 @@ from tempfile import gettempdir
 import pytest
 from pyrage import x25519
 
+from acme_manager.admin_cli.local_io.files import write_file
+from acme_manager.admin_cli.messages.errors import CliError
+from acme_manager.agent.files.folders import write_text_durably
 from acme_manager.common.config import dotenv
 from acme_manager.common.config.document import read_yaml_document
 from acme_manager.common.config.embedded import StorageSecret
@@ -29,6 +32,10 @@ from acme_manager.server.issuance.account_store import LocalAccountFiles
 from acme_manager.server.services.backup.encryption import parse_private_keys
 
 
+def write_with_cli(path: Path, text: str) -> None:
+    write_file(path, text.encode(), private=True)
+
+
 def test_a_file_is_replaced_once_its_new_content_is_on_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     file = tmp_path / "file"
     synced = []
@@ -37,6 +44,19 @@ def test_a_file_is_replaced_once_its_new_content_is_on_disk(tmp_path: Path, monk
     write_text_atomically(file, "whole")
     assert synced == [(5, "old"), (tmp_path.stat().st_size, "whole")]  # the file, then its folder
     assert (file.read_text(), file.stat().st_mode & 0o777) == ("whole", 0o600)
+
+
+@pytest.mark.parametrize("write", [write_text_atomically, write_text_durably, write_with_cli])
+def test_every_program_leaves_only_the_old_file_on_a_full_disk(tmp_path, monkeypatch, write):
+    def fail(_descriptor):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    file = tmp_path / "file"
+    write(file, "old")
+    monkeypatch.setattr(os, "fsync", fail)
+    with pytest.raises((OSError, CliError), match="No space left"):
+        write(file, "new")
+    assert {path: path.read_text() for path in tmp_path.iterdir()} == {file: "old"}
 
 
 @pytest.mark.parametrize("function_name", ["open", "fsync"])
