@@ -301,9 +301,8 @@ class CaAccountManager:
             response = await self._look_up_account_by_key(key)
             if response is not None:
                 url = self._require_account_url(response)
-                await self._client.post_signed(
-                    "deactivate account", url, {"status": "deactivated"}, CaAccount(key, url)
-                )
+                update = messages.UpdateRegistration(status=messages.STATUS_DEACTIVATED)
+                await self._client.post_signed("deactivate account", url, update.to_json(), CaAccount(key, url))
         except IssuanceFailed as error:
             # CAs answer `unauthorized` for an account that is already deactivated; with some, the lookup still works.
             if _get_problem_code(error) != "unauthorized":

@@ -7,13 +7,12 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequenc
 from contextlib import asynccontextmanager
 from copy import copy
 from functools import lru_cache
-from typing import Any, TypeVar
+from typing import TypeVar
 
 import attrs
 import httpx
 import structlog
 from cryptography import x509
-from cryptography.hazmat.primitives.serialization import Encoding
 from msgspec.structs import replace
 from prometheus_client import CollectorRegistry
 from typing_extensions import override
@@ -29,7 +28,6 @@ from acme_manager.domain.certificates.chain import describe_chain_gap
 from acme_manager.domain.certificates.client_validation import find_longest_path
 from acme_manager.domain.certificates.keys import read_private_key
 from acme_manager.domain.orders.order import CaOrder
-from acme_manager.domain.text.encoding import encode_base64url
 from acme_manager.server.issuance.account_store import (
     AccountOrigin,
     AccountStorageLocation,
@@ -46,6 +44,7 @@ from acme_manager.server.issuance.documents import (
 )
 from acme_manager.server.issuance.jws import AccountKey, CaAccount
 from acme_manager.server.issuance.metrics import IssuanceMetrics
+from acme_manager.server.issuance.payloads import build_revocation
 from acme_manager.server.issuance.responses import CaInternalError
 from acme_manager.server.issuance.steps import AcmeOrderSteps
 from acme_manager.server.issuance.transport import CA_CONNECTION_ENV_VARS, open_ca_transport
@@ -308,9 +307,7 @@ async def revoke_certificate(
 
     If `account` has no URL, its key is the certificate's own key, which requires no account.
     """
-    payload: dict[str, Any] = {"certificate": encode_base64url(leaf.public_bytes(Encoding.DER))}
-    if reason is not None:
-        payload["reason"] = reason
+    payload = build_revocation(leaf, reason)
     error_code = ""
     try:
         await client.post_signed("revoke", await client.require_resource_url("revokeCert"), payload, account)

@@ -46,8 +46,6 @@ from acme_manager.domain.orders.order import (
     choose_next_order_step,
     merge_order_response,
 )
-from acme_manager.domain.text.encoding import encode_base64url
-from acme_manager.domain.times import format_rfc3339
 from acme_manager.domain.versions.check import check_version
 from acme_manager.domain.versions.model import Candidate
 from acme_manager.server.issuance.client import AcmeClient, to_transient_error
@@ -68,6 +66,7 @@ from acme_manager.server.issuance.documents import (
     parse_orders_url,
 )
 from acme_manager.server.issuance.jws import CaAccount
+from acme_manager.server.issuance.payloads import build_authorization_deactivation, build_finalization, build_new_order
 from acme_manager.server.issuance.refusals import (
     add_order_advice,
     find_lifetime_rejection,
@@ -137,21 +136,14 @@ class AcmeOrderSteps(msgspec.Struct, frozen=True, kw_only=True):
 
     async def _request_order(self, request: OrderRequest) -> CaOrder:
         """Request an order, first with the ARI `replaces` field if possible. The CA may return an existing order."""
-        payload: dict[str, Any] = {
-            "identifiers": [
-                {"type": identifier.type.value, "value": identifier.value} for identifier in request.identifiers
-            ]
-        }
         await self._check_client_auth_support(request.csr)
         if request.profile:
             await self._check_profile_is_offered(request.profile)
-            payload["profile"] = request.profile
-        if request.days:
-            payload["notAfter"] = format_rfc3339(self.clock.now() + timedelta(days=request.days))
+        not_after = self.clock.now() + timedelta(days=request.days) if request.days else None
         replaced_id = await self._get_replaced_certificate_id(request)
         if replaced_id:
             try:
-                return await self._post_new_order({**payload, "replaces": replaced_id})
+                return await self._post_new_order(build_new_order(request, not_after, replaced_id))
             except (IssuanceFailed, IssuerUnavailable) as error:
                 if not may_be_caused_by_replaces(error):
                     raise
@@ -162,7 +154,7 @@ class AcmeOrderSteps(msgspec.Struct, frozen=True, kw_only=True):
                     issuer=self.config.name,
                     reason=str(error),
                 )
-        return await self._post_new_order(payload)
+        return await self._post_new_order(build_new_order(request, not_after))
 
     async def _get_replaced_certificate_id(self, request: OrderRequest) -> str:
         """Return the ARI ID of the certificate to replace (RFC 9773 section 5), or "" if it can't be used."""
@@ -416,7 +408,7 @@ class AcmeOrderSteps(msgspec.Struct, frozen=True, kw_only=True):
         """
         try:
             await self.client.post_signed(
-                "deactivate authorization", authorization_url, {"status": "deactivated"}, self.account
+                "deactivate authorization", authorization_url, build_authorization_deactivation(), self.account
             )
         except AcmeManagerError as error:
             _log.debug("can't deactivate an unused authorization at the CA", issuer=self.config.name, error=str(error))
@@ -610,7 +602,7 @@ class AcmeOrderSteps(msgspec.Struct, frozen=True, kw_only=True):
     async def _send_csr(self, order: CaOrder, csr: bytes) -> CaOrder:
         """Send the CSR without retries: if the response is lost, the CA may still have accepted the CSR."""
         try:
-            payload = {"csr": encode_base64url(csr)}
+            payload = build_finalization(csr)
             response = await self.client.post_signed(
                 "finalize", order.finalize, payload, self.account, max_retries=0, expect_replica_lag=True
             )

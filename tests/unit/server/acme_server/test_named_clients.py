@@ -6,6 +6,7 @@ from typing import Any
 
 import attrs
 import pytest
+from josepy.jwk import JWKRSA
 
 from acme_manager.domain.certificates.keys import KeyType, generate_private_key
 from acme_manager.server.issuance.jws import AccountKey
@@ -13,10 +14,12 @@ from tests.unit.server.acme_server.harness import csr_for, der, open_acme_test_s
 
 
 @pytest.mark.exhaustive
-async def test_proxmox_ve_orders_renews_and_revokes() -> None:
+async def test_proxmox_ve_orders_renews_and_revokes(monkeypatch: pytest.MonkeyPatch) -> None:
+    key = AccountKey.from_private_key(generate_private_key(KeyType.RSA2048))
+    fields = {**key.jwk, "use": "sig"}
+    monkeypatch.setattr(JWKRSA, "fields_to_partial_json", lambda _key: dict(fields))
     async with open_acme_test_server() as server:
-        key = AccountKey.from_private_key(generate_private_key(KeyType.RSA2048))
-        client = attrs.evolve(server.client(), key=attrs.evolve(key, jwk={**key.jwk, "use": "sig"}))
+        client = attrs.evolve(server.client(), key=key)
         assert "Replay-Nonce" in (await server.http.get("/acme/new-nonce")).headers
 
         async def post(url: str, payload: Any, expected: int = 200, **changes: Any) -> Any:

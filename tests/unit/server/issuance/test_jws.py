@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 from acme.jws import JWS
 from cryptography.hazmat.primitives.asymmetric import ec, ed448, ed25519, rsa
+from josepy import decode_b64jose
 from josepy.jwk import JWK, JWKOct
 
 from acme_manager.domain.text.encoding import encode_base64url
@@ -18,6 +19,7 @@ KEYS = {
     "ES256": ec.generate_private_key(ec.SECP256R1()),
     "ES384": ec.generate_private_key(ec.SECP384R1()),
     "ES512": ec.generate_private_key(ec.SECP521R1()),
+    "EdDSA": ed25519.Ed25519PrivateKey.generate(),
 }
 
 
@@ -28,7 +30,7 @@ def test_signed_message_verifies_with_josepy(alg: str) -> None:
     public: Any = JWK.from_json(key.jwk)
     assert message.verify(public)
     assert message.payload == b'{"a":1}'
-    assert key.alg == alg
+    assert key.algorithm.name == alg
     assert encode_base64url(public.thumbprint()) == key.thumbprint
     assert key.compute_key_authorization("token") == f"token.{key.thumbprint}"
 
@@ -40,6 +42,11 @@ def test_header_has_kid_instead_of_jwk() -> None:
     )
     header = json.loads(protected.signature.protected)
     assert header == {"alg": "ES256", "kid": "https://ca.test/a", "nonce": "bm9uY2Uy", "url": "https://ca.test/x"}
+
+
+def test_nonce_is_sent_as_received() -> None:
+    signed = AccountKey.from_private_key(KEYS["ES256"]).sign_jws("https://ca.test/x", b"", nonce="nonce00001z")
+    assert json.loads(decode_b64jose(json.loads(signed)["protected"]))["nonce"] == "nonce00001z"
 
 
 def test_ed25519_signature_matches_rfc_8037() -> None:
@@ -66,4 +73,4 @@ def test_a_binding_is_signed_with_the_cas_key() -> None:
 
 
 def test_account_key_repr_hides_key_material() -> None:
-    assert "signature" not in repr(AccountKey.from_private_key(KEYS["ES256"]))
+    assert "private_key" not in repr(AccountKey.from_private_key(KEYS["ES256"]))
