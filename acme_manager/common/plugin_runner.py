@@ -22,6 +22,7 @@ from prometheus_client import CollectorRegistry, Counter, Histogram
 from acme_manager.common.config.plugins import Plugin
 from acme_manager.common.config.schema import describe_misspelled_variable
 from acme_manager.common.errors import AcmeManagerError
+from acme_manager.common.portable.text_files import decode_text
 from acme_manager.common.ports.clock import Clock
 from acme_manager.common.sandbox.masking import SecretMasker
 from acme_manager.common.sandbox.program import ExternalProgram, ProgramRefused
@@ -256,7 +257,7 @@ def _make_sandbox_program(plugin: Plugin, interpreter: Sequence[str]) -> Externa
 def _split_off_field(stdout: bytes, field: str) -> tuple[bytes, Mapping[str, Any]]:
     """Return a program's JSON output without a field, and an object with only that field, if the output has it."""
     with suppress(ValueError, RecursionError):
-        document = json.loads(stdout.decode(json.detect_encoding(stdout), "replace")) if field else None
+        document = json.loads(decode_text(stdout, errors="replace")) if field else None
         if isinstance(document, dict) and field in document:
             removed = {field: document.pop(field)}
             return json.dumps(document).encode(), removed
@@ -266,7 +267,7 @@ def _split_off_field(stdout: bytes, field: str) -> tuple[bytes, Mapping[str, Any
 def parse_masked_json_object(stdout: bytes, mask: SecretMasker) -> Mapping[str, Any]:
     """Return the JSON object that a program wrote, with secrets masked. Empty for other output. Never raises."""
     try:
-        document = mask.mask_json(json.loads(stdout.decode(json.detect_encoding(stdout), "replace")))
+        document = mask.mask_json(json.loads(decode_text(stdout, errors="replace")))
     except (ValueError, RecursionError):
         return {}
     return document if isinstance(document, dict) else {}

@@ -113,7 +113,7 @@ def test_first_certificate_goes_from_empty_form_to_host(
         assert (tmp_path / "certificates/pebble" / name).read_text().split() == (tmp_path / name).read_text().split()
 
 
-def test_csr_is_loaded_from_file_in_any_encoding(alice: BrowserUser) -> None:
+def test_csr_is_loaded_from_a_file_whose_encoding_is_known(alice: BrowserUser) -> None:
     alice.go("certificate-request")
     pem = "-----BEGIN CERTIFICATE REQUEST-----\nMIIB\n-----END CERTIFICATE REQUEST-----\n"
     der = b"\x30\x82\x01\x02"
@@ -121,6 +121,11 @@ def test_csr_is_loaded_from_file_in_any_encoding(alice: BrowserUser) -> None:
         file = FilePayload(name="a.csr", mimeType="application/pkcs10", buffer=saved)
         alice.page.locator("#csr-file").set_input_files(file)
         expect(alice.page.locator("#in-csr")).to_have_value(text)
+    file = FilePayload(name="a.csr", mimeType="application/pkcs10", buffer=pem.encode("utf-16-le"))
+    alice.page.locator("#csr-file").set_input_files(file)
+    expect(alice.page.locator("#csr-file:invalid")).to_have_count(1)
+    alice.page.locator("#in-csr").fill(pem)
+    expect(alice.page.locator("#csr-file:invalid")).to_have_count(0)
 
 
 def test_failing_zone_can_be_tested_from_its_alert(admin: BrowserUser, furniture: SampleData) -> None:

@@ -19,6 +19,7 @@ from acme_manager.admin_cli.messages.text import escape_control_characters, form
 from acme_manager.admin_cli.parsing.command import command, yes_option
 from acme_manager.admin_cli.parsing.object_names import format_id
 from acme_manager.admin_cli.parsing.options import Function, combine_options
+from acme_manager.common.portable.text_files import decode_text
 
 if TYPE_CHECKING:
     from acme_manager.admin_cli.declarative.changes import Plan
@@ -149,7 +150,7 @@ def _describe_omitted(content: bytes, owners: Sequence[str], exported_sections: 
     if not owners:
         return ""
     try:
-        sections = parse_resource_file(content.decode("utf-8-sig", errors="replace"), "")
+        sections = parse_resource_file(decode_text(content, errors="replace"), "")
     except InvalidFile:
         return "resources whose owners can't be read" if b"owner" in content else ""
     other_sections = [name for name, declarations in sections.items() if declarations and name not in exported_sections]

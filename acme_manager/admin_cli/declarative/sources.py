@@ -14,6 +14,7 @@ from acme_manager.admin_cli.declarative.parser import Declaration, Sections, par
 from acme_manager.admin_cli.local_io.files import STANDARD_STREAM, read_text_file
 from acme_manager.admin_cli.local_io.output import print_note
 from acme_manager.admin_cli.messages.errors import InvalidInput
+from acme_manager.common.portable.text_files import decode_text
 
 _RESOURCE_SUFFIXES = (".yml", ".yaml", ".json")
 _DOCUMENTATION_SUFFIXES = (".md", ".rst", ".adoc")  # their examples look like resource files
@@ -125,5 +126,4 @@ def _looks_like_resource_file(path: Path) -> bool:
             content = file.read(_INSPECTED_BYTES)
     except OSError as error:
         raise InvalidInput(f"can't read {path}: {error.strerror}") from None
-    text = content.decode("ascii", errors="ignore").replace("\0", "")  # also finds the keys in UTF-16
-    return _SECTION_KEY.search(text) is not None
+    return _SECTION_KEY.search(decode_text(content, errors="replace")) is not None

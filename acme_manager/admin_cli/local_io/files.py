@@ -15,7 +15,7 @@ from acme_manager.admin_cli.local_io.overwriting import KEEP_ALL_SECRETS, Overwr
 from acme_manager.admin_cli.messages.errors import CliError, InvalidInput
 from acme_manager.admin_cli.messages.text import escape_control_characters
 from acme_manager.common.portable.atomic_files import AtomicWriter
-from acme_manager.common.portable.text_files import decode_text
+from acme_manager.common.portable.text_files import TextEncodingError, decode_text
 
 STANDARD_STREAM = "-"
 MAX_INPUT_BYTES = 16 * 1024 * 1024
@@ -44,19 +44,21 @@ def read_text_file(name: str) -> str:
     """Return the text in a file or standard input: UTF-8, or UTF-16 as PowerShell writes it. Raises InvalidInput."""
     try:
         return decode_text(read_input_file(name))
-    except UnicodeError:
-        raise InvalidInput(f"can't read {name}: the file is not text in UTF-8") from None
+    except TextEncodingError as error:
+        raise InvalidInput(f"can't read {name}: the file is {error}") from None
 
 
 def read_csv_file(name: str) -> str:
-    """Like `read_text_file`, but also accept Windows-1252, in which Excel saves CSV files."""
+    """Like `read_text_file`, with advice for the users of spreadsheets."""
     content = read_input_file(name)
     if content.startswith(_WORKBOOK_SIGNATURES):
         raise InvalidInput(f"can't read {name}: the file is a workbook or an archive", "Save the sheet as a CSV file.")
     try:
         return decode_text(content)
-    except UnicodeError:
-        return content.decode("cp1252", errors="replace")
+    except TextEncodingError as error:
+        raise InvalidInput(
+            f"can't read {name}: the file is {error}", "In Excel, choose the type 'CSV UTF-8'."
+        ) from None
 
 
 def read_pem_blocks(file_name: str, label: str, *, needs_order: bool = False) -> list[str]:

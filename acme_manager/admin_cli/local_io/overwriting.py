@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from acme_manager.admin_cli.messages.errors import InvalidInput
+from acme_manager.common.portable.text_files import decode_text
 
 _MAX_INSPECTED_BYTES = 4 * 1024 * 1024
 _PEM_PRIVATE_KEY = re.compile(rb"^(?:\xef\xbb\xbf)?[ \t]*-----BEGIN [A-Z0-9 ]*PRIVATE KEY-----\r?$", re.MULTILINE)
@@ -57,8 +58,8 @@ def check_overwrite(path: Path, rule: OverwriteRule) -> bytes:
             content = file.read(_MAX_INSPECTED_BYTES)
     except OSError as error:
         raise InvalidInput(f"can't check whether {path} contains a secret: {error.strerror}", advice) from None
-    if content.startswith((b"\xff\xfe", b"\xfe\xff")):  # as PowerShell writes redirected output
-        content = content.decode("utf-16", errors="replace").encode()
+    if detect_secret(content) is None:  # binary secrets would not survive the decoding
+        content = decode_text(content, errors="replace").encode()
     kind = detect_secret(content)
     if kind is not None and kind not in rule.secret_kinds:
         raise InvalidInput(f"{path} contains {kind.value}, which this command would overwrite", advice)

@@ -19,7 +19,7 @@ import yaml
 
 from acme_manager.common.config.readers import describe_value_type
 from acme_manager.common.errors import ConfigInvalid, ValidationError
-from acme_manager.common.portable.text_files import convert_utf16_to_utf8
+from acme_manager.common.portable.text_files import TextEncodingError, decode_text
 from acme_manager.common.util.files import describe_read_error
 from acme_manager.domain.text.sanitize import contains_private_key
 
@@ -117,15 +117,14 @@ def format_key_path(key_path: KeyPath) -> str:
 def read_yaml_document(path: Path, flag: str) -> YamlDocument:
     """Read the YAML file that was specified with a flag. Raises ConfigInvalid."""
     try:
-        return _parse_yaml(convert_utf16_to_utf8(path.read_bytes()))
+        return _parse_yaml(decode_text(path.read_bytes()))
     except OSError as error:
         init_command = f"acme-manager-server init --{flag}={quote(str(path))}"
         init_hint = "" if flag.startswith("client") else f", or create the file with `{init_command}`"
         remedy = "" if isinstance(error, PermissionError) else f"; set the path with --{flag}{init_hint}"
         reason = f"{describe_read_error(error)}{remedy}"
-    except UnicodeDecodeError as error:
-        line = error.object.count(b"\n", 0, error.start) + 1
-        reason = f"is not valid UTF-8 (line {line}): save the file as UTF-8"
+    except TextEncodingError as error:
+        reason = f"is {error}"
     except yaml.MarkedYAMLError as error:
         reason = _format_yaml_error_without_values(error)
     except yaml.YAMLError:
@@ -136,8 +135,8 @@ def read_yaml_document(path: Path, flag: str) -> YamlDocument:
 
 
 @lru_cache(2)  # the agent reads its file again and again
-def _parse_yaml(raw: bytes) -> YamlDocument:
-    loader = _ConfigYamlLoader(raw.decode("utf-8-sig"))
+def _parse_yaml(text: str) -> YamlDocument:
+    loader = _ConfigYamlLoader(text)
     node = loader.get_single_node()
     collector = _PositionCollector()
     collector.visit_node(node, ())
@@ -146,7 +145,7 @@ def _parse_yaml(raw: bytes) -> YamlDocument:
         content,
         collector.line_numbers,
         tuple(collector.duplicate_key_errors),
-        raw,
+        text.encode(),
         collector.number_literals,
         tuple(collector.empty_anchors),
     )

@@ -9,6 +9,7 @@ import re
 from collections.abc import Mapping
 from pathlib import Path
 
+from acme_manager.common.portable.text_files import TextEncodingError
 from acme_manager.common.util.files import read_text_file
 
 _BLANK_CHARACTERS = " \t\v\f\r\x85\xa0"
@@ -54,9 +55,8 @@ def read_dotenv(path: Path, *, literal: bool = False) -> DotenvVariables:
     try:
         text = read_text_file(path)
         return parse_literal_dotenv(text) if literal else parse_dotenv(text)
-    except UnicodeDecodeError as error:
-        line = error.object.count(b"\n", 0, error.start) + 1
-        raise DotenvInvalid("not valid UTF-8: save the file as UTF-8", line) from None
+    except TextEncodingError as error:
+        raise DotenvInvalid(f"not valid {error.encoding}: save the file as UTF-8", error.line) from None
 
 
 def parse_literal_dotenv(text: str) -> DotenvVariables:

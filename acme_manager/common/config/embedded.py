@@ -15,7 +15,7 @@ from acme_manager.common.config import readers
 from acme_manager.common.config.kubernetes import SERVICE_ACCOUNT_PATH
 from acme_manager.common.config.readers import Duration
 from acme_manager.common.config.schema import register_required_keys, register_section
-from acme_manager.common.portable.text_files import convert_utf16_to_utf8
+from acme_manager.common.portable.text_files import decode_text
 from acme_manager.common.util.files import describe_read_error
 from acme_manager.domain.text.encoding import decode_base64_or_empty
 from acme_manager.domain.text.sanitize import clean_pasted_secret
@@ -59,7 +59,7 @@ class StorageSecret:
         """Read 32 bytes, raw or as base64. Raises ValueError, which says what is valid."""
         if len(content) == _SECRET_BYTES:
             return cls(content)
-        value = decode_base64_or_empty(clean_pasted_secret(convert_utf16_to_utf8(content).decode(errors="replace")))
+        value = decode_base64_or_empty(clean_pasted_secret(decode_text(content, errors="replace")))
         if len(value) != _SECRET_BYTES:
             remedy = "copy the secret from another node, or generate a secret for new storage: openssl rand -base64 32"
             raise ValueError(f"must be 32 bytes, raw or in base64; {remedy}")

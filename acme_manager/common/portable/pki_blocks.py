@@ -18,13 +18,14 @@ from itertools import islice
 from shlex import quote
 from typing import NamedTuple
 
-from acme_manager.common.portable.text_files import convert_utf16_to_utf8
+from acme_manager.common.portable.text_files import decode_text
 
 MAX_FILE_BYTES = 16 * 1024 * 1024
 _MAX_PROBLEMS = 20
 
 # Word processors replace runs of hyphens with longer dashes.
 _PEM_BOUNDARY = re.compile(r"[-\u2010-\u2015] ?(BEGIN|END) ([A-Z0-9# ]{1,40})[-\u2010-\u2015]{0,5}")
+_UNMARKED_UTF16_BOUNDARY = "\0".join("-BEGIN ")
 _BASE64_ENCODED_PEM = re.compile(r"LS0tLS1CRUdJTi[A-Za-z0-9+/]+=*")
 _BARE_BASE64_DER = re.compile(r"\s*M[A-Za-z0-9+/\s]{40,}+=*\s*")
 _NOT_BASE64 = re.compile(r"[^A-Za-z0-9+/]")
@@ -175,6 +176,9 @@ class EncodedPkiFile:
             if blocks:
                 return blocks
         text = _decode_and_normalize_text(content)
+        if _UNMARKED_UTF16_BOUNDARY in text:  # PowerShell's >> appends such text, which must not be skipped silently
+            self._add_problem("contains UTF-16 text without a byte order mark. Save the file as UTF-8")
+            return ()
         if _PEM_BOUNDARY.search(text):
             return list(self._iter_pem_blocks(text))
         if _BARE_BASE64_DER.fullmatch(text):
@@ -228,9 +232,7 @@ def encode_pem_block(label: str, der: bytes, headers: str = "") -> str:
 
 def _decode_and_normalize_text(content: bytes) -> str:
     """Return the text of a file without comment lines, and with PEM in JSON strings or in base64 unwrapped."""
-    with suppress(UnicodeDecodeError):
-        content = convert_utf16_to_utf8(content)
-    text = content.replace(b"\0", b"").decode("utf-8-sig", errors="replace")  # NUL: UTF-16 without a byte order mark
+    text = decode_text(content, errors="replace")  # comments may be in any encoding
     text = _COMMENT_LINE.sub("", text.replace("\r", "\n"))  # a certificate that is commented out must not be used
     text = _JSON_ESCAPE.sub(lambda escape: chr(int(escape[1], 16)) if escape[1] else "\n", text)
     if text.lstrip().startswith("LS0t") and not _PEM_BOUNDARY.search(text):  # `base64` breaks its output into lines

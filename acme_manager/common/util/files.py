@@ -158,7 +158,7 @@ class MemoryFiles:
 
 
 def read_text_file(path: Path) -> str:
-    """Return the text of a file in UTF-8, or in UTF-16 with a byte order mark. Raises OSError, UnicodeDecodeError."""
+    """Return the text of a file in UTF-8, or in UTF-16 with a byte order mark. Raises OSError, TextEncodingError."""
     return decode_text(path.read_bytes())
 
 

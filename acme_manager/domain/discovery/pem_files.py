@@ -14,7 +14,7 @@ from cryptography import x509
 from cryptography.x509.oid import NameOID
 
 from acme_manager.common.portable.pki_blocks import PkiFileError, PkiObjectKind
-from acme_manager.common.portable.text_files import convert_utf16_to_utf8
+from acme_manager.common.portable.text_files import decode_text
 from acme_manager.common.util.pki_files import PkiFile
 
 EXTENSION_PARSE_ERRORS = (x509.DuplicateExtension, x509.UnsupportedGeneralNameType)  # these are not ValueErrors
@@ -41,14 +41,13 @@ def find_leaf_certificates(content: bytes | PkiFile) -> Sequence[DiscoveredLeaf]
     Raises PkiFileError, which is a ValueError, if the file has no readable certificate.
     """
     file = PkiFile(content) if isinstance(content, bytes) else content
-    with suppress(UnicodeDecodeError):
-        text = convert_utf16_to_utf8(file.content).decode(errors="replace")
-        if _NMAP_RUN_TAG in text:
-            # Text before a run could define XML entities. `--append-output` writes several runs to one file.
-            leaves = [leaf for run in text.split(_NMAP_RUN_TAG)[1:] for leaf in _parse_nmap_run(_NMAP_RUN_TAG + run)]
-            if leaves:
-                return leaves
-            raise PkiFileError("is an nmap scan without certificates. Scan with: nmap --script ssl-cert -oX FILE")
+    text = decode_text(file.content, errors="replace")
+    if _NMAP_RUN_TAG in text:
+        # Text before a run could define XML entities. `--append-output` writes several runs to one file.
+        leaves = [leaf for run in text.split(_NMAP_RUN_TAG)[1:] for leaf in _parse_nmap_run(_NMAP_RUN_TAG + run)]
+        if leaves:
+            return leaves
+        raise PkiFileError("is an nmap scan without certificates. Scan with: nmap --script ssl-cert -oX FILE")
     if not file.certificates:
         raise PkiFileError(file.explain_missing(PkiObjectKind.CERTIFICATE))
     with warnings.catch_warnings(action="ignore"):  # about names and extensions that break the standard

@@ -20,7 +20,7 @@ from acme_manager.common.config.yaml_text import format_block_yaml, remove_yaml_
 from acme_manager.common.errors import BackupInvalid, Conflict, InvalidRequest
 from acme_manager.common.installation.files import ServerInstallationPaths
 from acme_manager.common.installation.referenced_files import FILE_REFERENCE_PREFIX
-from acme_manager.common.portable.text_files import decode_text
+from acme_manager.common.portable.text_files import TextEncodingError, decode_text
 from acme_manager.server.services.backup.configuration import BackupConfiguration, is_restorable_file_name
 
 _EMBEDDED = ("storage", "embedded")
@@ -96,7 +96,7 @@ class ConfigRestorer:
         try:
             text = decode_text(self.saved.config)
             sections = [_find_section(text, key_path) for key_path in (("common",), _EMBEDDED)]
-        except (UnicodeDecodeError, yaml.YAMLError):
+        except (TextEncodingError, yaml.YAMLError):
             return ""
         return "" if None in sections else text
 

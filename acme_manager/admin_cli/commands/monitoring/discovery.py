@@ -36,6 +36,7 @@ from acme_manager.admin_cli.parsing.options import (
 )
 from acme_manager.admin_cli.prompts.confirmation import confirm_action, confirmation_options
 from acme_manager.common.portable.key_types import normalize_key_type
+from acme_manager.common.portable.text_files import decode_text
 
 _COLUMNS: Columns = {
     "ID": "id",
@@ -193,7 +194,8 @@ def import_file(session: Session, file_name: str) -> None:
     For folders, PKCS#12 files and files with private keys, use 'acme-manager-client report'.
     """
     content = read_input_file(file_name)
-    if b"PRIVATE KEY" in content or (content.startswith(b"\x30") and not _is_der_certificate_file(content)):
+    has_pem_key = "PRIVATE KEY" in decode_text(content, errors="replace")
+    if has_pem_key or (content.startswith(b"\x30") and not _is_der_certificate_file(content)):
         raise InvalidInput(
             f"{file_name} may contain a private key", "Nothing was sent. Give a file that has only certificates."
         )

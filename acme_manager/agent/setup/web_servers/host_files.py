@@ -11,6 +11,7 @@ from cryptography import x509
 
 from acme_manager.agent.host.certificate_chains import read_chain
 from acme_manager.agent.host.service_config import is_system_trust_store, read_small_file_or_empty
+from acme_manager.common.portable.text_files import decode_text
 from acme_manager.common.util.pki_files import PkiFile
 from acme_manager.domain.certificates.keys import UNREADABLE_X509
 from acme_manager.domain.discovery.pem_files import is_ca_certificate
@@ -24,7 +25,7 @@ def read_settings_text(path: Path) -> str:
     content = read_small_file_or_empty(path)
     if b"\0" in content or content.startswith(b"-----BEGIN"):
         return ""
-    return strip_comment_lines(content.decode("utf-8-sig", "replace"))
+    return strip_comment_lines(decode_text(content, errors="replace"))
 
 
 def strip_comment_lines(text: str) -> str:

@@ -21,6 +21,7 @@ from typing import Any, TypeVar
 import attrs
 
 from acme_manager.common.errors import InvalidRequest, ValidationError, raise_validation_errors
+from acme_manager.common.portable.text_files import TextEncodingError, decode_text
 from acme_manager.common.util.concurrency import run_in_thread_if
 from acme_manager.domain.access.token import NEVER_EXPIRES
 from acme_manager.domain.limits.sizes import KEY_FILE_KEY, MAX_BODY_OBJECTS
@@ -206,10 +207,11 @@ def _generate_spelling_variants(key: str) -> set[str]:
 
 def _decode_body_text(body: bytes) -> str:
     try:
-        return body.decode(json.detect_encoding(body))
-    except UnicodeDecodeError as error:  # Go would store U+FFFD for each letter of a Windows console
-        line = body.count(b"\n", 0, error.start) + 1
-        raise InvalidRequest(f"the body is not valid UTF-8 (line {line}): save or send it as UTF-8") from error
+        return decode_text(body)
+    except TextEncodingError as error:  # Go would store U+FFFD for each letter of a Windows console
+        raise InvalidRequest(
+            f"the body is not valid {error.encoding} (line {error.line}): save or send it as UTF-8"
+        ) from error
 
 
 def _parse_first_json_value(text: str) -> Any:

@@ -21,7 +21,7 @@ from pyrage import passphrase as protected
 from pyrage import ssh, x25519
 
 from acme_manager.common.errors import BackupInvalid, InvalidRequest
-from acme_manager.common.portable.text_files import convert_utf16_to_utf8, decode_text
+from acme_manager.common.portable.text_files import TextEncodingError, decode_text
 from acme_manager.common.util.concurrency import unwrap_single_exception
 
 Recipient = Any  # the classes have no common base
@@ -57,8 +57,8 @@ def describe_recipients(public_keys: Sequence[str]) -> str:
 
 def unlock_key_file(content: bytes, passphrase: str) -> bytes:
     """Return the plain content of a key file, which may be encrypted as by `age -p`. Raises InvalidRequest."""
-    with suppress(UnicodeDecodeError):  # `parse_private_keys` reports such content
-        content = convert_utf16_to_utf8(content)
+    with suppress(TextEncodingError):  # age also has a binary format
+        content = decode_text(content).encode()
     if not content.startswith(_ENCRYPTED_FILE_HEADERS):
         return content
     if not passphrase:
@@ -99,7 +99,7 @@ def parse_private_keys(content: bytes, passphrase: str = "") -> Sequence[Identit
         if lines and lines[0].startswith("-----BEGIN"):
             return [ssh.Identity.from_buffer("\n".join([*lines, ""]).encode())]
         identities = [x25519.Identity.from_str(line) for line in lines if line and not line.startswith("#")]
-    except (pyrage.IdentityError, UnicodeDecodeError):
+    except (pyrage.IdentityError, TextEncodingError):
         identities = []
     if not identities:
         raise InvalidRequest(

@@ -62,7 +62,6 @@ TEXT_FORMATS = {
     "PEM": str.encode,
     "CRLF with BOM": lambda pem: pem.replace("\n", "\r\n").encode("utf-8-sig"),
     "UTF-16": lambda pem: pem.encode("utf-16"),
-    "UTF-16 without BOM": lambda pem: pem.encode("utf-16-le"),
     "indented": lambda pem: indent(pem, "    ").encode(),
     "one line": lambda pem: pem.replace("\n", " ").encode(),
     "JSON with CRLF": lambda pem: json.dumps({"pem": pem.replace("\n", "\r\n")}).encode(),
@@ -320,3 +319,9 @@ def test_ca_bundle_of_an_issuer_gains_no_distrusted_ca(tmp_path, trust_settings,
     (tmp_path / "ca.pem").write_text(text)
     assert stored_issuer._normalize_ca_bundle(text) == to_pem(expected)
     assert "\n".join(read_pem_blocks(str(tmp_path / "ca.pem"), "CERTIFICATE")) == to_pem(expected).strip()
+
+
+@pytest.mark.parametrize("earlier_certificates", [[], [INTERMEDIATE]])
+def test_utf16_without_a_byte_order_mark_is_refused_and_not_skipped(earlier_certificates):
+    with pytest.raises(PkiFileError, match="Save the file as UTF-8"):
+        PkiFile(to_pem(earlier_certificates).encode() + to_pem([ROOT]).encode("utf-16-le")).require_certificates()

@@ -97,25 +97,35 @@ function setUpPreflightForm(form) {
   if ("checkNow" in form.dataset) runChecks();
 }
 
-// Binary files (DER) become base64. PowerShell saves text as UTF-16.
+// Binary files (DER) become base64. Text is UTF-8, unless it has a byte order mark. Returns null for other content.
 async function readFileAsText(file) {
   const bytes = new Uint8Array(await file.arrayBuffer());
   const isDer = bytes[0] === 0x30 && bytes[1] > 0x7f;
   if (isDer) return btoa(Array.from(bytes, (byte) => String.fromCharCode(byte)).join(""));
+  const encoding = { 0xff: "utf-16le", 0xfe: "utf-16be" }[bytes[0]] ?? "utf-8";
   try {
-    return new TextDecoder(bytes[0] === 0xff ? "utf-16le" : "utf-8", { fatal: true }).decode(bytes);
+    const text = new TextDecoder(encoding, { fatal: true }).decode(bytes);
+    return text.includes("\0") ? null : text;
   } catch {
-    return new TextDecoder("windows-1252").decode(bytes); // as Excel saves CSV files
+    return null;
   }
 }
 
 // `<p hidden><input type="file" data-fills="ID">`: puts the text of a file into that field, as if it had been typed.
 function setUpFilePicker(picker) {
+  const field = document.getElementById(picker.dataset.fills);
   picker.closest("[hidden]").hidden = false;
+  field.addEventListener("input", () => picker.setCustomValidity(""));
   picker.addEventListener("change", async () => {
+    picker.setCustomValidity("");
     if (!picker.files.length) return;
-    const field = document.getElementById(picker.dataset.fills);
-    field.value = await readFileAsText(picker.files[0]);
+    const text = await readFileAsText(picker.files[0]);
+    if (text === null) {
+      picker.setCustomValidity("The file is not valid UTF-8. Save the file as UTF-8 (in Excel: CSV UTF-8).");
+      picker.reportValidity();
+      return;
+    }
+    field.value = text;
     field.dispatchEvent(new Event("input", { bubbles: true }));
   });
 }

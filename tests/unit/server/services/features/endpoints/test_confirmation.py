@@ -133,7 +133,7 @@ async def test_import_asks_once_for_all_lan_addresses(monkeypatch, tmp_path, int
             await admin.submit(page.form("endpoints-import"))
             shown = page.text
         else:
-            (tmp_path / "list.csv").write_bytes(text.encode("cp1252"))
+            (tmp_path / "list.csv").write_bytes(text.encode("utf-8-sig"))
             arguments = ("import", str(tmp_path / "list.csv"), "--owner=alice", "-y")
             await Site(server).run("endpoint", None, *arguments, "--dry-run")
             assert len(await list_confirmed(monitor)) == 1
