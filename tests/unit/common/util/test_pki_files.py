@@ -29,7 +29,7 @@ from acme_manager.admin_cli.local_io.files import read_pem_blocks
 from acme_manager.admin_cli.messages.errors import InvalidInput
 from acme_manager.agent.discovery.importable import scan_for_certificates
 from acme_manager.agent.flags import AgentFlags
-from acme_manager.agent.monitoring import metrics as agent_metrics
+from acme_manager.agent.monitoring import metrics_server
 from acme_manager.agent.server.credentials import build_connection_settings
 from acme_manager.common.config import readers, stored_issuer
 from acme_manager.common.config.flags import Flags
@@ -128,7 +128,7 @@ KEY_PAIR_OPTIONS = {
     "tls.cert_file": lambda chain, key: server_tls.create_server_ssl_context(
         credentials(cert_file=chain, key_file=key)
     ),
-    "--server.tls-cert-file": lambda chain, key: agent_metrics._create_metrics_tls_context(
+    "--server.tls-cert-file": lambda chain, key: metrics_server._create_metrics_tls_context(
         AgentFlags(tls_cert_file=str(chain), tls_key_file=str(key))
     ),
     "--client.tls-cert-file": lambda chain, key: (
