@@ -165,10 +165,10 @@ def compute_public_key_pin(certificate: bytes) -> str:
     """Return the pin of the public key in a DER certificate, as curl and the agent write it."""
     import hashlib
 
-    from acme_manager.admin_cli.local_io.x509 import parse_certificate
+    from acme_manager.common.portable.der_lengths import extract_public_key
 
     try:
-        public_key = parse_certificate(certificate).public_key
+        public_key = extract_public_key(certificate)
     except ValueError:
         raise UntrustedServer(
             "the server's certificate is not valid DER", "Replace the server's certificate."

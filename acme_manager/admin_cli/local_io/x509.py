@@ -51,10 +51,9 @@ _CSR = define_sequence(  # RFC 2986, section 4
 
 
 class CertificateFields(NamedTuple):
-    """Fields of a certificate. `names` has the alternative names, or else the subject. Names and key are in DER."""
+    """Fields of a certificate. `names` has the alternative names, or else the subject, in DER."""
 
     serial_number: int
-    public_key: bytes
     names: frozenset[bytes]
 
 
@@ -73,7 +72,7 @@ def parse_certificate(der: bytes) -> CertificateFields:
     for oid, *_critical, value in fields["extensions"]:
         if bytes(oid) == _SUBJECT_ALT_NAME_OID:
             names = decode_der(bytes(decode_der(bytes(value), univ.OctetString())), RAW_SEQUENCE)
-    return CertificateFields(int(fields["serial_number"]), bytes(fields["public_key"]), frozenset(map(bytes, names)))
+    return CertificateFields(int(fields["serial_number"]), frozenset(map(bytes, names)))
 
 
 def check_csr(content: bytes) -> None:

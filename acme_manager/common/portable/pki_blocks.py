@@ -18,6 +18,12 @@ from itertools import islice
 from shlex import quote
 from typing import NamedTuple
 
+from acme_manager.common.portable.der_lengths import (
+    DER_INDEFINITE_LENGTH,
+    DER_SEQUENCE,
+    get_der_sequence_content,
+    get_der_sequence_length,
+)
 from acme_manager.common.portable.text_files import decode_text
 
 MAX_FILE_BYTES = 16 * 1024 * 1024
@@ -33,9 +39,7 @@ _JSON_ESCAPE = re.compile(r"\\(?:[nrt]|u00([0-9a-fA-F]{2}))")
 _COMMENT_LINE = re.compile(r"^[ \t]*+[#;].*", re.MULTILINE)
 _LEGACY_ENCRYPTION_HEADERS = re.compile(r"\s*Proc-Type: 4,ENCRYPTED\s+(DEK-Info: [\w-]+,[0-9A-Fa-f]+)")
 
-_DER_SEQUENCE = 0x30
 _SERVER_PURPOSE_OIDS = frozenset({"1.3.6.1.5.5.7.3.1", "2.5.29.37.0"})  # serverAuth, any purpose
-_DER_INDEFINITE_LENGTH = 0x80  # BER, which Windows writes in PKCS#7 and PKCS#12
 _PKCS7_START = bytes.fromhex("06092a864886f70d010702")  # the OID of signedData
 _PKCS12_START = bytes.fromhex("02010330")  # version 3, then a sequence
 _PRIVATE_KEY_STARTS = (bytes.fromhex("020100"), bytes.fromhex("020101"))  # the versions of PKCS#1, PKCS#8 and SEC 1
@@ -171,7 +175,7 @@ class EncodedPkiFile:
         if content.startswith(_ARCHIVE_MAGICS):
             self._add_problem("is a ZIP or gzip archive. Unpack it, and use the files that it contains")
             return ()
-        if _get_der_sequence_length(content) == len(content):
+        if get_der_sequence_length(content) == len(content):
             blocks = list(_iter_der_blocks(content))
             if blocks:
                 return blocks
@@ -206,7 +210,7 @@ class EncodedPkiFile:
                 yield EncodedPkiObject(kind, _decode_base64(body[headers.end() :]), label, headers[1])
                 continue
             der = _decode_base64(body)
-            length = _get_der_sequence_length(der)
+            length = get_der_sequence_length(der)
             if length is None or length > len(der):
                 yield EncodedPkiObject(kind, b"", label)
                 continue
@@ -249,30 +253,9 @@ def _decode_base64(text: str) -> bytes:
         return base64.b64decode(digits[:-1])
 
 
-def _get_der_header_length(der: bytes | memoryview) -> int:
-    """Return the number of bytes in the tag and length of the first DER element."""
-    return 2 + (der[1] & 0x7F if der[1] > _DER_INDEFINITE_LENGTH else 0)
-
-
-def _get_der_sequence_length(der: bytes | memoryview) -> int | None:
-    """Return the total length that the leading DER sequence declares, or None if the data starts with no sequence."""
-    if len(der) < 4 or der[0] != _DER_SEQUENCE or _get_der_header_length(der) > 6:
-        return None
-    if der[1] == _DER_INDEFINITE_LENGTH:
-        return len(der)
-    if der[1] < _DER_INDEFINITE_LENGTH:
-        return 2 + der[1]
-    return _get_der_header_length(der) + int.from_bytes(der[2 : _get_der_header_length(der)])
-
-
-def get_der_sequence_content(sequence: bytes) -> bytes:
-    """Return the content of a DER sequence, or nothing if the data starts with no sequence."""
-    return b"" if _get_der_sequence_length(sequence) is None else sequence[_get_der_header_length(sequence) :]
-
-
 def _is_truncated_der(content: bytes) -> bool:
-    length = _get_der_sequence_length(content)
-    if length is None or content[1] < _DER_INDEFINITE_LENGTH:  # may be text that starts with "0"
+    length = get_der_sequence_length(content)
+    if length is None or content[1] < DER_INDEFINITE_LENGTH:  # may be text that starts with "0"
         return False
     return length > len(content)
 
@@ -285,7 +268,7 @@ def is_encrypted_pkcs8(der: bytes) -> bool:
 def _iter_der_blocks(content: bytes) -> Iterator[EncodedPkiObject]:
     """Yield the objects in binary data. Several may follow each other, as after `cat *.cer`."""
     remaining = memoryview(content)
-    while (length := _get_der_sequence_length(remaining)) is not None:
+    while (length := get_der_sequence_length(remaining)) is not None:
         der = bytes(remaining[:length])
         kind = _detect_der_object_kind(der)
         if kind is None:
@@ -319,7 +302,7 @@ def read_pkcs7_certificates(der: bytes) -> list[bytes]:
         entries = list_pkcs7_certificates(der)
     except ValueError:
         raise PkiFileError("contains a PKCS#7 bundle that is damaged, or of an unsupported type") from None
-    return [entry for entry in entries if entry[0] == _DER_SEQUENCE]  # the others are attribute certificates
+    return [entry for entry in entries if entry[0] == DER_SEQUENCE]  # the others are attribute certificates
 
 
 def _rejects_servers(block: EncodedPkiObject) -> bool:

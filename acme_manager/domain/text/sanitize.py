@@ -13,7 +13,8 @@ from collections.abc import Iterator
 from contextlib import suppress
 
 from acme_manager.common.errors import InvalidRequest
-from acme_manager.common.portable.pki_blocks import encode_pem_block, get_der_sequence_content
+from acme_manager.common.portable.der_lengths import get_der_sequence_content
+from acme_manager.common.portable.pki_blocks import encode_pem_block
 from acme_manager.common.portable.text_files import decode_text
 from acme_manager.common.util.pki_files import PkiFile
 from acme_manager.domain.text.encoding import decode_base64_or_empty

@@ -35,6 +35,7 @@ from acme_manager.admin_cli.parsing.options import (
     search_argument,
 )
 from acme_manager.admin_cli.prompts.confirmation import confirm_action, confirmation_options
+from acme_manager.common.portable.der_lengths import get_der_sequence_content
 from acme_manager.common.portable.key_types import normalize_key_type
 from acme_manager.common.portable.text_files import decode_text
 
@@ -205,6 +206,4 @@ def import_file(session: Session, file_name: str) -> None:
 
 def _is_der_certificate_file(content: bytes) -> bool:
     """Return whether a DER sequence is a certificate or PKCS#7. Keys and PKCS#12 start with a version number."""
-    from acme_manager.common.portable.pki_blocks import get_der_sequence_content
-
     return get_der_sequence_content(content).startswith((b"\x30", b"\x06"))  # a sequence, or an object identifier

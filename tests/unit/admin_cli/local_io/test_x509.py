@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 
 from acme_manager.admin_cli.commands.certificates.key_files import KeyMatch, build_download_rule, match_key_file
 from acme_manager.admin_cli.local_io.x509 import check_csr, parse_certificate
-from acme_manager.common.portable.pki_blocks import get_der_sequence_content
+from acme_manager.common.portable.der_lengths import extract_public_key
 
 KEY = ec.derive_private_key(1, ec.SECP256R1())
 SUBJECT = x509.Name.from_rfc4514_string("CN=test")
@@ -33,28 +33,32 @@ def make_certificate(key, *names):
 
 @pytest.mark.parametrize("names", [(), ("a",), ("a", "b")])
 def test_fields_of_a_certificate(names):
-    assert parse_certificate(make_certificate(KEY, *names).public_bytes(Encoding.DER)) == (
+    der = make_certificate(KEY, *names).public_bytes(Encoding.DER)
+    assert extract_public_key(der) == KEY.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
+    assert parse_certificate(der) == (
         SERIAL,
-        KEY.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo),
         {b"\x82\x01" + name.encode() for name in names} or {SUBJECT.public_bytes()},
     )
 
 
-def test_damaged_certificate_raises_only_value_errors():
+@pytest.mark.parametrize("parse", [parse_certificate, extract_public_key])
+def test_damaged_certificate_raises_only_value_errors(parse):
     der = make_certificate(KEY, "a").public_bytes(Encoding.DER)
     for position in range(len(der)):
-        with pytest.raises(ValueError, match=r"ASN\.1"):
-            parse_certificate(der[:position])
+        with pytest.raises(ValueError, match=r"ASN\.1|DER"):
+            parse(der[:position])
         for byte in (b"\x00", b"\x80", b"\xff"):
             with suppress(ValueError):
-                parse_certificate(der[:position] + byte + der[position + 1 :])
+                parse(der[:position] + byte + der[position + 1 :])
 
 
 def test_certificate_with_an_indefinite_length_has_no_pin():
     """OpenSSL accepts BER, with which a certificate could show one key to OpenSSL and another key to this parser."""
     der = make_certificate(KEY).public_bytes(Encoding.DER)
-    with pytest.raises(ValueError, match="malformed"):
-        parse_certificate(b"\x30\x80" + get_der_sequence_content(der) + b"\0\0")
+    for sequence in (der, make_certificate(KEY).tbs_certificate_bytes, SUBJECT.public_bytes()):
+        length_position = der.index(sequence) + 1
+        with pytest.raises(ValueError, match="DER"):
+            extract_public_key(der[:length_position] + b"\x80" + der[length_position + 1 :])
 
 
 def test_no_file_with_a_key_passes_as_a_csr():
