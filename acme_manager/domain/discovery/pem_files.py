@@ -6,8 +6,7 @@ import re
 import warnings
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from typing import Any
-from xml.etree import ElementTree
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 from cryptography import x509
@@ -16,6 +15,9 @@ from cryptography.x509.oid import NameOID
 from acme_manager.common.portable.pki_blocks import PkiFileError, PkiObjectKind
 from acme_manager.common.portable.text_files import decode_text
 from acme_manager.common.util.pki_files import PkiFile
+
+if TYPE_CHECKING:
+    from xml.etree.ElementTree import Element
 
 EXTENSION_PARSE_ERRORS = (x509.DuplicateExtension, x509.UnsupportedGeneralNameType)  # these are not ValueErrors
 _HOST_NAME = re.compile(r"\S+\.\S+")
@@ -92,6 +94,8 @@ def is_ca_certificate(certificate: x509.Certificate) -> bool:
 
 def _parse_nmap_run(run: str) -> Iterator[DiscoveredLeaf]:
     """Yield the certificates in one run of `nmap --script ssl-cert -oX`, also if the run is incomplete."""
+    from xml.etree import ElementTree  # noqa: PLC0415 imported late, because it would slow down the agent's start
+
     parser: Any = ElementTree.XMLPullParser()
     with suppress(ElementTree.ParseError):  # raised by `read_events`, after the events that precede the error
         parser.feed(run)
@@ -100,7 +104,7 @@ def _parse_nmap_run(run: str) -> Iterator[DiscoveredLeaf]:
                 yield from _parse_nmap_host(element)
 
 
-def _parse_nmap_host(host: ElementTree.Element) -> Iterator[DiscoveredLeaf]:
+def _parse_nmap_host(host: Element) -> Iterator[DiscoveredLeaf]:
     # Names that share an address may have certificates of their own, so a name that was scanned comes first.
     identities = [*host.findall("hostnames/hostname[@type='user']"), *host.findall("address")]
     address = next((identity.get("name") or identity.get("addr") or "" for identity in identities), "")

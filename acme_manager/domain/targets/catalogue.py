@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import tomllib
 from collections.abc import Sequence
 from functools import cache
 from importlib.resources import files
@@ -22,6 +21,8 @@ _MAX_ID_CHARACTERS = 64
 
 def parse_targets(content: str, group: TargetGroup) -> Sequence[Target]:
     """Return the targets in a group's file, which has one table for each ID."""
+    import tomllib  # noqa: PLC0415 imported late, because it would slow down every start of the agent
+
     tables = tomllib.loads(content)
     targets = [msgspec.convert({**table, "id": name, "group": group}, Target) for name, table in tables.items()]
     return list(map(add_destination_questions, targets)) if group is TargetGroup.REMOTE else targets
