@@ -1,7 +1,8 @@
 """Accepts challenge requests from untrusted clients. Only the token of a request is passed on.
 
 A request that the server doesn't answer may be for another ACME client. The relay redirects such a request to the same
-path with a marker, and the web server's route leaves marked requests to the site.
+path with a marker, and the web server's route leaves marked requests to the site. The route for nginx intercepts the
+redirect, and gives the request to the site at once.
 
 The relay itself answers the server's name challenges (`name_challenges.py`). Neither the server nor a site gets them.
 """

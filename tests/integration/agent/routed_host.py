@@ -227,12 +227,12 @@ def write_edits(edits):
             edit.path.unlink()
 
 
-async def get(scheme, host, path):
+async def get(scheme, host, path, max_requests=5):
     """Return the status and the body, after following redirects within the site as a CA does."""
     url = httpx.URL(f"{scheme}://{host}{path}")
     transport = httpx.AsyncHTTPTransport(verify=False, retries=5)  # a web server opens its ports one by one
     async with httpx.AsyncClient(transport=transport, trust_env=False, timeout=WAIT_TIMEOUT_SECONDS) as client:
-        for _ in range(5):
+        for _ in range(max_requests):
             options = {"headers": {"Host": host}, "extensions": {"sni_hostname": url.host}}
             response = await client.get(url.copy_with(host=ADDRESS), **options)
             target = url.join(response.headers.get("Location", ""))

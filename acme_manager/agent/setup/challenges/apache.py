@@ -6,6 +6,9 @@ section is merged last, and so lifts the site's access rules, but only for reque
 The rewrite engine is switched on only for challenge requests. At the top of a site, `RewriteEngine on` would activate
 the site's disabled rules, including those in `.htaccess` files.
 
+Apache can't hand a proxied request back to the site. A token that is a file in the site's document root therefore skips
+the relay, and any other token of another ACME client needs the relay's redirect.
+
 certbot's own listener rejects a request with the marker. A rule that removed the marker at the top of the site would
 skip either the site's rewrite rules or its `Alias` and `ProxyPass`. The marker is therefore removed only after the site
 has decided to proxy the request.
@@ -40,17 +43,19 @@ _ROUTE_FOLDER = Path("/etc/acme-manager-apache")  # a relative path would start 
 ROUTE_LINES: Sequence[str] = (f"IncludeOptional {_ROUTE_FOLDER / ROUTE_FILE_PATTERN}",)
 _RELAY_URL = f"http://{RELAY_UPSTREAM}{ACME_CHALLENGE_PATH}"
 _IS_CHALLENGE = f"%{{REQUEST_URI}} =~ m#^{CHALLENGE_PATTERN}$#"
+_WEBROOT_FILE = "%{DOCUMENT_ROOT}%{REQUEST_URI}"
 _RULES = f"""\
 <IfModule mod_rewrite.c>
 <IfModule mod_proxy_http.c>
     RewriteCond %{{QUERY_STRING}} =""
+    RewriteCond {_WEBROOT_FILE} !-f
     RewriteRule ^{CHALLENGE_PATTERN}$ {_RELAY_URL}$1 [P]
     <If "%{{REQUEST_FILENAME}} -strmatch 'proxy:{_RELAY_URL}*'">
         RewriteEngine off
         Require all granted
         ProxyErrorOverride off
     </If>
-    <ElseIf "{_IS_CHALLENGE} && -z %{{QUERY_STRING}}">
+    <ElseIf "{_IS_CHALLENGE} && -z %{{QUERY_STRING}} && ! -f '{_WEBROOT_FILE}'">
         RewriteEngine on
     </ElseIf>
     <ElseIf "%{{REQUEST_FILENAME}} =~ /^proxy:/ && %{{QUERY_STRING}} == '{PASS_MARKER}'">

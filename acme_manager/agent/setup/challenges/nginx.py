@@ -2,6 +2,10 @@
 
 A `location` alone would lose against a `return` of the `server` block, and clash with an existing location for
 challenges. A `rewrite` at the top of the block has neither problem.
+
+The relay redirects the tokens of other ACME clients. nginx intercepts that redirect, and runs the `server` block again
+with the internal path, which the second `rewrite` turns back. The CA therefore needs no second request, which could
+fail at a dead IPv6 address or at a CDN that drops the query.
 """
 
 from __future__ import annotations
@@ -33,10 +37,12 @@ INSTRUCTION = "Add the following at the top of the `server` blocks that answer f
 _ROUTE_FOLDER = Path("acme-manager")  # beside nginx.conf
 ROUTE_LINES: Sequence[str] = (f"include {_ROUTE_FOLDER / ROUTE_FILE_PATTERN};",)
 _INTERNAL_PATH = "/.acme-manager-relay/"  # not the path of release 0.5.0, whose lines a site may still have
+# A marked request was redirected by another host, or is from a relay to a server behind this site.
 # `$request_uri` keeps the marker. The site gets the request without the marker, which certbot's listener would reject.
 _RULES = f"""\
 if ($request_uri ~ ^{CHALLENGE_PATTERN}$) {{
     rewrite ^{CHALLENGE_PATTERN}$ {_INTERNAL_PATH}$1 last;
+    rewrite ^{_INTERNAL_PATH}(.+)$ {ACME_CHALLENGE_PATH}$1;
 }}
 if ($args = "{PASS_MARKER}") {{
     set $args "";
@@ -45,8 +51,9 @@ location ^~ {_INTERNAL_PATH} {{
     internal;
     satisfy any;
     allow all;
-    proxy_intercept_errors off;
-    proxy_redirect off;
+    proxy_intercept_errors on;
+    recursive_error_pages on;
+    error_page 307 = $uri;
     proxy_pass http://{RELAY_UPSTREAM}{ACME_CHALLENGE_PATH};
 }}
 """

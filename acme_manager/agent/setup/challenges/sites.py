@@ -24,7 +24,7 @@ from acme_manager.agent.web_config.site_roles import is_generated_file
 
 _ROUTE_FILE_HEADER = (
     "# The HTTP-01 challenge route of ACME Manager's agent. Each install command writes this file again.\n"
-    "# The relay redirects the tokens of other ACME clients to a marked URL, which is left to the site.\n"
+    "# The tokens of other ACME clients are left to the site.\n"
 )
 _EDITED_SITE_LABEL = "# The agent has added the include line for "
 
