@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 import trio
 
@@ -67,6 +69,8 @@ async def test_route_answers_for_every_name_of_a_site_and_takes_nothing_away(kin
             assert await get("http", name, CHALLENGE) == (200, "relayed")
         assert await get("https", ALIAS, CHALLENGE) == (200, "relayed")
         assert PROBE_TOKEN in (await get("http", ALIAS, ACME_CHALLENGE_PATH + PROBE_TOKEN))[1]
+        for name in {"nginx": [PLAIN, STANDALONE, REWRITING], "apache2": [PLAIN], "haproxy": []}[kind]:
+            assert await get("http", name, OTHER_CHALLENGE, max_requests=1) == (200, "other client"), name
         if kind == "haproxy":
             output_of(*host.server.command, "-c", "-dW")  # fails on warnings
     assert not host.change_routes(remove=[NAME], keep=[ALIAS]).edits
@@ -75,6 +79,40 @@ async def test_route_answers_for_every_name_of_a_site_and_takes_nothing_away(kin
     host.change_routes(remove=[PLAIN])
     assert host.server.config.read_text() == host.original
     assert not routes.has_route(host.driver)
+
+
+async def test_site_that_only_redirects_to_a_routed_site_needs_its_own_route(tmp_path, monkeypatch):
+    redirect = f"server_name {PLAIN};\n    return 301 https://{NAME}$request_uri;"
+    host = Host("nginx", tmp_path, monkeypatch, NGINX.replace(f"server_name {PLAIN};", redirect))
+    host.change_routes(add=[NAME])
+    change = routes.plan_routes(host.driver, add=[NAME, PLAIN])
+    async with host.running():
+        assert await get("https", NAME, CHALLENGE) == (200, "relayed")
+        assert await trio.to_thread.run_sync(route_check.probe_routes_once, [NAME, PLAIN], change) == {PLAIN}
+
+
+@pytest.mark.parametrize(
+    ("kind", "new_lines"),
+    [
+        ("nginx", r" *(rewrite \^/\.acme|proxy_intercept_errors|recursive_error_pages|error_page).*\n"),
+        ("apache2", r" *RewriteCond %\{DOCUMENT_ROOT.*\n| && ! -f '.*'"),
+    ],
+    ids=["nginx", "apache2"],
+)
+async def test_route_file_of_an_earlier_release_works_and_is_replaced_or_removed(
+    kind, new_lines, tmp_path, monkeypatch
+):
+    host = Host(kind, tmp_path, monkeypatch)
+    route_file = host.change_routes(add=[PLAIN]).edits[0]
+    earlier_text, count = re.subn(new_lines, "", route_file.after)
+    assert count
+    route_file.path.write_text(earlier_text)
+    async with host.running():
+        assert await get("http", PLAIN, CHALLENGE) == (200, "relayed")
+        assert await get("http", PLAIN, OTHER_CHALLENGE) == (200, "other client")
+    assert [edit.after for edit in routes.plan_routes(host.driver, add=[PLAIN]).edits] == [route_file.after]
+    host.change_routes(remove=[PLAIN])
+    assert (host.server.config.read_text(), route_file.path.exists()) == (host.original, False)
 
 
 @pytest.mark.parametrize("kind", CONFIGS)

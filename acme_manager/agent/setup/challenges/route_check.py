@@ -12,6 +12,7 @@ import httpx
 import trio
 
 from acme_manager.agent.setup.challenges.relay_service import RELAY_SERVICE
+from acme_manager.agent.setup.challenges.routes import edits_site_files
 from acme_manager.agent.setup.transaction.addresses import find_local_host
 from acme_manager.agent.setup.transaction.comparison import RELOAD_TIMEOUT_SECONDS
 from acme_manager.agent.setup.web_servers.change import WebServerConfigChange
@@ -50,14 +51,21 @@ def find_unrouted_names(
 
 
 def probe_routes_once(names: Collection[str], change: WebServerConfigChange | None) -> Collection[str]:
-    """Return the names whose challenges don't reach the server now. Only the addresses in `change` are used."""
-    return trio.run(_RouteCheck(change.outcomes if change else ()).list_failing_names, names)
+    """Return the names whose challenges don't reach the server now. `change` would add their routes.
+
+    A redirect to another name fails while a site lacks its route. The CA would follow that redirect, but the server
+    accepts only the name's own site as this host's proof.
+    """
+    lacks_routes = change is not None and (edits_site_files(change) or bool(change.left_out))
+    check = _RouteCheck(change.outcomes if change else (), follows_other_names=not lacks_routes)
+    return trio.run(check.list_failing_names, names)
 
 
 class _RouteCheck:
     """Requests the probe token at this host's own addresses, also after a redirect."""
 
-    def __init__(self, outcomes: Sequence[NameOutcome]) -> None:
+    def __init__(self, outcomes: Sequence[NameOutcome], *, follows_other_names: bool = True) -> None:
+        self._follows_other_names = follows_other_names
         configured = {outcome.address for outcome in outcomes}
         listening = list_listening_addresses(WEB_SERVER_PROGRAMS) if outcomes else ()
         hosts = {address: find_local_host(address, configured, listening) for address in configured}
@@ -106,7 +114,8 @@ class _RouteCheck:
             if response.status_code in _GATEWAY_ERRORS:
                 return f"{result}. {_RELAY_ADVICE}"
             url = response.headers.get("Location", "")
-            if not url.endswith(_PROBE_PATH):
+            keeps_name = url.lower().startswith((f"http://{name}/", f"https://{name}/", f"https://{name}:"))
+            if not (url.endswith(_PROBE_PATH) and (keeps_name or self._follows_other_names)):
                 return f"{result}. Exempt {ACME_CHALLENGE_PATH} from the rule that answers before the challenge route"
         return f"the challenge request is redirected too often. Exempt {ACME_CHALLENGE_PATH} from the redirects"
 
