@@ -43,6 +43,7 @@ from acme_manager.domain.hosts.host_report import (
     InstalledCertificate,
     validate_host_report,
 )
+from acme_manager.domain.hosts.plain_names import remove_markup_from_names
 from acme_manager.domain.hosts.sites import ReportedSite
 from acme_manager.domain.relations import Relation
 from acme_manager.domain.times import MILLISECONDS_PER_DAY, from_unix_milliseconds, to_unix_milliseconds
@@ -178,6 +179,7 @@ class HostReportRegistry:
         `can_see` selects the certificates that `sender` may report about. The state of other certificates is kept.
         """
         validate_host_report(report)
+        report = remove_markup_from_names(report)
         is_identified = bool(report.machine_id)
         report = attrs.evolve(report, machine_id="")
         if can_see is not None:

@@ -59,6 +59,17 @@ def test_unknown_sites_differ_from_no_sites_and_each_change_is_stored(reports):
         assert get_stored_sites(reports) == sites
 
 
+def test_reported_names_cannot_look_like_commands(reports):
+    name = "`systemctl stop nginx`"
+    installed = attrs.evolve(SHOP, services=(ReportedService(name=name, unseen="Run `nginx -t`"),))
+    site = attrs.evolve(SITE, names=(name,), uncovered_names=(name,))
+    reports.accept_report("alice", attrs.evolve(REPORT, certificates=(installed,), sites=(site,)))
+    (stored_site,) = get_stored_sites(reports)
+    (service,) = reports.all_reports()["alice/web1"].report.certificates[0].services
+    assert {*stored_site.names, *stored_site.uncovered_names, service.name} == {"?systemctl stop nginx?"}
+    assert service.unseen == "Run `nginx -t`"
+
+
 def test_agent_stays_within_the_limits_and_keeps_urgent_sites():
     odd = attrs.evolve(SITE, names=("a\n" * 200,) * (MAX_SITE_NAMES + 1), status=SiteStatus.NEW)
     report = REPORT.with_sites([*[SITE] * MAX_REPORTED_SITES, odd, UNCOVERED])
