@@ -166,6 +166,12 @@ def is_connection_problem(problem: errors.AcmeProblemDocument | None) -> bool:
     return problem is not None and all(leaf.code in {"connection", "tls"} for leaf in _iter_leaf_problems(problem))
 
 
+def is_wrong_response_problem(problem: errors.AcmeProblemDocument | None) -> bool:
+    """Return True if the CA has got a wrong response for each name that has failed validation."""
+    codes = {"unauthorized", "incorrectResponse"}
+    return problem is not None and all(leaf.code in codes for leaf in _iter_leaf_problems(problem))
+
+
 def _determine_cause_and_recovery(error: errors.AcmeManagerError) -> tuple[str, FailureRecovery]:
     match error:
         case errors.IssuanceFailed():

@@ -12,7 +12,12 @@ from acme_manager.common.util.concurrency import map_concurrently
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.certificates.names import Identifier
-from acme_manager.domain.orders.causes import CHALLENGE, classify_issuance_error, is_connection_problem
+from acme_manager.domain.orders.causes import (
+    CHALLENGE,
+    classify_issuance_error,
+    is_connection_problem,
+    is_wrong_response_problem,
+)
 from acme_manager.domain.orders.validation_advice import Http01Fault
 from acme_manager.domain.renewal.renewal_tests import HTTP01_CHECK
 from acme_manager.domain.request_bodies import PreflightResult
@@ -22,6 +27,7 @@ from acme_manager.server.services.runtime.dependencies import NodeDeps
 
 _DIAGNOSIS_TIMEOUT_SECONDS = 6.0
 _MAX_CONCURRENT_PROBES = 16
+_ROUTE_WORKS_KEY = "challenge route works"
 
 
 async def add_http01_diagnosis(
@@ -55,3 +61,6 @@ async def add_http01_diagnosis(
             if responder_sentence:
                 error.args = (f"{str(error).removesuffix('.')}. {responder_sentence}",)
             return
+    reached_count = sum(bool(finding.ok) for finding in explained)
+    if reached_count == len(ordered.identifiers) and is_wrong_response_problem(error.problem):
+        error.runbook_key = _ROUTE_WORKS_KEY

@@ -21,11 +21,13 @@ from tests.unit.server.services.renewal.sample_certificate import ID
         ("connection", None, "port 80 unreachable", True),
         ("unauthorized", None, "port 80 unreachable", False),  # only this server can't connect
         ("connection", False, "no challenge route", False),  # only the CA can't connect
+        ("unauthorized", True, "challenge route works", True),  # the relay has not waited for this server
+        ("connection", True, "challenge route works", False),
         ("caa", False, "no challenge route", False),
     ],
 )
 async def test_failed_renewal_names_the_fault_that_the_ca_has_met(monkeypatch, ca_error, verdict, fault, is_diagnosed):
-    probe = mock.AsyncMock(return_value=ReachabilityResult(verdict, "failed", Http01Fault(fault)))
+    probe = mock.AsyncMock(return_value=ReachabilityResult(verdict, "failed", None if verdict else Http01Fault(fault)))
     monkeypatch.setattr("tests.unit.server.services.harness.fake_http01_probe", probe)
 
     async def fail_validation(step):
