@@ -18,7 +18,7 @@ from typing import Any
 import attrs
 import msgspec
 
-from acme_manager.common.errors import StaleVersion
+from acme_manager.common.errors import StaleVersion, StorageDenied, StorageLoginRefused
 from acme_manager.common.ports.storage import Storage
 from acme_manager.common.storage.keys import ACCESS_CHANGES, COMPROMISED_KEY_BATCH, PERSISTED_ENTRIES
 from acme_manager.domain.cluster.formats import RECORD_OWNER
@@ -147,10 +147,12 @@ async def move_kept_entries(
 
 
 async def _read_logged_values(storage: Storage, prefix: str) -> Mapping[str, bytes | None]:
-    stored = await storage.get(ACCESS_CHANGES.build_path(prefix))
     try:
+        stored = await storage.get(ACCESS_CHANGES.build_path(prefix))
         log = msgspec.json.decode(str((stored.value or {}).get("record")), type=_ChangeLog)
-    except ValueError:  # missing or damaged
+    except StorageLoginRefused:
+        raise
+    except (ValueError, StorageDenied):  # missing, damaged, or never written because the policy lacks the path
         return {}
     return {key: change.value for key, change in log.changes.items() if not change.paths and key.startswith(_PREFIXES)}
 

@@ -7,6 +7,7 @@ restore of older data starts the upgrade over.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 
 import msgspec
 import structlog
@@ -132,14 +133,15 @@ class StorageUpgrade:
             for step in self._steps:
                 await step()
             if data_format == formats.NEWEST and not self._has_unreadable_entries:
-                await self._completion.edit("", lambda _stored: CompletedUpgrade(data_format))
+                with suppress(StorageDenied):  # the policy names each record: every new leader repeats the steps
+                    await self._completion.edit("", lambda _stored: CompletedUpgrade(data_format))
                 self.is_complete = True
             self._format_of_last_run = data_format
 
     async def _read_completion(self) -> bool:
         try:
             completed = await self._completion.stored.read_or_skip("")
-        except StorageDenied:  # the steps report that, and renewals must go on
+        except StorageDenied:
             return False
         return completed is not None and completed.format == formats.NEWEST
 

@@ -9,6 +9,7 @@ import signal
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
+from zipfile import ZipFile
 
 import httpx
 import trio
@@ -22,6 +23,7 @@ from tests.support.manual import run_for_dev
 from tests.support.program import free_port
 from tests.support.tls import self_signed
 
+FORMER_DATA = Path(__file__).parents[2] / "data" / "dev-data-1.zip"
 ONE_OWNER_PAGE = "docs/getting-started/wildcard-dns-01.md"  # needs a server on which no other page has added an owner
 
 
@@ -91,6 +93,16 @@ async def test_data_folder_preserves_state_and_survives_taken_ports(
                 third.process.wait(TIMEOUT_SECONDS)
                 await until_gone(openbao)
         nursery.cancel_scope.cancel()
+
+
+async def test_data_folder_of_an_early_release_is_converted(tmp_path: Path) -> None:
+    with ZipFile(FORMER_DATA) as former:
+        former.extractall(tmp_path / "data")
+    async with dev_server(tmp_path / "tmp", "--dev.data", str(tmp_path / "data"), "--dev.first-certificate=") as server:
+        await server.listen(until=READY)
+        assert (await paste(server.curl_lines[1].replace("www.", "demo.")))["domain"] == "demo.example.test"
+        assert (await paste(server.curl_lines[0]))["domain"] == "www.example.test"
+        assert await server.stop() == 0
 
 
 def state_of(tmp_path: Path) -> str:

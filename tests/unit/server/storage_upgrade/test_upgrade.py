@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from acme_manager.common.errors import Conflict, StorageUnavailable
+from acme_manager.common.errors import Conflict, StorageDenied, StorageUnavailable
 from acme_manager.common.storage import keys
 from acme_manager.common.util.concurrency import run_in_background
 from acme_manager.domain.cluster import formats
@@ -156,6 +156,25 @@ async def test_steps_run_once_for_each_format_and_never_after_the_completion(aut
             await harness.reconciler.resync()
             await trio.sleep(60)
             assert step.runs == 1
+
+
+class NarrowPolicyStorage(MemoryStorage):
+    """Denies the records that a policy for each path of an early release lacks."""
+
+    async def get(self, key, version=None):
+        if key.endswith((keys.COMPLETED_UPGRADE.path, keys.ACCESS_CHANGES.path)):
+            raise StorageDenied(key)
+        return await super().get(key, version)
+
+
+async def test_policy_that_names_each_record_does_not_stop_the_upgrade():
+    storage = NarrowPolicyStorage(FixedClock())
+    await write_old_entries(storage, {"get-started/dns": "true"})
+    with trio.fail_after(10):
+        async with open_harness(storage) as harness:
+            await harness.upgrade.storage.run_due_steps()
+            assert harness.upgrade.storage.is_complete
+    assert await read_entries(storage) == {"get-started/dns": "true"}
 
 
 async def test_restore_of_an_older_backup_starts_the_upgrade_over():
