@@ -28,7 +28,7 @@ from acme_manager.agent.web_config.model import (
 )
 from acme_manager.domain.certificates.wildcards import is_name_covered
 
-_LINE = re.compile(r"[^\n]+")
+_LINE = re.compile(r"[^\r\n]+")
 _WORD = re.compile(r"""#.*|((?:"[^"]*+"?|'[^']*+'?|\\.|[^\s#"'])++)""")
 _QUOTES = re.compile("[\"']")
 _VARIABLE = re.compile(r"\$\{(\w+)(?:-([^${}]*))?\}|\$(\w+)")
@@ -69,7 +69,7 @@ class _HostRule(msgspec.Struct, frozen=True):
 
 
 def parse_haproxy_config(text: str, path: Path) -> Sequence[Directive]:
-    """Parse one file into its sections. The offsets of a line include its indentation, but not its line feed."""
+    """Parse one file into its sections. The offsets of a line include its indentation, but not its line end."""
     sections: list[tuple[Directive, list[Directive]]] = []
     for line in parse_lines(text, path):
         if line.name in _SECTIONS:

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import attrs
 
-from acme_manager.agent.setup.web_servers.change import ConfigFileEdit, Replacement
+from acme_manager.agent.setup.web_servers.change import ConfigFileEdit, Replacement, get_newline
 
 RELAY_ADDRESS = ("127.0.0.1", 402)  # as in acme-manager-client-relay.socket
 RELAY_UPSTREAM = "{}:{}".format(*RELAY_ADDRESS)
@@ -59,7 +59,7 @@ class RoutePlacement:
 
     def insert(self, path: Path, text: str, offset: int, lines: Iterable[str], indentation: str = "") -> None:
         """Insert lines at an offset of a file's text, or after that line if the rest is blank or a comment."""
-        newline = "\r\n" if "\r\n" in text else "\n"
+        newline = get_newline(text)
         inserted = "".join(f"{indentation}{line}{newline}" for line in lines)
         rest_of_line = _REST_OF_LINE.match(text, offset)
         if not text.endswith("\n", 0, offset):

@@ -25,11 +25,11 @@ from acme_manager.domain.certificates.wildcards import get_covering_wildcard
 from acme_manager.domain.hosts.service_snippets import CADDY
 
 CONFIG = CADDY_CONFIG
-SITE = re.compile(r"^(?P<addresses>[^\s#{}(][^\n#{}]*?)[ \t]*\{[ \t]*\n(?P<body>.*?)^\}", re.MULTILINE | re.DOTALL)
+SITE = re.compile(r"^(?P<addresses>[^\s#{}(][^\n#{}]*?)[ \t]*\{[ \t\r]*\n(?P<body>.*?)^\}", re.MULTILINE | re.DOTALL)
 _TLS = re.compile(r"^[ \t]*tls\b[^\n{]*\n", re.MULTILINE)
 _TLS_FILES = re.compile(r"^[ \t]*tls[ \t]+(?P<certificate>[^\s#{]+)[ \t]+[^\s#{]+[^\n]*\n", re.MULTILINE)
 _TLS_BLOCK = re.compile(r"^[ \t]*tls\b[^\n#]*\{", re.MULTILINE)
-_SNIPPET = re.compile(r"^\((\S+)\)[ \t]*\{[ \t]*\n(.*?)^\}", re.MULTILINE | re.DOTALL)
+_SNIPPET = re.compile(r"^\((\S+)\)[ \t]*\{[ \t\r]*\n(.*?)^\}", re.MULTILINE | re.DOTALL)
 _IMPORT = re.compile(r'^[ \t]*import[ \t]+(?P<target>"[^"\n]*"|\S+)[^\n]*\n?', re.MULTILINE)
 
 

@@ -69,8 +69,13 @@ class Replacement(msgspec.Struct, frozen=True):
 
 
 def get_newline(text: str) -> str:
-    """Return the line end that a file's text uses."""
-    return "\r\n" if "\r\n" in text else "\n"
+    """Return the line end that most lines of a file's text have."""
+    return "\r\n" if 2 * text.count("\r\n") > text.count("\n") else "\n"
+
+
+def convert_newlines(text: str, newline: str = "\n") -> str:
+    """Return a text with one kind of line end."""
+    return text.replace("\r\n", "\n").replace("\n", newline)
 
 
 def get_body_indentation(text: str, block: Directive) -> str:
@@ -96,10 +101,9 @@ def build_file_edits(
     edits = []
     for path, replacements in replacements_by_file.items():
         before = files.read_text(path) if files.exists(path) else ""
-        after = apply_replacements(before, replacements)
-        if 0 < before.count("\r\n") == before.count("\n"):
-            after = after.replace("\r\n", "\n").replace("\n", "\r\n")
-        edits.append(ConfigFileEdit(path=path, before=before, after=after))
+        newline = get_newline(before)
+        converted = (Replacement(item.start, item.end, convert_newlines(item.text, newline)) for item in replacements)
+        edits.append(ConfigFileEdit(path=path, before=before, after=apply_replacements(before, converted)))
     return [edit for edit in edits if edit.after != edit.before]
 
 

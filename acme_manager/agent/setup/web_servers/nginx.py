@@ -17,6 +17,7 @@ from acme_manager.agent.setup.web_servers.change import (
     WebServerRefused,
     apply_replacements,
     build_file_edits,
+    convert_newlines,
     explain_generated_file,
 )
 from acme_manager.agent.setup.web_servers.host_files import is_chain_of
@@ -280,7 +281,7 @@ def _describe_redirect_files(files: ConfigFiles, folder: Path) -> RedirectFiles:
 
 
 def _read_block(files: ConfigFiles, site: EditableSite) -> str:
-    return files.read_text(site.block.path)[site.block.start : site.block.end]
+    return convert_newlines(files.read_text(site.block.path)[site.block.start : site.block.end])
 
 
 def _format_redirect(names_pattern: str) -> Sequence[str]:
@@ -354,7 +355,7 @@ class _BlockEditor(msgspec.Struct, frozen=True):
         text = self.files.read_text(snippet)
         start = "server {\n"
         end = "\n}"
-        block = self._set_files(start + text.replace("\r\n", "\n") + end, pairs)
+        block = self._set_files(start + convert_newlines(text) + end, pairs)
         return Replacement(0, len(text), block.removeprefix(start).removesuffix(end))
 
     def _spell_names(self, names: Sequence[str]) -> Sequence[str]:
