@@ -9,13 +9,13 @@ from acme_manager.agent.site_changes.certificates import CertificateFileReader
 from acme_manager.agent.site_changes.model import CertificateFile, FileOrigin, SiteBlock, SiteSource
 from acme_manager.agent.web_config import apache, haproxy, nginx
 from acme_manager.agent.web_config.model import (
+    ANY_IPV4_ADDRESS,
     ANY_PORT,
     HTTP_PORT,
     HTTPS_PORT,
     Directive,
     ServerSites,
     Site,
-    split_host_and_port,
 )
 from acme_manager.agent.web_config.site_roles import is_apache_https_redirect, is_catch_all, is_nginx_https_redirect
 from acme_manager.domain.certificates.wildcards import is_name_covered
@@ -40,6 +40,7 @@ def list_site_blocks(source: SiteSource, sites: ServerSites, reader: Certificate
             source=source,
             file=site.block.path,
             names=names,
+            http_hosts=_list_http_hosts(site.block),
             has_tls=True,
             certificates=_apply_mod_md(certificates, names, sites, main_file),
             is_catch_all=is_catch_all(site.block),
@@ -48,13 +49,15 @@ def list_site_blocks(source: SiteSource, sites: ServerSites, reader: Certificate
         )
         blocks.append((site.block, block))
     for directive, plain_names in sites.plain:
+        http_hosts = _list_http_hosts(directive)
         block = SiteBlock(
             source=source,
             file=directive.path,
             names=plain_names,
+            http_hosts=http_hosts,
             certificates=_apply_mod_md([], plain_names, sites, main_file),
             redirects_to_https=is_redirect(directive, plain_names),
-            is_editable=_listens_on_port_80(directive),
+            is_editable=bool(http_hosts),
         )
         blocks.append((directive, block))
     return [block for _, block in sorted(blocks, key=lambda pair: (pair[0].path, pair[0].start))]
@@ -79,11 +82,15 @@ def _apply_mod_md(
     return certificates
 
 
-def _listens_on_port_80(block: Directive) -> bool:
+def _list_http_hosts(block: Directive) -> Sequence[str]:
+    """Return the addresses at which a block has port 80."""
     if block.name == "virtualhost":
-        return any(split_host_and_port(word, ANY_PORT)[1] in {HTTP_PORT, ANY_PORT} for word in block.words[1:])
-    ports = [port for (host, port), _ in nginx.parse_listen_directives(block) if not host.startswith("unix:")]
-    return HTTP_PORT in ports or all(child.name != "listen" for child in block.children)
+        addresses = (apache.parse_address(word) for word in block.words[1:])
+        return [address.host for address in addresses if address.port in {HTTP_PORT, ANY_PORT}]
+    if all(child.name != "listen" for child in block.children):
+        return [ANY_IPV4_ADDRESS]
+    listens = nginx.parse_listen_directives(block)
+    return [host for (host, port), _ in listens if port == HTTP_PORT and not host.startswith("unix:")]
 
 
 def list_haproxy_blocks(

@@ -23,6 +23,8 @@ from acme_manager.agent.site_changes.model import (
 from acme_manager.agent.site_changes.names import remove_redundant_names, select_site_names, toggle_www
 from acme_manager.agent.site_changes.removals import RemovalFinder
 from acme_manager.agent.site_changes.site_needs import SiteExaminer, SiteNeeds
+from acme_manager.agent.site_changes.unreachable_names import list_hidden_names, list_unicode_names
+from acme_manager.domain.certificates.names import normalize_name
 from acme_manager.domain.certificates.wildcards import is_name_covered
 from acme_manager.domain.hosts.sites import SiteStatus
 
@@ -64,6 +66,8 @@ def compare_sites(
         },
         unchanged_names=unchanged_names,
         web_servers={source.web_server for source in host.sources},
+        unicode_names=list(list_unicode_names(host.blocks)),
+        hidden_names=list(list_hidden_names(host.blocks)),
         read_errors=host.read_errors,
     )
 
@@ -78,7 +82,7 @@ def _list_skipped_names(host: HostBlocks, site_names: Collection[str]) -> Iterat
                 continue
             if is_name_covered(host.proxied_names, name):
                 yield UnchangedName(name=name, reason=UnchangedReason.PROXIED)
-            elif not select_site_names([name]):
+            elif not select_site_names([normalize_name(name)]):  # a name in Unicode has its own advice
                 yield UnchangedName(name=name, reason=UnchangedReason.NO_DNS_NAME)
             elif not block.is_editable:
                 yield UnchangedName(name=name, reason=UnchangedReason.NOT_EDITABLE)

@@ -61,6 +61,7 @@ class SiteBlock(msgspec.Struct, frozen=True, kw_only=True, eq=False):
     source: SiteSource
     file: Path
     names: Sequence[str]
+    http_hosts: Sequence[str] = ()  # the addresses at which the block has port 80
     has_tls: bool = False
     certificates: Sequence[CertificateFile] = ()
     is_catch_all: bool = False  # has content for names that the block does not list
@@ -157,6 +158,22 @@ class UnchangedName(msgspec.Struct, frozen=True, kw_only=True):
     identity: str = ""
 
 
+class UnicodeName(msgspec.Struct, frozen=True, kw_only=True):
+    """A name that the site in `file` spells in Unicode, so that no request matches the name."""
+
+    name: str
+    ascii_name: str
+    file: Path
+
+
+class HiddenName(msgspec.Struct, frozen=True, kw_only=True):
+    """A name whose requests to port 80 of one IP address get another site, because that site names the address."""
+
+    name: str
+    address: str
+    hiding_file: Path
+
+
 class SiteComparison(msgspec.Struct, frozen=True, kw_only=True):
     """All sites, and the changes that they need. With `read_errors`, no change drops a name or a certificate.
 
@@ -169,4 +186,6 @@ class SiteComparison(msgspec.Struct, frozen=True, kw_only=True):
     unlisted_names: Mapping[str, Sequence[str]] = {}
     unchanged_names: Sequence[UnchangedName] = ()
     web_servers: Collection[str] = ()  # whose configuration was read
+    unicode_names: Sequence[UnicodeName] = ()
+    hidden_names: Sequence[HiddenName] = ()
     read_errors: Collection[str] = ()

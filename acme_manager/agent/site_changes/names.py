@@ -22,8 +22,11 @@ def select_valid_names(names: Iterable[str], *types: IdentifierType) -> Sequence
 
 
 def select_site_names(names: Iterable[str]) -> Sequence[str]:
-    """Return the DNS names for which `sync` gets certificates, in their order and without duplicates."""
-    valid_names = dict.fromkeys(select_valid_names(names, IdentifierType.DNS))
+    """Return the DNS names for which `sync` gets certificates, in their order and without duplicates.
+
+    A web server never matches a name in Unicode.
+    """
+    valid_names = dict.fromkeys(select_valid_names(filter(str.isascii, names), IdentifierType.DNS))
     return [name for name in valid_names if "." in name.removeprefix("*.") and not name.endswith(_LOCAL_SUFFIXES)]
 
 

@@ -17,6 +17,7 @@ from acme_manager.agent.site_changes.model import (
     UnchangedReason,
 )
 from acme_manager.agent.site_changes.names import select_site_names
+from acme_manager.domain.certificates.names import normalize_name
 from acme_manager.domain.certificates.wildcards import get_covering_wildcard, is_name_covered
 
 
@@ -40,7 +41,7 @@ class RemovalFinder:
             if not is_replaced or block.is_catch_all or not block.is_editable:
                 self._lasting_identities.update(block.identities)
             names = select_site_names(block.names)
-            self._listed_names.update(block.names, names)
+            self._listed_names.update(block.names, map(normalize_name, block.names))
             lasting_files = [file for file in block.certificates if file.origin in {FileOrigin.MANAGED, FileOrigin.OWN}]
             if block.is_editable:
                 replaced_names.update(

@@ -87,6 +87,13 @@ async def find_names_without_visitors(
     return without_visitors
 
 
+async def select_names_at_addresses(candidates: Collection[tuple[str, str]]) -> Collection[tuple[str, str]]:
+    """Return the pairs of a name and an IP address in which the name resolves to the address."""
+    queries = {(name, address): (name, 6 if ":" in address else 4) for name, address in candidates}
+    answers = await _look_up_addresses(set(queries.values()))
+    return {(name, address) for (name, address), query in queries.items() if address in answers.get(query, ())}
+
+
 def _leads_elsewhere(addresses: Collection[str], own_addresses: Collection[str]) -> bool:
     if all(ip_address(address).is_loopback for address in own_addresses):  # from the hosts file, or no answer
         return False

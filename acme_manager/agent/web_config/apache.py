@@ -143,7 +143,7 @@ def _list_sites_with_inherited_tls(
         tls_site = tls_sites_by_block.get(id(block))
         own_files = [server_root / file for file in list_arguments(block.children, "sslcertificatefile")]
         for word in block.words[1:]:
-            address = _parse_address(word, proxy_protocol=False)
+            address = parse_address(word)
             default_site = default_sites.setdefault(address, tls_site)
             if default_site and not tls_site:
                 yield Site(
@@ -170,7 +170,7 @@ def list_tls_sites(directives: Sequence[Directive], server_root: Path) -> Sequen
         if not (_is_on(settings["sslengine"]) or (may_imply_tls and _find_protocol(block, protocols) == "https")):
             continue
         proxy_protocol = _is_on(settings["remoteipproxyprotocol"])
-        addresses = [_parse_address(word, proxy_protocol=proxy_protocol) for word in block.words[1:]]
+        addresses = [parse_address(word, proxy_protocol=proxy_protocol) for word in block.words[1:]]
         names = set(list_server_names(block))
         has_any_address = any(address.host == ANY_ADDRESS for address in addresses)
         if has_any_address and not list_arguments(block.children, "servername"):
@@ -190,7 +190,7 @@ def _read_listen_protocols(directives: Sequence[Directive]) -> Mapping[tuple[str
     protocols = {}
     for directive in directives:
         if directive.name == "listen":
-            address = _parse_address(directive.words[1], proxy_protocol=False)
+            address = parse_address(directive.words[1])
             default = "https" if address.port == HTTPS_PORT else "http"
             protocols[address.host, address.port] = directive.words[2].lower() if directive.words[2:] else default
     return protocols
@@ -198,7 +198,7 @@ def _read_listen_protocols(directives: Sequence[Directive]) -> Mapping[tuple[str
 
 def _find_protocol(block: Directive, protocols: Mapping[tuple[str, int], str]) -> str:
     """Return the protocol of the first address of a virtual host that has its own `Listen`; empty if none has."""
-    addresses = (_parse_address(word, proxy_protocol=False) for word in block.words[1:])
+    addresses = (parse_address(word) for word in block.words[1:])
     return next(filter(None, (protocols.get((address.host, address.port)) for address in addresses)), "")
 
 
@@ -237,7 +237,8 @@ def _is_on(arguments: Sequence[str]) -> bool:
     return bool(arguments) and arguments[-1].lower() == "on"
 
 
-def _parse_address(address: str, *, proxy_protocol: bool) -> SiteAddress:
+def parse_address(address: str, *, proxy_protocol: bool = False) -> SiteAddress:
+    """Parse an address of `Listen` or of a virtual host, with one spelling for "any address"."""
     host, port = split_host_and_port(address, ANY_PORT)
     return SiteAddress(ANY_ADDRESS if host in _ANY_ADDRESS_SPELLINGS else host, port, proxy_protocol)
 

@@ -17,6 +17,7 @@ has decided to proxy the request.
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from functools import partial
 from pathlib import Path
 
 from acme_manager.agent.setup.challenges.files import FilesWithoutMarkedLines
@@ -125,7 +126,8 @@ def _read_sites(files: ConfigFiles) -> RoutedSites:
     sites = apache.list_editable_sites(files, *apache.read_configuration(files))
     assert apache.WEB_SERVER.read_sites is not None
     references = apache.WEB_SERVER.read_sites(files).references
-    return RoutedSites(files, _describe_route_file(), sites, references, apache.index_sites)
+    explain_conflict = partial(apache.explain_hidden_site, sites=sites)
+    return RoutedSites(files, _describe_route_file(), sites, references, apache.index_sites, explain_conflict)
 
 
 def _place_in_main_server(

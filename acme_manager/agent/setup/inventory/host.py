@@ -181,7 +181,8 @@ def _list_site_candidates(survey: HostSurvey) -> Iterator[Candidate]:
     taken_names = {name for sites in survey.web_servers for name in (*sites.covered_names, *sites.mod_md_names)}
     for sites in survey.web_servers:
         for site_names, file in sites.site_files:
-            names = [name for name in select_valid_names(site_names, IdentifierType.DNS) if name not in taken_names]
+            valid_names = select_valid_names(filter(str.isascii, site_names), IdentifierType.DNS)
+            names = [name for name in valid_names if name not in taken_names]
             taken_names.update(names)
             user = msgspec.structs.replace(sites.user, location=str(file))
             yield Candidate(names=names, users=[user], reason=SkipReason.NO_TLS)

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections import defaultdict
+from collections.abc import Collection, Iterator, Sequence
+from pathlib import Path
 
 import attrs
 import trio
@@ -29,7 +31,8 @@ from acme_manager.agent.setup.sync.tasks import (
     list_wanted_names,
 )
 from acme_manager.agent.site_changes.blocks import HAPROXY
-from acme_manager.agent.site_changes.model import SiteComparison
+from acme_manager.agent.site_changes.model import HiddenName, SiteComparison
+from acme_manager.agent.verification.name_lookup import select_names_at_addresses
 from acme_manager.agent.web_config.files import ConfigFiles
 from acme_manager.common.errors import AcmeManagerError, Conflict
 from acme_manager.common.installation.host_commands import HostCommandFailed
@@ -43,7 +46,9 @@ def plan_sync(facts: HostFacts, host: HostEnroller, candidates: CandidateBuilder
     """Return the tasks that make the certificates follow the sites. Raises AcmeManagerError and OSError."""
     comparison = compare_host_sites(facts, left_out_names=list_left_out_names(facts), named=options.site_names)
     tasks = list_tasks(comparison, trio.run(host.fetch_installed_enrollments), options)
-    checks = _check_names(facts, host, [name for task in tasks if not task.is_unused for name in task.names])
+    names = [name for task in tasks if not task.is_unused for name in task.names]
+    hidden_names = _select_hidden_names(comparison, names)
+    checks = _check_names(facts, host, names, {hidden.name for hidden in hidden_names})
     requested_names = _select_requested_names(tasks, options, list_requested_names(facts.host_requests))
     reviews = [
         TaskReview(task, checks, attrs.evolve(options, always_proposes=not requested_names.isdisjoint(task.names)))
@@ -77,6 +82,7 @@ def plan_sync(facts: HostFacts, host: HostEnroller, candidates: CandidateBuilder
         notices=[
             *notices,
             *stopped_server_notices,
+            *_describe_hidden_names(hidden_names),
             *describe_unchanged_sites(comparison, options),
             *describe_unchanged_names(comparison, options, mentioned_names),
         ],
@@ -159,7 +165,29 @@ def _omit_tasks_of_stopped_web_servers(
     return tasks, notices
 
 
-def _check_names(facts: HostFacts, host: HostEnroller, names: Collection[str]) -> NameChecks:
+def _select_hidden_names(comparison: SiteComparison, names: Collection[str]) -> Sequence[HiddenName]:
+    """Return the names whose DNS records lead to an address at which another site hides their site."""
+    selected_names = set(names)
+    candidates = {(item.name, item.address): item for item in comparison.hidden_names if item.name in selected_names}
+    resolved = trio.run(select_names_at_addresses, candidates) if candidates else ()
+    return [hidden for key, hidden in candidates.items() if key in resolved]
+
+
+def _describe_hidden_names(hidden_names: Sequence[HiddenName]) -> Iterator[SyncNotice]:
+    names_by_place = defaultdict[tuple[str, Path], list[str]](list)
+    for hidden in hidden_names:
+        names_by_place[hidden.address, hidden.hiding_file].append(hidden.name)
+    for (address, file), names in names_by_place.items():
+        message = (
+            f"gets the site in {file} on port 80, because a site with the address {address} hides all sites for any "
+            "address. Give all these sites the same address, and reload the web server."
+        )
+        yield SyncNotice(subjects=names, message=message)
+
+
+def _check_names(
+    facts: HostFacts, host: HostEnroller, names: Collection[str], hidden_names: Collection[str]
+) -> NameChecks:
     """Have the server verify names. A request on this host shows whether a failure only means a missing route."""
     checks = NameChecks(verify_names(host, names))
     doubtful = checks.select(checks.results, *_STATUSES_WITHOUT_ROUTE)
@@ -167,7 +195,11 @@ def _check_names(facts: HostFacts, host: HostEnroller, names: Collection[str]) -
         return checks
     server = facts.web_servers.on_port_80
     change = facts.web_servers.predict_route_change(server, (), add=doubtful) if server else None
-    return NameChecks(checks.results, probe_routes_once(doubtful, change))
+    unrouted = set(probe_routes_once(doubtful, change))
+    hidden = [name for name in doubtful if name in hidden_names]  # the request on this host reaches their own site
+    if server and hidden and edits_site_files(facts.web_servers.predict_route_change(server, (), add=hidden)):
+        unrouted.update(hidden)
+    return NameChecks(checks.results, unrouted)
 
 
 def _select_within_limits(reviews: Sequence[TaskReview]) -> Sequence[TaskReview]:

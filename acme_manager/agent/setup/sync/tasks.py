@@ -134,6 +134,12 @@ def describe_unchanged_sites(comparison: SiteComparison, options: SyncOptions) -
                 f"template name the links in the folder {SITE_LINKS_FOLDER_NAME}/NAME, and reload the web server."
             )
             yield SyncNotice(subjects=site.uncovered_names, message=message)
+    for name in comparison.unicode_names if not options.site_names else ():
+        message = (
+            f"gets no certificate, because a web server never matches a name in Unicode. Write {name.ascii_name} in "
+            f"{name.file}, reload the web server, and run this command again."
+        )
+        yield SyncNotice(subjects=[name.name], message=message)
     for error in comparison.read_errors:
         message = f"Not all sites could be read, so nothing is dropped: {error}"
         yield SyncNotice(subjects=(), message=message, is_failure=True)

@@ -52,6 +52,7 @@ from acme_manager.agent.web_config.model import (
     ANY_ADDRESS,
     ANY_IPV4_ADDRESS,
     ANY_IPV6_ADDRESS,
+    ANY_PORT,
     HTTP_PORT,
     HTTPS_PORT,
     Directive,
@@ -160,6 +161,24 @@ def list_addresses(block: Directive, default_port: int) -> Sequence[Address]:
     """Return the addresses of a virtual host, with one spelling for "any address"."""
     addresses = (split_host_and_port(word, default_port) for word in block.words[1:])
     return [(ANY_ADDRESS if host in {*ANY_HOSTS, "_default_"} else host, port) for host, port in addresses]
+
+
+def explain_hidden_site(site: EditableSite, sites: Sequence[EditableSite]) -> str:
+    """Return why a virtual host without a port gets no request on port 80; empty if it gets requests."""
+
+    def list_hosts_with_port_80(candidate: EditableSite) -> set[str]:
+        return {host for host, port in list_addresses(candidate.block, ANY_PORT) if port == HTTP_PORT}
+
+    if not site.http_addresses or list_hosts_with_port_80(site):
+        return ""
+    hosts = {host for host, _ in site.http_addresses}
+    hiding = next((other for other in sites if hosts <= list_hosts_with_port_80(other)), None)
+    if hiding is None:
+        return ""
+    return (
+        f"`<{' '.join(hiding.block.words)}>` in {hiding.block.path} hides `<{' '.join(site.block.words)}>` in "
+        f"{site.block.path}, because Apache prefers an address with a port: add `:80` to the hidden site's address"
+    )
 
 
 def index_sites(sites: Sequence[EditableSite]) -> SiteFinder:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 from acme_manager.agent.setup.web_servers.change import WebServerConfigChange, WebServerRefused
 from acme_manager.agent.setup.web_servers.ipv6_clients import may_have_ipv6_clients
@@ -18,7 +18,12 @@ from acme_manager.agent.setup.web_servers.sites import (
 )
 from acme_manager.agent.web_config.model import ANY_ADDRESS, HTTPS_PORT
 from acme_manager.agent.web_config.site_roles import has_fixed_http_scheme
+from acme_manager.domain.certificates.names import normalize_name
 from acme_manager.domain.certificates.wildcards import get_covering_wildcard, is_name_covered
+
+
+class _AddressRefused(WebServerRefused):
+    """A site can't get port 443 at its address without taking the other sites' clients."""
 
 
 class NamePlanner:
@@ -41,17 +46,10 @@ class NamePlanner:
 
     def plan(self) -> tuple[Sequence[SiteEdit], WebServerConfigChange]:
         """Return the pending edits in the order of the configuration, and the change without its file edits."""
-        names_by_site = defaultdict(list)
-        left_out = {}
-        covered = sorted(filter(self._new.match, self._tls_names | self._http_names))
-        for name in dict.fromkeys([*self._new.names, *covered]):
-            try:
-                for site in dict.fromkeys(self._choose_sites(name)):
-                    names_by_site[site].append(name)
-            except WebServerRefused as refusal:
-                left_out[name] = str(refusal)
+        names_by_site, left_out = self._assign_names()
         is_only_site = len(names_by_site) == 1 and not self._https_defaults
         edits = []
+        address_refusals = {}
         for site in (site for site in self._sites if site in names_by_site):
             names = names_by_site[site]
             try:
@@ -60,6 +58,9 @@ class NamePlanner:
                     if site.tls_addresses
                     else self._add_tls(site, names, is_only_site=is_only_site)
                 )
+            except _AddressRefused as refusal:
+                address_refusals[site] = str(refusal)
+                continue
             except WebServerRefused as refusal:
                 left_out |= dict.fromkeys(names, str(refusal))
                 continue
@@ -75,7 +76,27 @@ class NamePlanner:
             for edit in pending
             if edit.https_hosts and has_fixed_http_scheme(edit.site.block)
         ]
+        for site, reason in address_refusals.items():
+            names = names_by_site[site]
+            for_any_address = (edit.site for edit in edits if not ANY_HOSTS.isdisjoint(edit.https_hosts))
+            if set(names) <= {name for other in for_any_address for name in names_by_site[other]}:
+                warnings.append(f"Warning: one block of {names[0]} stays without TLS. {reason[0].upper()}{reason[1:]}.")
+            else:
+                left_out |= dict.fromkeys(names, reason)
         return pending, WebServerConfigChange(edits=(), left_out=left_out, previous=previous, warnings=warnings)
+
+    def _assign_names(self) -> tuple[Mapping[EditableSite, Sequence[str]], dict[str, str]]:
+        """Return the names for which each site needs the certificate, and the reason for each name without a site."""
+        names_by_site = defaultdict(list)
+        left_out = {}
+        covered = sorted(filter(self._new.match, self._tls_names | self._http_names))
+        for name in dict.fromkeys([*self._new.names, *covered]):
+            try:
+                for site in dict.fromkeys(self._choose_sites(name)):
+                    names_by_site[site].append(name)
+            except WebServerRefused as refusal:
+                left_out[name] = str(refusal)
+        return names_by_site, left_out
 
     def _choose_sites(self, name: str) -> Sequence[EditableSite]:
         """Return the sites that need the certificate for a name. Raises WebServerRefused."""
@@ -105,6 +126,11 @@ class NamePlanner:
     def _choose_default_sites(self, name: str, redirects: Sequence[EditableSite]) -> Sequence[EditableSite]:
         """Return the sites for a name that has no site with content. Raises WebServerRefused."""
         defaults = self._https_defaults.values()
+        for site in self._sites:
+            if any(normalize_name(listed) == name for listed in site.names if not listed.isascii()):
+                raise WebServerRefused(
+                    f"the site in {site.block.path} has the name in Unicode, which matches no request: write {name}"
+                )
         if not redirects and any(name in site.names for site in self._sites):
             raise WebServerRefused("the name's site is not on port 80, and port 443 could make an internal site public")
         catch_alls = [site for site in defaults if site.is_catch_all]
@@ -219,11 +245,13 @@ class NamePlanner:
                     f"the site on port 80 in {site.block.path} also has the name {name}, which already has a TLS site"
                 )
         hosts = self._choose_https_hosts(site)
-        if not hosts:
-            raise WebServerRefused("the first TLS site with an IPv6 address would get the other sites' IPv6 clients")
         new_hosts = set(hosts) - self._https_defaults.keys() - ANY_HOSTS
-        if new_hosts and not ANY_HOSTS.isdisjoint(self._https_defaults):
-            raise WebServerRefused(f"a TLS site for only the address {min(new_hosts)} would hide the other sites there")
+        if not hosts or (new_hosts and not ANY_HOSTS.isdisjoint(self._https_defaults)):
+            address = min(new_hosts, default=site.http_addresses[0][0])
+            raise _AddressRefused(
+                f"with port 443 at the address {address}, the site in {site.block.path} would get the other TLS "
+                "sites' clients: give the site the same addresses as those sites, or add its address to them"
+            )
         # Beside other TLS sites, a site that doesn't list the names would not get their connections.
         added_names = names if site.is_catch_all and not is_only_site else []
         return SiteEdit(site=site, site_names=list(dict.fromkeys([*site.names, *added_names])), https_hosts=hosts)
