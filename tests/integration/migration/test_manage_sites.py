@@ -219,6 +219,7 @@ async def try_to_get_name_of_other_host(lab: Lab, owner: Machine, other: Machine
     assert [item["state"] for item in result["certificates"]] == ["skipped"], "the permission overtakes no decision"
     disable_site(other, LAWYER)
     set_site_names(other, BLOG, BLOG)
+    assert (await sync_as_script(other))["changed"], "the route of the site that has waited is removed"
     set_site_names(owner, MAIN, MAIN)
 
 
