@@ -107,7 +107,7 @@ class DirectHttpTransport(httpx.AsyncBaseTransport):
     """Sends up to `max_connections` requests at once. Connections stay open for `idle_timeout` seconds after use.
 
     With `socket_path`, all connections go to that Unix domain socket, regardless of the URL. A connection that is older
-    than `max_age` seconds is not reused.
+    than `max_age` seconds is not reused. Each TCP connection starts with `preamble`, such as a PROXY protocol header.
 
     Each connection has its own httpx transport. A shared transport has no limit on age, loses a connection for good if
     a request is cancelled at the wrong moment, and needs three times the CPU time with 32 connections.
@@ -123,11 +123,11 @@ class DirectHttpTransport(httpx.AsyncBaseTransport):
         idle_timeout: float,
         socket_path: Path | None = None,
         max_age: float = _MAX_CONNECTION_AGE_SECONDS,
+        preamble: bytes = b"",
     ) -> None:
-        self._tls = tls
+        self._create_connection = functools.partial(_Connection, tls=tls, socket_path=socket_path, preamble=preamble)
         self._max_connections = max_connections
         self._idle_timeout = idle_timeout
-        self._socket_path = socket_path
         self._max_age = max_age
         self._slots = trio.Semaphore(max_connections)
         self._idle_connections: list[_Connection] = []  # most recently used last
@@ -136,7 +136,7 @@ class DirectHttpTransport(httpx.AsyncBaseTransport):
         """Send a request. The connection is free again once the response's stream is closed."""
         await acquire_without_yielding(self._slots)
         origin = _get_url_origin(request.url)
-        connection = self._take_idle_connection(origin) or _Connection(origin, self._tls, self._socket_path)
+        connection = self._take_idle_connection(origin) or self._create_connection(origin)
         try:
             response = await connection.send_request(request)
         except BaseException as error:
@@ -185,12 +185,13 @@ class DirectHttpTransport(httpx.AsyncBaseTransport):
 class _Connection:
     """An httpx transport that serves one request at a time. It connects again if the server has closed the socket."""
 
-    def __init__(self, origin: Origin, tls: ssl.SSLContext, socket_path: Path | None) -> None:
+    def __init__(self, origin: Origin, *, tls: ssl.SSLContext, socket_path: Path | None, preamble: bytes) -> None:
         self.origin = origin
         self.created_at = trio.current_time()
         self.idle_deadline = self.created_at
         self._tls = tls
         self._socket_path = socket_path
+        self._preamble = preamble
         self._socket_folder: int | None = None
         self._socket: trio.socket.SocketType | None = None
         self._transport: httpx.AsyncHTTPTransport | None = None
@@ -243,9 +244,10 @@ class _Connection:
         return f"/proc/self/fd/{self._socket_folder}/{self._socket_path.name}"
 
     async def _handle_trace_event(self, event: str, info: dict[str, Any]) -> None:
-        """Note a new socket, and load the trusted roots in a thread, before the TLS handshake would block for them."""
+        """Prepare a new connection. The trusted roots are loaded in a thread, or the TLS handshake would block."""
         if event == "connection.connect_tcp.complete":
             self._socket = info["return_value"].get_extra_info("socket")
+            await info["return_value"].write(self._preamble)
         elif event == "connection.start_tls.started" and isinstance(self._tls, ReloadingSslContext):
             await self._tls.load_roots()
 

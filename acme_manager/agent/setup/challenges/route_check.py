@@ -7,7 +7,6 @@ from collections.abc import Collection, Mapping, Sequence
 from http import HTTPStatus
 from urllib.parse import urlsplit
 
-import h11
 import httpx
 import trio
 
@@ -23,7 +22,8 @@ from acme_manager.agent.web_config.model import HTTP_PORT, HTTPS_PORT
 from acme_manager.common.errors import ChallengeNotFound
 from acme_manager.common.net.http01 import ACME_CHALLENGE_PATH, PROBE_TOKEN
 from acme_manager.common.net.tls import create_unverified_tls_context
-from acme_manager.common.tls_probe.handshake import PROXY_HEADER, open_tcp_connection
+from acme_manager.common.net.transport import DirectHttpTransport, read_response_body
+from acme_manager.common.tls_probe.handshake import PROXY_HEADER
 from acme_manager.common.tls_probe.target import ProbeTarget
 from acme_manager.common.util.concurrency import map_concurrently
 
@@ -106,7 +106,7 @@ class _RouteCheck:
         for _ in range(_MAX_REDIRECTS + 1):  # HAProxy's `redirect` rules precede the route
             try:
                 response = await self._request(url)
-            except (OSError, ValueError, trio.BrokenResourceError, h11.ProtocolError) as error:
+            except (ValueError, httpx.TransportError, httpx.InvalidURL) as error:
                 return f"the request for {url} on this host has failed: {error}. Check the web server's log"
             if str(ChallengeNotFound(PROBE_TOKEN)).encode() in response.content:
                 return ""
@@ -120,33 +120,23 @@ class _RouteCheck:
         return f"the challenge request is redirected too often. Exempt {ACME_CHALLENGE_PATH} from the redirects"
 
     async def _request(self, url: str) -> httpx.Response:
+        """Request the probe token, and return the status, any redirect, and the body unless that is long."""
         name = urlsplit(url).hostname or ""
         port = HTTPS_PORT if url.startswith("https:") else HTTP_PORT
         target = self._targets.get((name, port)) or ProbeTarget(host="127.0.0.1", port=port)
-        async with await open_tcp_connection(target) as stream:
-            if target.proxy_protocol:
-                await stream.send_all(PROXY_HEADER)
-            if port == HTTP_PORT:
-                return await _exchange(stream, name)
-            tls = create_unverified_tls_context()  # as a CA does
-            return await _exchange(trio.SSLStream(stream, tls, server_hostname=name, https_compatible=True), name)
-
-
-async def _exchange(stream: trio.abc.Stream, name: str) -> httpx.Response:
-    """Request the probe token, and return the status, any redirect, and the start of the body."""
-    client = h11.Connection(h11.CLIENT)
-    headers = [("Host", name), ("User-Agent", "acme-manager-setup"), ("Connection", "close")]
-    await stream.send_all(client.send(h11.Request(method="GET", target=_PROBE_PATH, headers=headers)))
-    status = 0
-    location = b""
-    body = b""
-    while client.their_state in {h11.SEND_RESPONSE, h11.SEND_BODY} and len(body) < _MAX_BODY_BYTES:
-        event = client.next_event()
-        if event is h11.NEED_DATA:
-            client.receive_data(bytes(await stream.receive_some()))
-        elif isinstance(event, h11.Response):
-            status = event.status_code
-            location = re.sub(rb"[^!-~]", b"_", dict(event.headers).get(b"location", b""))
-        elif isinstance(event, h11.Data):
-            body += event.data
-    return httpx.Response(status, headers={b"Location": location}, content=body)
+        request = httpx.Request(
+            "GET",
+            httpx.URL(scheme="http" if port == HTTP_PORT else "https", host=target.host, port=port, path=_PROBE_PATH),
+            headers={"Host": name, "User-Agent": "acme-manager-setup", "Connection": "close"},
+            extensions={"sni_hostname": name},
+        )
+        transport = DirectHttpTransport(
+            create_unverified_tls_context(),  # as a CA does
+            max_connections=1,
+            idle_timeout=0,
+            preamble=PROXY_HEADER if target.proxy_protocol else b"",
+        )
+        response = await transport.handle_async_request(request)
+        body = await read_response_body(response, _MAX_BODY_BYTES)
+        location = re.sub(r"[^!-~]", "_", response.headers.get("Location", ""))
+        return httpx.Response(response.status_code, headers={"Location": location}, content=body)

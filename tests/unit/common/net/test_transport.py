@@ -16,6 +16,7 @@ import pytest
 import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
+from acme_manager.common.net.tls import create_unverified_tls_context
 from acme_manager.common.net.transport import DirectHttpTransport, ProxyAwareHttpTransport, read_response_body
 
 
@@ -284,6 +285,15 @@ async def test_body_over_the_limit_is_dropped_without_waiting_for_more():
         for limit, body in ((1, None), (2, b"ok")):
             response = await transport.handle_async_request(httpx.Request("GET", server.url))
             assert await read_response_body(response, limit) == body
+
+
+async def test_preamble_precedes_the_tls_handshake():
+    tls = create_unverified_tls_context()
+    transport = DirectHttpTransport(tls, max_connections=1, idle_timeout=0, preamble=b"PROXY UNKNOWN\r\n")
+    async with recording_server() as server, httpx.AsyncClient(transport=transport) as client:
+        with pytest.raises(httpx.ConnectError):
+            await client.get(server.url.replace("http:", "https:"))
+        assert server.request_heads[0].startswith(b"PROXY UNKNOWN\r\n")
 
 
 async def test_whitespace_around_a_header_value_is_removed():
