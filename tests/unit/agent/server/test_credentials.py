@@ -90,7 +90,7 @@ def test_a_damaged_token_works_like_a_clean_one(tmp_path: Path, content: bytes) 
         (b"-----BEGIN PRIVATE KEY-----\nsecret\n-----END PRIVATE KEY-----\n", r"the character U\+002D"),
         (f"ACME_MANAGER_URL=https://x/api/v1\nACME_MANAGER_TOKEN={SECRET}\n".encode(), r"the character U\+003A"),
         (b"secret\xe4", r"not a text file|the character U\+DCE4"),
-        (b"\0secret", r"the character U\+0000"),
+        (b"\x01secret", r"the character U\+0001"),
     ],
 )
 def test_invalid_token_is_described_but_never_quoted(tmp_path: Path, content: bytes, expected_message: str) -> None:
