@@ -30,6 +30,7 @@ from tests.bench.figures import say, table
 from tests.bench.large_requests import Holds
 from tests.bench.servers import BenchFailed
 from tests.fakes.single_node import SingleNode
+from tests.support.tokens import with_inferred_provenance
 from tests.unit.server.api.harness import ADMIN, Api, open_api
 from tests.unit.server.services.harness import NOW, MovableClock
 from tests.unit.server.services.monitoring.catalogue.harness import certificate
@@ -95,13 +96,13 @@ class Fleet:
         for number in range(self.size):
             token = Token(
                 id=f"token-{number:05}",
-                token_hash="",
+                token_hash="-",
                 username="alice",
                 scope=(Scope.READ,),
                 purpose=f"host host-{number:05}",
                 expires=format_token_expiry(NOW + timedelta(days=30, minutes=number)),
             )
-            state.tokens.put(token.id, token)
+            state.tokens.put(token.id, with_inferred_provenance(token))
             self.clock.at = NOW - timedelta(days=8 if number % 100 == 99 else 0)
             self.report(number)
         self.clock.at = NOW

@@ -24,10 +24,9 @@ from acme_manager.common.errors import NotAuthenticated, SecretSuperseded, Token
 from acme_manager.domain.access.binding import CertificateBinding
 from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.access.holder import HOLDER_RULES, HolderRules, TokenHolder, derive_holder
-from acme_manager.domain.access.origin import INSTALL_COMMAND_PARENT, CredentialOrigin
+from acme_manager.domain.access.origin import UNKNOWN_ADMINISTRATOR, CredentialOrigin
 from acme_manager.domain.access.sync_permission import SyncPermission
 from acme_manager.domain.certificates.certificate import INTERNAL_TOKEN_HASH
-from acme_manager.domain.certificates.identity import derive_uid
 from acme_manager.domain.refs import Ref
 from acme_manager.domain.text.encoding import encode_base64url
 from acme_manager.domain.text.sanitize import clean_pasted_secret
@@ -86,7 +85,7 @@ class TokenRenewalState:
     hash: str = attrs.field(default="", repr=False)  # of the newest secret; empty: never renewed
     earlier_hash: str = attrs.field(default="", repr=False)  # of the previous secret, valid until its expiry
     earlier_expires: str = ""
-    period: str = ""  # `renewable_for` as it was requested; empty in records of earlier releases
+    period: str = ""  # `renewable_for` as it was requested; empty if unknown
 
 
 class TokenProvenance(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -107,6 +106,9 @@ class TokenProvenance(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
     issuer_uids: tuple[str, ...] = ()
 
 
+_PROVENANCE_WITHOUT_GRANTS = TokenProvenance(origin=UNKNOWN_ADMINISTRATOR)
+
+
 @attrs.frozen(kw_only=True)
 class Token:
     """A stored API token. `expires` is a time in Go's text format, or `Never`; `duration` is stored as requested.
@@ -114,17 +116,17 @@ class Token:
     `token_hash` is the hash of the secret that an administrator handed out, even after renewals. `updated_at` is when
     the newest secret was created (Unix milliseconds; 0: unknown).
 
-    `domains` and `issuers` are patterns; empty allows all. They limit which certificates the token can change and see.
-    In the first release they did not limit reading: tokens of that release lack `limits_reading`.
+    `domains` and `issuers` are patterns; empty allows all. They limit which certificates the token can change and,
+    with `limits_reading`, which certificates the token can see.
 
-    `certificates` has the keys of the token's `bindings`. `stored_bindings` is empty if these keys imply the bindings.
+    `certificates` has the keys of the token's `bindings`. Another certificate may have the ID of a binding by now.
     With `has_read_only_bindings`, the token installs these certificates, and its `domains` grant further certificates.
     Otherwise see `has_copied_patterns`.
 
     `created_by` is the person or API key that obtained the secret: by creating, replacing or rotating the token, or by
     creating the install command that a host enrolled with.
 
-    `stored_provenance` is None in records from before format 20. Such a record is migrated at its next change.
+    The default `provenance` is for callers without a stored token, and grants no issuer. Every record has the field.
     """
 
     id: str
@@ -143,18 +145,13 @@ class Token:
     purpose: str = ""  # a free-text description, such as `Anna, laptop`
     renewal: TokenRenewalState | None = None
     certificates: tuple[str, ...] = ()
-    stored_bindings: tuple[CertificateBinding, ...] = ()
+    bindings: tuple[CertificateBinding, ...] = ()
     has_read_only_bindings: bool = False
     created_by: str = ""
     token_name: str = ""  # unique among the tokens of the owner
-    stored_provenance: TokenProvenance | None = None
+    provenance: TokenProvenance = _PROVENANCE_WITHOUT_GRANTS
     machine: str = ""  # a MachineKind, or empty; decisions use `holder` and `rules`
     sync_permission: SyncPermission | None = None  # widens no right of the token itself
-
-    @property
-    def provenance(self) -> TokenProvenance:
-        """The token's origin and grants."""
-        return self.stored_provenance or _infer_legacy_provenance(self)
 
     @property
     def origin(self) -> CredentialOrigin:
@@ -169,7 +166,7 @@ class Token:
     @property
     def holder(self) -> TokenHolder:
         """The kind of program that the token was created for."""
-        return derive_holder(self.machine, _decode_enrolled_host(self))
+        return derive_holder(self.machine, self.provenance.host)
 
     @property
     def rules(self) -> HolderRules:
@@ -179,7 +176,7 @@ class Token:
     @property
     def enrolled_host(self) -> str:
         """The name under which the holder was enrolled; empty if the holder is not enrolled."""
-        return _decode_enrolled_host(self) if self.rules.is_enrolled else ""
+        return self.provenance.host if self.rules.is_enrolled else ""
 
     @property
     def actor_label(self) -> str:
@@ -211,15 +208,12 @@ class Token:
 
     @property
     def has_restrictions(self) -> bool:
-        """Whether `limits_reading` applies. A pattern that excludes nothing counts, as in earlier releases."""
+        """Whether `limits_reading` applies. A pattern that excludes nothing counts too."""
         return bool(self.domains or self.issuers) or self.write_access.is_restricted
 
     @property
     def has_copied_patterns(self) -> bool:
-        """Whether the patterns only repeat the names and issuers of the bound certificates, as after an enrollment.
-
-        Earlier releases use these patterns, and drop the keys at a write; `HostTokenBinder` restores the keys.
-        """
+        """Whether the patterns only repeat the names and issuers of the bound certificates, as after an enrollment."""
         return bool(self.certificates) and not self.has_read_only_bindings
 
     @property
@@ -238,11 +232,6 @@ class Token:
         return not self.domains and not self.certificates
 
     @property
-    def bindings(self) -> tuple[CertificateBinding, ...]:
-        """The certificates that the token is bound to. Another certificate may have the ID of one by now."""
-        return self.stored_bindings or _derive_bindings(self.certificates)
-
-    @property
     def installs(self) -> tuple[str, ...]:
         """The IDs, as granted and without the owner, of the bound certificates, unless the token can change these."""
         if self.has_copied_patterns and set(self.scope) - {Scope.REPORT} != {Scope.READ}:
@@ -253,7 +242,7 @@ class Token:
         """Return the token with exactly these bindings. Without any, a key that no certificate has keeps it limited."""
         unique = tuple({binding.uid: binding for binding in bindings}.values())
         keys = tuple(dict.fromkeys(binding.key for binding in unique)) or (f"{self.username}/",)
-        return attrs.evolve(self, certificates=keys, stored_bindings=() if unique == _derive_bindings(keys) else unique)
+        return attrs.evolve(self, certificates=keys, bindings=unique)
 
     def with_changed_bindings(self, change: Callable[[CertificateBinding], CertificateBinding | None]) -> Token:
         """Return the token with each binding changed, or removed for None. A token that was never bound stays so."""
@@ -317,10 +306,6 @@ class Token:
         return not self.is_report_only and self.read_access != self.granted_access
 
 
-def _derive_bindings(keys: Iterable[str]) -> tuple[CertificateBinding, ...]:
-    return tuple(CertificateBinding(key=key, uid=derive_uid(key)) for key in keys if not key.endswith("/"))
-
-
 def append_creator_to_purpose(purpose: str, member: str) -> str:
     """Return a purpose that ends with the team member who obtained the secret, instead of any earlier member."""
     text = remove_creator_from_purpose(purpose)
@@ -338,33 +323,9 @@ def parse_member_purpose(purpose: str) -> str:
     return purpose.rpartition(_CREATOR_PREFIX)[2] if _CREATOR_PREFIX in purpose else ""
 
 
-def _decode_enrolled_host(token: Token) -> str:
-    """Return the host in a token's record. Before format 20, only the purpose named the host."""
-    if token.is_view_only:  # up to release 0.4.0, a description that started with "host " was stored as a host
-        return ""
-    if token.stored_provenance is not None:
-        return token.stored_provenance.host
-    return token.purpose.removeprefix(HOST_PURPOSE_PREFIX) if token.purpose.startswith(HOST_PURPOSE_PREFIX) else ""
-
-
-def _infer_legacy_provenance(token: Token) -> TokenProvenance:
-    """Read a record from before format 20, which marks the tokens of members and of hosts only in the purpose."""
-    member = parse_member_purpose(token.purpose)
-    host = _decode_enrolled_host(token)
-    if not member:
-        origin = CredentialOrigin.for_administrator(token.created_by)
-        if host and token.certificates:
-            origin = origin.with_parent(INSTALL_COMMAND_PARENT)
-        return TokenProvenance(origin=origin, granted_issuers=token.issuers, host=host)
-    origin = CredentialOrigin.for_member(member, token.username)
-    if token.created_by not in {"", origin.creator}:  # an administrator has rotated the member's token
-        origin = CredentialOrigin.for_administrator(token.created_by)
-    return TokenProvenance(origin=origin, host=host)
-
-
 def remove_issuer_grants(token: Token) -> Token:
     """Return a token as it applies to a credential that a team member has derived from it."""
-    return attrs.evolve(token, stored_provenance=msgspec.structs.replace(token.provenance, granted_issuers=()))
+    return attrs.evolve(token, provenance=msgspec.structs.replace(token.provenance, granted_issuers=()))
 
 
 def hash_secret(secret: str) -> str:
@@ -481,8 +442,8 @@ def parse_token_expiry(expires: str) -> datetime:
 def estimate_secret_creation_time(token: Token, expires_at: datetime) -> datetime:
     """Return when the newest secret of a token with this expiry was created.
 
-    Up to format 10 (domain/cluster/formats.py), storage lacks this time, so it is computed from the duration. A rotated
-    secret keeps the expiry date, so its validity counts from the start of the secret that it replaced.
+    The time is also computed from the duration, because `updated_at` may be unknown. A rotated secret keeps the expiry
+    date, so its validity counts from the start of the secret that it replaced.
     """
     candidates = [from_unix_milliseconds(token.updated_at)] if token.updated_at else []
     with suppress(ValueError, OverflowError):
@@ -523,7 +484,7 @@ def format_token_expiry(until: datetime | None) -> str:
     return NEVER_EXPIRES if until is None else format_go_time(until)
 
 
-_JSON_NAMES = {"token_hash": "tokenHash", "stored_provenance": "provenance", "stored_bindings": "bindings"}
+_JSON_NAMES = {"token_hash": "tokenHash"}
 
 
 def token_to_json(token: Token) -> dict[str, Any]:
@@ -533,10 +494,8 @@ def token_to_json(token: Token) -> dict[str, Any]:
         for field in attrs.fields(Token)
         if field.name != "id"
     }
-    if token.stored_provenance is not None:
-        values["provenance"] = msgspec.json.decode(msgspec.json.encode(token.stored_provenance))  # without tuples
-    if token.stored_bindings:
-        values["bindings"] = msgspec.json.decode(msgspec.json.encode(token.stored_bindings))
+    values["provenance"] = msgspec.json.decode(msgspec.json.encode(token.provenance))  # without tuples
+    values["bindings"] = msgspec.json.decode(msgspec.json.encode(token.bindings))
     if token.sync_permission is not None:
         values["sync_permission"] = msgspec.to_builtins(token.sync_permission)
     if token.renewal is not None:
@@ -552,7 +511,7 @@ def token_to_storage_record(token: Token) -> dict[str, Any]:
 
 
 def token_from_json(token_id: str, record: Mapping[str, Any]) -> Token:
-    """Parse a record that we or the Go original wrote. Raises ValueError."""
+    """Parse a record in its current shape. Raises ValueError."""
     if not record.get("tokenHash") or not record.get("username"):
         raise ValueError(f"token {token_id}: tokenHash or username is missing")
     renewal = record.get("renewal")
@@ -575,10 +534,10 @@ def token_from_json(token_id: str, record: Mapping[str, Any]) -> Token:
         scope=tuple(Scope(name) for name in record.get("scope") or ()),
         expires=str(record.get("expires") or NEVER_EXPIRES),
         limits_reading=record.get("limits_reading") is True,
-        stored_bindings=msgspec.convert(record.get("bindings") or (), tuple[CertificateBinding, ...]),
+        bindings=msgspec.convert(record.get("bindings") or (), tuple[CertificateBinding, ...]),
         has_read_only_bindings=record.get("has_read_only_bindings") is True,
         renewal=renewal,
-        stored_provenance=msgspec.convert(record.get("provenance"), TokenProvenance | None),
+        provenance=msgspec.convert(record.get("provenance"), TokenProvenance),
         sync_permission=msgspec.convert(record.get("sync_permission"), SyncPermission | None),
         **values,
     )
@@ -638,7 +597,7 @@ def get_requested_renewal_period(token: Token) -> str:
 def estimate_renewal_period(token: Token) -> str:
     """Return the `renewable_for` that describes a token; empty if the token can't be renewed.
 
-    Earlier releases stored only the end of the period. The period then counts from the creation of the newest secret.
+    If only the end of the period is known, the period counts from the creation of the newest secret.
     """
     requested_period = get_requested_renewal_period(token)
     if requested_period:

@@ -185,7 +185,7 @@ class AcmeOrderService:
             raise AcmeProblem(
                 "unauthorized", f"the user who obtained the EAB credentials of this account is locked out. {advice}"
             )
-        token = attrs.evolve(token, stored_provenance=replace(token.provenance, origin=origin))
+        token = attrs.evolve(token, provenance=replace(token.provenance, origin=origin))
         return remove_issuer_grants(token) if origin.role is CreatorRole.MEMBER else token
 
     async def create_order(

@@ -27,6 +27,7 @@ from acme_manager.domain.certificates.issued import list_current_and_previous_se
 from acme_manager.server.services.collections.declaration import Declaration
 from acme_manager.server.services.collections.stored import StoredCollection
 from acme_manager.server.services.collections.synchronizer import Difference
+from acme_manager.server.storage_upgrade.records.storage import ConvertingStorage
 
 CERTIFICATES_TITLE = "Certificates"
 _VERSIONS_TITLE = "Certificate versions"
@@ -110,6 +111,7 @@ async def read_inventory(storage: Storage, prefix: str, declarations: Iterable[D
 async def read_certificates_and_tokens(storage: Storage, certificate_prefix: str, token_prefix: str) -> Inventory:
     """Read the entries of all certificates and tokens. Raises the errors of storage."""
     inventory = dict[tuple[str, str], InventoryEntry]()
+    storage = ConvertingStorage(storage, certificate_prefix, token_prefix)
 
     async def add_record(path: str) -> None:
         certificate_id = keys.parse_certificate_path(certificate_prefix, path)

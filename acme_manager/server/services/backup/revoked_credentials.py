@@ -23,6 +23,7 @@ from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.server.services.collections.declaration import Declaration, Retention
 from acme_manager.server.services.collections.layouts import Entries, GrowingShards
 from acme_manager.server.services.runtime.dependencies import NodeDeps
+from acme_manager.server.storage_upgrade.records.storage import ConvertingStorage
 
 
 class RevokedCredential(msgspec.Struct, frozen=True, order=True, omit_defaults=True):
@@ -78,6 +79,7 @@ class RevokedCredentials:
 
 async def revoke_restored_credentials(storage: Storage, prefix: str, token_prefix: str, facts: Entries) -> None:
     """Apply the entries of REVOKED_CREDENTIALS to restored data. Raises the errors of storage."""
+    storage = ConvertingStorage(storage, prefix, token_prefix)
 
     async def revoke(path: str) -> None:
         credential_id = path.rpartition("/")[2]

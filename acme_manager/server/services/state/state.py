@@ -51,6 +51,7 @@ from acme_manager.server.services.state.tables import (
 )
 from acme_manager.server.services.state.team_index import TeamIndex
 from acme_manager.server.services.state.token_index import TokenIndex
+from acme_manager.server.storage_upgrade.records.tokens import convert_token
 
 T = TypeVar("T")
 
@@ -82,7 +83,7 @@ class ClusterState:
         self.serials = SerialIndex(shared, self.certificates, self.get_renewal_state)
         self.namesakes = ConfusableNameIndex()
         self.certificates.add_listener(self._on_certificate_changed)
-        self.tokens = _make_json_replicated_table(shared, TOKEN_PREFIX, token_from_json, token_to_json)
+        self.tokens = _make_json_replicated_table(shared, TOKEN_PREFIX, _decode_token, token_to_json)
         self.token_index = TokenIndex(self.tokens)
         self.directives = DirectiveSource()  # a feature replaces the source before any service is built
         self._deletion_listeners: list[Callable[[Certificate, bool], None]] = []
@@ -281,6 +282,10 @@ class ClusterState:
         if certificate is not None and certificate.fingerprint == state.leaf:
             return replace(state, leaf=certificate.fingerprint)  # the same text in memory
         return state
+
+
+def _decode_token(token_id: str, record: Mapping[str, Any]) -> Token:
+    return token_from_json(token_id, convert_token(record))
 
 
 def _make_json_replicated_table(

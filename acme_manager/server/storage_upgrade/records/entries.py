@@ -9,6 +9,7 @@ import msgspec
 
 from acme_manager.common.storage import keys
 from acme_manager.server.storage_upgrade.records.certificates import convert_certificate_secret
+from acme_manager.server.storage_upgrade.records.tokens import convert_token
 
 
 def convert_entry(kind: keys.RecordKind, key: str, encoded: bytes) -> bytes:
@@ -17,10 +18,22 @@ def convert_entry(kind: keys.RecordKind, key: str, encoded: bytes) -> bytes:
     return encoded if convert is None else convert(key, encoded)
 
 
+def _convert_field(encoded: bytes, field: str, convert: Callable[[Mapping[str, Any]], Mapping[str, Any]]) -> bytes:
+    """Convert the record that an entry has in a field, if the entry has that field."""
+    entry = msgspec.json.decode(encoded, type=dict[str, Any])
+    record = entry.get(field)
+    if not record:
+        return encoded
+    converted = convert(record)
+    return encoded if converted is record else msgspec.json.encode(entry | {field: converted})
+
+
 def _convert_deleted_certificate(_key: str, encoded: bytes) -> bytes:
-    record = msgspec.json.decode(encoded, type=dict[str, Any])
-    secret = convert_certificate_secret(record["secret"])
-    return encoded if secret is record["secret"] else msgspec.json.encode(record | {"secret": secret})
+    return _convert_field(encoded, "secret", convert_certificate_secret)
+
+
+def _convert_queued_request(_key: str, encoded: bytes) -> bytes:
+    return _convert_field(encoded, "rights", convert_token)
 
 
 def _convert_revocation_copy(_key: str, encoded: bytes) -> bytes:
@@ -31,5 +44,6 @@ def _convert_revocation_copy(_key: str, encoded: bytes) -> bytes:
 
 _CONVERTERS: Mapping[keys.RecordKind, Callable[[str, bytes], bytes]] = {
     keys.DELETED_CERTIFICATE: _convert_deleted_certificate,
+    keys.QUEUED_REQUEST: _convert_queued_request,
     keys.UNREVOKED: _convert_revocation_copy,
 }

@@ -10,6 +10,7 @@ from typing_extensions import override
 from acme_manager.common.ports.storage import SecretVersionInfo, Storage, VersionedValue
 from acme_manager.common.storage import keys
 from acme_manager.server.storage_upgrade.records.certificates import convert_certificate_secret
+from acme_manager.server.storage_upgrade.records.tokens import convert_token
 
 
 class ConvertingStorage(Storage):
@@ -60,6 +61,8 @@ class ConvertingStorage(Storage):
         record = stored.value or {}
         if record.get("cert") and self._is_certificate_path(path):  # an agent's key backup has no `cert`
             return VersionedValue(convert_certificate_secret(record), stored.version)
+        if record.get("tokenHash") and keys.parse_token_path(self._token_prefix, path):
+            return VersionedValue(convert_token(record), stored.version)
         return stored
 
     def _is_certificate_path(self, path: str) -> bool:

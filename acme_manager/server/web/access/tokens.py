@@ -229,7 +229,7 @@ async def submit_rotate_token(viewer: Viewer, form: Form) -> Response:
     """Give a token a new secret with the same rights and expiry date, and show the secret once."""
     old_token = _get_managed_token(viewer, form)
     purpose = old_token.purpose
-    # Before format 20, only the purpose names the host.
+    # A host's token keeps its purpose, which names the host.
     if not viewer.admin and not (old_token.rules.is_enrolled and old_token.scope == (Scope.READ,)):
         purpose = append_creator_to_purpose(purpose, viewer.name)
     token, bearer = await current_services().access.tokens.rotate_secret(

@@ -25,6 +25,7 @@ from acme_manager.domain.access.token import (
     hash_secret,
     is_credential_expiring_soon,
     is_token_renewal_due,
+    parse_member_purpose,
     parse_token_expiry,
     renew_token_if_due,
     secret_matches_hash,
@@ -92,20 +93,17 @@ def test_records_round_trip_and_hold_no_clear_value() -> None:
     assert token_from_json("t1", secret | {"renewal": {"until": "x"}}) == token, "nothing follows from no key"
 
 
-def test_a_secret_of_the_go_program_is_read() -> None:
-    token = token_from_json(
-        "u-1",
-        {
-            "id": "u-1", "token": "clear", "tokenHash": "ab" * 32, "scope": ["read"], "username": "bob",
-            "expires": NEVER_EXPIRES, "duration": "", "rate_limit_window": "", "rate_limit_max_requests": 0,
-        },
-    )  # fmt: skip
-    assert token == Token(id="u-1", token_hash="ab" * 32, username="bob", scope=(Scope.READ,))
-
-
-@pytest.mark.parametrize("record", [{}, {"tokenHash": "x"}, {"tokenHash": "x", "username": "u", "scope": ["root"]}])
+@pytest.mark.parametrize(
+    "record",
+    [
+        {},
+        {"tokenHash": "x"},
+        {"tokenHash": "x", "username": "u", "scope": ["root"]},
+        {"tokenHash": "x", "username": "u"},
+    ],
+)
 def test_invalid_token_record_is_rejected(record: dict[str, object]) -> None:
-    with pytest.raises(ValueError, match=r"token|Scope"):
+    with pytest.raises(ValueError, match=r"token|Scope|object"):
         token_from_json("x", record)
 
 
@@ -302,10 +300,9 @@ def test_any_scope_implies_report_scope_only() -> None:
 
 
 def test_token_purpose_names_its_creator() -> None:
-    assert token(purpose=append_creator_to_purpose("laptop", "Anna")).origin.sso_user == "Anna"
+    assert parse_member_purpose(append_creator_to_purpose("laptop", "Anna")) == "Anna"
     assert append_creator_to_purpose("laptop, made by Anna", "Ben") == "laptop, made by Ben"
-    assert token(purpose="laptop, made by Anna").creator == "oidc Anna"
-    assert token(purpose="laptop").origin.sso_user == ""
+    assert parse_member_purpose("laptop") == ""
 
 
 def test_token_expiry_is_parsed_and_compared() -> None:

@@ -9,6 +9,7 @@ import pytest
 
 from acme_manager.domain.access.holder import TokenHolder
 from acme_manager.domain.access.token import decode_bearer_token, token_from_json
+from acme_manager.server.storage_upgrade.records.tokens import convert_token
 from tests.unit.server.access.credential_model import bearer_headers
 from tests.unit.server.services.features.endpoints.monitoring import SHOP, issue_chain, open_monitor
 
@@ -151,5 +152,6 @@ async def test_only_an_enrolled_host_checks_names_beyond_its_certificates_also_a
     ],
 )
 def test_description_names_a_host_only_in_records_without_provenance(fields, holder, host):
-    token = token_from_json("id", {"tokenHash": "0", "username": "alice", "purpose": "host web", **fields})
+    record = {"tokenHash": "0", "username": "alice", "purpose": "host web", **fields}
+    token = token_from_json("id", convert_token(record))
     assert (token.holder, token.enrolled_host) == (holder, host)

@@ -18,6 +18,7 @@ from acme_manager.server.http_server.forwarding.forward import ForwardingTimeout
 from acme_manager.server.http_server.tls.contexts import ServerTlsManager
 from acme_manager.server.services.wiring import Services
 from tests.fakes.site import build_site
+from tests.support.tokens import with_inferred_provenance
 from tests.unit.server.services.harness import Harness, open_harness
 
 ADMIN = {"X-API-Key": "admin"}
@@ -37,7 +38,7 @@ class Api:
         """Headers of a caller whose token has these scopes, or all of them."""
         id = f"t-{username}-{'-'.join(scopes)}".replace(":", "")
         token = Token(id=id, token_hash=hash_secret("s"), username=username, scope=scopes or COMBINABLE_SCOPES, **facts)
-        self.harness.state.tokens.put(id, token)
+        self.harness.state.tokens.put(id, token if "provenance" in facts else with_inferred_provenance(token))
         return {"Authorization": f"Bearer {encode_bearer_token(id, 's')}"}
 
     async def settle(self) -> None:

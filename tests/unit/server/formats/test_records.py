@@ -24,6 +24,7 @@ from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.server.acme_server.accounts import AcmeClientAccountStore
 from acme_manager.server.ring.storage_guard.identity import identity_from_json
 from acme_manager.server.services.orders.records import OrderRecord, OrderRecordStore
+from acme_manager.server.storage_upgrade.records.tokens import convert_token
 from tests.fakes.storage import MemoryStorage
 from tests.unit.server.services.certificates.helpers import csr_for
 from tests.unit.server.services.harness import FixedClock, open_harness
@@ -93,7 +94,7 @@ async def test_records_of_format_6_are_read_completely_and_written_unchanged() -
         for key in certificates:
             assert stored_certificate_to_json(stored_certificate_from_json(FORMAT_6[key])) == FORMAT_6[key]
         for key, token in tokens.items():
-            assert token_to_storage_record(token) == FORMAT_6[key]
+            assert token_to_storage_record(token) == convert_token(FORMAT_6[key])
         (client,) = [certificate for certificate in certificates.values() if certificate.acme_account]
         account = await AcmeClientAccountStore(harness.base).find_by_id(client.acme_account)
         assert account is not None
@@ -115,7 +116,7 @@ async def test_records_of_format_16_are_read_whole_and_keep_their_meaning() -> N
         tokens = {f"tokens/{token.username}/{id}": token for id, token in harness.state.tokens.items()}
         assert len(tokens) == 2
         for key, token in tokens.items():
-            assert token_to_storage_record(token) == FORMAT_16[key]
+            assert token_to_storage_record(token) == convert_token(FORMAT_16[key])
         shop = harness.state.get_team("shop")
         assert (shop.names, shop.max_certificates, shop.max_orders_per_week) == (("*.example",), 5, 50)
         names = ["approved.pay.example", "pending.pay.example"]

@@ -38,6 +38,7 @@ from acme_manager.server.services.access.users.management import MAX_USERS
 from acme_manager.server.services.access.users.store import InvitationLink, User, UserRole
 from acme_manager.server.services.runtime.background_tasks import WorkerGroup
 from tests.fakes.dns import MemoryLookup
+from tests.support.tokens import with_inferred_provenance
 from tests.unit.domain.discovery.samples import make_certificate, pem
 from tests.unit.server.api.harness import ADMIN, Api
 from tests.unit.server.services.harness import NOW
@@ -192,6 +193,7 @@ def _add_token(
         created_by=f"oidc {OWNER}",
         **fields,
     )
+    token = with_inferred_provenance(token)
     api.harness.storage.seed(f"tokens/{OWNER}/{token_id}", token_to_storage_record(token))
     api.harness.state.tokens.publish(token_id, token)
 

@@ -37,6 +37,7 @@ from acme_manager.server.services.hosts.status.evaluator import build_host_alert
 from acme_manager.server.services.monitoring.notifications.stored_receiver import StoredReceiver
 from tests.fakes.hierarchy import LEAF_KEY
 from tests.fakes.pki_engine import RootOnlyEngine, add_private_ca
+from tests.support.tokens import with_inferred_provenance
 from tests.unit.domain.discovery.samples import make_certificate, pem
 from tests.unit.server.api.audit.helpers import audited
 from tests.unit.server.api.harness import Api, open_api
@@ -189,7 +190,7 @@ async def _plant(api: Api, things: OwnerData) -> None:
     )
     harness.state.tokens.put(token.id, token)
     machine = attrs.evolve(token, id=mark("machine"), scope=(Scope.READ,), purpose=f"host {things.domain('new')}")
-    harness.state.tokens.put(machine.id, machine)
+    harness.state.tokens.put(machine.id, with_inferred_provenance(machine))
     issued = await harness.certificates.request(token, certificate_params(domain=things.domain("issued")))
     failing = _certificate(things)
     harness.state.publish_certificate(failing)

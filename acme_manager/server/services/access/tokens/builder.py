@@ -19,6 +19,7 @@ from acme_manager.domain.access.origin import (
 from acme_manager.domain.access.token import (
     Scope,
     Token,
+    TokenProvenance,
     encode_bearer_token,
     format_token_expiry,
     generate_token_secret,
@@ -119,6 +120,8 @@ class TokenBuilder:
             purpose=params.purpose,
             token_name=params.token_name,
             machine=params.machine,
+            # The host decides which rules apply. `record_origin` completes the provenance.
+            provenance=TokenProvenance(origin=origin, host=host or (old.provenance.host if old else "")),
         )
         if old is not None and old.username == token.username:
             token = attrs.evolve(token, sync_permission=old.sync_permission)
@@ -191,7 +194,7 @@ class TokenBuilder:
             host=host or provenance.host,
             account_generation=provenance.account_generation + int(end_acme_accounts),
         )
-        return attrs.evolve(token, stored_provenance=provenance)
+        return attrs.evolve(token, provenance=provenance)
 
     def apply_installs(self, token: Token, old: Token | None, installs: Collection[str] | None) -> Token:
         """Return a token with the bindings that `installs` asks for. Raises InvalidRequest."""

@@ -23,7 +23,7 @@ def apply_installs(deps: NodeDeps, token: Token, old: Token | None, installs: Co
     """
     if installs:
         _validate_installs(token, installs)
-    unbound = attrs.evolve(token, certificates=(), stored_bindings=(), has_read_only_bindings=False)
+    unbound = attrs.evolve(token, certificates=(), bindings=(), has_read_only_bindings=False)
     current = old.bindings if old and old.username == token.username else ()
     if old and old.has_copied_patterns:
         if (old.username, old.domains, old.issuers) == (token.username, token.domains, token.issuers):

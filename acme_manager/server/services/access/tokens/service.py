@@ -263,7 +263,7 @@ class Tokens:
             new_grants = {uid: grants for uid, grants in (grants_by_uid or {}).items() if uid not in bound_uids}
             names, issuers = build_token_patterns(*certificates)
             enrolled_by = _merge_unique(token.provenance.enrolled_by, tuple(origin.creator for origin in origins))
-            token = attrs.evolve(token, stored_provenance=replace(token.provenance, enrolled_by=enrolled_by))
+            token = attrs.evolve(token, provenance=replace(token.provenance, enrolled_by=enrolled_by))
             is_requesting = not token.certificates and not {Scope.CREATE, Scope.UPDATE}.isdisjoint(token.scope)
             if is_requesting:
                 token = attrs.evolve(token, has_read_only_bindings=True, domains=token.domains or ("*",))
@@ -272,7 +272,7 @@ class Tokens:
             else:
                 domains = _merge_unique(token.domains, names)
                 token = attrs.evolve(token, domains=domains, issuers=_merge_unique(token.issuers, issuers))
-            if token.has_copied_patterns:  # a token of an earlier release matches by name until it is bound
+            if token.has_copied_patterns:  # any other token matches by name
                 token = token.with_added_certificates(certificate.ref for certificate in certificates)
             token = token.with_changed_bindings(
                 lambda binding: binding.with_grants(new_grants.get(binding.uid, binding.grants))
@@ -309,7 +309,7 @@ class Tokens:
             provenance = replace(token.provenance, enrolled_by=tuple(dict.fromkeys(enrolled_by)))
             if person.has_obtained(token.origin):
                 provenance = replace(provenance, origin=token.origin.with_creator_of(successor))
-            token = attrs.evolve(token, created_by=provenance.origin.creator, stored_provenance=provenance)
+            token = attrs.evolve(token, created_by=provenance.origin.creator, provenance=provenance)
             permission = token.sync_permission
             if permission is not None and person.has_obtained(permission.granted_by):
                 granted_by = permission.granted_by.with_creator_of(successor)
@@ -387,9 +387,7 @@ class Tokens:
             raise TokenNotFound(token_id)
         if not is_same_token(published, stored):
             self._state.tokens.publish(token_id, stored)
-        token = self.get_token(token_id)
-        token = attrs.evolve(token, stored_provenance=token.provenance)
-        return token, version
+        return self.get_token(token_id), version
 
     async def matches_storage(self, token_id: str) -> bool:
         """Return True if this node has a token, and storage has the same. Raises StorageUnavailable, StorageDenied."""

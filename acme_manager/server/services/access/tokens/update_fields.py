@@ -39,7 +39,7 @@ def fill_omitted_fields(params: TokenParams, sent_fields: Collection[str], token
 def get_sent_installs(params: TokenParams, sent_fields: Collection[str], old: Token | None) -> tuple[str, ...] | None:
     """Return the `installs` of a request; None if the request says nothing about them.
 
-    A complete description of a token with copied patterns needs no `installs`, because earlier releases had none.
+    A complete description of a token with copied patterns needs no `installs`.
     """
     is_described_by_patterns = old is not None and old.has_copied_patterns and "domains" in sent_fields
     if "installs" not in sent_fields or (is_described_by_patterns and params.domains and not params.installs):
@@ -50,10 +50,9 @@ def get_sent_installs(params: TokenParams, sent_fields: Collection[str], old: To
 def keep_creating_member(purpose: str, token: Token) -> str:
     """Return the new purpose of a token that keeps its secret, still naming a team member who knows the secret.
 
-    The audit log shows the purpose. Before format 20, the purpose also keeps the token from using restricted issuers.
+    The audit log shows the purpose.
     """
-    is_members_token = token.stored_provenance is None or token.origin.role is CreatorRole.MEMBER
-    member = parse_member_purpose(token.purpose) if is_members_token else ""
+    member = parse_member_purpose(token.purpose) if token.origin.role is CreatorRole.MEMBER else ""
     return append_creator_to_purpose(purpose, member) if member else purpose
 
 

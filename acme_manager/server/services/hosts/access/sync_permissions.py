@@ -157,7 +157,7 @@ def _build_acting_token(token: Token, permission: SyncPermission) -> Token:
         purpose=token.purpose,
         token_name=token.token_name,
         machine=token.machine,
-        stored_provenance=TokenProvenance(
+        provenance=TokenProvenance(
             origin=permission.granted_by,
             host=token.enrolled_host,
             granted_issuers=issuers if is_granted_by_administrator else (),
@@ -170,4 +170,4 @@ def _add_permission(permission: SyncPermission, token: Token) -> Token:
     """Return a token with a permission. `enrolled_by` makes the token part of the granting person's offboarding."""
     enrolled_by = tuple(dict.fromkeys((*token.provenance.enrolled_by, permission.granted_by.creator)))
     provenance = replace(token.provenance, enrolled_by=enrolled_by)
-    return attrs.evolve(token, sync_permission=permission, stored_provenance=provenance)
+    return attrs.evolve(token, sync_permission=permission, provenance=provenance)

@@ -18,6 +18,7 @@ from tests.fakes.dns import MemoryLookup
 from tests.fakes.offline_ca import CA_BUNDLE, sign_csr
 from tests.support.admin_cli import run_cli
 from tests.support.expected_errors import raises_invalid_field
+from tests.support.tokens import with_inferred_provenance
 from tests.unit.admin_cli.small_site import DOMAIN, EDIT_PAGE, Site, in_both_interfaces
 from tests.unit.server.api.harness import open_api
 from tests.unit.server.api.socket_server import serving
@@ -75,7 +76,7 @@ async def test_refused_move_changes_nothing():
             await harness.certificates.request(ALICE, move)
         before = (await harness.certificates.request(ALICE, certificate_params())).certificate
         with pytest.raises(NameNotAllowed):
-            await harness.certificates.update(attrs.evolve(ALICE, issuers=("test",)), move)
+            await harness.certificates.update(with_inferred_provenance(attrs.evolve(ALICE, issuers=("test",))), move)
         for issuer in ("missing", "imported", "bare"):
             with pytest.raises(InvalidRequest):
                 await harness.certificates.update(ALICE, certificate_params(move_to=issuer))

@@ -29,7 +29,7 @@ RESTRICTED = token_params(
 def rights(token):
     """Return everything about a token that does not belong to its secret."""
     fields = attrs.asdict(token, recurse=False)
-    for name in ("token_hash", "updated_at", "created_by", "stored_provenance"):
+    for name in ("token_hash", "updated_at", "created_by", "provenance"):
         del fields[name]
     return fields | {"renewal": token.renewal and token.renewal.until}
 

@@ -15,6 +15,7 @@ from acme_manager.domain.access.token import Scope, Token, encode_bearer_token, 
 from acme_manager.domain.hosts.host_report import AgentHostReport
 from acme_manager.domain.request_bodies import TokenParams
 from acme_manager.server.services.access.install_commands import InstallCommandCreator
+from acme_manager.server.storage_upgrade.records.tokens import convert_token
 from tests.unit.server.api.audit.helpers import audited, entries
 from tests.unit.server.api.harness import ADMIN, Api, open_api
 from tests.unit.server.api.hosts.enrollment import HOST, create_enrollment_code, list_visible_domains
@@ -273,7 +274,7 @@ async def test_previous_release_token_follows_its_original_certificates() -> Non
     }
     async with open_api() as api:
         await api.harness.storage.put("tokens/alice/t-1", record, expected=0)
-        api.harness.state.tokens.publish("t-1", token_from_json("t-1", record))
+        api.harness.state.tokens.publish("t-1", token_from_json("t-1", convert_token(record)))
         bearer = encode_bearer_token("t-1", "s")
         wildcard = {"dns_challenge": "rfc2136"}
         await api.harness.certificates.request(

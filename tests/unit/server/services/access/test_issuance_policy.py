@@ -18,11 +18,16 @@ from acme_manager.domain.bulk_operations.operation import BulkOperationKind
 from acme_manager.domain.request_bodies import OperationParams, RenewParams
 from acme_manager.server.services.certificates.actions import SERVER_CALLER
 from tests.fakes.ca import MemoryCa
+from tests.support.tokens import with_inferred_provenance
 from tests.unit.server.acme_server.harness import open_acme_test_server
 from tests.unit.server.services.certificates.helpers import csr_for
 from tests.unit.server.services.harness import ALICE, MovableClock, certificate_params, open_harness
 
 BOB = attrs.evolve(ALICE, id="t-bob", username="bob")
+
+
+def build_token(**fields):
+    return with_inferred_provenance(attrs.evolve(ALICE, **fields))
 
 
 def restrict(harness, issuer="test"):
@@ -40,16 +45,16 @@ def domains_of(harness, owner="alice"):
     ("caller", "team_issuers", "allowed"),
     [
         (ALICE, (), False),
-        (attrs.evolve(ALICE, issuers=("*",)), (), False),
-        (attrs.evolve(ALICE, issuers=("te*", "tes?", "[t]est")), (), False),
+        (build_token(issuers=("*",)), (), False),
+        (build_token(issuers=("te*", "tes?", "[t]est")), (), False),
         (ALICE, ("*",), False),
-        (attrs.evolve(ALICE, issuers=("test",), purpose=append_creator_to_purpose("", "kim")), (), False),
-        (attrs.evolve(ALICE, issuers=("bare",)), ("test",), False),
-        (attrs.evolve(ALICE, issuers=("test",)), ("bare",), False),
-        (attrs.evolve(ALICE, issuers=("test",)), (), True),
-        (attrs.evolve(ALICE, issuers=("*", "Test")), (), True),
+        (build_token(issuers=("test",), purpose=append_creator_to_purpose("", "kim")), (), False),
+        (build_token(issuers=("bare",)), ("test",), False),
+        (build_token(issuers=("test",)), ("bare",), False),
+        (build_token(issuers=("test",)), (), True),
+        (build_token(issuers=("*", "Test")), (), True),
         (ALICE, ("*", "test"), True),
-        (attrs.evolve(ALICE, purpose=append_creator_to_purpose("", "kim")), ("test",), True),
+        (build_token(purpose=append_creator_to_purpose("", "kim")), ("test",), True),
         (build_administrator_token("alice"), (), True),
         (SERVER_CALLER, (), True),
     ],
@@ -83,7 +88,7 @@ async def test_certificate_from_before_the_restriction_renews_but_gains_no_name(
 async def test_certificate_of_a_restricted_issuer_gets_another_csr_key_only_with_a_grant(first_csr):
     async with open_harness() as harness:
         restrict(harness)
-        granted = attrs.evolve(ALICE, issuers=("test",))
+        granted = build_token(issuers=("test",))
         await harness.certificates.request(granted, certificate_params(domain="a.example", csr=first_csr))
         await harness.certificates.update(ALICE, certificate_params(domain="a.example", csr=first_csr, days=7))
         with pytest.raises(NameNotAllowed, match="the issuer 'test' is restricted"):
@@ -94,7 +99,7 @@ async def test_certificate_of_a_restricted_issuer_gets_another_csr_key_only_with
 async def test_certificate_of_a_restricted_issuer_switches_to_a_server_key_only_with_a_grant():
     async with open_harness() as harness:
         restrict(harness)
-        granted = attrs.evolve(ALICE, issuers=("test",))
+        granted = build_token(issuers=("test",))
         await harness.certificates.request(granted, certificate_params(domain="a.example", csr=csr_for("a.example")))
         with pytest.raises(NameNotAllowed, match="the issuer 'test' is restricted"):
             await harness.certificates.update(ALICE, certificate_params(domain="a.example"))

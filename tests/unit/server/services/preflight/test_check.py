@@ -527,7 +527,7 @@ async def test_new_name_reports_the_number_of_host_tokens_that_lack_it(preflight
     for id, facts in {
         "named": by_name,
         "of all": {},
-        "made for it": {**by_name, "certificates": (binding.key,), "stored_bindings": (binding,)},
+        "made for it": {**by_name, "certificates": (binding.key,), "bindings": (binding,)},
         "of bob": {"username": "bob"},
         "writes": {**by_name, "scope": (Scope.CREATE,)},
     }.items():

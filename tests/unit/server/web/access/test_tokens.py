@@ -225,9 +225,7 @@ async def test_legacy_token_gets_read_restriction_after_confirmation() -> None:
         assert "can now read only" in (await admin.follow(done)).said
         assert "token-limit" not in (await admin.get("tokens")).body
         await api.harness.reconciler.resync()
-        assert api.services.access.tokens.get_token("old") == attrs.evolve(
-            old, limits_reading=True, stored_provenance=old.provenance
-        )
+        assert api.services.access.tokens.get_token("old") == attrs.evolve(old, limits_reading=True)
 
 
 @pytest.mark.exhaustive

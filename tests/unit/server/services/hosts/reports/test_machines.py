@@ -21,6 +21,7 @@ from acme_manager.server.services.hosts.reports.registry import HostReportRegist
 from acme_manager.server.services.hosts.reports.renames import HostRenames
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
+from tests.support.tokens import with_inferred_provenance
 from tests.unit.server.services.harness import MovableClock, make_partial_deps, settings_with
 from tests.unit.server.services.hosts.reports.nodes import Nodes
 
@@ -64,7 +65,9 @@ class World:
                     await self._report(computer)
 
     async def _report(self, computer: Computer) -> None:
-        token = Token(id=computer.token_id, token_hash="", username="alice", purpose="host web")
+        token = with_inferred_provenance(
+            Token(id=computer.token_id, token_hash="-", username="alice", purpose="host web")
+        )
         self.tokens[token.id] = token
         machine_id = derive_machine_id(computer.system_id, "")
         report = AgentHostReport(host=computer.name, version=computer.label, machine_id=machine_id)
