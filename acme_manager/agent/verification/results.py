@@ -170,7 +170,7 @@ def convert_probe_result_for_report(
         serial="" if result.foreign else result.serial,
         at=format_unix_seconds(probed_at),
         not_after=format_rfc3339(result.not_after) if result.not_after and not result.foreign else "",
-        faults=_limit_faults(result.list_faults()) if reason or result.notes or result.faults else None,
+        faults=_limit_faults(result.list_faults()) if reason or result.notes or result.faults else (),
     )
 
 

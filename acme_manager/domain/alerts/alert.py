@@ -31,7 +31,6 @@ class Alert(msgspec.Struct, frozen=True, kw_only=True):
     - `worse`: when clients were last newly affected. Causes another notification.
     - `parts`: names for the separate problems that need a person. A new part causes another notification.
     - `outages`: names for the ways in which clients fail now. A new outage causes another notification.
-    - `legacy_outages`: if an agent reports facts, the `outages` that its sentences alone would show.
     - `fixes`: the end of `detail`, if specific steps replace the runbook's advice; one line for each failing place.
     - `episode`: the ID of this occurrence on all nodes, for alerts that any node may have to send.
     - `cause`: alerts with the same non-empty cause need a single fix.
@@ -52,7 +51,6 @@ class Alert(msgspec.Struct, frozen=True, kw_only=True):
     worse: datetime | None = None
     parts: tuple[str, ...] = ()
     outages: tuple[str, ...] = ()
-    legacy_outages: tuple[str, ...] = ()
     fixes: str = ""
     page: str = ""
     episode: str = ""

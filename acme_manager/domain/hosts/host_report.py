@@ -19,7 +19,6 @@ from acme_manager.domain.certificates.serials import Serial, normalize_serial
 from acme_manager.domain.dane import parse_check_ports
 from acme_manager.domain.hosts.facts import ManualStep, ManualStepCode, ServiceFault, ServiceFaultCode
 from acme_manager.domain.hosts.installed_crl import InstalledCrl
-from acme_manager.domain.hosts.legacy_reports import translate_manual_step, translate_probe_message
 from acme_manager.domain.hosts.machine_id import validate_machine_id
 from acme_manager.domain.hosts.sites import (
     MAX_REPORTED_SITES,
@@ -74,7 +73,7 @@ class ServedCertificateProbe:
 
     `at` is the time of the probe, and `not_after` is the certificate's expiry, both in RFC 3339.
 
-    `faults` lists the failing places. Agents of earlier releases omit the field, and describe faults only in `why`.
+    `faults` lists the failing places. Without the field, the server derives the places from `why`.
     """
 
     ok: bool = False
@@ -83,12 +82,11 @@ class ServedCertificateProbe:
     fingerprint: str = ""
     at: str = ""
     not_after: str = ""
-    faults: tuple[ServiceFault, ...] | None = None
+    faults: tuple[ServiceFault, ...] = ()
 
     def list_faults(self, code: ServiceFaultCode) -> list[ServiceFault]:
-        """Return the faults with this code, for an agent of any release."""
-        faults = translate_probe_message(self.why, ok=self.ok) if self.faults is None else self.faults
-        return [fault for fault in faults if fault.code == code]
+        """Return the faults with this code."""
+        return [fault for fault in self.faults if fault.code == code]
 
     def _list_sites(self, code: ServiceFaultCode) -> list[str]:
         return list(dict.fromkeys(site for fault in self.list_faults(code) for site in fault.sites))
@@ -183,12 +181,12 @@ class InstalledCertificate:
     - `pending_until`: for a destination that applies certificates later, the time until which another certificate in
       `served` is no failure, in RFC 3339. A time more than 7 days ahead has no effect.
     - `services`: up to 20 services that use the certificate. The server only displays them: health and alerts follow
-      from `served` and `unseen`, which cover all services. Earlier releases omit and ignore the field.
+      from `served` and `unseen`, which cover all services.
     - `verified_sites`: up to 250 names and ports at which the agent has got the certificate, each as `name:port` or
       `name:port/protocol`. Names that only reach the default site of other names are left out. The server may monitor
       the names that the certificate covers.
     - `old_clients`: up to 100 certificates of other ACME clients on the host that share a name with this certificate.
-      Discovery lists their CT log entries as replaced. Earlier releases omit and ignore the field.
+      Discovery lists their CT log entries as replaced.
     """
 
     issuer: str = ""
@@ -215,7 +213,7 @@ class InstalledCertificate:
         """The endpoint that `served` describes. `check` names only the first endpoint, but another one may fail."""
         if not self.check or self.served is None or self.served.ok:
             return self.check
-        failing = [(fault.service, port) for fault in self.served.faults or () for port in fault.ports]
+        failing = [(fault.service, port) for fault in self.served.faults for port in fault.ports]
         if not failing or parse_check_ports(self.check).intersection(port for _, port in failing):
             return self.check
         service, port = failing[0]
@@ -251,7 +249,7 @@ class InstalledCertificate:
     @property
     def lacks_chain(self) -> bool:
         """Whether a service presented the installed certificate without a valid intermediate."""
-        if self.served is None or not (self.served.why or self.served.faults):
+        if self.served is None or not self.served.faults:
             return False
         return bool(self.served.list_faults(ServiceFaultCode.MISSING_CHAIN))
 
@@ -267,10 +265,10 @@ class InstalledCertificate:
         return attrs.evolve(self, services=tuple(reported))
 
     def without_facts(self) -> InstalledCertificate:
-        """Return the entry as a release before format 32 knows it."""
-        if self.served is None or self.served.faults is None:
+        """Return the entry with its faults only as a sentence."""
+        if self.served is None or not self.served.faults:
             return self
-        return attrs.evolve(self, served=attrs.evolve(self.served, faults=None))
+        return attrs.evolve(self, served=attrs.evolve(self.served, faults=()))
 
     @property
     def id_without_owner(self) -> str:
@@ -329,12 +327,12 @@ class AgentHostReport:
     - `redelivers`: true for a destination whose agent delivers the certificates again when `/api/v1/events` asks for
       it.
     - `undone`: work that the agent has left for an administrator to do manually, with the reason.
-    - `manual_steps`: the facts about each element of `undone`. Agents of earlier releases omit the field.
+    - `manual_steps`: the facts about each element of `undone`. Without the field, the server derives the facts.
     - `crls`: the CRLs that the agent has installed.
     - `machine_id`: an identifier that is derived from the machine ID and the hardware's UUID. With the token of an
       enrolled host, a second machine with the same name is listed as `<host>:<suffix>`.
     - `sites`: up to 500 sites of the host's web servers, with up to 100 names in each list. Without the field, the
-      sites are unknown, as for agents of earlier releases. The server omits the sites if it lacks the room.
+      sites are unknown. The server omits the sites if it lacks the room.
     - `omitted_sites`: the number of further sites, which exceed that limit.
     """
 
@@ -356,10 +354,6 @@ class AgentHostReport:
         match = _DESTINATION_VERSION.fullmatch(self.version)
         return match[1] if match else ""
 
-    def list_manual_steps(self) -> tuple[ManualStep, ...]:
-        """Return the facts about `undone`, for an agent of any release."""
-        return self.manual_steps or tuple(map(translate_manual_step, self.undone))
-
     @property
     def has_silent_service(self) -> bool:
         """Whether the agent got no certificate from a service that it has checked before, or is configured to check."""
@@ -380,11 +374,11 @@ class AgentHostReport:
         )
 
     def without_sites(self) -> AgentHostReport:
-        """Return the report as a release before format 37 knows it, where the sites are unknown."""
+        """Return the report with unknown sites."""
         return attrs.evolve(self, sites=None, omitted_sites=0)
 
     def without_facts(self) -> AgentHostReport:
-        """Return the report as a release before format 32 knows it."""
+        """Return a smaller report, whose faults and manual steps the server derives from its sentences."""
         certificates = tuple(installed.without_facts() for installed in self.certificates)
         return attrs.evolve(self, certificates=certificates, manual_steps=())
 
@@ -609,7 +603,7 @@ def _validate_texts_and_probe(part: InstalledCertificate | ReportedService, path
     yield from _validate_text_fields(path, _select_text_fields(part))
     if part.served is not None:
         yield from _validate_text_fields(f"{path}served/", _select_text_fields(part.served))
-        yield from _validate_faults(part.served.faults or (), f"{path}served/faults")
+        yield from _validate_faults(part.served.faults, f"{path}served/faults")
 
 
 def _fit_text_field(text: str) -> str:

@@ -33,10 +33,9 @@ class TrackedAlert(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     worse: float = 0.0  # the time of the last escalation that the receiver was notified of
     parts: str = ""  # digests of the `Alert.parts` that the receiver was notified of, separated by spaces
     additions: int = 0  # how often new parts, a worse level or a reminder have caused another notification
-    rank: int | None = None  # the highest rank that the receiver was notified of; None before format 29
+    rank: int | None = None  # the highest rank that the receiver was notified of; None if unknown
     cause: str = ""  # a digest of the `Alert.cause` that the receiver was notified of
     outages: tuple[str, ...] = ()  # digests of the `Alert.outages` that the receiver was notified of, the latest first
-    has_all_sites: bool = False  # `outages` comes from an agent's facts; sentences name only some failing sites
     reminder_for: float = 0.0  # if the latest notification is a reminder: the time of the predicted outage
 
     @property

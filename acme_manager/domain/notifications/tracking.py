@@ -93,17 +93,14 @@ def _track_active_alert(tracked: TrackedAlert | None, alert: Alert, unix_now: fl
             rank=level.rank,
             cause=cause,
             outages=outages,
-            has_all_sites=bool(alert.legacy_outages),
             parts=_add_part_digests("", alert),
             returns=0 if tracked is None else tracked.returns + 1,
         )
     if tracked.ends:  # an alert that has started without a planned end always gets a resolution
         tracked = replace(tracked, ends=planned_end)
-    if alert.legacy_outages and not tracked.has_all_sites:
-        tracked = _adopt_reported_sites(tracked, alert)
-    if not (tracked.tried and tracked.parts):  # earlier releases recorded no parts
+    if not (tracked.tried and tracked.parts):  # a reduced state has no parts
         tracked = replace(tracked, parts=_add_part_digests("", alert))
-    if not tracked.tried or tracked.rank is None:  # an upgrade must not repeat a notification
+    if not tracked.tried or tracked.rank is None:  # an unknown level must not repeat a notification
         tracked = replace(tracked, rank=level.rank, cause=cause, outages=outages)
     if not tracked.tried:
         return replace(tracked, title=title, since=min(since, tracked.since), gone=0.0, worse=escalated_at)
@@ -130,14 +127,6 @@ def _track_active_alert(tracked: TrackedAlert | None, alert: Alert, unix_now: fl
             reminder_for=0.0,
         )
     return replace(tracked, gone=0.0, returns=tracked.returns + bool(tracked.gone))
-
-
-def _adopt_reported_sites(tracked: TrackedAlert, alert: Alert) -> TrackedAlert:
-    """Count the sites that an upgraded agent names as notified, unless its sentences show a new outage too."""
-    outages = tracked.outages
-    if set(list_outage_digests(alert.legacy_outages)).issubset(outages):
-        outages = tuple(dict.fromkeys((*list_outage_digests(alert.outages), *outages)))[:_MAX_TRACKED_PARTS]
-    return replace(tracked, outages=outages, has_all_sites=True)
 
 
 def _add_part_digests(known_digests: str, alert: Alert) -> str:

@@ -8,7 +8,9 @@ from typing import Any
 import msgspec
 
 from acme_manager.common.storage import keys
+from acme_manager.domain.hosts.host_report import AgentHostReport, host_report_to_json
 from acme_manager.server.storage_upgrade.records.certificates import convert_certificate_secret
+from acme_manager.server.storage_upgrade.records.host_reports import convert_host_report
 from acme_manager.server.storage_upgrade.records.tokens import convert_token
 
 
@@ -32,6 +34,18 @@ def _convert_deleted_certificate(_key: str, encoded: bytes) -> bytes:
     return _convert_field(encoded, "secret", convert_certificate_secret)
 
 
+def _convert_host(_key: str, encoded: bytes) -> bytes:
+    if b'"why"' not in encoded and b'"undone"' not in encoded:  # most reports have no sentences, and some are large
+        return encoded
+    return _convert_field(encoded, "report", _convert_report_record)
+
+
+def _convert_report_record(record: Mapping[str, Any]) -> Mapping[str, Any]:
+    report = msgspec.convert(record, AgentHostReport)
+    converted = convert_host_report(report)
+    return record if converted is report else host_report_to_json(converted)
+
+
 def _convert_queued_request(_key: str, encoded: bytes) -> bytes:
     return _convert_field(encoded, "rights", convert_token)
 
@@ -44,6 +58,7 @@ def _convert_revocation_copy(_key: str, encoded: bytes) -> bytes:
 
 _CONVERTERS: Mapping[keys.RecordKind, Callable[[str, bytes], bytes]] = {
     keys.DELETED_CERTIFICATE: _convert_deleted_certificate,
+    keys.HOST: _convert_host,
     keys.QUEUED_REQUEST: _convert_queued_request,
     keys.UNREVOKED: _convert_revocation_copy,
 }

@@ -39,8 +39,8 @@ class SiteHosts:
                 self._failing_hosts[host.owner, site.host, site.port].append(host.report.host)
             if site.application_protocol:
                 self._ports_without_sites.add((certificate_key, site.port))
-        faults = installed.served.faults if installed.served else None
-        for fault in faults or ():
+        faults = installed.served.faults if installed.served else ()
+        for fault in faults:
             for name in fault.sites:
                 for port in fault.ports:
                     self._failing_hosts[host.owner, name, port].append(host.report.host)

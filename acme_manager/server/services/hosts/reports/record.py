@@ -65,7 +65,7 @@ class HostReport(msgspec.Struct, frozen=True, kw_only=True):
 
     `redeliver` is the time of the last redelivery request, or 0. `setbacks` are the last two times at which a reported
     installation time went backwards. `senders` are the IDs of the tokens that sent reports for this host name, which
-    several machines can share; it is empty if an earlier release received the reports.
+    several machines can share; it is empty if they are unknown.
     """
 
     owner: str
@@ -92,11 +92,11 @@ class HostReport(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def current_senders(self) -> Sequence[str]:
-        """The IDs of the tokens that the host still uses. Before format 32, all senders count."""
+        """The IDs of the tokens that the host still uses."""
         return [token_id for token_id in self.senders if token_id not in self.former_senders]
 
     def get_version_key(self, installed: InstalledCertificate) -> str:
-        """Return the version key of an installed certificate. Agents of earlier releases report no serial number."""
+        """Return the version key of an installed certificate, whose serial number is optional."""
         return build_version_key(self.owner, installed.serial_number or installed.fingerprint)
 
     def last_reported_at(self, installed: InstalledCertificate) -> int:
@@ -166,8 +166,13 @@ def rename_installed_certificate(report: AgentHostReport, old_key: str, renamed:
 
 
 def encode_host_report(host: HostReport) -> bytes:
-    """Return a report as it is shared and stored."""
-    record = {"at": host.at, "report": host_report_to_json(host.report)}
+    """Return a report as it is shared and stored. A report that is too large for its facts keeps its sentences."""
+    encoded = _encode(host, host.report)
+    return encoded if len(encoded) <= MAX_REPORT_BYTES else _encode(host, host.report.without_facts())
+
+
+def _encode(host: HostReport, report: AgentHostReport) -> bytes:
+    record = {"at": host.at, "report": host_report_to_json(report)}
     optional_fields = {
         name: getattr(host, name)
         for name in (

@@ -78,6 +78,7 @@ from acme_manager.server.services.hosts.reports.record import (
 from acme_manager.server.services.hosts.reports.tlsa_ports import TlsaPortIndex
 from acme_manager.server.services.runtime.transitions import StablePeriod, TransitionSchedule, find_stable_period
 from acme_manager.server.services.state.serials import SerialIndex
+from acme_manager.server.storage_upgrade.records.host_reports import convert_host_report
 
 _log = structlog.get_logger(__name__)
 
@@ -181,7 +182,7 @@ class HostReportRegistry:
         validate_host_report(report)
         report = remove_markup_from_names(report)
         is_identified = bool(report.machine_id)
-        report = attrs.evolve(report, machine_id="")
+        report = convert_host_report(attrs.evolve(report, machine_id=""))
         if can_see is not None:
             report = attrs.evolve(report, certificates=tuple(filter(can_see, report.certificates)))
         now = to_unix_milliseconds(self._clock.now())
@@ -419,7 +420,7 @@ class HostReportRegistry:
         delivered = host.report.redelivers or not installed.check  # only agents run checks
         outdated = self.is_outdated(installed, certificate)
         if outdated and not self._is_host_down_since_renewal(host, installed, certificate):
-            if installed.is_server_version_refused(host.report.list_manual_steps()):
+            if installed.is_server_version_refused(host.report.manual_steps):
                 return HostDeploymentStatus.REFUSED
             if served and served.why and delivered and (host.report.redelivers or not served.ok):
                 return HostDeploymentStatus.REFUSED

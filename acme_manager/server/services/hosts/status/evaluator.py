@@ -141,19 +141,12 @@ class HostDeployment(msgspec.Struct, frozen=True, kw_only=True):
         return (f"{self.id.key} expired",) if self.is_expired_predecessor else ()
 
     @property
-    def legacy_outages(self) -> tuple[str, ...] | None:
-        """The `outages` that the agent's sentences alone would show; None if the agent reports no facts."""
-        installed = self.installed.without_facts()
-        return None if installed is self.installed else replace(self, installed=installed).outages
-
-    @property
     def explaining_faults(self) -> Sequence[ServiceFault]:
         """The failing places, if services cause this state and the agent knows a fix; otherwise empty."""
         served = self.installed.served
         if served is None or self.use not in {HostDeploymentStatus.OLD_SERVED, HostDeploymentStatus.NOT_SERVED}:
             return ()
-        faults = served.faults or ()
-        return faults if any(fault.has_fix for fault in faults) else ()
+        return served.faults if any(fault.has_fix for fault in served.faults) else ()
 
     @property
     def sort_key(self) -> SortKey:
@@ -481,7 +474,7 @@ class HostEvaluator:
             unreported=() if is_offline else self._select_unreported(host, certificates),
             foreign=() if is_restricted else host.report.foreign,
             undone=() if is_restricted else host.report.undone,
-            manual_steps=() if is_restricted else host.report.list_manual_steps(),
+            manual_steps=() if is_restricted else host.report.manual_steps,
             crls=() if is_restricted else list_most_urgent_crls(host, self.clock.now(), refusal),
             installs_crls=not is_restricted and bool(host.report.crls),
             serves_expired_unmanaged=not (is_restricted or is_offline) and self._serves_expired_unmanaged(host),

@@ -42,7 +42,6 @@ class HostFacts(msgspec.Struct, ProblemFacts, frozen=True):
     rank: float = 0.0
     certificate_key: str = ""
     outages: tuple[str, ...] = ()  # see `Alert.outages`; never change these names, because their digests are stored
-    legacy_outages: tuple[str, ...] | None = None  # see `Alert.legacy_outages`
     silence_parts: tuple[str, ...] = ()  # the affected names and services; see `Problem.silence_parts`
 
 
@@ -124,7 +123,6 @@ def _iter_reported_problems(host: HostStatus) -> Iterator[HostFacts]:
                 worst_rank,
                 deployment.id.key,
                 deployment.outages,
-                deployment.legacy_outages,
                 _list_failing_places(deployment),
             )
     for deployment in host.deleted:

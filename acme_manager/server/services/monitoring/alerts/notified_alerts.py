@@ -142,7 +142,6 @@ def _merge_alerts(key: str, alerts: Sequence[ActiveAlert], cause: str) -> Alert:
         worse=max((summary.worse for summary in summaries if summary.worse), default=None),
         parts=_list_parts(alerts),
         outages=tuple(sorted({outage for facts in host_facts for outage in facts.outages})),
-        legacy_outages=_list_legacy_outages(host_facts),
         fixes="",
         cause=cause,
     )
@@ -184,12 +183,6 @@ def _list_host_facts(key: str, alerts: Sequence[ActiveAlert]) -> list[HostFacts]
     """Return the problems that share a host's key. The outages of other objects have their own keys or escalations."""
     problems = (problem for alert in alerts for problem in alert.problems if problem.notification_key == key)
     return select_facts(problems, HostFacts)
-
-
-def _list_legacy_outages(host_facts: Sequence[HostFacts]) -> tuple[str, ...]:
-    if all(facts.legacy_outages is None for facts in host_facts):
-        return ()
-    return tuple(sorted({outage for facts in host_facts for outage in facts.legacy_outages or facts.outages}))
 
 
 def _restore_visible_cause(alert: ActiveAlert) -> ActiveAlert:

@@ -1,4 +1,4 @@
-"""Statuses, causes and notifications follow an agent's facts, whatever its sentences say, and survive an upgrade."""
+"""Statuses, causes and notifications follow an agent's facts, whatever its sentences say, or its sentences alone."""
 
 from __future__ import annotations
 
@@ -6,12 +6,12 @@ import random
 from datetime import timedelta
 
 import attrs
+import msgspec
 import pytest
 
 from acme_manager.agent.monitoring.manual_steps import Topic, build_certificate_step, build_general_step
 from acme_manager.agent.run.report import add_manual_steps
 from acme_manager.domain.alerts.silence import compute_subject_digest
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.hosts import legacy_reports
 from acme_manager.domain.hosts.facts import ManualStepCode, ServiceFault
 from acme_manager.domain.hosts.host_report import (
@@ -72,6 +72,10 @@ async def list_causes(site):
     return [[(problem.code, problem.severity) for problem in alert.problems] for alert in alerts]
 
 
+def without_facts(body):
+    return host_report_to_json(msgspec.convert(body, AgentHostReport).without_facts())
+
+
 def scramble(value, generator, field=""):
     """Replace every sentence with random text, which includes phrases that mean something else."""
     if isinstance(value, dict):
@@ -85,17 +89,13 @@ def scramble(value, generator, field=""):
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("name", SITUATIONS)
-async def test_neither_an_upgrade_nor_random_sentences_change_anything(name, monkeypatch):
+async def test_neither_missing_facts_nor_random_sentences_change_anything(name, monkeypatch):
     generator = random.Random(name)
     async with open_site(monkeypatch) as site:
         body = await build_report(site, **SITUATIONS[name])
-        with pytest.MonkeyPatch.context() as before_upgrade:
-            before_upgrade.setattr(formats, "REPORTED_FACTS", formats.NEWEST + 1)
-            assert await send(site, body) == 1
-        (host,) = site.api.services.hosts.reports.all_reports().values()
-        assert host.report == host.report.without_facts()
+        assert await send(site, body) == 1
         causes = await list_causes(site)
-        for report in (body, *(scramble(body, generator) for _ in range(3))):
+        for report in (without_facts(body), *(scramble(body, generator) for _ in range(3))):
             assert await send(site, report) == 0
             assert await list_causes(site) == causes
         (host,) = site.api.services.hosts.reports.all_reports().values()
@@ -106,12 +106,10 @@ async def test_neither_an_upgrade_nor_random_sentences_change_anything(name, mon
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("name", ["reload", "general"])
-async def test_neither_an_upgrade_nor_random_sentences_end_a_silence(name, monkeypatch):
+async def test_neither_missing_facts_nor_random_sentences_end_a_silence(name, monkeypatch):
     async with open_site(monkeypatch) as site:
         body = await build_report(site, **SITUATIONS[name])
-        with pytest.MonkeyPatch.context() as before_upgrade:
-            before_upgrade.setattr(formats, "REPORTED_FACTS", formats.NEWEST + 1)
-            await send(site, body)
+        await send(site, without_facts(body))
         await site.silence("web", "alice", duration="1d")
         for report in (body, scramble(body, random.Random(name))):
             await send(site, report)

@@ -1,0 +1,34 @@
+"""Reports that have only sentences get their facts when they are read."""
+
+from __future__ import annotations
+
+import json
+
+from msgspec.structs import replace
+
+from acme_manager.domain.hosts.facts import ManualStepCode
+from acme_manager.domain.hosts.legacy_reports import FAILED_RELOAD_ERROR
+from acme_manager.server.services.hosts.reports.record import HOST_REPORTS, MAX_REPORT_BYTES, check_report_size
+
+WRONG_CERTIFICATE = "nginx serves the certificate of app.test for shop.test: configure it"
+
+
+def encode_report(why, count=1):
+    certificates = [{"name": f"site{number}", "served": {"why": why}} for number in range(count)]
+    report = {"host": "web", "certificates": certificates, "undone": [f"site0: {FAILED_RELOAD_ERROR}"]}
+    return json.dumps({"at": 1, "report": report}).encode()
+
+
+def test_stored_sentences_become_facts():
+    report = HOST_REPORTS.parse("alice/web", encode_report(WRONG_CERTIFICATE)).report
+    assert report.certificates[0].served.failing_sites == ["shop.test"]
+    assert [(step.code, step.certificate) for step in report.manual_steps] == [(ManualStepCode.RELOAD_FAILED, "site0")]
+
+
+def test_derived_facts_never_make_a_report_too_large():
+    encoded = encode_report(WRONG_CERTIFICATE.ljust(400, "."), count=1000)
+    host = HOST_REPORTS.parse("alice/web", encoded)
+    assert len(encoded) < MAX_REPORT_BYTES < host.size
+    disconnected = replace(host, disconnected_at=2)
+    check_report_size(disconnected)
+    assert HOST_REPORTS.parse("alice/web", HOST_REPORTS.encode("alice/web", disconnected)).report == host.report
