@@ -62,7 +62,6 @@ def generate_uid() -> str:
 def resolve_uid(kind: ObjectKind, name: str, stored_uid: str) -> str:
     """Return an object's UID.
 
-    Records of older releases store no UID. Every node derives the same UID from the name of such a record, so an
-    upgrade rewrites nothing. A rename has to store the derived UID.
+    An object that nobody has given a UID, such as an issuer in config.yml, has a hash of its name on every node.
     """
     return stored_uid or hashlib.sha256(f"{kind}/{name}".encode()).hexdigest()[: 2 * _UID_BYTES]

@@ -21,8 +21,9 @@ from acme_manager.domain.audit.actions import (
 from acme_manager.domain.audit.entries import MAX_NAMES_CHARACTERS, AuditRecord
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId, StoredCertificate
 from acme_manager.domain.certificates.disclosure import hash_public_key
+from acme_manager.domain.certificates.identity import derive_uid
 from acme_manager.domain.certificates.keys import compute_leaf_fingerprints, extract_leaf_public_key
-from acme_manager.domain.refs import ObjectKind, Ref, resolve_uid
+from acme_manager.domain.refs import Ref
 
 # In these entries, a serial number means that this version was issued, revoked or destroyed.
 _VERSION_ACTIONS = ORDER_ACTIONS | {REVOKE_ACTION, "certificate.clean_up"}
@@ -102,5 +103,5 @@ def get_id_change(entry: AuditRecord) -> tuple[str, str] | None:
 
 
 def may_be_about(entry: AuditRecord, uid: str, keys: Iterable[str]) -> bool:
-    """Return True for an old entry, if the certificate with this UID and these IDs is from before format 28 too."""
-    return not entry.object_kind and any(resolve_uid(ObjectKind.CERTIFICATE, key, "") == uid for key in keys)
+    """Return True for an entry that names its subject only by an ID, if one of these IDs implies this UID."""
+    return not entry.object_kind and any(derive_uid(key) == uid for key in keys)

@@ -166,7 +166,7 @@ class Certificate(
     expires_with_ca: bool = False  # imported, and `expires` is that of its CA certificate, which the leaf outlives
     ca: str = ""  # the ID of the CA that issued this version; empty if imported or unknown
     primary_ca: str = ""  # if a fallback issued this version: the ID of the CA to which renewals may return
-    uid: str = ""  # empty before the first version, and in records from before format 28: compare `ref.uid`
+    uid: str = ""  # empty only in requests, and in responses of the Go server
     renewal_paused: bool = False  # no request sets this field: each version inherits it from the previous version
     # Only in the request of an edit that changes the ID: the current key, which identifies the request and its order.
     edited_key: str = ""
@@ -193,7 +193,7 @@ class Certificate(
 
     @property
     def ref(self) -> Ref:
-        """The reference to this certificate, with its permanent identity."""
+        """The reference to this certificate, with its permanent identity. A request has the UID that its ID implies."""
         uid = resolve_uid(ObjectKind.CERTIFICATE, self.key, self.uid)
         return Ref(kind=ObjectKind.CERTIFICATE, name=self.key, uid=uid, owner=self.owner)
 

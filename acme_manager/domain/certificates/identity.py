@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from msgspec.structs import replace
-
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.issued import list_current_and_previous_serials
 from acme_manager.domain.certificates.names import collect_certificate_names
@@ -23,23 +21,18 @@ def choose_uid(new_version: Certificate, current: Certificate | None) -> str:
 
 
 def derive_uid(key: str) -> str:
-    """Return the UID of the certificate with this key, if its record stores none."""
+    """Return the UID that a certificate's key implies. A certificate from the Go program has no other UID."""
     return resolve_uid(ObjectKind.CERTIFICATE, key, "")
 
 
 def has_derived_uid(certificate: Certificate) -> bool:
-    """Return True for a certificate from before format 28 that has the same ID as then."""
+    """Return True if a certificate's UID follows from its ID, so that its predecessors may have the same UID."""
     return certificate.ref.uid == derive_uid(certificate.key)
 
 
-def with_stored_uid(certificate: Certificate) -> Certificate:
-    """Return a record whose UID no longer depends on its ID."""
-    return replace(certificate, uid=certificate.ref.uid)
-
-
 def is_same_certificate(first: Certificate, second: Certificate) -> bool:
-    """Return True if two records are of one certificate, whatever their IDs. Without UIDs, a common version decides."""
-    if first.uid and second.uid:
+    """Return True if two records are of one certificate, whatever their IDs. Derived UIDs need a common version."""
+    if not (has_derived_uid(first) or has_derived_uid(second)):
         return first.uid == second.uid
     return not set(list_current_and_previous_serials(first)).isdisjoint(list_current_and_previous_serials(second))
 

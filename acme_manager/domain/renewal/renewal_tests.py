@@ -89,7 +89,7 @@ class RenewalTestResult(msgspec.Struct, frozen=True, kw_only=True, omit_defaults
       while its port 80 is closed.
     """
 
-    certificate_uid: str = ""
+    certificate_uid: str
     version: str
     tested_at: datetime
     outcome: RenewalTestOutcome

@@ -324,8 +324,6 @@ def encode_certificate_metadata(
     def get_extra_fields(certificate: Certificate) -> Mapping[str, Any]:
         fields = dict(services.certificates.actions.get_warning_fields(certificate, access=access))
         binding = access.find_binding(certificate)
-        if binding and not certificate.uid:  # a rename stores this derived UID
-            fields["uid"] = binding.uid
         if binding and binding.granted_id != certificate.key.partition("/")[2]:
             fields["granted_as"] = binding.granted_id
         elif binding and binding.first_granted_as:

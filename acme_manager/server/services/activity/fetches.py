@@ -27,7 +27,6 @@ from acme_manager.common.storage import keys
 from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.access.token import Token
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
-from acme_manager.domain.certificates.identity import derive_uid
 from acme_manager.domain.certificates.issued import iter_previous_certificates
 from acme_manager.domain.deployments.downloads import KeyCopy, build_key_copy
 from acme_manager.domain.relations import Relation
@@ -67,8 +66,7 @@ class CertificateFetch(msgspec.Struct, frozen=True, kw_only=True, array_like=Tru
 
     `by` is as in the audit log: `token <id>`, `ACME account <id>`. `program` is the product that the caller claims to
     be: `curl/8.5.0`. `version_issued_at` only tells downloads of different versions apart, so that each is stored.
-    Earlier releases ignore and omit that field, so compare `at` to find the version that a caller holds.
-    `certificate_uid` is the UID that the certificate stores, so it is empty before format 28.
+    That field is 0 if unknown, so compare `at` to find the version that a caller holds.
     `key_copy` is the version of a script's last download with the private key. A person's `key_copy` only travels to
     the leader, which stores the place (download_places.py).
     """
@@ -201,7 +199,7 @@ class CertificateFetchLog:
         certificate = self._state.certificates.get(key)
         if certificate is None:
             return recorded
-        return tuple(fetch for fetch in recorded if (fetch.certificate_uid or derive_uid(key)) == certificate.ref.uid)
+        return tuple(fetch for fetch in recorded if fetch.certificate_uid == certificate.ref.uid)
 
     async def copy_downloads(self, old_id: CertificateId, renamed: Certificate) -> None:
         """As the leader, record a certificate's downloads under its new ID. Raises NotLeader, NoQuorum."""
@@ -319,7 +317,7 @@ class CertificateFetchLog:
         certificate = self._state.certificates.get(key)
         if certificate is None:
             return fetch
-        fetch = replace(fetch, certificate_uid=fetch.certificate_uid or certificate.uid)
+        fetch = replace(fetch, certificate_uid=fetch.certificate_uid or certificate.ref.uid)
         if fetch.at < certificate.issued_at:
             return fetch
         return replace(fetch, version_issued_at=certificate.issued_at)
@@ -392,10 +390,10 @@ class CertificateFetchLog:
             self._publish_record(key, fetch)
 
     def _publish_record(self, key: str, fetch: CertificateFetch) -> None:
-        fetch = self._add_version(key, fetch)  # the sender may run an earlier release, or not know the version yet
+        fetch = self._add_version(key, fetch)  # the sender may not know the version yet
         if fetch.is_manual and fetch.key_copy is not None:
             certificate = self._state.certificates.get(key)
-            if certificate is not None and certificate.ref.uid == (fetch.certificate_uid or derive_uid(key)):
+            if certificate is not None and certificate.ref.uid == fetch.certificate_uid:
                 with suppress(InvalidRequest):  # its key is too long for the map
                     self.places.add_download(certificate, fetch.key_copy, by=fetch.by, at=fetch.at)
             fetch = replace(fetch, key_copy=None)

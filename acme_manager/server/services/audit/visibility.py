@@ -50,7 +50,7 @@ class AuditVisibility:
         if current is not None and (
             current.ref.uid == entry.object_uid or may_be_about(entry, current.ref.uid, [current.key])
         ):
-            # A certificate from before format 28 shares its UID with its predecessors.
+            # The certificate's predecessors may have the same derived UID.
             has_hidden_names = has_derived_uid(current) and recorded is not None and not self._access.covers(recorded)
             return self._access.covers(current) and not has_hidden_names
         if recorded is None or entry.owner == SERVER_OWNER:

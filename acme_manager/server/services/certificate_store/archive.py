@@ -32,6 +32,7 @@ from acme_manager.domain.certificates.certificate import (
 )
 from acme_manager.domain.certificates.cleanup import compute_earliest_destruction_time
 from acme_manager.domain.certificates.custody import CertificateAction
+from acme_manager.domain.certificates.identity import has_derived_uid
 from acme_manager.domain.certificates.issued import list_current_and_previous_serials
 from acme_manager.domain.certificates.keys import parse_leaf_certificate
 from acme_manager.domain.relations import NotIndexed
@@ -81,7 +82,8 @@ class ArchivedCertificate(msgspec.Struct, frozen=True, kw_only=True):
     stored: StoredCertificate
     version: int
     written_at: datetime
-    deletion: Deletion | None = None  # None if an earlier release or another program has deleted the certificate
+    deletion: Deletion | None = None  # None if unknown, as after a deletion by another program
+    may_share_uid: bool = False  # the UID only follows from the ID, so a successor may have that UID too
 
     @property
     def deletion_id(self) -> str:
@@ -121,7 +123,7 @@ class ArchivedCertificate(msgspec.Struct, frozen=True, kw_only=True):
         if compute_deletion_id(current) == self.deletion_id:
             return True
         certificate = self.stored.certificate
-        if certificate.uid and current.uid:
+        if not (has_derived_uid(certificate) or has_derived_uid(current)):
             return certificate.uid == current.uid
         if certificate.imported or certificate.actual_issuer != current.actual_issuer:  # serial numbers may repeat
             return False
@@ -231,18 +233,22 @@ def _get_folder(id: CertificateId) -> tuple[str, str]:
     return id.owner, compute_id_digest(id)[0]
 
 
-class _ArchiveRecord(msgspec.Struct, frozen=True, kw_only=True):
+class _ArchiveRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The stored form of an ArchivedCertificate."""
 
     secret: dict[str, Any]
     version: int
     written_at: datetime
     deletion: Deletion | None = None
+    may_share_uid: bool = False  # is stored by omitting the UID
 
 
 def _encode_record(archived: ArchivedCertificate) -> bytes:
+    secret = stored_certificate_to_json(archived.stored)
+    if archived.may_share_uid:
+        secret.pop("uid", None)
     record = _ArchiveRecord(
-        secret=stored_certificate_to_json(archived.stored),
+        secret=secret,
         version=archived.version,
         written_at=archived.written_at,
         deletion=archived.deletion,
@@ -257,6 +263,7 @@ def _decode_record(_key: str, encoded: bytes) -> ArchivedCertificate:
         version=record.version,
         written_at=record.written_at,
         deletion=record.deletion,
+        may_share_uid=record.may_share_uid,
     )
 
 

@@ -13,7 +13,7 @@ from acme_manager.common.errors import StorageDenied
 from acme_manager.common.ports.storage import SecretVersionInfo
 from acme_manager.common.storage import keys
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
-from acme_manager.domain.certificates.identity import with_stored_uid
+from acme_manager.domain.certificates.identity import has_derived_uid
 from acme_manager.server.services.certificate_store.archive import (
     ArchivedCertificate,
     CertificateArchive,
@@ -42,11 +42,9 @@ class CertificateArchiver:
         for current in await self.versions.read_newest(id):
             if current.stored is not None:
                 written_at = newest.created if newest else current.info.created
-                certificate = with_stored_uid(current.stored.certificate)
-                stored = attrs.evolve(current.stored, certificate=certificate)
                 await self._save(
                     ArchivedCertificate(
-                        stored=stored, version=current.info.version, written_at=written_at, deletion=deletion
+                        stored=current.stored, version=current.info.version, written_at=written_at, deletion=deletion
                     )
                 )
 
@@ -54,9 +52,8 @@ class CertificateArchiver:
         """Archive the settings of a revoked certificate, if a restore can issue a new version."""
         if current.stored is None or not can_reissue_after_revocation(current.stored, self.deps.issuers):
             return
-        stored = attrs.evolve(current.stored, certificate=with_stored_uid(current.stored.certificate))
         archived = ArchivedCertificate(
-            stored=stored, version=current.info.version, written_at=current.info.created, deletion=deletion
+            stored=current.stored, version=current.info.version, written_at=current.info.created, deletion=deletion
         )
         await self.archive.save(archived.as_revoked(deletion.at))
 
@@ -75,7 +72,7 @@ class CertificateArchiver:
     async def collect_deleted(self, id: CertificateId) -> Sequence[ArchivedCertificate]:
         """Return the deleted certificates that had an ID. Recent deletions come first.
 
-        A certificate that an earlier release or another program has deleted exists only at its path, and is archived.
+        A certificate that was deleted without an archive record exists only at its path, and is archived.
         """
         known = await self.archive.find(id)
         newest = await self._find_soft_deleted_version(id)
@@ -87,7 +84,12 @@ class CertificateArchiver:
             stored = (await self.versions.read_version(id, newest.version)).stored
             if stored is None or not stored.cert:  # the restore of a backup leaves an empty version
                 return known
-            found = ArchivedCertificate(stored=stored, version=newest.version, written_at=newest.created)
+            found = ArchivedCertificate(
+                stored=stored,
+                version=newest.version,
+                written_at=newest.created,
+                may_share_uid=has_derived_uid(stored.certificate),
+            )
             await self._save(found)
         finally:
             with trio.move_on_after(_DELETE_AGAIN_TIMEOUT_SECONDS, shield=True):

@@ -36,8 +36,8 @@ class PathHistory:
             stored = version.stored
             if stored is None or stored.certificate is latest:
                 is_own = True
-            elif latest is not None and (stored.certificate.uid or not has_derived_uid(latest)):
-                is_own = latest.ref.uid in {stored.certificate.uid, self._get_uid_of_copy(version)}
+            elif latest is not None and not (has_derived_uid(stored.certificate) and has_derived_uid(latest)):
+                is_own = latest.uid in {stored.certificate.uid, self._get_uid_of_copy(version)}
             elif version.info.serial in archived_serials:
                 is_own = False
             elif latest is None:
@@ -91,11 +91,9 @@ def select_archived_versions(
     for version in versions:
         if version.stored is None or (is_id_taken and not version.is_predecessor):
             continue
-        if version.stored.certificate.uid:
-            is_selected = version.stored.certificate.uid == deleted.uid
-        else:
-            is_selected = has_derived_uid(deleted) and version.info.serial in archived.serials
-        if is_selected:
+        certificate = version.stored.certificate
+        is_listed = version.info.serial in archived.serials
+        if certificate.uid == deleted.uid and (is_listed or not has_derived_uid(certificate)):
             selected.append(version)
     return selected
 

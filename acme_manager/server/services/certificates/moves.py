@@ -22,7 +22,7 @@ from acme_manager.domain.certificates.certificate import (
 from acme_manager.domain.certificates.confusables import format_did_you_mean
 from acme_manager.domain.certificates.custody import CertificateAction, Renewer
 from acme_manager.domain.certificates.disclosure import KeyStatus, derive_key_identifier
-from acme_manager.domain.certificates.identity import is_same_certificate, with_stored_uid
+from acme_manager.domain.certificates.identity import is_same_certificate
 from acme_manager.domain.certificates.issued import detach_from_storage_path
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.server.services.access.issuance_policy import CertificateAuthorizer
@@ -250,7 +250,7 @@ class CertificateMoves:
             stored, _ = await store.read_version(old_id)
             if stored is None:
                 raise CertificateNotFound(old_id.key)
-            current = with_stored_uid(stored.certificate)
+            current = stored.certificate
             _check_version(current, versions)
             existing, version = await store.read_version(new_id)
             await self._reject_pending_csr(current)
@@ -319,7 +319,7 @@ def _reject_server_certificate(current: Certificate, moved: Certificate) -> None
 
 def _check_is_same_certificate(current: Certificate, existing: Certificate) -> None:
     """Raise Conflict unless the certificate with the new ID is the copy from an interrupted move."""
-    if not is_same_certificate(current, existing):
+    if current.uid != existing.uid and not is_same_certificate(current, existing):
         raise Conflict(
             f"a different certificate {existing.key} already exists: delete either {existing.key} or {current.key}"
         )

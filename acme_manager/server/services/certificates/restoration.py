@@ -119,7 +119,8 @@ class RestorationService:
         archived = await self._select(id, caller, deletion_id, new_name)
         original = archived.stored.certificate
         is_at_former_path = await self.archiver.is_at_former_path(archived)
-        uid = self._choose_uid(archived, is_at_former_path=is_at_former_path)
+        # The UID that an ID implies belongs to the ID's last holder.
+        uid = archived.deletion_id if archived.may_share_uid and not is_at_former_path else original.uid
         restored = replace(original, name=new_name or original.name, uid=uid)
         is_renamed = restored.key != original.key
         check_token_may_modify(caller, original)
@@ -179,14 +180,7 @@ class RestorationService:
 
     async def _has_successor(self, restored: Certificate) -> bool:
         """Return True if an interrupted restore has issued the new version. Two certificates must not share a UID."""
-        return bool(restored.uid and await self.deps.state.uid_index.get_all(restored.uid))
-
-    def _choose_uid(self, archived: ArchivedCertificate, *, is_at_former_path: bool) -> str:
-        """Return the UID of a restored certificate. The UID that an ID implies belongs to the ID's last holder."""
-        original = archived.stored.certificate
-        if original.uid:
-            return original.uid
-        return original.ref.uid if is_at_former_path else archived.deletion_id
+        return bool(await self.deps.state.uid_index.get_all(restored.uid))
 
     async def finish_interrupted(self, move: PendingMove) -> None:
         """Complete a restore that has left the restored certificate in the archive."""

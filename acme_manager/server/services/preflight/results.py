@@ -61,7 +61,7 @@ class RenewalTestResults:
     def get(self, certificate: Certificate) -> RenewalTestResult | None:
         """Return a certificate's last result, but not that of a deleted certificate with the same ID."""
         result = self.table.get(certificate.key)
-        return result if result is not None and result.certificate_uid in {"", certificate.uid} else None
+        return result if result is not None and result.certificate_uid == certificate.ref.uid else None
 
     def record(
         self,
@@ -78,7 +78,7 @@ class RenewalTestResults:
         attempt = next(iter(self._attempts.latest_attempts(certificate.id)), {})
         was_validated = attempt.get("outcome") == ISSUED and not self._attempts.was_challenge_skipped(certificate.id)
         run = RenewalTestRun(
-            certificate_uid=certificate.uid,
+            certificate_uid=certificate.ref.uid,
             version=certificate.serial,
             names=frozenset(
                 name for identifier in certificate.identifiers for name in (str(identifier), identifier.base)

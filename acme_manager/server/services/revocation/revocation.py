@@ -25,7 +25,7 @@ from acme_manager.domain.certificates.certificate import (
     CertificateId,
     StoredCertificate,
 )
-from acme_manager.domain.certificates.identity import is_replacement
+from acme_manager.domain.certificates.identity import has_derived_uid, is_replacement
 from acme_manager.domain.certificates.issued import NO_STORAGE_VERSION, IssuedCertificate, attach_previous_certificates
 from acme_manager.domain.certificates.keys import extract_leaf_public_key
 from acme_manager.domain.renewal.plan import get_validity_period
@@ -289,14 +289,13 @@ class RevocationService:
         self, old_id: CertificateId, own_versions: Sequence[LoadedVersion], renamed: Certificate
     ) -> None:
         """Keep the deleted certificates that a key compromise includes revocable under a certificate's new ID."""
-        if not renamed.uid:  # before format 28, the copies would count as the certificate's own versions
-            return
         from_former_ids = select_from_former_ids(await self.unrevoked.list_valid_copies(old_id))
         serials_from_former_ids = {copy.info.serial for copy in from_former_ids}
         for version in await self.find_compromised_predecessors(old_id, own_versions, RevocationReason.keyCompromise):
             if version.stored is not None and not version.info.unrevoked:
                 deleted = version.stored.certificate
-                copy = _relocate(version, renamed.id, deleted.uid or compute_deletion_id(deleted))
+                uid = compute_deletion_id(deleted) if has_derived_uid(deleted) else deleted.uid
+                copy = _relocate(version, renamed.id, uid)
                 await self.unrevoked.save_copy(copy)
                 if version.info.serial in serials_from_former_ids:
                     await self.unrevoked.remove_copy(old_id, version.info.serial)

@@ -51,6 +51,7 @@ from acme_manager.server.services.state.tables import (
 )
 from acme_manager.server.services.state.team_index import TeamIndex
 from acme_manager.server.services.state.token_index import TokenIndex
+from acme_manager.server.storage_upgrade.records.certificates import convert_certificate_metadata
 from acme_manager.server.storage_upgrade.records.tokens import convert_token
 
 T = TypeVar("T")
@@ -236,7 +237,7 @@ class ClusterState:
             if self._complete.is_set():
                 return  # `wait_until_caught_up` has begun to remove unshared records
             if self.certificates.get(certificate.id.key) is None:
-                self.certificates.put(certificate.id.key, certificate)
+                self.certificates.put(certificate.id.key, convert_certificate_metadata(certificate))
         for token in tokens:
             if self.tokens.get(token.id) is None:
                 self.tokens.put(token.id, token)
@@ -274,7 +275,7 @@ class ClusterState:
             self.keys_with_pasted_private_key.add(key)
         else:
             self.keys_with_pasted_private_key.discard(key)
-        return certificate
+        return convert_certificate_metadata(certificate)
 
     def _decode_renewal_state(self, key: str, record: Mapping[str, Any]) -> RenewalState:
         state = renewal_state_from_json(record)

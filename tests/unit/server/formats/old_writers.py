@@ -6,21 +6,29 @@ from contextlib import contextmanager
 from unittest import mock
 
 import attrs
+from msgspec.structs import replace
 
+from acme_manager.domain.certificates import certificate
+from acme_manager.domain.certificates.identity import derive_uid
 from acme_manager.server.services.audit.log import AuditLog
 from acme_manager.server.services.certificate_store import archiver
-from acme_manager.server.services.certificates import moves
 from acme_manager.server.services.orders import new_version
 from acme_manager.server.services.orders.acceptance import OrderAcceptance
 from acme_manager.server.services.revocation.revocation import RevocationService
+from acme_manager.server.services.state import state
 
 
 @contextmanager
 def without_uids():
+    to_json = certificate.certificate_to_json
+
+    def to_json_without_uid(metadata):
+        return to_json(replace(metadata, uid=""))
+
     with (
-        mock.patch.object(new_version, "choose_uid", lambda _new, current: current.uid if current else ""),
-        mock.patch.object(archiver, "with_stored_uid", lambda certificate: certificate),
-        mock.patch.object(moves, "with_stored_uid", lambda certificate: certificate),
+        mock.patch.object(new_version, "choose_uid", lambda new, _current: derive_uid(new.key)),
+        mock.patch.object(certificate, "certificate_to_json", to_json_without_uid),
+        mock.patch.object(state, "certificate_to_json", to_json_without_uid),
     ):
         yield
 

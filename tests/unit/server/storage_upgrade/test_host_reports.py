@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import json
+from pathlib import Path
 
 from msgspec.structs import replace
 
 from acme_manager.domain.hosts.facts import ManualStepCode
+from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
 from acme_manager.domain.hosts.legacy_reports import FAILED_RELOAD_ERROR
 from acme_manager.server.services.hosts.reports.record import HOST_REPORTS, MAX_REPORT_BYTES, check_report_size
+from acme_manager.server.storage_upgrade.records.host_reports import convert_host_report
 
+RECORDED_PROBES = Path(__file__).parents[3] / "data" / "probes_format_31.json"
 WRONG_CERTIFICATE = "nginx serves the certificate of app.test for shop.test: configure it"
 
 
@@ -23,6 +27,15 @@ def test_stored_sentences_become_facts():
     report = HOST_REPORTS.parse("alice/web", encode_report(WRONG_CERTIFICATE)).report
     assert report.certificates[0].served.failing_sites == ["shop.test"]
     assert [(step.code, step.certificate) for step in report.manual_steps] == [(ManualStepCode.RELOAD_FAILED, "site0")]
+
+
+def test_recorded_probes_keep_their_meaning():
+    for recorded in json.loads(RECORDED_PROBES.read_text()):
+        sent = InstalledCertificate(served=ServedCertificateProbe(ok=recorded["ok"], why=recorded["why"]))
+        (installed,) = convert_host_report(AgentHostReport(certificates=(sent,))).certificates
+        assert set(installed.served.failing_sites) == set(recorded["failing_sites"]), recorded["why"]
+        assert installed.served.lacks_name == recorded["lacks_name"], recorded["why"]
+        assert installed.lacks_chain == recorded["lacks_chain"], recorded["why"]
 
 
 def test_derived_facts_never_make_a_report_too_large():

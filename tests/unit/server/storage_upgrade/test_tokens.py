@@ -67,7 +67,7 @@ def test_rights_in_a_queued_request_are_converted():
     assert token_from_json("u-1", entry.rights) == read(GO_TOKEN)
 
 
-@pytest.mark.parametrize("damage", [{"certificates": [7]}, {"scope": 7}, {"provenance": "text", "scope": ["view"]}])
+@pytest.mark.parametrize("damage", [{"certificates": [7]}, {"issuers": 7}, {"provenance": "text", "scope": ["view"]}])
 def test_damaged_record_is_left_to_its_reader(damage):
     record = GO_TOKEN | damage
     assert convert_token(record) is record

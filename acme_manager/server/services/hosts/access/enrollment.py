@@ -417,7 +417,7 @@ class HostTokenBinder:
             if binding.key == certificate.key and bound is None:
                 if is_covered or binding.accepts_replacement(certificate):
                     bindings.append(replace(binding, uid=certificate.ref.uid))
-                elif certificate.uid or token.has_read_only_bindings:  # before format 28, the ID alone grants access
+                else:
                     bindings.append(binding)
             elif binding.uid != certificate.ref.uid:
                 bindings.append(binding)

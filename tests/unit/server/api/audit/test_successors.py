@@ -7,7 +7,7 @@ from datetime import timedelta
 
 import pytest
 
-from acme_manager.domain.audit.entries import TYPED_FIELDS, audit_entry_to_json
+from acme_manager.domain.audit.entries import TYPED_FIELDS
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.refs import ObjectKind, Ref
 from tests.unit.server.api.audit.helpers import audited, entries, open_audited
@@ -72,7 +72,7 @@ async def test_history_spans_renames_before_and_after_the_upgrade() -> None:
             await call(api, "POST", "certificate/rename", json={"id": "alice/www", "new_id": "alice/second"})
         await call(api, "POST", "certificate/rename", json={"id": "alice/second", "new_id": "alice/third"})
         renames = api.harness.audit.recent_entries_for_action("certificate.rename")
-        assert [TYPED_FIELDS.isdisjoint(audit_entry_to_json(entry)) for entry in renames] == [True, True, False, False]
+        assert [entry.object_kind for entry in renames] == ["", "", "certificate", "certificate"]
         history = await entries(api, "?history=alice/third&action=certificate")
         names = [entry["object"].removeprefix("alice/") for entry in history]
         assert names == ["third", "second", "second", "www", "www"]

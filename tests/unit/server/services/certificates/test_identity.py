@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from acme_manager.common.errors import CertificateNotFound
 from acme_manager.domain.certificates.certificate import CertificateId, StoredCertificate
+from acme_manager.domain.certificates.identity import has_derived_uid
 from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.server.services.certificate_store.archive import compute_deletion_id
 from acme_manager.server.services.certificate_store.shared_names import find_shared_names
@@ -52,7 +53,7 @@ async def test_successor_neither_lists_nor_revokes_a_hidden_certificate(deleted_
             await create_deleted(harness, "checkout.example")
         with created_in():
             own = await create_and_renew(harness, "blog.example")
-        assert bool(own[0].certificate.uid) == (created_in == nullcontext)
+        assert has_derived_uid(own[0].certificate) == (created_in != nullcontext)
         listed = await harness.certificates.list_versions(WWW)
         assert {version.serial for version in listed} == {stored.certificate.serial for stored in own}
         assert len(harness.certificates.get_visible_attempts(WWW, BLOG.read_access)) == len(own)

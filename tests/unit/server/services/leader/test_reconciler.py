@@ -19,6 +19,7 @@ from acme_manager.common.ports.storage import VersionedValue
 from acme_manager.common.storage import keys
 from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.access.team import Team
+from acme_manager.domain.certificates.identity import derive_uid
 from acme_manager.server.services.access.teams.store import TEAMS
 from acme_manager.server.services.leader.differences import StorageResyncResult
 from acme_manager.server.services.runtime.jobs import Job
@@ -58,7 +59,7 @@ async def test_named_certificates_move_from_their_old_path() -> None:
         assert [certificate.name for certificate in harness.certificates.list(CertificateAccessFilter("alice"))] == [
             "web"
         ]
-    assert (await storage.get("certificates/alice/web")).value == GO_SECRET
+    assert (await storage.get("certificates/alice/web")).value == GO_SECRET | {"uid": derive_uid("alice/web")}
     assert (await storage.get("certificates/alice/test/web/www.example.com")).value is None
 
 

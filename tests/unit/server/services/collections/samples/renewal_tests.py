@@ -10,6 +10,7 @@ from tests.unit.server.services.harness import NOW
 
 def make_result(key, number):
     return RenewalTestResult(
+        certificate_uid="0123456789abcdef",
         version="1",
         tested_at=NOW + timedelta(seconds=number),
         outcome=RenewalTestOutcome.PASSED,

@@ -89,13 +89,15 @@ def scramble(value, generator, field=""):
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("name", SITUATIONS)
-async def test_neither_missing_facts_nor_random_sentences_change_anything(name, monkeypatch):
+async def test_neither_missing_facts_nor_random_sentences_change_a_cause(name, monkeypatch):
     generator = random.Random(name)
     async with open_site(monkeypatch) as site:
         body = await build_report(site, **SITUATIONS[name])
-        assert await send(site, body) == 1
+        assert await send(site, without_facts(body)) == 1
         causes = await list_causes(site)
-        for report in (without_facts(body), *(scramble(body, generator) for _ in range(3))):
+        names_further_sites = name in {"sites", "check"}
+        assert await send(site, body) == int(names_further_sites)
+        for report in (body, *(scramble(body, generator) for _ in range(3))):
             assert await send(site, report) == 0
             assert await list_causes(site) == causes
         (host,) = site.api.services.hosts.reports.all_reports().values()
