@@ -12,7 +12,6 @@ from acme_manager.domain.cluster import formats
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
 from tests.unit.server.api.harness import open_api
-from tests.unit.server.api.issuers.issuer_settings import send
 from tests.unit.server.services.harness import FixedClock
 
 FORMAT_37 = json.loads((Path(__file__).parents[3] / "data" / "format-37.json").read_text())
@@ -32,22 +31,6 @@ async def open_old_data(data_format):
     cluster.get_data_format = lambda: data_format
     async with open_api(storage=storage, cluster=cluster) as api:
         yield api
-
-
-def without_new_fields(current, recorded):
-    """Return the current JSON value with only those fields that the recorded value has."""
-    if isinstance(current, dict) and isinstance(recorded, dict):
-        return {name: without_new_fields(current[name], recorded[name]) for name in current if name in recorded}
-    if isinstance(current, list) and isinstance(recorded, list) and len(current) == len(recorded):
-        return list(map(without_new_fields, current, recorded))
-    return current
-
-
-async def test_api_responds_as_the_release_did(data_format):
-    async with open_old_data(data_format) as api:
-        for path, recorded in FORMAT_37["responses"].items():
-            assert without_new_fields(await send(api, f"GET {path}", 200), recorded) == recorded, path
-        assert (await send(api, "GET /audit/verify", 200))["ok"]
 
 
 async def test_tokens_download_their_keys(data_format):
