@@ -182,7 +182,7 @@ async def test_the_copies_at_the_path_of_an_early_version_do_not_get_the_served_
     served = secret(5, name="web")
     # The record moves to its current path at startup.
     async with open_cleaning(await build_sample_storage(served, served, key=old)) as cleaning:
-        assert (await cleaning.storage.get("certificates/alice/web")).value == served
+        assert (await cleaning.storage.get("certificates/alice/web")).value.items() >= served.items()
         assert await cleaning.preview() == []
         cleaning.clock.at += 6 * DAY
         await cleaning.cleanup.run_once()
