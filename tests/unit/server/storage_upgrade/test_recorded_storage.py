@@ -117,6 +117,8 @@ def keep_recorded_fields(current, recorded):
 @pytest.mark.parametrize("name", RESPONSES)
 async def test_api_answers_as_the_previous_release_did(name):
     async with open_api(storage=await load_recording(name)) as api:
+        if name == "format-16":  # its approval requests need a step. Elsewhere, steps change tokens on purpose
+            await api.harness.upgrade.storage.run_due_steps()
         for path, recorded in RESPONSES[name].items():
             assert keep_recorded_fields(await send(api, f"GET {path}", 200), recorded) == recorded, path
         assert (await send(api, "GET /audit/verify", 200))["ok"]
