@@ -52,18 +52,31 @@ class NameChallenge(msgspec.Struct, frozen=True, kw_only=True):
 class NameVerificationParams:
     """The `names` to verify, and the `token` of the challenge that the host's relay now answers.
 
-    Without a token, the server only looks the names up in DNS.
+    Without a token, the server only looks the names up in DNS. With `check_https`, the server also tries a TLS
+    handshake on port 443 of each address at which the host has answered.
     """
 
     token: str = ""
     names: tuple[str, ...] = ()
+    check_https: bool = False
+
+
+class HttpsResult(msgspec.Struct, frozen=True, kw_only=True):
+    """Whether port 443 works wherever the host has answered on port 80. `detail` is a clause about a failure."""
+
+    is_reachable: bool
+    detail: str = ""
 
 
 class NameResult(msgspec.Struct, frozen=True, kw_only=True):
-    """The result for one name. `detail` is a clause with the addresses and what has answered there."""
+    """The result for one name. `detail` is a clause with the addresses and what has answered there.
+
+    `https` is null if the server has not checked port 443, or if the result is unknown.
+    """
 
     status: NameStatus
     detail: str = ""
+    https: HttpsResult | None = None
 
 
 class NameVerification(msgspec.Struct, frozen=True, kw_only=True):

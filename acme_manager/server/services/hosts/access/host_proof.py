@@ -12,6 +12,7 @@ from acme_manager.common.util.concurrency import map_concurrently
 from acme_manager.domain.hosts.sync import NameChallenge, NameResult, NameStatus
 from acme_manager.server.http01.ca_request import is_ipv6
 from acme_manager.server.http01.name_challenge import ChallengeAnswer, NameChallengeProbe, Responder
+from acme_manager.server.services.hosts.access.https_check import HttpsCheck
 
 _REQUESTS_PER_BURST = 7  # at once, so that a load balancer shows its other machines
 _MAX_BURSTS = 4  # for a name whose answers are uniform, at an address where other names get mixed answers
@@ -35,9 +36,10 @@ class HostProof:
     at an address end after a few names, unless a name has got mixed answers there.
     """
 
-    def __init__(self, probe: NameChallengeProbe, challenge: NameChallenge) -> None:
+    def __init__(self, probe: NameChallengeProbe, challenge: NameChallenge, *, checks_https: bool = False) -> None:
         self._probe = probe
         self._challenge = challenge
+        self._https_check = HttpsCheck() if checks_https else None
         self._samples = defaultdict[tuple[str, Responder], _Samples](_Samples)
         self._mixed_addresses = set[str]()
 
@@ -50,7 +52,11 @@ class HostProof:
             for answer in answer_list
         ]
         details = dict.fromkeys(answer.detail for _, answer in answers)
-        return NameResult(status=_combine_answers(answers), detail="; ".join(details))
+        own_addresses = list(
+            dict.fromkeys(address for address, answer in answers if answer.responder is Responder.HOST)
+        )
+        https = await self._https_check.check_name(name, own_addresses) if self._https_check else None
+        return NameResult(status=_combine_answers(answers), detail="; ".join(details), https=https)
 
     async def _collect_answers(self, name: str, address: str) -> Sequence[ChallengeAnswer]:
         async def send_request(_number: int) -> ChallengeAnswer:

@@ -106,7 +106,7 @@ class NameVerifier:
         proof = None
         if params.token:
             challenge = self._use_challenge(host_token.id, params.token)
-            proof = HostProof(self._deps.context.probe_name_challenge, challenge)
+            proof = HostProof(self._deps.context.probe_name_challenge, challenge, checks_https=params.check_https)
         permit = await self._find_permit(host_token)
         timed_out = _build_unknown_result(permit, f"the server could not check the name within {_TIMEOUT_SECONDS:g} s")
         results = dict.fromkeys(params.names, timed_out)

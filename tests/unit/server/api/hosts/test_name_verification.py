@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import os
-from contextlib import asynccontextmanager
+import ssl
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from http import HTTPStatus
 from types import SimpleNamespace
@@ -11,6 +12,7 @@ from types import SimpleNamespace
 import httpx
 import pytest
 import trio
+import trustme
 from msgspec.structs import force_setattr, replace
 
 from acme_manager.agent.config.model import CommonSection
@@ -20,7 +22,7 @@ from acme_manager.agent.server.client import ServerClient
 from acme_manager.agent.server.connection import ServerConnectionSettings
 from acme_manager.agent.setup.challenges.relay_service import RelaySocket, get_relay_folder
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
-from acme_manager.agent.setup.name_verification import verify_names
+from acme_manager.agent.setup.name_verification import check_https_port, verify_names
 from acme_manager.common.errors import IssuerUnavailable
 from acme_manager.common.net.http01 import ACME_CHALLENGE_PATH
 from acme_manager.domain.access.origin import CreatorRole, CredentialOrigin
@@ -29,7 +31,7 @@ from acme_manager.domain.access.team import Team
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.hosts.sync import MAX_NAMES_PER_VERIFICATION, NameChallenge
 from acme_manager.server.http01.name_challenge import ChallengeAnswer, Responder, probe_name_challenge
-from acme_manager.server.services.hosts.access import name_verifier
+from acme_manager.server.services.hosts.access import https_check, name_verifier
 from tests.fakes.ca import MemoryCa
 from tests.fakes.dns import MemoryLookup
 from tests.support.loopback_address import ADDRESS, reserve_address
@@ -72,6 +74,16 @@ class Host:
             return httpx.Response(response.status_code, content=await response.get_data())
 
         return ServerClient(settings, CommonSection(), httpx.AsyncClient(transport=httpx.MockTransport(app or send)))
+
+    async def check_https(self, root, names, app=None):
+        """Return the agent's result for port 443 of each name; None if that is unknown."""
+
+        def send(request, _token):
+            return trio.from_thread.run(request, self.create_client(app))
+
+        enroller = SimpleNamespace(places=AgentInstallation(root), send=send)
+        results = await trio.to_thread.run_sync(check_https_port, enroller, names)
+        return [results[name].is_reachable if name in results else None for name in names]
 
     async def run_agent(self, root, names):
         """Call the agent's `verify_names` for the installation below `root`."""
@@ -161,6 +173,53 @@ async def test_host_verifies_only_the_names_that_reach_its_own_relay(tmp_path):
         assert host_a.list_unverified(*names) == names[1:]
         assert host_b.list_unverified("B.test", "a.test") == ["a.test"]
         assert not list(tmp_path.rglob("acme-manager-host-*"))
+
+
+@needs_root
+@pytest.mark.parametrize(
+    ("port_443", "is_reachable"), [("tls", True), ("closed", False), ("silent", False), ("plain", False)]
+)
+async def test_port_443_is_checked_only_where_the_host_has_answered(tmp_path, monkeypatch, port_443, is_reachable):
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    trustme.CA().issue_cert("other.test").configure_cert(context)
+    connected_addresses = []
+
+    async def answer(stream):
+        connected_addresses.append(stream.socket.getsockname()[0])
+        if port_443 == "tls":
+            with suppress(trio.BrokenResourceError):
+                await trio.SSLStream(stream, context, server_side=True).do_handshake()
+        elif port_443 == "silent":
+            await trio.sleep_forever()
+
+    if port_443 == "silent":
+        monkeypatch.setattr(https_check, "_TIMEOUT_SECONDS", 0.5)
+    lookup = MemoryLookup({})
+    async with (
+        open_api(lookup=lookup) as api,
+        open_network(api, tmp_path) as (own, other, _),
+        trio.open_nursery() as nursery,
+    ):
+        for address in [other] if port_443 == "closed" else [own, other]:
+            await nursery.start(partial(trio.serve_tcp, answer, 443, host=address))
+        addresses = {"a.test": [own], "both.test": [own, other], "b.test": [other], "gone.test": []}
+        lookup.records_of = {f"{name} A": values for name, values in addresses.items()}
+        names = list(addresses)
+        await Host(api).run_agent(tmp_path / "a", names)
+        assert await Host(api, "bob", permission=None).check_https(tmp_path / "a", names) == [None] * 4
+        assert not connected_addresses
+        assert await Host(api).check_https(tmp_path / "a", names) == [is_reachable, is_reachable, None, None]
+        assert connected_addresses == ([] if port_443 == "closed" else [own])
+        nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize("status", [200, 403])
+async def test_port_443_is_unknown_if_the_server_does_not_check_it(tmp_path, status):
+    def answer_without_check(_request):
+        return httpx.Response(status, json={"names": {NAME: {"status": "reaches_host", "detail": ""}}})
+
+    async with open_api() as api:
+        assert await Host(api).check_https(tmp_path, [NAME], answer_without_check) == [None]
 
 
 @needs_root
