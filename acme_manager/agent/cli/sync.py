@@ -78,6 +78,7 @@ def _sync_host(host: HostEnroller, flags: SyncFlags, options: SyncOptions, unloc
         close_interrupted_requests(host)
     sync = HostSync(host, options)
     plan = sync.plan
+    print_lines(sync.redirects.describe())
     print_lines(describe_sync_plan(plan, sync.list_host_plans()))
     print_lines(describe_notices(plan.notices))
     result = SyncResult(notices=list(plan.notices))

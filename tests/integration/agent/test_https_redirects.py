@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import re
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import attrs
 import httpx
@@ -16,12 +16,16 @@ from acme_manager.agent.setup.journal.store import Journal
 from acme_manager.agent.setup.sites import switching
 from acme_manager.agent.setup.sites.records import read_originals, read_site_facts
 from acme_manager.agent.setup.sites.restore import plan_site_restoration
+from acme_manager.agent.setup.sync import redirects as sync_redirects
+from acme_manager.agent.setup.sync.model import SyncOptions
 from acme_manager.agent.setup.transaction import comparison
 from acme_manager.agent.setup.transaction.interruption import defer_interruption
 from acme_manager.agent.setup.web_server_facts import WebServerFacts
+from acme_manager.agent.setup.web_servers import ipv6_clients
 from acme_manager.agent.setup.web_servers.change import ConfigFileEdit
 from acme_manager.agent.setup.web_servers.detection import get_web_server_name
 from acme_manager.domain.certificates.client_validation import TrustStore
+from acme_manager.domain.hosts.sync import HttpsResult
 from tests.integration.agent.routed_host import APACHE_MODULES, CHALLENGE, OTHER_CHALLENGE, Host, get, write_edits
 from tests.support.loopback_address import ADDRESS
 from tests.support.program import WAIT_TIMEOUT_SECONDS
@@ -98,9 +102,13 @@ class RedirectingHost(Host):
         self.places = AgentInstallation(folder)
         (folder / "page").write_text("content")
 
-    def plan(self, *names, redirects=True):
+    def plan(self, *names, redirects=True, closed=()):
         write_certificate(self.file, "ECDSA", names)
-        new = attrs.evolve(self.server.describe(self.file, "ECDSA", names), redirects_to_https=redirects)
+        new = attrs.evolve(
+            self.server.describe(self.file, "ECDSA", names),
+            redirects_to_https=redirects,
+            names_with_closed_https_port=closed,
+        )
         return self.driver.plan_change(new)
 
     def apply(self, change):
@@ -116,6 +124,15 @@ class RedirectingHost(Host):
             self.edit(f"server_name {site_name}", f"server_name {site_name} {name}")
         else:
             self.edit(f"ServerName {site_name}\n", f"ServerName {site_name}\nServerAlias {name}\n")
+
+    def plan_later_step(self, https=None, **options):
+        """Plan the last step of `sync`. `https` is the server's result for port 443 of each name."""
+        places = Mock(get_certificate_dir=lambda: self.file.parent)
+        facts = Mock(places=places, web_servers=Mock(on_port_80=self.driver))
+        with patch.object(
+            sync_redirects, "check_https_port", lambda _, names: dict.fromkeys(names if https else (), https)
+        ):
+            return sync_redirects.plan_redirect_step(facts, Mock(), SyncOptions(**options))
 
     def plan_undo(self):
         commands = [read_originals(record) for record in Journal(self.places).list_changes()]
@@ -301,6 +318,7 @@ def test_site_gets_one_line_with_its_own_indentation_and_line_ends(kind, tmp_pat
     (line,) = (line for line in text.splitlines() if line not in without_redirect)
     assert re.fullmatch(r"  (include |IncludeOptional \S+/)acme-manager/redirect-to-https\*\.conf;?", line)
     assert text.count("\n") == text.count("\r\n")
+    assert kind != "nginx" or f":80;\r\n  listen {ADDRESS}:443 ssl;\r\n  ssl_certificate " in text
     assert set(re.findall(r"^([ \t]*)(?:ssl_|SSL|Server[NA]\w+ new)", text, re.MULTILINE)) == {"  "}
 
 
@@ -381,6 +399,7 @@ async def test_marked_redirect_of_an_earlier_release_is_extended_and_undone(is_e
     )
     (edit,) = host.plan(DEFAULT, redirects=False).edits
     anchor = f"listen {ADDRESS}:80; server_name {DEFAULT}"
+    assert anchor in edit.after
     after = edit.after.replace(anchor, MARKED_REDIRECT + anchor)
     apply_recorded_edits(
         host.places, "nginx", [ConfigFileEdit(path=edit.path, before=edit.before, after=after)], [str(host.file)]
@@ -397,3 +416,109 @@ async def test_marked_redirect_of_an_earlier_release_is_extended_and_undone(is_e
         host.edit("return 301", "return 308")
     write_edits(host.plan_undo().edits)
     assert host.server.config.read_text() == host.original.replace(DEFAULT, f"{DEFAULT} {WWW}")
+
+
+OPEN = HttpsResult(is_reachable=True)
+CLOSED = HttpsResult(is_reachable=False, detail="port 443 does not answer")
+
+
+@each_web_server
+@pytest.mark.parametrize("name", [NEW, DEFAULT])
+async def test_redirect_waits_until_the_server_has_reached_port_443(kind, name, tmp_path, monkeypatch):
+    host = RedirectingHost(kind, tmp_path, monkeypatch)
+    change = host.plan(name, closed=[name])
+    assert not change.warnings
+    host.apply(change)
+    assert not host.plan(name).edits
+    async with host.running():
+        assert await get_location(name) == 200
+    for https, reason in ((CLOSED, CLOSED.detail), (None, "could not check that port again")):
+        step = host.plan_later_step(https)
+        assert not step.change.edits
+        assert [(notice.subjects, reason in notice.message) for notice in step.notices] == [([name], True)]
+    for options in ({"redirects_to_https": False}, {"keeps_site_files": True}, {"site_names": [WWW]}):
+        assert not host.plan_later_step(OPEN, **options).change.edits
+    step = host.plan_later_step(OPEN)
+    assert [edit.path.parent.name for edit in step.change.edits] == ["acme-manager"]
+    host.apply(step.change)
+    assert host.plan_later_step(OPEN) == sync_redirects.RedirectStep(notices=[])
+    async with host.running():
+        assert [await get_location(other) for other in (name, ADDRESS)] == [f"https://{name}/page", 200]
+    write_edits(host.plan_undo().edits)
+    assert host.server.config.read_text() == host.original
+    assert not list(tmp_path.glob("acme-manager/*"))
+
+
+@each_web_server
+def test_deleted_line_ends_the_wait_for_a_redirect(kind, tmp_path, monkeypatch):
+    host = RedirectingHost(kind, tmp_path, monkeypatch)
+    host.apply(host.plan(NEW, closed=[NEW]))
+    (notice,) = host.plan_later_step(CLOSED).notices
+    host.edit(re.findall("delete the line `(.*)`", notice.message)[0], "")
+    assert host.plan_later_step(OPEN) == sync_redirects.RedirectStep(notices=[])
+
+
+IPV4_TLS_SITE = """server {
+    listen ADDRESS:443 ssl;
+    server_name shop.example.test alias.example.test;
+    ssl_certificate FOLDER/old.pem;
+    ssl_certificate_key FOLDER/old.pem;
+}
+server {
+    listen [::]:80;
+"""
+
+
+@pytest.mark.parametrize("has_ipv6_clients", [False, True])
+def test_site_gets_port_443_for_ipv6_or_else_its_redirect_waits(has_ipv6_clients, tmp_path, monkeypatch):
+    host = RedirectingHost("nginx", tmp_path, monkeypatch, "server {\n", IPV4_TLS_SITE)
+    monkeypatch.setattr(ipv6_clients, "_may_have_ipv6_address", lambda name: has_ipv6_clients and "alias" in name)
+    change = host.plan(NEW)
+    assert ("listen [::]:443 ssl;" in change.edits[0].after) is not has_ipv6_clients
+    assert any(outcome.changes_redirect for outcome in change.outcomes) is not has_ipv6_clients
+    host.apply(change)
+    if has_ipv6_clients:
+        (notice,) = host.plan_later_step(OPEN).notices
+        assert "has no HTTPS at [::]:443" in notice.message
+        host.edit(f"listen {ADDRESS}:443 ssl;", f"listen {ADDRESS}:443 ssl; listen [::]:443 ssl;")
+        assert host.plan_later_step(None).names == [NEW]
+
+
+@pytest.mark.parametrize("listen", ["0.0.0.0:443", "443"])
+async def test_comparison_follows_a_new_redirect_over_ipv6(listen, tmp_path, monkeypatch):
+    """The plan has not noticed that port 443 is closed for IPv6."""
+    host = RedirectingHost("apache2", tmp_path, monkeypatch, "Listen ADDRESS:443", "Listen 443")
+    monkeypatch.setattr(comparison, "RETRY_DELAYS_SECONDS", [0])
+    host.edit(f"Listen {ADDRESS}:80", "Listen 80")
+    host.edit(f"{ADDRESS}:80", "*:80")
+    change = host.plan(NEW)
+    with defer_interruption() as interruption:
+        sites = comparison.SiteComparison(change.outcomes, (), TrustStore(()), interruption, new_files=[host.file])
+        async with host.running():
+            await get_location(NEW)
+            await sites.record_baseline()
+        host.apply(change)
+        host.edit("Listen 443", f"Listen {listen}")
+        async with host.running():
+            await get_location(NEW)
+            losses = (await sites.compare()).losses
+    expected = f"{NEW} on port 80: visitors who connect to ::1 would be redirected to HTTPS, where they can't connect"
+    assert [loss.partition(" (")[0] for loss in losses] == ([] if listen == "443" else [expected])
+
+
+async def test_name_that_is_added_to_one_certbot_block_after_the_other_gets_a_hint_and_the_redirect(
+    tmp_path, monkeypatch
+):
+    host = RedirectingHost("nginx", tmp_path, monkeypatch, "server {\n    listen ADDRESS:80;\n", CERTBOT_BLOCKS)
+    host.edit(f"{NEW};\n    root", f"{NEW} {WWW};\n    root")
+    assert not host.plan(NEW, WWW).edits
+    (notice,) = host.plan_later_step().notices
+    assert (notice.subjects, "Add the name to the HTTP block" in notice.message) == ([WWW], True)
+    host.edit(f"{NEW};\n    return 404", f"{NEW} {WWW};\n    return 404")
+    expected = host.server.config.read_text()
+    host.apply(host.plan_later_step().change)
+    assert host.plan_later_step() == sync_redirects.RedirectStep(notices=[])
+    async with host.running():
+        assert await get_location(WWW) == f"https://{WWW}/page"
+    write_edits(host.plan_undo().edits)
+    assert host.server.config.read_text() == expected

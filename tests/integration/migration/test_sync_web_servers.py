@@ -33,6 +33,7 @@ pytestmark = pytest.mark.starts_first
 
 NEW_APACHE_NAME = f"docs.{ZONE}"
 RENAMED_APACHE_NAME = f"handbook.{ZONE}"
+FIREWALLED_NAME = f"zoo.{ZONE}"
 NEW_HAPROXY_NAME = f"status.{ZONE}"
 
 
@@ -95,6 +96,25 @@ systemctl reload apache2
     await sync_as_script(machine, "--prune")
     expect_current_certificates(lab, machine, RENAMED_APACHE_NAME)
     assert frozenset([APACHE_NAME]) not in list_certificates(lab)
+    await add_site_behind_firewall(lab, machine)
+
+
+async def add_site_behind_firewall(lab: Lab, machine: Machine) -> None:
+    """Add a site while port 443 drops packets. The site gets its redirect once the port is open."""
+    firewall_rule = "ipproto tcp sport 443 blackhole"
+    print_redirect = f"curl -s -o /dev/null -w '%{{redirect_url}}' http://{FIREWALLED_NAME}/"
+    await lab.publish(machine, FIREWALLED_NAME)
+    machine.file("/etc/apache2/sites-enabled/zoo.conf").write_text(
+        f"<VirtualHost *:80>\n  ServerName {FIREWALLED_NAME}\n  DocumentRoot /var/www/html\n</VirtualHost>\n"
+    )
+    await run_on(machine, f"ip rule add {firewall_rule}; systemctl reload apache2")
+    (notice,) = (await sync_as_script(machine))["notices"]
+    assert (notice["subjects"], "but port 443 of" in notice["message"]) == ([FIREWALLED_NAME], True)
+    assert machine.run(print_redirect).strip() == ""
+    await run_on(machine, f"ip rule del {firewall_rule}")
+    result = await sync_as_script(machine)
+    assert (result["changed"], result["notices"]) == (True, [])
+    assert machine.run(print_redirect).strip() == f"https://{FIREWALLED_NAME}/"
 
 
 async def edit_haproxy_sites(lab: Lab, machine: Machine) -> None:

@@ -28,6 +28,7 @@ class Binding:
     replaces_exact: bool = False
     replaces_other_key_type: bool = False
     redirects_to_https: bool = False  # in the sites that get TLS, and for the names that certbot's redirect lacks
+    names_with_closed_https_port: Collection[str] = ()  # for the server; their redirects have to wait
     only_drops_names: bool = False  # edits no site, or else a name without a site would give TLS to the default site
     dropped_names: Collection[str] = ()  # that the sites may lose
     candidate: Candidate | None = None  # whose services and renewals the certificate takes over

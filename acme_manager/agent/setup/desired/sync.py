@@ -14,7 +14,7 @@ from acme_manager.domain.text.name_lists import format_truncated_name_list
 def build_state_with_certificates(bindings: Sequence[Binding], request_id: str, group: str) -> DesiredState:
     """Return the state in which the sites have their new, changed or restored certificates."""
     return DesiredState(
-        command=_build_metadata([binding.enrollment.title for binding in bindings], request_id, group),
+        command=build_sync_metadata([binding.enrollment.title for binding in bindings], request_id, group),
         bindings=bindings,
         replaced_certificates=[
             renewal for binding in bindings if binding.candidate for renewal in binding.candidate.renewals
@@ -38,13 +38,14 @@ def build_state_without_certificates(
     for identity in reversed(removed):  # from the end, so that the positions of the other entries stay valid
         editor.remove_item(editor.locate_entry(identity))
     return DesiredState(
-        command=_build_metadata(sorted(identities) or sorted(dropped_names), request_id, group),
+        command=build_sync_metadata(sorted(identities) or sorted(dropped_names), request_id, group),
         agent_files={facts.places.config: editor.text} if removed else {},
         renewals_to_stop=facts.find_replaced_certificates(dropped_names),
     )
 
 
-def _build_metadata(names: Sequence[str], request_id: str, group: str) -> ChangeMetadata:
+def build_sync_metadata(names: Sequence[str], request_id: str, group: str) -> ChangeMetadata:
+    """Return the journal's description of one step of `sync`."""
     title = format_truncated_name_list(names)
     return ChangeMetadata(
         kind=CommandKind.SYNC, name=title, description=f"the sync of {title}", request_id=request_id, group=group

@@ -33,6 +33,7 @@ class WantedCertificate:
     dropped_names: Collection[str] = ()
     only_drops_names: bool = False
     redirects_to_https: bool = False
+    names_with_closed_https_port: Collection[str] = ()
 
     def bind(self, enrollment: HostEnrollment) -> Binding:
         """Return the binding with the issued certificate, or with `expected` for a preview."""
@@ -41,6 +42,7 @@ class WantedCertificate:
             web_servers=[WEB_SERVERS[name] for name in self.candidate.web_servers] or [None],
             requires_all_sites=True,
             redirects_to_https=self.redirects_to_https,
+            names_with_closed_https_port=self.names_with_closed_https_port,
             only_drops_names=self.only_drops_names,
             dropped_names=self.dropped_names,
             candidate=self.candidate,
@@ -67,6 +69,10 @@ class RequestSession:
     def prepare_orders(self, wanted: Sequence[WantedCertificate]) -> Sequence[WantedCertificate]:
         """Return what is still wanted once the names have their routes. The server knows each order afterwards."""
         return wanted
+
+    def prepare_sites(self, obtained: Sequence[WantedCertificate]) -> Sequence[WantedCertificate]:
+        """Return the obtained certificates, with what the planning of their sites needs to know from the server."""
+        return obtained
 
     def fetch_access(self) -> None:
         """Give the host's token access to the issued certificates."""

@@ -52,7 +52,7 @@ class _Phase:
             self._output(["Ordering the certificates..."])
             attempts = self._prepare_orders(attempts)
             self._order([attempt for attempt in attempts if attempt.wanted.needs_order])
-        obtained = [attempt.wanted for attempt in _select_active(attempts)]
+        obtained = self._session.prepare_sites([attempt.wanted for attempt in _select_active(attempts)])
         if not any(wanted.needs_order for wanted in obtained):
             return [wanted.bind(wanted.expected) for wanted in obtained]
         with defer_interruption() as interruption:

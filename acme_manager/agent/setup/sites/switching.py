@@ -51,6 +51,7 @@ class SwitchOptions(msgspec.Struct, frozen=True, kw_only=True):
     replaces_exact: bool = False
     replaces_other_key_type: bool = False
     redirects_to_https: bool = False
+    names_with_closed_https_port: Collection[str] = ()
     dropped_names: Collection[str] = ()
     keeps_site_files: bool = False  # the entry gets the web server's file formats and reload, but no site changes
 
@@ -117,6 +118,7 @@ def plan_site_switch(
         replaces_exact=options.replaces_exact,
         replaces_other_key_type=options.replaces_other_key_type,
         redirects_to_https=options.redirects_to_https and not enrollment.staging,
+        names_with_closed_https_port=options.names_with_closed_https_port,
         earlier=[plan.certificate for plan in earlier_on_server],
         dropped_names=options.dropped_names,
     )

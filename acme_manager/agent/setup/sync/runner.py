@@ -1,7 +1,7 @@
 """Carries out a plan of `sync` in up to three steps, each of which is one desired state.
 
 The steps that need nobody come first: the tasks that the host's permission covers, and then the removals. A proposal
-comes last, because a person may take long to confirm.
+comes last, because a person may take long to confirm. Only the redirects that had to wait follow it.
 """
 
 from __future__ import annotations
@@ -16,7 +16,11 @@ from acme_manager.agent.files.layout import get_certificate_paths
 from acme_manager.agent.setup.apply.model import Confirmation, HostResult, Output, ServerSession, Unlock
 from acme_manager.agent.setup.apply.runner import apply_plan
 from acme_manager.agent.setup.desired.model import DesiredState
-from acme_manager.agent.setup.desired.sync import build_state_with_certificates, build_state_without_certificates
+from acme_manager.agent.setup.desired.sync import (
+    build_state_with_certificates,
+    build_state_without_certificates,
+    build_sync_metadata,
+)
 from acme_manager.agent.setup.enrollment.enroller import HostEnroller
 from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.host_request_client import HostRequestClient
@@ -29,9 +33,11 @@ from acme_manager.agent.setup.sync.links import LinkedSite
 from acme_manager.agent.setup.sync.model import SyncNotice, SyncOptions, SyncPlan, SyncTask, TaskResult, TaskState
 from acme_manager.agent.setup.sync.open_requests import OpenProposal, list_open_proposals, match_tasks
 from acme_manager.agent.setup.sync.planning import plan_sync
+from acme_manager.agent.setup.sync.redirects import apply_redirect_step, plan_redirect_step
 from acme_manager.agent.setup.sync.session import SyncSession, create_sync_request, number_tasks, submit_sync_request
 from acme_manager.domain.hosts.migration import MigrationState, MigrationStatus
 from acme_manager.domain.hosts.sites import SYNC_COMMAND
+from acme_manager.domain.text.name_lists import format_truncated_name_list
 
 
 @attrs.define(kw_only=True)
@@ -62,6 +68,8 @@ class HostSync:
         self._facts = self._observe()
         self._candidates = CandidateBuilder(self._facts)
         self.plan: SyncPlan = plan_sync(self._facts, host, self._candidates, options)
+        self.redirects = plan_redirect_step(self._facts, host, options)
+        self.plan = attrs.evolve(self.plan, notices=[*self.plan.notices, *self.redirects.notices])
         self._group = secrets.token_hex(8)
         self._direct = self._create_session(create_sync_request(host), number_tasks(self.plan.direct_tasks))
         self._result = SyncResult(notices=list(self.plan.notices))
@@ -87,13 +95,14 @@ class HostSync:
     @property
     def has_work(self) -> bool:
         """Whether the command would change anything."""
-        return bool(self.plan.tasks) or not self._direct_plan.is_empty
+        return bool(self.plan.tasks or self.redirects.names) or not self._direct_plan.is_empty
 
     @property
     def is_only_proposal(self) -> bool:
         """Whether nothing happens, and nothing is dropped, before a person has confirmed on the server."""
         tasks = self.plan.tasks
-        return self._direct_plan.is_empty and tasks == self.plan.proposed_tasks and not _list_dropped_names(tasks)
+        changes_host = self.redirects.names or not self._direct_plan.is_empty
+        return not changes_host and tasks == self.plan.proposed_tasks and not _list_dropped_names(tasks)
 
     def run(self, output: Output, unlock: Unlock) -> SyncResult:
         """Make the changes, while holding the journal's lock, except during the wait for a person."""
@@ -115,7 +124,26 @@ class HostSync:
         for task in still_read:
             message = "stays installed, because a site or service still reads its files."
             self._result.notices.append(SyncNotice(subjects=[task.title], message=message))
+        self._add_redirects(output)
         return self._result
+
+    def _add_redirects(self, output: Output) -> None:
+        """Add the redirects of the plan, and those that the deployed sites still lack."""
+        if not (self.redirects.names or any(result.state is TaskState.DONE for result in self._result.results)):
+            return
+        facts = self._observe()
+        step = self.redirects
+        if self._result.results or self._result.has_changed:
+            step = plan_redirect_step(facts, self._host, self._options)
+        self._result.notices += [notice for notice in step.notices if notice not in self._result.notices]
+        if not step.names:
+            return
+        failure = apply_redirect_step(facts, step, build_sync_metadata(step.names, "", self._group))
+        if failure:
+            self._result.notices.append(failure)
+        else:
+            self._result.has_changed = True
+            output([f"\nHTTP requests for {format_truncated_name_list(step.names)} are redirected to HTTPS."])
 
     def _observe(self) -> HostFacts:
         return HostFacts(self._host.places, self._host.tls)

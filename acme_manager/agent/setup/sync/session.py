@@ -13,13 +13,14 @@ from acme_manager.agent.setup.enrollment.enroller import HostEnroller
 from acme_manager.agent.setup.host_request_client import HostRequestClient
 from acme_manager.agent.setup.journal.requests import HostRequest
 from acme_manager.agent.setup.journal.store import Journal
-from acme_manager.agent.setup.name_verification import verify_names
+from acme_manager.agent.setup.name_verification import check_https_port, verify_names
 from acme_manager.agent.setup.obtain.model import RequestSession, WantedCertificate
 from acme_manager.agent.setup.obtain.results import RequestResult
 from acme_manager.agent.setup.sync.candidates import CandidateBuilder, build_sync_proposal
 from acme_manager.agent.setup.sync.decisions import NameChecks, TaskReview
 from acme_manager.agent.setup.sync.model import SyncNotice, SyncOptions, SyncPlan, SyncTask, TaskResult, TaskState
 from acme_manager.domain.hosts.migration import MigrationStatus, OrderState, SelectedCertificate, SwitchOutcome
+from acme_manager.domain.hosts.sync import NameResult
 
 _ID_BYTES = 16
 _SECRET_BYTES = 32
@@ -70,6 +71,7 @@ class SyncSession(RequestSession):
         self._candidates = candidates
         self._plan = plan
         self._options = options
+        self._verified: Mapping[str, NameResult] = {}
 
     def list_wanted(self) -> Sequence[WantedCertificate]:
         """Return the certificate of each task."""
@@ -92,6 +94,18 @@ class SyncSession(RequestSession):
             for certificate in wanted
             if certificate.key in self.tasks
         ]
+
+    def prepare_sites(self, obtained: Sequence[WantedCertificate]) -> Sequence[WantedCertificate]:
+        """Mark the names whose port 443 the server can't reach, so that their redirects wait."""
+        if self._options.keeps_site_files:
+            return obtained
+        names = [name for certificate in obtained for name in certificate.expected.names]
+        results = {
+            **{name: result.https for name, result in self._verified.items()},
+            **check_https_port(self.host, [name for name in names if name not in self._verified]),
+        }
+        closed = {name for name, result in results.items() if result and not result.is_reachable}
+        return [attrs.evolve(certificate, names_with_closed_https_port=closed) for certificate in obtained]
 
     def report(self, run: RequestResult) -> Sequence[TaskResult]:
         """Tell the server what has become of its certificates, and return the result of each task."""
@@ -119,7 +133,9 @@ class SyncSession(RequestSession):
 
         No name is dropped here, because the user has not seen that drop in the plan.
         """
-        checks = NameChecks(verify_names(self.host, [name for key in keys for name in self.tasks[key].names]))
+        names = [name for key in keys for name in self.tasks[key].names]
+        self._verified = verify_names(self.host, names, check_https=not self._options.keeps_site_files)
+        checks = NameChecks(self._verified)
         options = attrs.evolve(self._options, may_drop=False)
         verified_keys = []
         for key in keys:

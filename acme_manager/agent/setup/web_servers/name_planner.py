@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from acme_manager.agent.setup.web_servers.change import WebServerConfigChange, WebServerRefused
 from acme_manager.agent.setup.web_servers.ipv6_clients import may_have_ipv6_clients
 from acme_manager.agent.setup.web_servers.key_types import NameMatch, NewCertificate, SiteCertificate, find_best_match
-from acme_manager.agent.setup.web_servers.routing import ANY_HOSTS, list_hosts_behind
+from acme_manager.agent.setup.web_servers.routing import ANY_HOSTS, find_listening_host, list_hosts_behind
 from acme_manager.agent.setup.web_servers.sites import (
     EditableSite,
     SiteEdit,
@@ -211,7 +211,8 @@ class NamePlanner:
     def _choose_https_hosts(self, site: EditableSite) -> Sequence[str]:
         """Return the addresses at which a site on port 80 gets port 443.
 
-        A TLS site with a specific address hides the sites for any address, so the site needs that address too.
+        A TLS site with a specific address hides the sites for any address, so the site needs that address too. For
+        the same reason, no new specific address is opened beside a wildcard that covers it.
         """
         joinable = [host for host, default in self._https_defaults.items() if not default.proxy_addresses]
         hosts = [
@@ -221,7 +222,9 @@ class NamePlanner:
         ]
         if any(":" in host for host in hosts) and self._must_keep_ipv6_closed():
             hosts = [host for host in hosts if ":" not in host]
-        return list(dict.fromkeys(hosts))
+        wildcards = ANY_HOSTS.intersection(hosts)
+        needed = {*wildcards, *self._https_defaults}
+        return [host for host in dict.fromkeys(hosts) if host in needed or not find_listening_host(host, wildcards)]
 
     def _must_keep_ipv6_closed(self) -> bool:
         """Return True if clients of the other sites may fall back to IPv4, as they do while the IPv6 port is closed."""

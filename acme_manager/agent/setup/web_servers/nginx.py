@@ -19,6 +19,7 @@ from acme_manager.agent.setup.web_servers.change import (
     build_file_edits,
     convert_newlines,
     explain_generated_file,
+    get_body_indentation,
 )
 from acme_manager.agent.setup.web_servers.host_files import is_chain_of
 from acme_manager.agent.setup.web_servers.key_types import NewCertificate
@@ -75,6 +76,7 @@ _FILE_DIRECTIVES = (_CERTIFICATE_DIRECTIVE, _KEY_DIRECTIVE)
 _CODE_DIRECTIVES = {"load_module", "init_by_lua_file", "perl_modules"}
 _DEFAULT_SERVER_OPTIONS = {"default_server", "default"}
 _COPIED_LISTEN_OPTIONS = {"ssl", "http2", "quic", "proxy_protocol"}  # the others may appear only once per address
+_REST_OF_LINE = re.compile(r"[ \t]*(?:#[^\r\n]*)?(?=\r?\n)")
 _NAMED_GROUP = re.compile(r"\(\?p?<\w+>")
 
 
@@ -436,10 +438,13 @@ class _BlockEditor(msgspec.Struct, frozen=True):
         return apply_replacements(text, replacements)
 
     def _insert_lines(self, text: str, lines: Sequence[str]) -> str:
+        """Return the block with these lines below its last `listen`, or at its top if no `listen` ends a line."""
         block = self._parse_block(text)
-        indentation = _get_indentation(text, block.children[0].start) if block.children else ""
-        added = "".join(f"\n{indentation}{line}" for line in lines)
-        return text[: block.body_start] + added + text[block.body_start :]
+        listen_ends = [directive.end for directive in block.children if directive.name == "listen"]
+        line_ends = (_REST_OF_LINE.match(text, end) for end in (*listen_ends[-1:], block.body_start))
+        offset = next((line_end.end() for line_end in line_ends if line_end), block.body_start)
+        indentation = get_body_indentation(text, block)
+        return text[:offset] + "".join(f"\n{indentation}{line}" for line in lines) + text[offset:]
 
     def _parse_block(self, text: str) -> Directive:
         return parse_nginx_config(text, self.edit.site.block.path)[0]

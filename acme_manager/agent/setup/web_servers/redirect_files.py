@@ -28,6 +28,7 @@ _MAX_NAME_CHARACTERS_PER_RULE = 1500  # nginx reads at most 4 KiB per word, and 
 _HEADER = "# The redirect to HTTPS of ACME Manager's agent, which writes this file."
 _NAMES_LABEL = "# Only for: "
 _WAITING_LABEL = "# Not yet for: "
+_BLOCKED_LABEL = "# Port 443 was closed for: "
 _INCLUDE_LINE = re.compile(
     rf"(?:^|(?<=\{{))[ \t]*(?:include|IncludeOptional) \S*{FOLDER_NAME}/(?P<stem>{_STEM})\*\.conf;?"
     r"[ \t]*(?:#[^\n]*)?\r?\n",
@@ -44,11 +45,13 @@ _DIRECTIVE_LINE = re.compile(r"^[ \t]*[^#\s]", re.MULTILINE)
 class SiteRedirect:
     """The agent's redirect in one site, with its `file`. Unless it `lists_names`, the redirect is for any name.
 
-    The `waiting_names` get the redirect as soon as their visitors can reach HTTPS.
+    The `waiting_names` get the redirect as soon as their visitors can reach HTTPS. For the `blocked_names` among them,
+    the server has found port 443 closed.
     """
 
     names: Sequence[str] = ()
     waiting_names: Sequence[str] = ()
+    blocked_names: Sequence[str] = ()
     lists_names: bool = True
     file: Path | None = None
 
@@ -88,6 +91,7 @@ class RedirectFiles:
         return SiteRedirect(
             names=list(dict.fromkeys(names)),
             waiting_names=_read_labeled_names(included, _WAITING_LABEL),
+            blocked_names=_read_labeled_names(included, _BLOCKED_LABEL),
             lists_names=lists_names,
             file=file,
         )
@@ -130,6 +134,7 @@ class RedirectFiles:
 
     def _format(self, redirect: SiteRedirect) -> str:
         lines = [_HEADER, *(_WAITING_LABEL + name for name in redirect.waiting_names)]
+        lines += (_BLOCKED_LABEL + name for name in redirect.blocked_names)
         if redirect.lists_names:
             lines += (_NAMES_LABEL + name for name in redirect.names)
             lines += (line for pattern in _list_name_patterns(redirect.names) for line in self.format_rule(pattern))

@@ -77,6 +77,7 @@ class RedirectPlanner:
         self._new = new
         self._edits = edits
         self._groups = group_by_address(context.sites)
+        self.redirect_files = context.redirect_files
         self.redirects: dict[EditableSite, SiteRedirect] = {}
         self.notes: list[str] = []
 
@@ -137,8 +138,7 @@ class RedirectPlanner:
 
     def add(self, site: EditableSite, names: Sequence[str], waiting_names: Sequence[str] = ()) -> None:
         """Plan a site's redirect for some more names."""
-        redirect_files = self._context.redirect_files
-        own_file = site.redirect.file if site.redirect.file != redirect_files.shared_file else None
+        own_file = site.redirect.file if site.redirect.file != self.redirect_files.shared_file else None
         present = site.redirect
         if own_file:  # a copy of the site may include the same file
             present = next((other for other in reversed(self.redirects.values()) if other.file == own_file), present)
@@ -146,25 +146,28 @@ class RedirectPlanner:
         waiting = [name for name in dict.fromkeys([*present.waiting_names, *waiting_names]) if name not in names]
         has_other_names = any(name not in names or "*" in name for name in site.names)  # `*` matches several labels
         is_for_other_sites = site.is_catch_all or site in self._default_sites or self._file_users[own_file] > 1
+        closed = {*present.blocked_names, *self._new.names_with_closed_https_port}
         redirect = SiteRedirect(
-            names=names, waiting_names=waiting, lists_names=bool(has_other_names or waiting or is_for_other_sites)
+            names=names,
+            waiting_names=waiting,
+            blocked_names=[name for name in waiting if name in closed],
+            lists_names=bool(has_other_names or waiting or is_for_other_sites),
         )
-        file = own_file or redirect_files.shared_file
+        file = own_file or self.redirect_files.shared_file
         if redirect.lists_names and not own_file:
             planned = [other.file for other in self.redirects.values() if other.file]
-            file = redirect_files.choose_site_file(redirect, [*planned, *filter(None, self._file_users)])
+            file = self.redirect_files.choose_site_file(redirect, [*planned, *filter(None, self._file_users)])
         self.redirects.pop(site, None)
         self.redirects[site] = attrs.evolve(redirect, file=file)
 
     def plan_own_edits(self) -> Sequence[ConfigFileEdit]:
         """Return the edits for the planned redirects in a configuration whose sites get no other edit."""
-        redirect_files = self._context.redirect_files
         replacements = defaultdict[Path, list[Replacement]](list)
         for site, redirect in self.redirects.items():
-            text = redirect_files.files.read_text(site.block.path)
-            replacements[site.block.path] += redirect_files.plan_include_line(text, site.block, redirect)
-        site_edits = build_file_edits(redirect_files.files, replacements)
-        return [*site_edits, *redirect_files.plan_file_edits(self.redirects.values())]
+            text = self.redirect_files.files.read_text(site.block.path)
+            replacements[site.block.path] += self.redirect_files.plan_include_line(text, site.block, redirect)
+        site_edits = build_file_edits(self.redirect_files.files, replacements)
+        return [*site_edits, *self.redirect_files.plan_file_edits(self.redirects.values())]
 
     @cached_property
     def _http_groups(self) -> Mapping[tuple[str, int], Sequence[EditableSite]]:
@@ -223,19 +226,14 @@ class RedirectPlanner:
         return [name for name in names if _LISTABLE_NAME.fullmatch(name) and self._new.match(name)]
 
     def _add_or_postpone(self, site: EditableSite, names: Sequence[str]) -> None:
-        names_by_condition = defaultdict[str, list[str]](list)
-        for name in names:
-            condition = ""
-            if self._explain_missing_listener(site, name):
-                condition = " once the site has port 443 at all its addresses"
-            elif name in self._new.names_with_closed_https_port:
-                condition = " once the server can reach port 443"
-            names_by_condition[condition].append(name)
-        for condition, group in names_by_condition.items():
-            self.notes.append(
-                f"HTTP requests for {format_truncated_name_list(group)} will be redirected to HTTPS{condition}."
-            )
-        ready = names_by_condition[""]
+        """Plan a site's redirect. The last step of `sync` checks a closed port again, and reports the result."""
+        without_listener = [name for name in names if self._explain_missing_listener(site, name)]
+        closed = self._new.names_with_closed_https_port
+        ready = [name for name in names if name not in without_listener and name not in closed]
+        for group, condition in ((ready, ""), (without_listener, " once the site has port 443 at all its addresses")):
+            if group:
+                listed = format_truncated_name_list(group)
+                self.notes.append(f"HTTP requests for {listed} will be redirected to HTTPS{condition}.")
         self.add(site, ready, [name for name in names if name not in ready])
 
     def _explain_missing_listener(self, site: EditableSite, name: str) -> str:

@@ -171,14 +171,14 @@ def format_outcome_notes(outcomes: Sequence[NameOutcome], new: SiteCertificate) 
     served_names = {outcome.name for outcome in outcomes if outcome.gets_file(new.path)}
     outcomes = [outcome for outcome in outcomes if outcome.has_tls]
     https_names = {outcome.name for outcome in outcomes if outcome.was_covered or outcome.is_covered}
-    other_https_names = https_names - served_names
     changed = []
     kept = []
     for outcome in sorted(outcomes, key=lambda outcome: outcome.name == UNKNOWN_NAME):
         label = f"  {outcome.name or 'names without a site'} on port {outcome.address[1]}"
         is_requested = outcome.name in new.names and outcome.gets_file(new.path)
         is_first_default = not (outcome.before or outcome.gains_site or outcome.name in https_names)
-        if outcome.is_new_address and ":" in outcome.address[0] and outcome.name in other_https_names:
+        opens_ipv6 = outcome.is_new_address and ":" in outcome.address[0]
+        if opens_ipv6 and outcome.name in https_names and not outcome.is_covered:
             continue  # the port is opened for IPv6 only if such a name has no IPv6 address
         if outcome.before == outcome.after:
             if outcome.name not in served_names and is_name_covered(new.names, outcome.name):

@@ -49,7 +49,7 @@ def test_the_default_site_gets_tls_where_it_listens_and_stays_otherwise_as_it_is
         "\tlisten 443 ssl;\n\tlisten [::]:443 ssl;\n"
         "\tssl_certificate /certs/new.pem;\n\tssl_certificate_key /certs/new.key;\n"
     )
-    assert after == DEBIAN.replace("server {\n", f"server {{\n{added}", 1)
+    assert after == DEBIAN.replace("[::]:80 default_server;\n", f"[::]:80 default_server;\n{added}", 1)
     assert check == "127.0.0.1:443"
 
 

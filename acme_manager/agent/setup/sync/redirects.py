@@ -1,0 +1,165 @@
+"""Adds the redirects to HTTPS that sites with the agent's certificates still lack, as the last step of `sync`.
+
+While no site listens on port 443, the server can't tell whether a firewall blocks that port. The host's first TLS sites
+therefore get their redirects in this step too.
+"""
+
+from __future__ import annotations
+
+import os
+from collections import defaultdict
+from collections.abc import Collection, Iterator, Mapping, Sequence
+
+import attrs
+from msgspec.structs import replace
+
+from acme_manager.agent.setup.enrollment.enroller import HostEnroller
+from acme_manager.agent.setup.facts import HostFacts
+from acme_manager.agent.setup.installation.agent_service import is_agent_service_enabled
+from acme_manager.agent.setup.journal.changes import ChangeMetadata
+from acme_manager.agent.setup.journal.recording import CommandRecorder
+from acme_manager.agent.setup.journal.store import Journal
+from acme_manager.agent.setup.name_verification import check_https_port
+from acme_manager.agent.setup.plan.description import describe_edits
+from acme_manager.agent.setup.sync.model import SyncNotice, SyncOptions
+from acme_manager.agent.setup.transaction.apply import WebServerTransaction
+from acme_manager.agent.setup.transaction.interruption import Interrupted, defer_interruption
+from acme_manager.agent.setup.web_servers import apache, nginx
+from acme_manager.agent.setup.web_servers.change import (
+    PlannedConfigFiles,
+    WebServerConfigChange,
+    WebServerDriver,
+)
+from acme_manager.agent.setup.web_servers.detection import get_web_server_name
+from acme_manager.agent.setup.web_servers.key_types import NewCertificate
+from acme_manager.agent.setup.web_servers.processes import require_main_file_in_use
+from acme_manager.agent.setup.web_servers.redirects import MissingRedirect, RedirectPlanner
+from acme_manager.agent.web_config.model import WebConfigUnreadable
+from acme_manager.common.errors import AcmeManagerError
+from acme_manager.domain.hosts.sites import SYNC_COMMAND
+from acme_manager.domain.hosts.sync import HttpsResult
+from acme_manager.domain.text.name_lists import format_truncated_name_list
+
+_CONTEXT_READERS = {"nginx": nginx.read_redirect_context, "apache": apache.read_redirect_context}
+
+
+@attrs.frozen(kw_only=True)
+class RedirectStep:
+    """The change that redirects some `names`, and the notices about the names that stay as they are."""
+
+    server: WebServerDriver | None = None
+    change: WebServerConfigChange = attrs.field(factory=lambda: WebServerConfigChange(edits=()))
+    names: Sequence[str] = ()
+    notices: Sequence[SyncNotice] = ()
+
+    def describe(self) -> Iterator[str]:
+        """Yield the lines for the plan."""
+        if self.names:
+            yield from describe_edits(self.change.edits)
+            yield f"\nHTTP requests for {format_truncated_name_list(self.names)} will be redirected to HTTPS."
+
+
+def plan_redirect_step(facts: HostFacts, host: HostEnroller, options: SyncOptions) -> RedirectStep:
+    """Return the redirects that can be added now. Changes nothing. Raises OSError."""
+    server = facts.web_servers.on_port_80
+    if server is None or options.keeps_site_files or get_web_server_name(server) not in _CONTEXT_READERS:
+        return RedirectStep()
+    try:
+        return _plan_step(server, facts, host, options)
+    except WebConfigUnreadable:  # the comparison of the sites reports such a configuration
+        return RedirectStep()
+    except AcmeManagerError as error:
+        return RedirectStep(notices=[SyncNotice(subjects=(), message=f"The redirects were not checked: {error}")])
+
+
+def _plan_step(server: WebServerDriver, facts: HostFacts, host: HostEnroller, options: SyncOptions) -> RedirectStep:
+    server.require_safe_programs()
+    no_certificate = NewCertificate(names=(), paths=[os.devnull], managed_folder=facts.places.get_certificate_dir())
+    planner = RedirectPlanner(_CONTEXT_READERS[get_web_server_name(server)](PlannedConfigFiles()), no_certificate)
+    notices = list(_describe_names_without_port_80(planner, options))
+    missing = list(planner.list_missing_redirects()) if options.redirects_to_https else []
+    missing = [item for item in missing if _is_selected([*item.site.names, *item.names], options)]
+    results = check_https_port(host, [name for item in missing if not item.obstacle for name in item.names])
+    added_names = list[str]()
+    for item in missing:
+        names_by_obstacle = _group_by_obstacle(item, results)
+        ready = names_by_obstacle.pop("", [])
+        if ready:
+            planner.add(item.site, ready)
+            added_names += ready
+        notices += (_describe_obstacle(planner, item, names, obstacle) for obstacle, names in names_by_obstacle.items())
+    if not added_names:
+        return RedirectStep(notices=notices)
+    edits = planner.plan_own_edits()
+    change = WebServerConfigChange(edits=edits, outcomes=server.predict_outcomes(edits, no_certificate))
+    return RedirectStep(server=server, change=change, names=list(dict.fromkeys(added_names)), notices=notices)
+
+
+def apply_redirect_step(facts: HostFacts, step: RedirectStep, command: ChangeMetadata) -> SyncNotice | None:
+    """Make and record a step's change. Return the notice about a failure. Raises Interrupted."""
+    assert step.server is not None
+    recorder = CommandRecorder(
+        Journal(facts.places), replace(command, was_enabled=is_agent_service_enabled(facts.places))
+    )
+    with defer_interruption() as interruption:
+        transaction = WebServerTransaction(
+            server=step.server,
+            change=step.change,
+            trust=facts.trust_store,
+            interruption=interruption,
+            loads_earlier_edits=True,
+        )
+        try:
+            require_main_file_in_use(step.server)
+            with (
+                recorder.recording(),
+                recorder.recording_site_edits(get_web_server_name(step.server), step.change.edits),
+            ):
+                transaction.run()
+        except (AcmeManagerError, OSError) as error:
+            if interruption.was_requested:
+                raise Interrupted(str(error)) from None
+            return SyncNotice(subjects=step.names, message=f"is not redirected to HTTPS: {error}", is_failure=True)
+    return None
+
+
+def _is_selected(names: Collection[str], options: SyncOptions) -> bool:
+    return not options.site_names or not set(options.site_names).isdisjoint(names)
+
+
+def _group_by_obstacle(missing: MissingRedirect, results: Mapping[str, HttpsResult]) -> dict[str, list[str]]:
+    """Return the names by what keeps them from their redirect. A port that was closed has to be seen open."""
+    names_by_obstacle = defaultdict[str, list[str]](list)
+    for name in missing.names:
+        result = results.get(name)
+        obstacle = missing.obstacle
+        if result and not result.is_reachable:
+            obstacle = f"the server reaches port 80, but {result.detail}. Open that port in each firewall on the way"
+        elif not (obstacle or result) and name in missing.site.redirect.blocked_names:
+            obstacle = (
+                "port 443 was closed earlier, and the server could not check that port again. Let the server reach "
+                "ports 80 and 443 of the name"
+            )
+        names_by_obstacle[obstacle].append(name)
+    return names_by_obstacle
+
+
+def _describe_obstacle(
+    planner: RedirectPlanner, missing: MissingRedirect, names: Sequence[str], obstacle: str
+) -> SyncNotice:
+    message = f"is not redirected to HTTPS yet, because {obstacle}. Then run `{SYNC_COMMAND}` again."
+    site = missing.site
+    if site.redirect.file and not site.redirect.names:
+        line = planner.redirect_files.format_include_line(site.redirect.file)
+        message += f" To do without this redirect, delete the line `{line}` from {site.block.path}."
+    return SyncNotice(subjects=names, message=message)
+
+
+def _describe_names_without_port_80(planner: RedirectPlanner, options: SyncOptions) -> Iterator[SyncNotice]:
+    for site, names in planner.list_names_without_port_80():
+        if _is_selected([*site.names, *names], options):
+            message = (
+                "has HTTPS, but gets another site or an error on port 80, because its HTTP block lacks the name. "
+                f"Add the name to the HTTP block in {site.block.path}, and run `{SYNC_COMMAND}` again."
+            )
+            yield SyncNotice(subjects=names, message=message)
