@@ -77,7 +77,8 @@ def test_name_in_unicode_gets_advice_and_no_certificate(host: ApacheHost) -> Non
     ascii_name = "xn--mbel-5qa.test"
     host.write(default="<VirtualHost *:80>\nDocumentRoot /tmp\n</VirtualHost>\n", shop=plain_site("möbel.test"))
     comparison = compare(host)
-    assert not (comparison.changes or comparison.unchanged_names)
+    assert not comparison.changes
+    assert not comparison.unchanged_names
     (notice,) = describe_unchanged_sites(comparison, SyncOptions())
     assert f"Write {ascii_name} in {host.sites}/shop.conf" in notice.message
     change = host.plan(ascii_name)
