@@ -124,7 +124,7 @@ def test_csr_is_loaded_from_a_file_whose_encoding_is_known(alice: BrowserUser) -
     file = FilePayload(name="a.csr", mimeType="application/pkcs10", buffer=pem.encode("utf-16-le"))
     alice.page.locator("#csr-file").set_input_files(file)
     expect(alice.page.locator("#csr-file:invalid")).to_have_count(1)
-    alice.page.locator("#in-csr").fill(pem)
+    alice.page.locator("#csr-file").set_input_files([])
     expect(alice.page.locator("#csr-file:invalid")).to_have_count(0)
 
 

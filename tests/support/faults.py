@@ -291,7 +291,7 @@ async def _receive(arrived: bytearray, stream: trio.abc.Stream) -> Request | Non
 
 
 def _connections() -> DirectHttpTransport:
-    """Return the product's connection pool, which takes half the CPU time of httpx's."""
+    """Return a transport that keeps any number of connections open."""
     return DirectHttpTransport(tls.client_context(), max_connections=sys.maxsize, idle_timeout=math.inf)
 
 

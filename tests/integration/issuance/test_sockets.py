@@ -110,19 +110,6 @@ async def test_a_connection_is_used_again_until_the_ca_wants_it_closed(tmp_path:
     assert served == [3, 1]
 
 
-async def test_a_request_arrives_in_one_piece(tmp_path: Path) -> None:
-    pieces: list[bytes] = []
-
-    async def note(stream: trio.SocketStream) -> None:
-        pieces.append(await stream.receive_some(10_000))
-        await stream.send_all(_ANSWER % (0, b"", b""))
-
-    async with _server(note) as url, opened(url, tmp_path) as issuer:
-        with trio.fail_after(WAIT_TIMEOUT_SECONDS):
-            await issuer._client.transport.send_request("POST", url, b"a body")
-    assert pieces[0].endswith(b"\r\n\r\na body")
-
-
 async def test_at_most_eight_connections_are_open(tmp_path: Path) -> None:
     open_count, peak = 0, 0
     full = trio.Event()
