@@ -35,7 +35,7 @@ class ApprovalStatus(enum.StrEnum):
 class TeamDecision(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """One team's decision. `by` is empty and `at` (Unix milliseconds) is 0 if they were not recorded.
 
-    `reason` explains a denial or withdrawal. Release 0.1.0 ignores it, and drops it when it rewrites the request.
+    `reason` explains a denial or withdrawal.
     `uids` are the UIDs of the team and of the issuer, if these have the name of an earlier team or issuer.
     """
 

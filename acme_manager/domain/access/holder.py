@@ -22,7 +22,7 @@ class TokenHolder(enum.StrEnum):
     """The kind of program that a token was created for."""
 
     ENROLLED_AGENT = "enrolled_agent"  # has run an install command
-    LEGACY_AGENT = "legacy_agent"  # is enrolled, but has expiring secrets, as before format 32
+    LEGACY_AGENT = "legacy_agent"  # is enrolled, but has expiring secrets
     MANUAL_AGENT = "manual_agent"  # was given an agent token by a person
     ACME_CLIENT = "acme_client"
     SCRIPT = "script"  # or any other user of an ordinary API token

@@ -26,7 +26,7 @@ class CreatorRole(enum.StrEnum):
 class CredentialOrigin(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Who obtained a credential. Empty fields are omitted.
 
-    - `creator`: the person or admin API key, as in the audit log; omitted if an earlier release did not record it.
+    - `creator`: the person or admin API key, as in the audit log; omitted if unknown.
     - `sso_user`: the creator's username, if the creator was logged in with single sign-on.
     - `team`: the team for which a member acted.
     - `parent`: the credential that this credential was derived from, such as `token ID` or `install command ID`.

@@ -117,7 +117,7 @@ class LoginSession(msgspec.Struct, frozen=True, kw_only=True):
     token_id: str = ""
     user_id: str = ""  # if the API key belongs to an invited user
     admin: bool = False
-    auditor: bool = False  # sees what administrators see; earlier releases treat it as an owner without certificates
+    auditor: bool = False  # sees what administrators see
     owner: str = ""
     scope: tuple[Scope, ...] = ()
     entries: tuple[int, ...] = ()  # see LoginPermissions; a configuration change ends the session

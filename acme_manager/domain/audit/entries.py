@@ -78,8 +78,7 @@ class AuditRecord:
     object: str = _sanitized_text_field()  # a certificate's key, the ID of a token or an operation, or a node's name
     status: int = 0  # HTTP status; 0: there was no response
     error: str = _sanitized_text_field()  # why the action was refused or failed
-    # See `describe_field_changes`. Earlier releases wrote the changes to `error`.
-    detail: str = attrs.field(default="", converter=_sanitize_detail)
+    detail: str = attrs.field(default="", converter=_sanitize_detail)  # see `describe_field_changes`
     count: int = 1
     source: str = _sanitized_text_field()  # the address that the request came from
     forwarded_for: str = _sanitized_text_field()  # the origin that the request claims, which can be forged
@@ -87,7 +86,7 @@ class AuditRecord:
     node: str = _sanitized_text_field()
     serial: str = _sanitized_text_field()  # of the certificate; see domain/audit/certificates.py
     names: str = attrs.field(default="", converter=_sanitize_names)  # of that certificate, separated by spaces
-    id: str = _sanitized_text_field()  # the same in all copies of an entry; earlier releases drop it
+    id: str = _sanitized_text_field()  # the same in all copies of an entry; may be empty
     sha256: str = _sanitized_text_field()  # the fingerprint of that certificate
     sha1: str = _sanitized_text_field()  # only for issuances, revocations, key downloads and discovered certificates
     actor_token_name: str = _sanitized_text_field()  # `owner/name` at that time, if the actor uses a named token
@@ -203,7 +202,7 @@ def collect_key_read_ids(entries: Iterable[AuditRecord]) -> set[str]:
 def exclude_known_entries(entries: Iterable[AuditRecord], known: Iterable[AuditRecord]) -> list[AuditRecord]:
     """Return the entries that are no copies of a known entry, or of an earlier entry in the list."""
     ids = set[str]()
-    contents = set[Hashable]()  # of entries whose ID an earlier release has dropped
+    contents = set[Hashable]()  # of entries without an ID
     for entry in known:
         if entry.id:
             ids.add(entry.id)

@@ -91,8 +91,8 @@ class DiscoveredCertificate(msgspec.Struct, frozen=True, kw_only=True, omit_defa
     place: str = ""
     file: str = ""
     program: str = ""
-    reporter: str = ""  # a token ID, WEB_UI_REPORTER or ENDPOINT_REPORTER; empty: stored by an earlier release
-    sha256: str = ""  # the fingerprints, in lower-case hex; empty: stored by an earlier release
+    reporter: str = ""  # a token ID, WEB_UI_REPORTER or ENDPOINT_REPORTER; empty if unknown
+    sha256: str = ""  # the fingerprints, in lower-case hex; empty if unknown
     sha1: str = ""
     assigned_owner: str = ""  # chosen by an administrator
     replaced_by: str = ""  # the key of the managed certificate whose host has this certificate from an old ACME client
@@ -299,7 +299,7 @@ class DiscoveryIgnoreRule(msgspec.Struct, frozen=True, kw_only=True):
     reason: str = msgspec.field(name="why")
     by: str
     until: int
-    name: str = ""  # the certificate's first name, for the review of a restore; empty in rules of earlier releases
+    name: str = ""  # the certificate's first name, for the review of a restore; empty if unknown
 
 
 def find_managed_successor(discovery: DiscoveredCertificate, candidates: Iterable[Certificate]) -> Certificate | None:

@@ -49,7 +49,7 @@ class RateLimitBucket(msgspec.Struct, frozen=True):
 
     @property
     def pause_recorded_key(self) -> str:
-        """The ledger key of the time at which the CA asked for the pause. Older nodes neither write nor read it."""
+        """The ledger key of the time at which the CA asked for the pause."""
         return f"{_RECORDED_AT_KEY_PREFIX}{self.pause_key}"
 
     @property

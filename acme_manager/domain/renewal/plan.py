@@ -96,7 +96,7 @@ class RenewalState(msgspec.Struct, frozen=True, kw_only=True, gc=False):
         latest = max(filter(None, (self.ask_at, self.retry_at)), default=None)
         if latest is None:
             return self
-        recorded_at = self.noted_at or latest - _MAX_ATTEMPT_INTERVAL  # older nodes don't record it
+        recorded_at = self.noted_at or latest - _MAX_ATTEMPT_INTERVAL  # the time may be unknown
         if not is_recorded_in_future(recorded_at.timestamp(), now.timestamp()):
             return self
         return RenewalState(

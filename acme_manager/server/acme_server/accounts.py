@@ -292,7 +292,7 @@ class AcmeClientAccountStore:
         cached = self.get_cached_account(account_id) or self.pending.get(account_id)
         if cached is not None and not from_storage:
             return cached
-        record = await self._read_record(account_id)  # a leader of an earlier release doesn't share all accounts
+        record = await self._read_record(account_id)
         return record if isinstance(record, AcmeAccount) else cached
 
     async def find_by_key(self, key: str) -> AcmeAccount | None:

@@ -335,7 +335,7 @@ class AcmeRevocationHandler:
             candidate_ids = [record.id]
         elif order is not None:
             candidate_ids = [CertificateId.from_key(order.certificate)]
-        else:  # a record last written by an earlier release does not list its other versions
+        else:  # the record does not list its other versions
             overlapping = await self.acme.serials.find_by_overlapping_names(_get_certificate_names(leaf))
             candidate_ids = [certificate.id for certificate in overlapping[:_MAX_CERTIFICATES_SEARCHED]]
         versions = await self.services.revocation.actions.find_by_serial(serial, candidate_ids)

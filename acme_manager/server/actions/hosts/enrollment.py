@@ -330,7 +330,7 @@ def audit_host_token(previous: Token | None, token: Token, creator: InstallComma
     request = current_request()
     before = {"token": previous.id, **get_token_audit_fields(previous)} if previous else None
     request.audit_detail = describe_field_changes(before, {"token": token.id, **get_token_audit_fields(token)})
-    if creator is None or not creator.actor:  # earlier releases did not record the actor
+    if creator is None or not creator.actor:  # the actor is unknown
         return
     sender = build_audit_sender_fields(request, current_services().cluster)
     sender |= {"actor": creator.actor, "purpose": creator.actor_purpose}

@@ -39,7 +39,7 @@ class InstallCommandCreator(msgspec.Struct, frozen=True, kw_only=True):
 
     @classmethod
     def from_record_fields(cls, fields: Mapping[str, str]) -> InstallCommandCreator:
-        """Parse the result of `to_record_fields`. Earlier releases stored fewer fields."""
+        """Parse the result of `to_record_fields`. Missing fields are unknown."""
         login = session_from_json(json.loads(fields["login"])) if fields.get("login") else None
         return cls(actor=fields.get("actor", ""), actor_purpose=fields.get("actor_purpose", ""), login=login)
 

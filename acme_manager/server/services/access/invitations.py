@@ -29,7 +29,7 @@ from acme_manager.domain.limits.sizes import MAX_MEMBER_INSTALL_COMMANDS_PER_HOU
 from acme_manager.domain.times import format_rfc3339
 
 INVITATION_LIFETIME = timedelta(hours=1)
-TEAM_FIELD = "team"  # of an install command that a team member has created; earlier releases did not record it
+TEAM_FIELD = "team"  # of an install command that a team member has created
 MIGRATION_FIELD = "migration"  # of an install command without a certificate, whose payload is only the owner
 TRUSTED_ISSUER_FIELD = "trusted_issuer"  # of an install command for roots and CRLs, whose payload is only the owner
 # Not a lockout, which needs a report that the host may never send. The token goes first, because it can read a new key.
@@ -58,12 +58,12 @@ class Invitation(msgspec.Struct, frozen=True):
 
     @property
     def node(self) -> str:
-        """The address of the invited node; empty if an earlier release stored the invitation."""
+        """The address of the invited node; empty if unknown."""
         return self.record.get("node", "")
 
     @property
     def actor(self) -> str:
-        """Who created a host's invitation, as in the audit log; empty if an earlier release stored it."""
+        """Who created a host's invitation, as in the audit log; empty if unknown."""
         return self.record.get("actor", "")
 
     @property

@@ -19,8 +19,8 @@ T = TypeVar("T")
 class PendingRequests(Generic[T]):
     """Requests that the leader finishes after an interruption. Methods raise the errors of storage.
 
-    The requests list credentials, which can be too many for the shared map. While an older release runs, or if the
-    list exceeds even a storage record, only repeating a request finishes that request.
+    The requests list credentials, which can be too many for the shared map. If the list exceeds even a storage
+    record, only repeating a request finishes that request.
     """
 
     def __init__(self, deps: NodeDeps, declaration: Declaration[T]) -> None:

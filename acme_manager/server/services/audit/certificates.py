@@ -200,7 +200,7 @@ class CertificateAudit:
     def _build_leaf_entry(
         self, action: str, stored: StoredCertificate, origin: AuditOrigin, reason: str
     ) -> AuditRecord:
-        """Return an entry with the serial number and fingerprints of the certificate itself, which old records lack."""
+        """Return an entry with the serial number and fingerprints of the certificate itself, not of its metadata."""
         try:
             certificate = replace(stored.certificate, serial=parse_leaf_certificate(stored.cert).serial)
         except (ValueError, InvalidRequest):

@@ -31,7 +31,7 @@ class RestoreReview(msgspec.Struct, frozen=True, kw_only=True):
     - `entries`: the other entries that the restore has changed, or may have changed.
     - `may_lack_leaked_keys`: nothing shows which keys were compromised or certificates edited after the backup.
     - `compared_cluster`: the ID of the backup's cluster, if `entries` are the differences from that cluster's data.
-    - `is_after_rollback`: the latest restore took place under running nodes. Unset before format 33.
+    - `is_after_rollback`: the latest restore took place under running nodes. Unset if unknown.
     """
 
     restored_at: datetime

@@ -24,6 +24,7 @@ from acme_manager.server.services.collections.declaration import Declaration, Re
 from acme_manager.server.services.collections.layouts import Entries, GrowingShards
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 from acme_manager.server.storage_upgrade.records.storage import ConvertingStorage
+from acme_manager.server.storage_upgrade.records.tokens import convert_token
 
 
 class RevokedCredential(msgspec.Struct, frozen=True, order=True, omit_defaults=True):
@@ -103,7 +104,7 @@ async def _revoke_token(storage: Storage, token_prefix: str, path: str, fact: Re
         return
     await storage.purge(path)
     if fact.successor:
-        record = json.loads(fact.successor)
+        record = convert_token(json.loads(fact.successor))
         new_path = keys.build_token_path(token_prefix, token_from_json(token.id, record).username, token.id)
         await storage.put(new_path, record, expected=(await storage.get(new_path)).version)
 

@@ -34,7 +34,7 @@ class PendingCsr:
     csr: str = attrs.field(repr=False)
     private_key: str = attrs.field(default="", repr=False)
     created_at: int  # Unix milliseconds
-    has_new_key: bool = attrs.field(default=False, eq=False)  # set by the store; False in records of earlier releases
+    has_new_key: bool = attrs.field(default=False, eq=False)  # set by the store
 
     @property
     def public_key(self) -> bytes:

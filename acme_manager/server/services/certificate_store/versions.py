@@ -455,7 +455,7 @@ class CertificateVersionStore:
             info = with_certificate_details(version, stored, self.deps.clock.now())
         except ValueError as error:
             return LoadedVersion(info=replace(version, error=f"can't be read: {error}"), stored=stored)
-        metadata = replace(stored.certificate, serial=info.serial)  # old records lack the serial number
+        metadata = replace(stored.certificate, serial=info.serial)  # the metadata may lack the serial number
         # A renewal drops revoked versions from the record, after which no CRL check could store their revocation.
         is_revoked = self.deps.state.serials.look_up(metadata, stored_only=True).is_revoked
         info = replace(info, valid=info.valid and not is_revoked, revoked=is_revoked)

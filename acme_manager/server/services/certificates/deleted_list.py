@@ -1,8 +1,8 @@
 """Lists the deleted certificates that storage still knows.
 
 Restorable certificates are in the archive. The list also has the storage paths without a current certificate for which
-the archive has nothing: their certificates were revoked, or deleted by an earlier release or another program. Storage
-hides their content, so the names come from the copy for revocation, and the time and the actor from the audit log.
+the archive has nothing: their certificates were revoked, or deleted without an archive record. Storage hides their
+content, so the names come from the copy for revocation, and the time and the actor from the audit log.
 """
 
 from __future__ import annotations

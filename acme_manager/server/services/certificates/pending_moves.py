@@ -44,7 +44,7 @@ FinishMove = Callable[[PendingMove], Awaitable[None]]
 
 
 class PendingMoves:
-    """Records moves on the leader. While an older release runs, only repeating a request finishes its move."""
+    """Records moves on the leader."""
 
     def __init__(self, deps: NodeDeps) -> None:
         self._jobs = deps.jobs

@@ -73,7 +73,7 @@ Pace = Callable[[Callable[[str], Awaitable[None]], Collection[str]], Awaitable[N
 
 
 class LoadStatus(bytes, enum.Enum):
-    """What the leader has announced about the shared copy. Leaders of earlier releases announce nothing."""
+    """What the leader has announced about the shared copy."""
 
     COMPLETE = b"complete"
     DAMAGED = b"damaged"  # some entries are unreadable

@@ -67,7 +67,7 @@ class TokenUsers:
 
     def _has_row_without_senders(self, token: Token) -> bool:
         namesakes = self.reports.reports_of_host(token.username, token.enrolled_host)
-        return any(not host.senders for host in namesakes)  # earlier releases recorded no senders
+        return any(not host.senders for host in namesakes)
 
     def is_enrolled_host(self, owner: str, host_name: str) -> bool:
         """Return True if a machine was enrolled under a name, and its token has not expired."""
@@ -86,7 +86,7 @@ class TokenUsers:
 
     def list_tokens(self, host: HostReport) -> list[Token]:
         """Return the tokens with which a host has reported, in the order of their first reports."""
-        if not host.senders:  # an earlier release stored the report
+        if not host.senders:  # the senders are unknown
             return self._list_tokens_enrolled_as(host.owner, host.report.host)
         tokens = filter(None, map(self.deps.state.tokens.get, host.senders))
         return [token for token in tokens if token.username == host.owner]

@@ -4,9 +4,8 @@ A record has the order's URL, the CSR, the private key if the server created it,
 such as DNS records. It is stored below the certificate prefix, where the Go original's policy allows writes; that
 program sees a secret without a certificate.
 
-From format 2 on (domain/cluster/formats.py), a record has no duplicate data, so that an order with the maximum number
-of names fits into storage. It omits the caller's own CSR and the replaced leaf, and has only the fields in which the
-request to a fallback issuer differs.
+A record has no duplicate data, so that an order with the maximum number of names fits into storage. It omits the
+caller's own CSR and the replaced leaf, and has only the fields in which the request to a fallback issuer differs.
 """
 
 from __future__ import annotations

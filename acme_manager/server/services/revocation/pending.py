@@ -415,5 +415,5 @@ class PendingRevocations:
 
 
 def _describe_version(revocation: OpenRevocation) -> Certificate:
-    """Return a version's metadata with its serial number, which old records and rejected certificates lack."""
+    """Return a version's metadata with its serial number, which the metadata may lack."""
     return replace(revocation.certificate, serial=revocation.version.info.serial)

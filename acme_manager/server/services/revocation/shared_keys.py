@@ -152,7 +152,7 @@ class SharedKeyFinder:
         versions = [*await self.versions.read_newest(certificate.id)]
         if versions and versions[0].stored is not None and versions[0].stored.issued:
             versions += self.versions.list_other_valid_certificates(versions[0], certificate.id)
-        elif versions and versions[0].info.version > 1:  # earlier releases don't list the other valid versions
+        elif versions and versions[0].info.version > 1:  # the record doesn't list the other valid versions
             versions = [*await self.versions.read_all_versions(certificate.id)]
         uses = [_describe_key_use(version.stored) for version in versions if version.stored and version.info.serial]
         newest = versions[0].stored if versions else None  # a follower's storage may lag behind its state

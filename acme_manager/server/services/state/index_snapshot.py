@@ -146,10 +146,7 @@ class IndexSnapshot:
             raise ValueError("the snapshot was written by another release")
         head = msgspec.convert(head_record, SnapshotHead)
         if head.storage != await self.read_storage_identity():
-            raise ValueError(
-                "the snapshot belongs to different storage, or an older release may have been the leader since it "
-                "was written"
-            )
+            raise ValueError("the snapshot belongs to different storage")
         dirty_keys = {
             path.removeprefix(self.certificate_path(""))
             for paths in await self.dirty_log.read_logged_paths()

@@ -253,7 +253,7 @@ async def show_limit_token_reading_form(viewer: Viewer, form: Form, error: BaseE
 
 @show_limit_token_reading_form.on_submit("token.limit")
 async def submit_limit_token_reading(viewer: Viewer, form: Form) -> Response:
-    """Restrict a token from the first release to reading only the certificates that it can change."""
+    """Restrict a token without `limits_reading` to reading only the certificates that it can change."""
     await current_services().access.tokens.restrict_read_access(_get_managed_token(viewer, form).id)
     return redirect_to("tokens", flash="token-limited")
 

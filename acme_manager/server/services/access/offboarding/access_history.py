@@ -28,7 +28,7 @@ _NEW_SECRET_ACTIONS = frozenset({"token.create", "token.rotate", "token.replace"
 
 @attrs.frozen(kw_only=True)
 class KeyDownload:
-    """A response that has contained a private key. Before format 29 `key_hash` is empty, and before 28 also `uid`."""
+    """A response that has contained a private key. `key_hash` and `uid` are empty if the entry lacks them."""
 
     key_hash: str
     certificate_key: str

@@ -26,7 +26,7 @@ class DownloadedKeys:
 
     is_complete: bool = False  # whether all keys were compared
     owners: set[str] = attrs.field(factory=set)  # of the deleted certificates that may be included
-    ids_without_uid: set[str] = attrs.field(factory=set)  # from before format 28; `includes` does not cover these IDs
+    ids_without_uid: set[str] = attrs.field(factory=set)  # `includes` does not cover these IDs
     _uids: set[str] = attrs.field(factory=set, init=False)
     _fingerprints: set[str] = attrs.field(factory=set, init=False)
 

@@ -139,7 +139,7 @@ class RevokedSessions:
     async def _save_and_purge_expired(self) -> None:
         cutoff = self._get_expiry_cutoff_ms()
         is_leader = self._ring.is_leader()
-        if is_leader:  # include logouts that an earlier release only shared, or that restored storage lacks
+        if is_leader:  # include logouts that restored storage lacks
             self._merge_revocations(dict(self._shared.items()))
             self._unsaved |= self._revoked.keys() - self._stored.keys()
         expired = {digest: expires_at for digest, expires_at in self._revoked.items() if expires_at <= cutoff}

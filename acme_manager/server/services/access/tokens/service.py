@@ -119,8 +119,8 @@ class Tokens:
         With `certificates`, the token can access exactly these certificates. `origin` says who obtains the
         secret. `host` is the host that is being enrolled.
 
-        Raises InvalidRequest, Conflict if the name is in use, the owner has too many tokens or older nodes can't store
-        a field, and the errors of `TokenWriter.write_with_new_secret`.
+        Raises InvalidRequest, Conflict if the name is in use or the owner has too many tokens, and the errors of
+        `TokenWriter.write_with_new_secret`.
         """
         self._state.require_loaded()
         token_id = str(uuid.uuid4())

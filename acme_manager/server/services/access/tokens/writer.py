@@ -182,7 +182,7 @@ def _announce_decisive_write(token_id: str, path: str, expected_version: int, va
 
 
 def is_same_token(published: Token | None, stored: Token | None) -> bool:
-    """Return True if a published token equals a stored token. Older records don't say when a token was made."""
+    """Return True if a published token equals a stored token. A record may not say when its token was made."""
     if published is None or stored is None:
         return published is stored
     return attrs.evolve(published, updated_at=stored.updated_at and published.updated_at) == stored

@@ -73,7 +73,7 @@ class QueuedRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     approval_ids: tuple[str, ...]
     queued_at: int  # Unix milliseconds
     caller_id: str
-    secret_digest: str = ""  # tells the secrets of a stored token apart; earlier releases did not record it
+    secret_digest: str = ""  # tells the secrets of a stored token apart; empty if unknown
     rights: dict[str, Any] = {}  # of a person without a stored token, in the form of a token
     login: dict[str, Any] = {}  # that person's session, without its ID
     edited: dict[str, Any] = {}  # the certificate before the edit; empty for a new certificate
@@ -186,7 +186,7 @@ class ApprovalRequestQueue:
     ) -> QueuedRequest | None:
         """Queue a request in place of an earlier one for the same certificate.
 
-        Return None if the owner's queue is full, or if nodes of an earlier release are running.
+        Return None if the owner's queue is full.
         """
         stored_id = self._certificates.resolve_id(
             CertificateId(caller.username, params.issuer, params.domain, params.name)

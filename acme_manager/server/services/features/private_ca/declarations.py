@@ -47,7 +47,7 @@ class PemRecord(msgspec.Struct, frozen=True):
 
 
 class RevokedCertificate(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The copy of a revoked certificate. `revoked_at` is in Unix seconds; 0 if the copy is from before format 33."""
+    """The copy of a revoked certificate. `revoked_at` is in Unix seconds; 0 if unknown."""
 
     pem: str
     revoked_at: int = 0

@@ -60,7 +60,7 @@ from acme_manager.server.services.hosts.access.sync_permissions import SyncPermi
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 from acme_manager.server.services.state.state import ClusterState
 
-# Fields of an invitation, which earlier releases did not record:
+# Optional fields of an invitation:
 _NAMES_FIELD = "names_digest"
 _UID_FIELD = "certificate_uid"
 _ISSUER_FIELD = "certificate_issuer"

@@ -57,9 +57,9 @@ async def select_notified_alerts(
 ) -> NotifiedAlerts:
     """Return the alerts that need a person: of the owners that match `owner_filter`, or for administrators (None).
 
-    A problem that was sent or silenced before its cause was known, as by an earlier release, stays apart from the
-    cause. So the problem is neither reported as resolved, nor sent again as part of the cause. If both become
-    worse together, they share a notification, unless the receiver has opened separate `incidents` for them.
+    A problem that was sent or silenced before its cause was known stays apart from the cause. So the problem is neither
+    reported as resolved, nor sent again as part of the cause. If both become worse together, they share a notification,
+    unless the receiver has opened separate `incidents` for them.
     An automatic endpoint stays with its cause while other endpoints keep the sent alert open.
     """
     reader = Reader(owner_filter=owner_filter, is_receiver=True, is_admin=owner_filter is None)
@@ -173,7 +173,7 @@ def _list_certificates(alerts: Sequence[ActiveAlert]) -> str:
 def _list_parts(alerts: Sequence[ActiveAlert]) -> tuple[str, ...]:
     """Name the problems that share a notification key, including a root that is sent only for its consequences.
 
-    A history without parts counts as that of an earlier release, and adopts the next parts without a notification.
+    A history without parts adopts the next parts without a notification.
     """
     roots = (problem for alert in alerts for problem in alert.roots)
     return tuple(part for problem in roots for part in list_notification_parts(problem))
