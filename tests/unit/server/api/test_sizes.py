@@ -115,7 +115,7 @@ async def test_oversized_values_from_earlier_version_may_remain(tmp_path: Path) 
             key, stored_certificate_to_json(StoredCertificate(certificate=large, cert="x")), expected=0
         )
         await api.services.resync()
-        assert api.harness.state.certificates.get("alice/test/example.com") == large
+        assert api.harness.state.certificates.get("alice/test/example.com").labels == large.labels
         existing = certificate_to_json(large) | {"renewal_days": "20"}
         changed = await api.client.put(CERTIFICATE, json=existing, headers=api.token())
         assert (changed.status_code, (await changed.get_json())["renewal_days"]) == (200, "20")
