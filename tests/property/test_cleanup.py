@@ -142,7 +142,7 @@ def test_four_cycles_complete_cleanup(history: list[Truth], rules: CleanupRules)
 def test_foreign_versions_and_their_siblings_are_untouched(
     history: list[Truth], rules: CleanupRules, data: st.DataObject
 ) -> None:
-    stranger = CleanupSecretVersion(number=0, created=NOW, foreign="has no certificate")
+    stranger = CleanupSecretVersion(number=0, created=NOW, foreign_reason="has no certificate")
     versions = [version.version for version in history]
     versions.insert(data.draw(st.integers(0, len(versions))), stranger)
     assert [(decision.action, decision.version) for decision in plan_version_cleanup(versions, rules, NOW)] == [

@@ -91,7 +91,7 @@ entries = st.builds(
     issuer=st.sampled_from(ISSUERS),
     domain=st.sampled_from(NAMES),
     name=st.sampled_from(["", "web", "old"]),
-    ours=st.booleans(),
+    was_created_here=st.booleans(),
     fingerprint=st.sampled_from(["f1", "f2"]),
     delete_from=st.sampled_from([0.0, 90.0, 200.0]),
     imported=st.none()
@@ -151,7 +151,7 @@ def test_configured_and_foreign_certificates_are_never_deleted(situation: PlanIn
     for step in plan_steps(situation):
         if step.action in {StepAction.DELETE, StepAction.REMOVE, StepAction.SCHEDULE}:
             assert step.identity not in situation.config.certificates_by_identity
-            assert situation.record[step.identity].ours
+            assert situation.record[step.identity].was_created_here
     pulled = {step.action for step in plan_steps(replace(situation, config=situation.config.as_pull_only()))}
     assert pulled <= {StepAction.KEEP, StepAction.FETCH, StepAction.RESTORE, StepAction.REPAIR}
 
@@ -265,16 +265,16 @@ def _made(common: CommonSection, configured: ConfiguredCertificate) -> Certifica
 
 deliveries = st.builds(
     LocalDeploymentState,
-    left=st.frozensets(st.sampled_from(PostDeployHook)),
-    tries=st.integers(0),
-    next_try=st.floats(0, 1e10),
-    why=st.text(),
-) | st.builds(LocalDeploymentState, left=st.just(frozenset()), tries=st.integers(1), served=st.just(True))
+    pending_hooks=st.frozensets(st.sampled_from(PostDeployHook)),
+    attempts=st.integers(0),
+    next_attempt_at=st.floats(0, 1e10),
+    error=st.text(),
+) | st.builds(LocalDeploymentState, pending_hooks=st.just(frozenset()), attempts=st.integers(1), served=st.just(True))
 named = st.text(min_size=1)
 
 
 @given(
-    st.builds(AgentState, certificates=st.dictionaries(named, entries), deliveries=st.dictionaries(named, deliveries))
+    st.builds(AgentState, certificates=st.dictionaries(named, entries), deployments=st.dictionaries(named, deliveries))
 )
 def test_a_record_reads_back_as_it_was_written(notes: AgentState) -> None:
     assert parse_state_file(serialize_state_file(notes)) == notes

@@ -59,7 +59,7 @@ def facts(draw: st.DrawFn) -> tuple[ConditionInputs, datetime]:
         hold_reason="operation 1" if draw(_rarely) else "",
         **{name: draw(_rarely) for name in ("has_acme_client", "revoked", "disclosed", "host_key")},
         hosts=draw(st.dictionaries(st.sampled_from(HostDeploymentStatus), st.just(("web-1",)))),
-        attempt=IssuanceAttempt(outcome=outcome, began=moment()) if draw(_rarely) else None,
+        attempt=IssuanceAttempt(outcome=outcome, started_at=moment()) if draw(_rarely) else None,
     )
     return inputs, moment()
 

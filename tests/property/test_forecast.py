@@ -129,7 +129,7 @@ OUTAGES = st.builds(
 @given(st.lists(OUTAGES))
 def test_forecast_finds_first_outage_per_certificate_and_obstacle(outages) -> None:
     forecast = OutageForecast.from_outages(0.0, outages, 7)
-    assert (forecast.unseen, forecast.find_first_outage_time()) == (7, None)
+    assert (forecast.unverified_count, forecast.find_first_outage_time()) == (7, None)
     assert forecast.first == min(outages, key=lambda outage: outage.at, default=None)
     for name in ("x", "y", "z", "a", "b"):
         times = [outage.at for outage in outages if name == (outage.obstacle or outage.certificate)]

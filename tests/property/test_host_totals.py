@@ -173,7 +173,7 @@ async def check_viewer(fleet: Fleet, access: CertificateAccessFilter) -> None:
     assert +Counter(totals.by_state) == Counter(host.state for host in expected)
     assert totals.by_owner == Counter(host.owner for host in expected)
     assert totals.removable_by_owner == Counter(
-        host.owner for host in expected if host.state is HostState.OFFLINE and host.gone
+        host.owner for host in expected if host.state is HostState.OFFLINE and host.can_dismiss
     )
     query = HostQuery(q="b.example", status=HostState.ATTENTION, owner="alice", certificate="alice/le/a.example")
     assert (await setup.hosts.query_hosts(access, query)).hosts == [

@@ -14,6 +14,7 @@ import inspect
 import re
 import sys
 from collections import Counter
+from collections.abc import Iterator
 from pathlib import Path
 
 import attrs
@@ -126,10 +127,17 @@ def describe_class(cls):
         else:
             yield " ".join(["record", *tag, *sorted(cls.__struct_encode_fields__)])
     elif attrs.has(cls):
-        yield " ".join(["record", *sorted(field.name for field in attrs.fields(cls) if field.name[0] != "_")])
+        yield " ".join(["record", *sorted(_list_stored_names(cls))])
     elif inspect.isfunction(cls.__init__):
         assigned = {step.argval for step in dis.get_instructions(cls.__init__) if step.opname == "STORE_ATTR"}
         yield " ".join(["attributes", *sorted(assigned)])
+
+
+def _list_stored_names(cls: type) -> Iterator[str]:
+    for field in attrs.fields(cls):
+        renamed = re.search(r"rename=['\"](\w+)", str(field.type))  # an annotation for cattrs
+        if not field.name.startswith("_"):
+            yield renamed[1] if renamed else field.name
 
 
 def _describe_type(info):

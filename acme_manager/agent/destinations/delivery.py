@@ -130,7 +130,7 @@ class DestinationDeliveryPass:
         probe_result = await _verify_destination(self.context, program, configured, parts, just_delivered=True)
         unix_now = self.context.unix_now
         version = VersionIdentity.from_pem(parts.certificate)
-        delivery = DestinationDeliveryState().of(version).with_attempt_started(unix_now)
+        delivery = DestinationDeliveryState().for_version(version).with_attempt_started(unix_now)
         responds = probe_result is not None and bool(probe_result.serial)
         delivery = _record_success(delivery, destination, unix_now)
         delivery = _apply_probe_result(delivery, destination, probe_result, unix_now, serves_other_certificate=responds)
@@ -222,9 +222,9 @@ class DestinationDeliveryPass:
         program = DestinationProgram(destination, self.runner)
         state = self.context.state
         version = VersionIdentity.from_pem(parts.certificate)
-        delivery = state.get_destination_delivery(destination.name, configured.identity).of(version)
+        delivery = state.get_destination_delivery(destination.name, configured.identity).for_version(version)
         in_backoff = await self._is_destination_in_backoff(delivery, program)
-        partly_delivered = delivery.stage is DeliveryStage.FAILED and delivery.halfway
+        partly_delivered = delivery.stage is DeliveryStage.FAILED and delivery.is_partly_delivered
         probe_result = await _verify_destination(
             self.context, program, configured, parts, avoid_login=in_backoff or held or partly_delivered
         )
@@ -234,7 +234,7 @@ class DestinationDeliveryPass:
             delivery, destination, probe_result, unix_now, serves_other_certificate=responds or not destination.check
         )
         if delivery.done and not (in_backoff or destination.check):
-            delivery = attrs.evolve(delivery, next_try=unix_now + _PROGRAM_VERIFY_INTERVAL_SECONDS)
+            delivery = attrs.evolve(delivery, next_attempt_at=unix_now + _PROGRAM_VERIFY_INTERVAL_SECONDS)
         past_deadline = trio.current_time() > self._start_deadline
         requested = destination.name in self.selected or self._is_new_delivery_requested(destination, delivery)
         confirmed = delivery.stage is DeliveryStage.SERVED and not (
@@ -245,14 +245,14 @@ class DestinationDeliveryPass:
         if done:
             await self._record_target(destination, configured, parts)
         conflicting_identity = ""
-        if not (done or requested or self.context.forced or delivery.tries < _ATTEMPTS_BEFORE_CONFLICT_CHECK):
+        if not (done or requested or self.context.forced or delivery.attempts < _ATTEMPTS_BEFORE_CONFLICT_CHECK):
             conflicting_identity = self._find_conflicting_certificate(
                 configured, delivery, destination.name, probe_result
             )
         if conflicting_identity:
             delivery = attrs.evolve(
                 delivery,
-                why=f"the destination serves {conflicting_identity} instead, which is also delivered there: list the "
+                error=f"the destination serves {conflicting_identity} instead, which is also delivered there: list the "
                 "destination on only one of the two certificates",
             )
         if not (
@@ -359,7 +359,9 @@ class DestinationDeliveryPass:
             if served_fingerprint:
                 took_its_place = is_same_version(served_fingerprint, other_delivery.received)
             else:
-                took_its_place = bool(other_delivery.has) and other_delivery.tried > delivery.tried
+                took_its_place = (
+                    bool(other_delivery.received_digest) and other_delivery.last_attempt_at > delivery.last_attempt_at
+                )
             if took_its_place and other != configured and destination_name in other.destinations:
                 return other.identity
         return ""
@@ -380,7 +382,7 @@ class DestinationDeliveryPass:
                 f"certificate for a new device key failed: {error}"
             )
             return delivery
-        return attrs.evolve(delivery, next_try=self.context.unix_now + DEPLOYMENT_BACKOFF.max_delay)
+        return attrs.evolve(delivery, next_attempt_at=self.context.unix_now + DEPLOYMENT_BACKOFF.max_delay)
 
     async def _assign_targets(self) -> None:
         await self.context.state_file.apply_change(
@@ -425,7 +427,7 @@ class DestinationDeliveryPass:
         """Raise DestinationProgramFailed for a known incompatibility, unless an earlier delivery succeeded."""
         delivery = self.context.state.get_destination_delivery(program.destination.name, configured.identity)
         device = program.destination
-        if delivery.has:
+        if delivery.received_digest:
             return
         incompatibility = describe_missing_variables(device) or describe_unsupported_key_type(
             device, read_certificate_key_type(parts.certificate)
@@ -441,7 +443,9 @@ class DestinationDeliveryPass:
         if self.context.forces_deliveries or requested or is_due:
             return False
         changed_at = await trio.to_thread.run_sync(program.read_last_change_time, self.config_changed_at)
-        changed_since_last_attempt = delivery.tried < changed_at <= unix_now and changed_at != delivery.config_saved_at
+        changed_since_last_attempt = (
+            delivery.last_attempt_at < changed_at <= unix_now and changed_at != delivery.config_saved_at
+        )
         return not changed_since_last_attempt
 
     def _is_new_delivery_requested(self, destination: Destination, delivery: DestinationDeliveryState) -> bool:
@@ -513,7 +517,9 @@ async def _verify_destination(
     if program.destination.check:
         check = parse_probe_target(program.destination.check)
         known = context.state.get_destination_delivery(program.destination.name, configured.identity)
-        is_confirmed = known.of(VersionIdentity.from_pem(parts.certificate)).verified and not known.chain_problem
+        is_confirmed = (
+            known.for_version(VersionIdentity.from_pem(parts.certificate)).verified and not known.chain_problem
+        )
         wait_seconds = RELOAD_WAIT_SECONDS if just_delivered and not program.destination.apply_within else 0.0
         with isolate_optional_task(OptionalTask.VERIFICATION, context.metrics, CHECK_TIMEOUT_SECONDS) as outcome:
             result = await verify_served_certificate(

@@ -59,11 +59,11 @@ class DestinationStatus(msgspec.Struct, frozen=True, kw_only=True):
     def error(self) -> str:
         """The delivery or probe error; empty if there is none, or the delivery waits for another destination."""
         if self.probe_result is None or self.probe_result.unverified:
-            return self.delivery.why
+            return self.delivery.error
         if self.probe_result.ok or self.is_pending:
             return ""
-        if self.delivery.why:
-            return self.delivery.why
+        if self.delivery.error:
+            return self.delivery.error
         return self.probe_result.message if self.delivery.done else ""
 
     @property
@@ -79,7 +79,7 @@ def summarize_delivery_pass(statuses: Sequence[DestinationStatus], errors: Itera
     problems = list[str]()
     for status in statuses:
         if status.error:
-            next_try = max(status.delivery.next_try, status.delivery.awaited_until)
+            next_try = max(status.delivery.next_attempt_at, status.delivery.awaited_until)
             retry_hint = f"; next try after {datetime.fromtimestamp(next_try, UTC):%H:%M} UTC"
             problem = f"{status.configured.identity} is not served by {status.destination.name}: {status.error}"
             if not (status.delivery.done or status.conflicting_identity):

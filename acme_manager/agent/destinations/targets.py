@@ -27,7 +27,7 @@ _MAX_KEY_PINS = 8
 
 def assign_targets(state: AgentState, config: AgentConfig) -> AgentState:
     """Return the state in which changed entries have their earlier targets, and deleted certificates have none."""
-    targets_by_destination = {**_derive_unrecorded_targets(state), **state.targets}
+    targets_by_destination = dict(state.targets)
     for destination_name, recorded in targets_by_destination.items():
         targets = dict(recorded)
         entries = [entry for entry in config.certificates if destination_name in entry.destinations]
@@ -75,7 +75,7 @@ def record_delivery(
     names = tuple(sorted(name.value for name in parse_leaf_certificate(certificate).names))
     target = get_target(state, destination, configured)
     delivery = state.get_destination_delivery(destination.name, configured.identity)
-    earlier_pins = () if delivery.of(VersionIdentity.from_pem(certificate)).verified else target.key_pins
+    earlier_pins = () if delivery.for_version(VersionIdentity.from_pem(certificate)).verified else target.key_pins
     pins = tuple(dict.fromkeys((*earlier_pins, compute_public_key_pin(extract_leaf_public_key(certificate)))))
     target = attrs.evolve(target, identity=configured.identity, names=names, key_pins=pins[-_MAX_KEY_PINS:])
     targets = {**state.targets.get(destination.name, {}), configured.identity: target}
@@ -129,18 +129,6 @@ def describe_target_conflict(
                 f"give up that target with 'acme-manager-client delete {predecessor}'"
             )
     return ""
-
-
-def _derive_unrecorded_targets(state: AgentState) -> dict[str, Mapping[str, DeliveryTarget]]:
-    """Return the targets of deliveries by earlier releases, which used the entry's own identity and domain."""
-    targets = dict[str, dict[str, DeliveryTarget]]()
-    for key, delivery in state.handovers.items():
-        destination_name, _, identity = key.partition(" ")
-        entry = state.certificates.get(identity)
-        if delivery.has and entry is not None:
-            target = DeliveryTarget(identity=identity, domain=entry.domain, names=(entry.domain,))
-            targets.setdefault(destination_name, {})[identity] = target
-    return dict(targets)
 
 
 def _list_predecessors(

@@ -20,8 +20,8 @@ def list_planned_changes(prepared: PreparedRun) -> list[dict[str, str]]:
         rows += [
             {"action": "revoke", "certificate": identity, "reason": _DEFERRED_REVOCATION_REASON}
             for identity, entry in prepared.plan_input.record.items()
-            if entry.doomed
-            and entry.doomed != entry.fingerprint
+            if entry.fingerprint_to_revoke
+            and entry.fingerprint_to_revoke != entry.fingerprint
             and not prepared.context.config.only_installs(identity)
         ]
     return rows

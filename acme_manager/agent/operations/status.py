@@ -154,7 +154,8 @@ def _find_damaged_certificates(prepared: PreparedRun) -> Collection[str]:
 
 def _has_failed_destination(prepared: PreparedRun, identity: str) -> bool:
     return any(
-        delivery.why or delivery.unreachable for delivery in get_deliveries_by_destination(prepared, identity).values()
+        delivery.error or delivery.unreachable
+        for delivery in get_deliveries_by_destination(prepared, identity).values()
     )
 
 

@@ -153,8 +153,8 @@ def _build_row_from_installed_files(prepared: PreparedRun, identity: str) -> Sta
             return StatusRow(
                 certificate=identity,
                 names=sorted(leaf.names),
-                days_left=_days_until(leaf.ends, now),
-                expiry_severity=_rate_expiry(ValidityPeriod(leaf.begins, leaf.ends), now),
+                days_left=_days_until(leaf.not_after, now),
+                expiry_severity=_rate_expiry(ValidityPeriod(leaf.not_before, leaf.not_after), now),
             )
     return StatusRow(certificate=identity)
 

@@ -128,7 +128,7 @@ async def _find_destination_still_serving(identity: str, context: RunContext) ->
     state = context.state
     common = context.common
     for destination in context.config.destinations.values():
-        if destination.check and state.get_destination_delivery(destination.name, identity).has:
+        if destination.check and state.get_destination_delivery(destination.name, identity).received_digest:
             with suppress(OSError, ValueError):
                 installed = await trio.to_thread.run_sync(get_certificate_paths(common, identity).certificate.read_text)
                 name = state.certificates[identity].domain

@@ -47,8 +47,8 @@ class PreparedRun(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def failed_commands(self) -> Mapping[str, str]:
         """Why the last `post_cmd_run` failed, by certificate identity."""
-        deployments = self.context.state.deliveries if self.context.common.cmd_enabled else {}
-        failures = {key: deployment.why for key, deployment in deployments.items() if deployment.has_failed}
+        deployments = self.context.state.deployments if self.context.common.cmd_enabled else {}
+        failures = {key: deployment.error for key, deployment in deployments.items() if deployment.has_failed}
         reasons = {key: [reason] for key, reason in failures.items() if not is_export_key(key)}
         for service in list_local_services(self.context.config) if failures else ():
             if service.export and service.key in failures:
@@ -65,7 +65,7 @@ class PreparedRun(msgspec.Struct, frozen=True, kw_only=True):
         """What the state file says about the services' hooks."""
         seconds_since_hook = {
             key: abs(self.context.unix_now - deployment.hook_ran_at)
-            for key, deployment in self.context.state.deliveries.items()
+            for key, deployment in self.context.state.deployments.items()
         }
         return HookActivity(failed_identities=self.failed_commands, seconds_since_hook=seconds_since_hook)
 

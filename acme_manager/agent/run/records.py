@@ -42,7 +42,7 @@ def record_installed_certificates(plan_input: PlanInput, state: AgentState) -> A
     for identity, previous in state.certificates.items():
         if not (config.only_installs(identity) or identity in read_only):
             continue
-        entry = attrs.evolve(previous, ours=False, doomed="", delete_from=0.0)
+        entry = attrs.evolve(previous, was_created_here=False, fingerprint_to_revoke="", delete_from=0.0)
         if isinstance(config.certificates_by_identity.get(identity), InstallEntry):
             entry = attrs.evolve(entry, from_install_entry=True, replaced_by="")
         elif not config.only_installs(identity):  # the files of an earlier entry for the same certificate
@@ -77,9 +77,9 @@ async def record_config_changes(prepared: PreparedRun, flags: AgentFlags) -> Non
         ):
             await prepared.context.state_file.mark_as_created_here(step.identity, step.server_certificate)
         elif entry is not None and step.configured:
-            unsaved = not step.configured.device_key and (entry.unsaved or not plan_input.backup_enabled)
+            unsaved = not step.configured.device_key and (entry.lacks_backup or not plan_input.backup_enabled)
             await prepared.context.state_file.update_entry(
-                step.identity, delete_from=0.0, replaced_by="", unsaved=unsaved, from_install_entry=False
+                step.identity, delete_from=0.0, replaced_by="", lacks_backup=unsaved, from_install_entry=False
             )
         elif entry is not None and step.replaced_by:
             await prepared.context.state_file.update_entry(step.identity, replaced_by=step.replaced_by)

@@ -107,7 +107,7 @@ def list_valid_names(places: AgentInstallation) -> set[str]:
     """Return the names of the installed server certificates that have not expired."""
     now = SystemClock().now()
     leaves = read_installed_leaves(places).values()
-    return {name for leaf in leaves if leaf.ends > now and not leaf.client_only for name in leaf.names}
+    return {name for leaf in leaves if leaf.not_after > now and not leaf.client_only for name in leaf.names}
 
 
 def examine_stops(places: AgentInstallation, survey: HostSurvey, certificates: Sequence[ClientCertificate]) -> StopPlan:

@@ -1,6 +1,6 @@
 """Stores which names the sites of each certificate have had, so that `sync` can tell a removed name from any other.
 
-Each host has its own file, because hosts can share a `certificate_dir`. Earlier releases ignore the file. Without a
+Each host has its own file, because hosts can share a `certificate_dir`. Without a
 readable file, no name counts as removed. Reading and writing block.
 """
 

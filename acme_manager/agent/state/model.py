@@ -1,16 +1,10 @@
 """The contents of the agent's state file: the certificates that the agent created, and pending deployments.
 
 The agent only ever deletes certificates that it created. A lost or unreadable state file counts as empty, so nothing
-is deleted. Field names are stored in the file and must not change.
+is deleted.
 
-Earlier releases read this file, too, but drop `configurations`, `deliveries`, `handovers`, `problems`, `replaced_by`,
-`doomed`, `issued_at`, `next_issuer`, `lost_names`, `asked` and `failed_requests` when they write it. So each of these
-may be missing at any time. A `doomed` version is then revoked together with the next replaced version. `commands` holds
-the part of `deliveries` that those releases know. `targets` may be missing, too, and is then derived from `handovers`.
-So may `san`, `uid` and `from_install_entry`, which the next run records again, and a handover's
-`offered`, `received` and `awaited_until`.
-`exports` holds the deployments of exports, which those releases would mistake for certificates. If it is missing, the
-record in an export's folder still shows a pending reload.
+The stored names of fields must not change. Hosts can share the file, also with an agent of 0.6.0, which takes any other
+`version` for an unreadable file, and reads pending hooks only from `commands`.
 """
 
 from __future__ import annotations
@@ -20,12 +14,13 @@ import json
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from datetime import UTC, datetime
-from typing import Any, TypeVar
+from typing import Annotated, Any, TypeVar
 
 import attrs
 import msgspec
-from cattrs import Converter
+from cattrs import Converter, override
 
+from acme_manager.agent.file_upgrade.state import upgrade_state_document
 from acme_manager.agent.state.local_deployments import (
     DEPLOYMENT_BACKOFF,
     START_GRACE_SECONDS,
@@ -67,18 +62,22 @@ class CertificateStateEntry:
     san: str = ""
     uid: str = ""  # by which the agent follows a certificate that it only installs; empty: unknown
     from_install_entry: bool = False  # the files are removed with that entry, and the server's certificate stays
-    ours: bool = False  # first requested on this host, so this agent may delete the certificate
+    # first requested on this host, so this agent may delete the certificate
+    was_created_here: Annotated[bool, override(rename="ours")] = False
     fingerprint: str = ""  # of the last installed version
     issued_at: int = 0  # when that version was issued, in Unix milliseconds by the server's clock; 0: unknown
     next_issuer: str = ""  # for the renewal of that version, which differs from `issuer` after a move; empty: unknown
     lost_names: tuple[str, ...] = ()  # of that version, which the server has lost in a restore
     files: tuple[str, ...] = ()  # that the agent wrote, relative to certificate_dir
     installed_at: float = 0.0
-    unsaved: bool = False  # the certificate has no backup yet
-    given_up: str = ""  # fingerprint of the version that was rolled back because a command failed with it
-    given_up_at: float = 0.0
-    asked: str = ""  # digest of the configured settings when the server last matched them
-    doomed: str = ""  # fingerprint of the version to revoke once a later version is verified on this host
+    lacks_backup: Annotated[bool, override(rename="unsaved")] = False  # the certificate has no backup yet
+    # fingerprint of the version that was rolled back because a command failed with it
+    rolled_back_fingerprint: Annotated[str, override(rename="given_up")] = ""
+    rolled_back_at: Annotated[float, override(rename="given_up_at")] = 0.0
+    # digest of the configured settings when the server last matched them
+    matched_settings_digest: Annotated[str, override(rename="asked")] = ""
+    # fingerprint of the version to revoke once a later version is verified on this host
+    fingerprint_to_revoke: Annotated[str, override(rename="doomed")] = ""
     delete_from: float = 0.0  # earliest deletion time, if the certificate is no longer in the configuration
     replaced_by: str = ""  # the identity configured in its place; prevents automatic deletion
     imported: ImportRecord | None = None  # set until the server has the certificate
@@ -115,9 +114,13 @@ class AgentState:
 
     host: str = ""
     certificates: EntriesByIdentity = attrs.field(factory=dict)
-    deliveries: LocalDeployments = attrs.field(factory=dict)  # to services of this host
-    others: Mapping[str, dict[str, Any]] = attrs.field(factory=dict)  # other hosts' sections, unparsed
-    handovers: Mapping[str, DestinationDeliveryState] = attrs.field(factory=dict)  # by `destination_delivery_key`
+    # To the services of this host.
+    deployments: Annotated[LocalDeployments, override(rename="deliveries")] = attrs.field(factory=dict)
+    other_hosts: Mapping[str, dict[str, Any]] = attrs.field(factory=dict)  # other hosts' sections, unparsed
+    # By `destination_delivery_key`.
+    destination_deliveries: Annotated[Mapping[str, DestinationDeliveryState], override(rename="handovers")] = (
+        attrs.field(factory=dict)
+    )
     targets: Mapping[str, Mapping[str, DeliveryTarget]] = attrs.field(factory=dict)  # by destination, then identity
     configurations: Mapping[str, ConfigListing] = attrs.field(factory=dict)  # by path
     failed_requests: EntriesByIdentity = attrs.field(factory=dict)  # for which the server may have an alert
@@ -145,7 +148,7 @@ class AgentState:
 
     def with_deployments(self, changes: Mapping[str, LocalDeploymentState | None]) -> AgentState:
         """Return the state with these services' deployments replaced, or removed where the value is None."""
-        return attrs.evolve(self, deliveries=_apply_mapping_changes(self.deliveries, changes))
+        return attrs.evolve(self, deployments=_apply_mapping_changes(self.deployments, changes))
 
     def with_failed_requests(self, changes: Mapping[str, CertificateStateEntry | None]) -> AgentState:
         """Return the state with these failed requests added, or removed where the value is None."""
@@ -158,22 +161,25 @@ class AgentState:
             "deliveries": {identity: {} for identity in identities},
         }
         others = {
-            host: section | {key: {**section[key], **due[key]} for key in due} for host, section in self.others.items()
+            host: section | {key: {**section[key], **due[key]} for key in due}
+            for host, section in self.other_hosts.items()
         }
-        return attrs.evolve(self, others=others)
+        return attrs.evolve(self, other_hosts=others)
 
     def get_destination_delivery(self, destination: str, identity: str) -> DestinationDeliveryState:
         """Return the state of a certificate's delivery to a destination."""
-        return self.handovers.get(destination_delivery_key(destination, identity), DestinationDeliveryState())
+        return self.destination_deliveries.get(
+            destination_delivery_key(destination, identity), DestinationDeliveryState()
+        )
 
     def with_destination_delivery(self, key: str, delivery: DestinationDeliveryState) -> AgentState:
         """Return the state with one delivery updated, and without the deliveries of removed certificates."""
         remaining = {
             delivery_key: value
-            for delivery_key, value in self.handovers.items()
+            for delivery_key, value in self.destination_deliveries.items()
             if delivery_key.partition(" ")[2] in self.certificates
         }
-        return attrs.evolve(self, handovers={**remaining, key: delivery})
+        return attrs.evolve(self, destination_deliveries={**remaining, key: delivery})
 
     def with_saved_destination(self, destination: str, identity: str, config_saved_at: float) -> AgentState:
         """Return the state after a setup has saved the settings with which it has just delivered a certificate."""
@@ -219,20 +225,18 @@ def parse_state_file(text: str, host: str = "") -> AgentState:
             raise ValueError(f"version {document['version']} is not supported by this agent")
         if "certificates" not in document:
             raise ValueError("the file is not a state file of this agent: it has no 'certificates' field")
-        # Older versions of the agent write no commands, and ignore them.
-        last_writer_section: dict[str, Any] = {"commands": {}, "deliveries": {}}
-        last_writer_section |= {key: document[key] for key in _PER_HOST_FIELDS if key in document}
+        upgrade_state_document(document)
+        last_writer_section = {key: document[key] for key in _PER_HOST_FIELDS if key in document}
         hosts = {**document.get("hosts", {}), document.get("host", host): last_writer_section}
         own_section = hosts.pop(host, last_writer_section)
         document = {key: value for key, value in document.items() if key not in _PER_HOST_FIELDS}
-        document |= {"host": host, "others": hosts, **own_section}
-        deployments = {**{identity: {} for identity in own_section["commands"]}, **own_section["deliveries"]}
+        document |= {"host": host, "other_hosts": hosts, **own_section}
         document["deliveries"] = {
             identity: {
                 **deployment,
                 "left": [hook for hook in PostDeployHook if hook in own_section["commands"].get(identity, ())],
             }
-            for identity, deployment in deployments.items()
+            for identity, deployment in own_section["deliveries"].items()
         }
         document["deliveries"] |= own_section.get("exports", {})
         return _converter.structure(document, AgentState)
@@ -250,27 +254,29 @@ def serialize_state_file(state: AgentState) -> str:
             identity: _converter.unstructure(entry) for identity, entry in sorted(state.certificates.items())
         },
         "commands": {
-            identity: sorted(deployment.left)
-            for identity, deployment in sorted(state.deliveries.items())
+            identity: sorted(deployment.pending_hooks)
+            for identity, deployment in sorted(state.deployments.items())
             if not (deployment.served or is_export_key(identity))
         },
         "deliveries": {
-            identity: attrs.asdict(deployment, filter=lambda field, _: field.name != "left")
-            for identity, deployment in sorted(state.deliveries.items())
+            identity: {name: value for name, value in _converter.unstructure(deployment).items() if name != "left"}
+            for identity, deployment in sorted(state.deployments.items())
             if not is_export_key(identity)
         },
-        "handovers": {key: attrs.asdict(delivery) for key, delivery in sorted(state.handovers.items())},
+        "handovers": {
+            key: _converter.unstructure(delivery) for key, delivery in sorted(state.destination_deliveries.items())
+        },
         "configurations": {
             path: {**attrs.asdict(listing), "certificates": sorted(listing.certificates)}
             for path, listing in sorted(state.configurations.items())
         },
         **{key: getattr(state, key) for key in _LAST_RUN_FIELDS},
         "host": state.host,
-        "hosts": dict([*state.others.items()][-_MAX_HOSTS:]),
+        "hosts": dict([*state.other_hosts.items()][-_MAX_HOSTS:]),
     }
     exports = {
-        key: {**attrs.asdict(deployment), "left": sorted(deployment.left)}
-        for key, deployment in sorted(state.deliveries.items())
+        key: {**_converter.unstructure(deployment), "left": sorted(deployment.pending_hooks)}
+        for key, deployment in sorted(state.deployments.items())
         if is_export_key(key)
     }
     if exports:
@@ -323,19 +329,19 @@ class DestinationDeliveryState:
     does not hold back the rest, which need the renewal too. Times are Unix seconds.
     """
 
-    version: str = (
-        ""  # `leaf_pem_sha256` of the version to deliver; with another digest, earlier releases deliver again
-    )
-    has: str = ""  # the same digest of the last version that was delivered
-    # The descriptions of `version` and `has`. The state of an earlier release has only the digests.
-    offered: VersionIdentity = attrs.Factory(lambda self: VersionIdentity(fingerprint=self.version), takes_self=True)
-    received: VersionIdentity = attrs.Factory(lambda self: VersionIdentity(fingerprint=self.has), takes_self=True)
+    version: str = ""  # `leaf_pem_sha256` of the version to deliver
+    # the same digest of the last version that was delivered
+    received_digest: Annotated[str, override(rename="has")] = ""
+    offered: VersionIdentity = attrs.Factory(VersionIdentity)  # describes `version`
+    received: VersionIdentity = attrs.Factory(VersionIdentity)  # describes `received_digest`
     stage: DeliveryStage = DeliveryStage.DUE
-    why: str = ""  # the current error; empty: none
-    tries: int = 0  # unsuccessful attempts
-    next_try: float = 0.0
-    off: bool = False  # the destination's `check` got no response at the last attempt
-    halfway: bool = False  # for FAILED: new files may be at the destination, but not loaded by its service
+    error: Annotated[str, override(rename="why")] = ""  # the current error; empty: none
+    attempts: Annotated[int, override(rename="tries")] = 0  # unsuccessful attempts
+    next_attempt_at: Annotated[float, override(rename="next_try")] = 0.0
+    # the destination's `check` got no response at the last attempt
+    is_down: Annotated[bool, override(rename="off")] = False
+    # for FAILED: new files may be at the destination, but not loaded by its service
+    is_partly_delivered: Annotated[bool, override(rename="halfway")] = False
     held_until: float = 0.0  # until when later destinations wait for this delivery
     unverified: str = ""  # why the last verification failed, although the certificate had been delivered
     unreachable: bool = False  # that verification failed because the `check` got no certificate
@@ -348,7 +354,7 @@ class DestinationDeliveryState:
     @property
     def done(self) -> bool:
         """Whether the certificate is served, or was delivered without a known error."""
-        return self.stage is DeliveryStage.SERVED or (self.stage is DeliveryStage.DELIVERED and not self.why)
+        return self.stage is DeliveryStage.SERVED or (self.stage is DeliveryStage.DELIVERED and not self.error)
 
     @property
     def verified(self) -> bool:
@@ -356,9 +362,9 @@ class DestinationDeliveryState:
         return self.stage is DeliveryStage.SERVED and not self.unverified
 
     @property
-    def tried(self) -> float:
+    def last_attempt_at(self) -> float:
         """When the last attempt ended, in Unix seconds; only meaningful for an incomplete delivery."""
-        return self.next_try - DEPLOYMENT_BACKOFF.get_delay(self.tries - 1) if self.tries else 0.0
+        return self.next_attempt_at - DEPLOYMENT_BACKOFF.get_delay(self.attempts - 1) if self.attempts else 0.0
 
     @property
     def status_text(self) -> str:
@@ -366,31 +372,31 @@ class DestinationDeliveryState:
         if self.pending_until:
             deadline = datetime.fromtimestamp(self.pending_until, UTC)
             return f"pending: delivered, and should be served by {format_utc_time(deadline)}"
-        if self.unverified and not self.why:
+        if self.unverified and not self.error:
             return f"not verified: {self.unverified}"
-        if self.why:
-            return self.why
+        if self.error:
+            return self.error
         if self.stage is DeliveryStage.DELIVERED:
             return f"{self.stage}: {UNVERIFIED_DELIVERY_MESSAGE}"
         return self.chain_problem or self.stage
 
-    def of(self, version: VersionIdentity) -> DestinationDeliveryState:
+    def for_version(self, version: VersionIdentity) -> DestinationDeliveryState:
         """Return this state if it is about the given version, otherwise a new, due delivery of that version."""
-        received = version if is_same_version(self.has, version) else self.received
+        received = version if is_same_version(self.received_digest, version) else self.received
         if is_same_version(self.version, version):
             return attrs.evolve(self, offered=version, received=received)
         return DestinationDeliveryState(
             version=version.leaf_pem_sha256,
             offered=version,
-            has=self.has,
+            received_digest=self.received_digest,
             received=received,
             waiting_since=self.waiting_since,
         )
 
     def is_in_backoff(self, unix_now: float, *, destination_responds: bool) -> bool:
         """Return whether the next attempt is not due yet. A destination that was down is due once it responds."""
-        return not (self.off and destination_responds) and should_wait_until(
-            self.next_try, unix_now, DEPLOYMENT_BACKOFF.max_delay
+        return not (self.is_down and destination_responds) and should_wait_until(
+            self.next_attempt_at, unix_now, DEPLOYMENT_BACKOFF.max_delay
         )
 
     def is_result_awaited(self, unix_now: float) -> bool:
@@ -411,15 +417,17 @@ class DestinationDeliveryState:
 
         An attempt that a user requests before it is due does not lengthen the backoff.
         """
-        is_early = bool(self.tries) and should_wait_until(self.next_try, unix_now, DEPLOYMENT_BACKOFF.max_delay)
+        is_early = bool(self.attempts) and should_wait_until(
+            self.next_attempt_at, unix_now, DEPLOYMENT_BACKOFF.max_delay
+        )
         reason = "the agent was stopped while the destination's program was running"
-        attempts = self.tries if is_early else self.tries + 1
+        attempts = self.attempts if is_early else self.attempts + 1
         failed = attrs.evolve(
             self,
             stage=DeliveryStage.FAILED,
-            why=reason,
-            tries=attempts,
-            halfway=True,
+            error=reason,
+            attempts=attempts,
+            is_partly_delivered=True,
             pending_until=0.0,
             awaited_until=0.0,
         )
@@ -432,10 +440,15 @@ class DestinationDeliveryState:
         held_until = self._rollout_hold_deadline(unix_now) if cause is DeliveryFailureCause.UNKNOWN else self.held_until
         # No probe shows when that ends.
         may_be_busy = cause is DeliveryFailureCause.UNAVAILABLE and not destination_down
-        attempts = min(self.tries, _MAX_BACKOFF_STEPS_WHEN_BUSY) if may_be_busy else self.tries
+        attempts = min(self.attempts, _MAX_BACKOFF_STEPS_WHEN_BUSY) if may_be_busy else self.attempts
         partly_delivered = cause is not DeliveryFailureCause.UNAVAILABLE
         failed = attrs.evolve(
-            self, stage=DeliveryStage.FAILED, why=reason, tries=attempts, off=destination_down, halfway=partly_delivered
+            self,
+            stage=DeliveryStage.FAILED,
+            error=reason,
+            attempts=attempts,
+            is_down=destination_down,
+            is_partly_delivered=partly_delivered,
         )
         return attrs.evolve(failed, held_until=held_until).paused(unix_now)
 
@@ -444,7 +457,9 @@ class DestinationDeliveryState:
         return self._with_version_received(DeliveryStage.DELIVERED).paused(unix_now)
 
     def _with_version_received(self, stage: DeliveryStage) -> DestinationDeliveryState:
-        return attrs.evolve(self, stage=stage, why="", off=False, has=self.version, received=self.offered)
+        return attrs.evolve(
+            self, stage=stage, error="", is_down=False, received_digest=self.version, received=self.offered
+        )
 
     def not_applied_yet(
         self, fault: str, unix_now: float, *, apply_within: float, served_expiry: float
@@ -457,12 +472,12 @@ class DestinationDeliveryState:
         waiting = attrs.evolve(self.not_verified(""), waiting_since=self.waiting_since or unix_now, held_until=0.0)
         deadline = min(waiting.waiting_since + apply_within, served_expiry)
         if should_wait_until(deadline, unix_now, apply_within):
-            return attrs.evolve(waiting, why="", pending_until=deadline)
-        return attrs.evolve(waiting, why=f"the delivered certificate was not applied in time: {fault}")
+            return attrs.evolve(waiting, error="", pending_until=deadline)
+        return attrs.evolve(waiting, error=f"the delivered certificate was not applied in time: {fault}")
 
     def paused(self, unix_now: float) -> DestinationDeliveryState:
         """Return the state with the next attempt scheduled, after an attempt that ended `unix_now`."""
-        return attrs.evolve(self, next_try=unix_now + DEPLOYMENT_BACKOFF.get_delay(self.tries - 1))
+        return attrs.evolve(self, next_attempt_at=unix_now + DEPLOYMENT_BACKOFF.get_delay(self.attempts - 1))
 
     def with_verification_result(
         self, fault: str, unix_now: float, *, serves_other_certificate: bool
@@ -478,7 +493,7 @@ class DestinationDeliveryState:
         return attrs.evolve(
             self.not_verified(""),
             stage=DeliveryStage.DELIVERED,
-            why=fault,
+            error=fault,
             held_until=self._rollout_hold_deadline(unix_now),
         )
 

@@ -72,7 +72,7 @@ class AgentStateFile:
     async def mark_as_created_here(self, identity: str, certificate: Certificate) -> None:
         """Record that a certificate was first requested on this host, so that it may be deleted. Raises OSError."""
         new_entry = CertificateStateEntry(issuer=certificate.issuer, domain=certificate.domain, name=certificate.name)
-        await self.set_entry(identity, attrs.evolve(self.entries.get(identity, new_entry), ours=True))
+        await self.set_entry(identity, attrs.evolve(self.entries.get(identity, new_entry), was_created_here=True))
 
     async def apply_change(self, change: StateChange, problems: list[str] | None = None) -> None:
         """Apply a change to the stored state.

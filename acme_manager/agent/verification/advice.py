@@ -94,7 +94,7 @@ def _combine_successes(
         status=observations[0].status,
         message="; ".join(dict.fromkeys(fault.message for fault in faults)),
         serial=installed.serial,
-        not_after=installed.ends,
+        not_after=installed.not_after,
         faults=tuple(faults),
         verified_sites=tuple(sorted(sites)),
     )
@@ -150,10 +150,10 @@ async def _combine_faults(
     return TlsProbeResult(
         ok=False,
         status=first.status,
-        foreign=first.is_rejected,
+        is_rejected=first.is_rejected,
         message="; ".join(messages),
         serial=first.leaf.serial,
-        not_after=first.leaf.ends,
+        not_after=first.leaf.not_after,
         faults=tuple(places),
     )
 
@@ -161,7 +161,7 @@ async def _combine_faults(
 def _fault_sort_key(observation: ServedCertificateObservation) -> tuple[bool, bool, bool, datetime]:
     """Sort outages first, then predecessors, each beginning with the earliest expiry."""
     is_expired = observation.status is ServedNameStatus.EXPIRED
-    return not is_expired, not observation.is_rejected, not observation.needs_reload, observation.leaf.ends
+    return not is_expired, not observation.is_rejected, not observation.needs_reload, observation.leaf.not_after
 
 
 async def _describe_wrong_served_certificate(
@@ -180,7 +180,7 @@ async def _describe_wrong_served_certificate(
     if observation.listener.shared_by:
         return (
             f"port {observation.listener.port} serves an {observation.status} certificate for {observation.name}, "
-            f"valid until {format_utc_time(served.ends)}. Several processes share the port's connections: "
+            f"valid until {format_utc_time(served.not_after)}. Several processes share the port's connections: "
             f"{format_truncated_name_list(observation.listener.shared_by)}. Stop any leftover process, and reload the "
             "others"
         )
@@ -195,7 +195,7 @@ async def _describe_wrong_served_certificate(
     return (
         f"{observation.listener} serves an {observation.status} certificate for {sites} on "
         f"{'port' if len(ports) == 1 else 'ports'} {', '.join(map(str, ports))}, valid until "
-        f"{format_utc_time(served.ends)}. {_describe_stopped_renewal(observation)}To fix this: {instruction}"
+        f"{format_utc_time(served.not_after)}. {_describe_stopped_renewal(observation)}To fix this: {instruction}"
     )
 
 

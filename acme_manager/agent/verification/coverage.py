@@ -110,7 +110,7 @@ def _find_gaps_for_patterns(
         for identity in in_use or installed.find_responsible_certificates(wildcard):
             if in_use or is_probed:
                 yield CoverageGap(identity, GapKind.NOTE, f"{subject} were not verified")
-            elif related and all(leaf.ends <= installed.now for leaf in related):
+            elif related and all(leaf.not_after <= installed.now for leaf in related):
                 yield CoverageGap(identity, GapKind.REFUSED, f"{subject} have an expired certificate: {advice}")
             else:
                 message = f"{subject} were not verified, and may get another certificate: {advice}"

@@ -1,6 +1,6 @@
 """Stores what verification has learned, for the next process: a restarted agent, a run from cron, or `status`.
 
-Each host has its own file, because hosts can share a `certificate_dir`. Earlier releases ignore the file.
+Each host has its own file, because hosts can share a `certificate_dir`.
 A renamed host starts with the file of its previous name. That file stays, because a clone with the same identifier may
 still use it. So a host that returns to an earlier name continues with what it knew under that name.
 
@@ -11,19 +11,19 @@ from __future__ import annotations
 
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 import msgspec
 import structlog
 from msgspec.structs import replace
 
 from acme_manager.agent.config.model import CommonSection
+from acme_manager.agent.file_upgrade.evidence import upgrade_evidence
 from acme_manager.agent.files.folders import lock_folder, write_text_durably
 from acme_manager.agent.files.layout import EVIDENCE_FILE_PREFIX, get_certificate_paths
 from acme_manager.agent.host.identity import get_reported_host_name, read_machine_id
 from acme_manager.agent.verification.evidence import NO_EVIDENCE, CertificateEvidence, EvidenceByIdentity
-from acme_manager.agent.verification.probe import TlsProbeResult
 from acme_manager.agent.verification.web_servers import WEB_SERVER_PROGRAMS
-from acme_manager.domain.hosts.legacy_reports import translate_probe_message
 from acme_manager.domain.hosts.machine_id import is_same_machine
 
 _log = structlog.get_logger(__name__)
@@ -35,6 +35,13 @@ class _EvidenceFile(msgspec.Struct, frozen=True, kw_only=True):
     version: int = 1
     machine_id: str = ""
     certificates: dict[str, CertificateEvidence]
+
+
+class _EvidenceDocument(msgspec.Struct, frozen=True, kw_only=True):
+    """The file as any release has written it."""
+
+    machine_id: str = ""
+    certificates: dict[str, dict[str, Any]]
 
 
 class EvidenceStore:
@@ -67,7 +74,6 @@ class EvidenceStore:
                     err=str(error),
                 )
             self._is_damaged = True
-        stored = {identity: _add_missing_faults(evidence) for identity, evidence in stored.items()}
         return {**stored, **self._unwritten}
 
     def save(self, common: CommonSection, changes: EvidenceByIdentity) -> None:
@@ -100,7 +106,11 @@ def forget_web_sites(common: CommonSection, identity: str) -> None:
 
 
 def _read_file(path: Path) -> _EvidenceFile:
-    return msgspec.json.decode(path.read_bytes(), type=_EvidenceFile)
+    document = msgspec.json.decode(path.read_bytes(), type=_EvidenceDocument)
+    for evidence in document.certificates.values():
+        upgrade_evidence(evidence)
+    certificates = msgspec.convert(document.certificates, dict[str, CertificateEvidence])
+    return _EvidenceFile(machine_id=document.machine_id, certificates=certificates)
 
 
 def _read_evidence_of_previous_name(folder: Path) -> dict[str, CertificateEvidence]:
@@ -115,19 +125,6 @@ def _read_evidence_of_previous_name(folder: Path) -> dict[str, CertificateEviden
             if is_same_machine(content.machine_id, machine_id):
                 evidence_by_time[path.stat().st_mtime_ns] = content.certificates
     return evidence_by_time[max(evidence_by_time)] if evidence_by_time else {}
-
-
-def _add_missing_faults(evidence: CertificateEvidence) -> CertificateEvidence:
-    """Return the evidence with the facts of a failure that an earlier release has stored as a sentence."""
-    return replace(
-        evidence,
-        host_failure=_translate_failure(evidence.host_failure) if evidence.host_failure else None,
-        check_failures={address: _translate_failure(failure) for address, failure in evidence.check_failures.items()},
-    )
-
-
-def _translate_failure(failure: TlsProbeResult) -> TlsProbeResult:
-    return replace(failure, faults=failure.faults or translate_probe_message(failure.message, ok=False))
 
 
 def _build_path(folder: Path) -> Path:

@@ -97,6 +97,6 @@ class InstalledCertificateIndex:
             if leaf.fingerprint == served.fingerprint:
                 return file
         for file, leaf in same_names.items():
-            if leaf.key_type == served.key_type and leaf.begins > served.begins:
+            if leaf.key_type == served.key_type and leaf.not_before > served.not_before:
                 return file
         return ""

@@ -38,10 +38,10 @@ def read_last_checks(config: AgentConfig) -> Mapping[str, LastCheck]:
     evidence = EvidenceStore().load(config.common)
     last_checks = {}
     for service in list_local_services(config):
-        deployment = state.deliveries.get(service.key)
+        deployment = state.deployments.get(service.key)
         known = evidence.get(service.identity, NO_EVIDENCE).services.get(service.key)
         if deployment and deployment.has_failed:
-            last_check = LastCheck(status=ServiceStatus.RELOAD_FAILED, detail=deployment.why, checked_at=state.ran_at)
+            last_check = LastCheck(status=ServiceStatus.RELOAD_FAILED, detail=deployment.error, checked_at=state.ran_at)
         elif known:
             last_check = LastCheck(status=known.status, detail=known.detail, checked_at=state.ran_at)
         else:
@@ -51,13 +51,13 @@ def read_last_checks(config: AgentConfig) -> Mapping[str, LastCheck]:
 
 
 def _check_trust_export(export: TrustExport, state: AgentState) -> LastCheck:
-    deployment = state.deliveries.get(export.key)
+    deployment = state.deployments.get(export.key)
     if deployment and deployment.has_failed:
-        detail = describe_failed_trust_reload(export, deployment.why)
+        detail = describe_failed_trust_reload(export, deployment.error)
         return LastCheck(status=ServiceStatus.RELOAD_FAILED, detail=detail, checked_at=state.ran_at)
     problems = [problem for problem in state.problems if problem.startswith(f"{export.identity}: ")]
     has_files = all((export.folder / name).is_file() for name in TRUST_FILE_NAMES)
-    is_pending = deployment is not None and bool(deployment.left)
+    is_pending = deployment is not None and bool(deployment.pending_hooks)
     has_own_problem = any(f" {export.key} " in problem for problem in problems)
     status = ServiceStatus.OUTDATED if has_own_problem or is_pending or not has_files else ServiceStatus.INSTALLED
     return LastCheck(status=status, detail="\n".join(problems), checked_at=state.ran_at)

@@ -62,7 +62,8 @@ class TlsProbeResult(msgspec.Struct, frozen=True, kw_only=True):
     ok: bool  # the expected certificate is served
     unverified: bool = False
     silent: bool = False  # a failure without any answer, as from a service that is stopped or starting
-    foreign: bool = False  # clients reject the served certificate, whatever its dates are
+    # clients reject the served certificate, whatever its dates are
+    is_rejected: bool = msgspec.field(default=False, name="foreign")
     status: ServedNameStatus | None = None  # None: no certificate was seen
     message: str = ""
     notes: tuple[str, ...] = ()  # what was not verified, although no known use of the certificate was skipped
@@ -97,7 +98,7 @@ def select_worst_probe_result(results: Sequence[TlsProbeResult]) -> TlsProbeResu
         key=lambda result: (
             result.is_failure,
             result.status is ServedNameStatus.EXPIRED,
-            result.foreign,
+            result.is_rejected,
             result.lacks_chain,
             result.unverified,
         ),
@@ -216,7 +217,7 @@ async def verify_served_certificate(  # noqa: PLR0913 most parameters are option
         await trio.sleep(delay)
         delay = min(2 * delay, _MAX_RETRY_DELAY_SECONDS)
     knows_site = expectation.required_name or expectation.site_names or site_names is None or check.application_protocol
-    if result.foreign and leaf.wildcards and not (knows_site or leaf.client_only):
+    if result.is_rejected and leaf.wildcards and not (knows_site or leaf.client_only):
         return make_unverified_result(
             f"{check} serves another certificate by default, and no site below "
             f"{format_truncated_name_list(leaf.wildcards)} was verified: {_NAME_A_SITE}"
@@ -290,7 +291,7 @@ async def _verify_all_addresses(check: ProbeTarget, expectation: _ProbeExpectati
     if not result.ok:
         return result
     leaf = expectation.leaf
-    overdue_threshold = expectation.now + (leaf.ends - leaf.begins) / _OVERDUE_LIFETIME_DIVISOR
+    overdue_threshold = expectation.now + (leaf.not_after - leaf.not_before) / _OVERDUE_LIFETIME_DIVISOR
     address_results = await map_concurrently(
         partial(_verify_names_on_server, expectation=expectation, confirm=confirm), targets
     )
@@ -302,7 +303,7 @@ async def _verify_all_addresses(check: ProbeTarget, expectation: _ProbeExpectati
     for address, address_result in by_address.items():
         if address_result.not_after:
             has_expected = any(verdict.serial == leaf.serial for verdict in address_result.verdicts)
-            if has_expected or address_result.foreign or address_result.not_after < overdue_threshold:
+            if has_expected or address_result.is_rejected or address_result.not_after < overdue_threshold:
                 results.append(address_result)
         elif ip_address(address).version in reachable_versions:
             results.append(make_unverified_result(f"one address was not verified: {address_result.message}"))
@@ -349,7 +350,7 @@ async def _verify_names_on_server(
         is_stale = any(_is_stale_certificate(leaf, results[leaf], expectation) for leaf in leaves)
         if result.ok:
             successes[name] = result
-        elif name == expectation.required_name or (is_site and result.foreign) or is_stale:
+        elif name == expectation.required_name or (is_site and result.is_rejected) or is_stale:
             return result
         else:
             failures.append(result)
@@ -371,7 +372,7 @@ async def _fetch_certificates_to_evaluate(
     expected = expectation.leaf
 
     def select_key_types(default: LeafCertificate) -> Collection[str]:
-        if default.ends <= expectation.now:  # most clients get this certificate, whatever else the server has
+        if default.not_after <= expectation.now:  # most clients get this certificate, whatever else the server has
             return ()
         return [expected.key_type] if is_key_type_pair(default, expected, name) else ()
 
@@ -405,11 +406,11 @@ def make_client_only_result(server: str, served: LeafCertificate) -> TlsProbeRes
     )
     return TlsProbeResult(
         ok=False,
-        foreign=True,
+        is_rejected=True,
         status=ServedNameStatus.FOREIGN,
         message=message,
         serial=served.serial,
-        not_after=served.ends,
+        not_after=served.not_after,
         faults=(ServiceFault(code=ServiceFaultCode.OTHER, service=server, message=message, has_fix=True),),
     )
 
@@ -432,7 +433,7 @@ def _evaluate_served_certificate(
             status=status,
             message=message,
             serial=served.serial,
-            not_after=served.ends,
+            not_after=served.not_after,
             verdicts=(verdict,),
             faults=faults,
             verified_sites=format_verified_sites(name, check.port, check.protocol),
@@ -443,16 +444,16 @@ def _evaluate_served_certificate(
     validity = "expired on" if status is ServedNameStatus.EXPIRED else "valid until"
     message = (
         f"{check} serves a different certificate for {name}{issued_for}: serial {served.serial}, {validity} "
-        f"{format_utc_time(served.ends)}, instead of serial {expected.serial}"
+        f"{format_utc_time(served.not_after)}, instead of serial {expected.serial}"
     )
     return TlsProbeResult(
         ok=False,
-        foreign=has_wrong_name or is_rejected_site,
+        is_rejected=has_wrong_name or is_rejected_site,
         status=status,
         message=message,
         serial=served.serial,
         fingerprint=hash_pem_text(served.pem),
-        not_after=served.ends,
+        not_after=served.not_after,
         verdicts=(verdict,),
         faults=(build_fault(code=get_fault_code(status), message=message),),
     )

@@ -167,9 +167,9 @@ def convert_probe_result_for_report(
     return host_report.ServedCertificateProbe(
         ok=result.ok,
         why=sanitize_report_text("; ".join(filter(None, (reason, *result.notes)))),
-        serial="" if result.foreign else result.serial,
+        serial="" if result.is_rejected else result.serial,
         at=format_unix_seconds(probed_at),
-        not_after=format_rfc3339(result.not_after) if result.not_after and not result.foreign else "",
+        not_after=format_rfc3339(result.not_after) if result.not_after and not result.is_rejected else "",
         faults=_limit_faults(result.list_faults()) if reason or result.notes or result.faults else (),
     )
 

@@ -365,7 +365,7 @@ class LocalServiceProber:
             entry = UnmanagedCertificate(
                 names=", ".join(sorted(leaf.names))[:MAX_NAMES_CHARACTERS],
                 serial=leaf.serial,
-                not_after=format_rfc3339(leaf.ends),
+                not_after=format_rfc3339(leaf.not_after),
                 service=f"{listener}, port {listener.port}",
             )
             if len(self.unmanaged) < MAX_UNMANAGED_CERTIFICATES and entry not in self.unmanaged:

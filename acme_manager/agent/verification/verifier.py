@@ -665,4 +665,6 @@ def _serves_version_of_certificate(observation: ServedCertificateObservation, in
         installed.names,
         installed.key_type,
     )
-    return observation.is_current or (has_same_names_and_key_type and observation.leaf.begins < installed.begins)
+    return observation.is_current or (
+        has_same_names_and_key_type and observation.leaf.not_before < installed.not_before
+    )

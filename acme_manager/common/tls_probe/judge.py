@@ -65,7 +65,10 @@ class CertificateJudge:
 
     def _judge_chain(self, served: LeafCertificate) -> Verdict:
         verdict = Verdict(
-            serial=served.serial, not_after=served.ends, path_not_before=served.begins, path_not_after=served.ends
+            serial=served.serial,
+            not_after=served.not_after,
+            path_not_before=served.not_before,
+            path_not_after=served.not_after,
         )
         if not served.pem:  # only the properties are known
             return replace(verdict, faults=(_SELF_SIGNED,) if served.self_signed else ())

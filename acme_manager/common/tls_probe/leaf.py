@@ -53,8 +53,8 @@ class LeafCertificate(CertificateProperties, frozen=True):
             serial=f"{certificate.serial_number:x}",
             names=_extract_certificate_names(certificate),
             key_type=_KEY_TYPE_BY_OID.get(certificate.public_key_algorithm_oid, ""),
-            begins=certificate.not_valid_before_utc,
-            ends=certificate.not_valid_after_utc,
+            not_before=certificate.not_valid_before_utc,
+            not_after=certificate.not_valid_after_utc,
             issuer=_format_x509_name(certificate.issuer, NameOID.ORGANIZATION_NAME),
             self_signed=certificate.issuer == certificate.subject,
             pem=certificate.public_bytes(Encoding.PEM).decode(),
@@ -81,7 +81,7 @@ class LeafCertificate(CertificateProperties, frozen=True):
         self, served: LeafCertificate, server: object, now: datetime, *, is_device: bool = False
     ) -> str:
         """Describe the `chain_fault` with which `server` serves this installed certificate; empty without a fault."""
-        if served.chain_fault is None or self.ends <= now:  # an expired certificate needs a renewal first
+        if served.chain_fault is None or self.not_after <= now:  # an expired certificate needs a renewal first
             return ""
         if is_device and self.chain_pem:
             return f"{server} {MISSING_CHAIN_WARNING} ({served.chain_fault.reason}). {_DEVICE_CHAIN_ADVICE}"

@@ -113,7 +113,7 @@ class LoginSession(msgspec.Struct, frozen=True, kw_only=True):
     proof: LoginMethod
     ground: str
     name: str  # for display, and for the audit log
-    ends: datetime  # aware, whole seconds
+    expires_at: datetime = msgspec.field(name="ends")  # aware, whole seconds
     token_id: str = ""
     user_id: str = ""  # if the API key belongs to an invited user
     admin: bool = False
@@ -132,7 +132,9 @@ def compute_truncated_sha256(text: str) -> str:
 def build_api_key_login(key_hash: str, now: datetime) -> LoginSession:
     """Return a session that stands for an admin API key, so that the key can be checked again later."""
     ground = compute_truncated_sha256(key_hash)
-    return LoginSession(id="-", proof=LoginMethod.API_KEY, ground=ground, name="administrator", ends=now, admin=True)
+    return LoginSession(
+        id="-", proof=LoginMethod.API_KEY, ground=ground, name="administrator", expires_at=now, admin=True
+    )
 
 
 def compute_session_expiry(started_at: datetime, lifetime_seconds: float, token: Token | None = None) -> datetime:
@@ -146,7 +148,7 @@ def compute_session_expiry(started_at: datetime, lifetime_seconds: float, token:
 def has_session_ended(session: LoginSession, current_credential: str | None, now: datetime) -> bool:
     """Return True if the session has expired, or its credential has changed or no longer exists (None)."""
     return (
-        now >= session.ends
+        now >= session.expires_at
         or current_credential is None
         or compute_truncated_sha256(current_credential) != session.ground
     )
@@ -154,7 +156,8 @@ def has_session_ended(session: LoginSession, current_credential: str | None, now
 
 def session_to_json(session: LoginSession) -> dict[str, Any]:
     """Return the record to encrypt."""
-    record = msgspec.structs.asdict(session) | {"ends": int(session.ends.timestamp())}
+    record = msgspec.structs.asdict(session)
+    record["ends"] = int(record.pop("expires_at").timestamp())
     return {name: value for name, value in record.items() if value}
 
 

@@ -78,8 +78,8 @@ class PredictedOutage(msgspec.Struct, frozen=True, kw_only=True):
 class OutageForecast(msgspec.Struct, frozen=True, kw_only=True):
     """The first predicted outage, if any, and the first outage time by key of obstacle and of certificate.
 
-    `unseen` is the number of certificates whose deployment has not been verified recently. Of the hosts' obstacles,
-    `obstacles` has only the earliest ones: `find_host_outage` returns the time for any other key, or NEVER.
+    `unverified_count` is the number of certificates whose deployment has not been verified recently. Of the hosts'
+    obstacles, `obstacles` has only the earliest ones: `find_host_outage` returns the time for any other key, or NEVER.
     """
 
     at: float
@@ -88,7 +88,7 @@ class OutageForecast(msgspec.Struct, frozen=True, kw_only=True):
     next_start: float  # of the first outage that has not begun, or NEVER
     obstacles: Mapping[str, float] = {}
     certificates: Mapping[str, float] = {}
-    unseen: int = 0
+    unverified_count: int = 0
     find_host_outage: Callable[[str], float] = lambda _key: NEVER
 
     def find_first_outage_time(
@@ -130,7 +130,7 @@ class OutageForecast(msgspec.Struct, frozen=True, kw_only=True):
             next_start=next_start,
             obstacles=obstacles,
             certificates=certificates,
-            unseen=unseen,
+            unverified_count=unseen,
         )
 
 

@@ -52,14 +52,14 @@ class VersionedCertificate(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class CleanupSecretVersion(msgspec.Struct, frozen=True, kw_only=True):
-    """One version of a secret. Without `content`, it is unreadable, or another program wrote it (see `foreign`)."""
+    """One version of a secret. Without `content`, it is unreadable, or `foreign_reason` says who else wrote it."""
 
     number: int
     created: datetime
     deleted: bool = False
     destroyed: bool = False
     content: VersionedCertificate | None = None
-    foreign: str = ""
+    foreign_reason: str = ""
     known_expiry: datetime | None = None  # of a deleted version, from the copy that is kept for its revocation
 
 
@@ -96,14 +96,14 @@ def plan_version_cleanup(
     newest version of this secret has another certificate. `is_deployed` means that a host reports any version.
     `missing_evidence` says why other versions may be in use too. No superseded version is revoked then.
     """
-    foreign_version = next((version for version in history if version.foreign), None)
+    foreign_version = next((version for version in history if version.foreign_reason), None)
     if foreign_version is not None:
         return [
             CleanupDecision(
                 CleanupAction.SKIP,
                 0,
                 "contains data that ACME Manager did not write: "
-                f"version {foreign_version.number} {foreign_version.foreign}",
+                f"version {foreign_version.number} {foreign_version.foreign_reason}",
             )
         ]
     present = [version for version in history if not version.destroyed]

@@ -82,10 +82,10 @@ class DiscoveredCertificate(msgspec.Struct, frozen=True, kw_only=True, omit_defa
     serial: str  # lower-case hex
     issuer: str  # the display name from the certificate
     encryption: str  # as in Certificate
-    begins: int  # notBefore
-    ends: int  # notAfter
+    not_before: int = msgspec.field(name="begins")
+    not_after: int = msgspec.field(name="ends")
     since: int  # when this or an earlier certificate for the same names was first seen at the location
-    seen: int
+    seen_at: int = msgspec.field(name="seen")
     by: str
     owner: str = ""  # the owner of the source's token; empty: reported by an administrator
     place: str = ""
@@ -137,8 +137,8 @@ class DiscoveredCertificate(msgspec.Struct, frozen=True, kw_only=True, omit_defa
 
         Uploaded files and CT log entries are reported only once, so they stay until they expire.
         """
-        unseen = not self.is_reported_once and now - self.seen > _UNSEEN_RETENTION_SECONDS
-        return unseen or (self.ends < now and not self.served)
+        unseen = not self.is_reported_once and now - self.seen_at > _UNSEEN_RETENTION_SECONDS
+        return unseen or (self.not_after < now and not self.served)
 
 
 def compute_short_hash(text: str) -> str:
@@ -216,7 +216,7 @@ def parse_discovery_report(
         discovered = DiscoveredCertificate(
             **extract_discovery_fields(leaf),
             since=now,
-            seen=now,
+            seen_at=now,
             by=report.by,
             owner=owner,
             place=item.place,
@@ -246,8 +246,8 @@ def extract_discovery_fields(leaf: x509.Certificate) -> dict[str, Any]:
         "serial": f"{leaf.serial_number:x}",
         "issuer": sanitize_audit_text(issuer),
         "encryption": key_algorithm,
-        "begins": begins,
-        "ends": ends,
+        "not_before": begins,
+        "not_after": ends,
         **compute_leaf_fingerprints(leaf),
     }
 
@@ -308,7 +308,7 @@ def find_managed_successor(discovery: DiscoveredCertificate, candidates: Iterabl
     Names may have been added, or spread over several certificates. A wildcard alone is no successor: it covers the
     certificates of printers and appliances too, and these still need an owner.
     """
-    discovered = _build_succession_properties(discovery.names.split(","), discovery.encryption, discovery.begins)
+    discovered = _build_succession_properties(discovery.names.split(","), discovery.encryption, discovery.not_before)
     records = {record.key: record for record in candidates}
     managed = {
         key: _build_succession_properties(
@@ -331,7 +331,7 @@ def find_managed_successor(discovery: DiscoveredCertificate, candidates: Iterabl
 def _build_succession_properties(names: Iterable[str], key_type: str, begins: int) -> CertificateProperties:
     """Return the properties that decide succession, which depends neither on identity nor on expiry."""
     start = datetime.fromtimestamp(min(max(begins, 0), _LATEST_TIMESTAMP), UTC)
-    return CertificateProperties(b"", "", frozenset(names), key_type, begins=start, ends=start)
+    return CertificateProperties(b"", "", frozenset(names), key_type, not_before=start, not_after=start)
 
 
 def classify_discovered_certificate(
@@ -346,7 +346,7 @@ def classify_discovered_certificate(
     `origin` is the managed record for which it was issued; `successor` comes from `find_managed_successor`. A CT log
     entry alone needs more proof: an outsider can get a certificate, but can't make our hosts serve it.
     """
-    served_times = [record.seen for record in records if record.served]
+    served_times = [record.seen_at for record in records if record.served]
     managed = origin
     if not managed and (served_times or not any(record.is_from_ct_log for record in records)):
         managed = successor
@@ -357,7 +357,7 @@ def classify_discovered_certificate(
     if managed is not None:
         is_current = managed.serial_number == records[0].serial
         # Hosts get a day, or until the expiry.
-        grace_end = min(managed.issued_at // 1000 + SECONDS_PER_DAY, records[0].ends)
+        grace_end = min(managed.issued_at // 1000 + SECONDS_PER_DAY, records[0].not_after)
         is_served_late = bool(served_times) and max(served_times) > grace_end
         return (
             DiscoveredCertificateStatus.OUTDATED

@@ -46,7 +46,7 @@ class IssuanceAttempt(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     outcome: str
-    began: datetime
+    started_at: datetime = msgspec.field(name="began")
     ended: datetime | None = None
     reason: str = ""
     issuer: str = ""
@@ -65,15 +65,15 @@ class IssuanceAttempt(msgspec.Struct, frozen=True, kw_only=True):
 
     def is_in_progress(self, now: datetime) -> bool:
         """Return True if the attempt is running and has not exceeded MAX_ATTEMPT_DURATION."""
-        return self.running and now < self.began + MAX_ATTEMPT_DURATION
+        return self.running and now < self.started_at + MAX_ATTEMPT_DURATION
 
     @property
     def failed_at(self) -> datetime | None:
         """When the attempt failed, or will count as failed if it is still running then; None if it succeeded."""
         if self.running:
-            return self.began + MAX_ATTEMPT_DURATION
+            return self.started_at + MAX_ATTEMPT_DURATION
         if self.outcome in {"failed", "interrupted", "removed"}:
-            return self.ended or self.began
+            return self.ended or self.started_at
         return None
 
 
@@ -85,7 +85,7 @@ def attempt_from_json(record: Mapping[str, Any]) -> IssuanceAttempt:
     try:
         return IssuanceAttempt(
             outcome=str(record["outcome"]),
-            began=_parse_iso_time_as_utc(record["began"]),
+            started_at=_parse_iso_time_as_utc(record["began"]),
             ended=_parse_iso_time_as_utc(record["ended"]) if record.get("ended") else None,
             **{name: str(record.get(name, "")) for name in _ATTEMPT_TEXT_FIELDS},
             steps=tuple((str(step["step"]), _parse_iso_time_as_utc(step["at"])) for step in record.get("steps", ())),

@@ -30,8 +30,8 @@ class CertificateProperties(msgspec.Struct, frozen=True):
     serial: str  # lower-case hex without separators
     names: frozenset[str]  # in lower case
     key_type: str
-    begins: datetime
-    ends: datetime  # notAfter
+    not_before: datetime
+    not_after: datetime
     issuer: str = ""  # the organization of the CA, which stays when the CA rotates intermediates; empty: unknown
     self_signed: bool = False
 
@@ -42,7 +42,7 @@ def classify_served_certificate(
     """Classify the certificate that is `served` for a name of the `managed` certificate."""
     if not is_name_covered(served.names, name):
         return ServedNameStatus.FOREIGN
-    if served.ends <= now:
+    if served.not_after <= now:
         return ServedNameStatus.EXPIRED
     if served.fingerprint == managed.fingerprint:
         return ServedNameStatus.CURRENT
@@ -59,7 +59,7 @@ def is_successor_for_name(managed: CertificateProperties, served: CertificatePro
     """
     if not (is_name_covered(managed.names, name) and is_name_covered(served.names, name)):
         return False
-    if managed.begins < served.begins:
+    if managed.not_before < served.not_before:
         return False
     if served.self_signed and not (served.issuer and served.issuer == managed.issuer):
         return False
@@ -88,6 +88,6 @@ def find_closest_managed_certificate(
     def similarity(key: str) -> tuple[bool, bool, bool, datetime]:
         candidate = candidates[key]
         same_key_type = candidate.key_type == served.key_type
-        return shares_name(candidate, served), same_key_type, candidate.names == served.names, candidate.begins
+        return shares_name(candidate, served), same_key_type, candidate.names == served.names, candidate.not_before
 
     return max(candidates, key=similarity)

@@ -75,7 +75,9 @@ def mark_notification_delivered(
     )
     if notification.over or len(notification.about) == 1:
         return updated
-    merged_alerts = {key: replace(updated.problems[key], within=notification.incident_id) for key in notification.about}
+    merged_alerts = {
+        key: replace(updated.problems[key], merged_into=notification.incident_id) for key in notification.about
+    }
     return replace(updated, problems={**updated.problems, **merged_alerts})
 
 
@@ -96,17 +98,17 @@ def apply_send_result(
 ) -> NotificationState:
     """Return a receiver's state after an attempt to notify one lagging `target`, or all targets if that is empty."""
     if target:
-        target_state = state.apart[target]
+        target_state = state.lagging_targets[target]
         done = result.reached or result.refused
         target_state = (
             mark_notification_delivered(target_state, notification, unix_now)
             if done
             else _record_failed_send(target_state, notification, unix_now, uncertain=result.uncertain)
         )
-        return replace(state, apart={**state.apart, target: target_state})
+        return replace(state, lagging_targets={**state.lagging_targets, target: target_state})
     if not result.reached:
         return _record_failed_send(state, notification, unix_now, uncertain=result.uncertain)
-    lagging = dict(state.apart)
+    lagging = dict(state.lagging_targets)
     for missed_target, uncertain in result.missed_targets.items():
         lagging[missed_target] = _record_failed_send(
             _add_missed_notification(lagging.get(missed_target, NotificationState()), state, notification),
@@ -120,7 +122,7 @@ def apply_send_result(
         lagging[delayed_target] = replace(
             target_state, attempts={**target_state.attempts, **dict.fromkeys(notification.subject_keys, latest_retry)}
         )
-    return replace(mark_notification_delivered(state, notification, unix_now), apart=lagging)
+    return replace(mark_notification_delivered(state, notification, unix_now), lagging_targets=lagging)
 
 
 def _add_missed_notification(
@@ -158,7 +160,7 @@ def _record_failed_send(
 
 def iter_targets_in_backoff(state: NotificationState, unix_now: float) -> Iterator[str]:
     """Yield the lagging targets whose next retry is not due yet."""
-    for target, target_state in state.apart.items():
+    for target, target_state in state.lagging_targets.items():
         if any(is_retry_delayed(target_state, key, unix_now) for key in target_state.attempts):
             yield target
 
@@ -166,7 +168,7 @@ def iter_targets_in_backoff(state: NotificationState, unix_now: float) -> Iterat
 def prune_lagging_targets(state: NotificationState) -> NotificationState:
     """Return the state without the missed notifications that targets have since received or no longer need."""
     lagging = {}
-    for target, target_state in state.apart.items():
+    for target, target_state in state.lagging_targets.items():
         problems = {
             key: tracked
             for key, tracked in target_state.problems.items()
@@ -176,7 +178,7 @@ def prune_lagging_targets(state: NotificationState) -> NotificationState:
         if problems or digest:
             attempts = {key: failures for key, failures in target_state.attempts.items() if key in problems or digest}
             lagging[target] = replace(target_state, problems=problems, digest=digest, attempts=attempts)
-    return replace(state, apart=lagging)
+    return replace(state, lagging_targets=lagging)
 
 
 def _is_target_missing_notification(at_target: TrackedAlert, at_receiver: TrackedAlert | None) -> bool:

@@ -121,7 +121,7 @@ def build_resolved_notification(
     """Return the notification that resolves all alerts of the notification with this ID."""
     first, *others = (tracked for _, tracked in tracked_alerts)
     since = min(tracked.since for _, tracked in tracked_alerts)
-    ended_at = max(tracked.gone for _, tracked in tracked_alerts)
+    ended_at = max(tracked.inactive_since for _, tracked in tracked_alerts)
     if any(is_dismissed(key) for key, _ in tracked_alerts):
         resolution = "Dismissed"
         summary = "This alert was dismissed, and is no longer monitored"
@@ -159,7 +159,7 @@ def merge_resolutions(resolutions: Sequence[Notification], state: NotificationSt
         return merge_notifications_if_many(resolutions)
     groups: dict[str, list[Notification]] = {}
     for resolution in resolutions:
-        groups.setdefault(state.problems[resolution.about[0]].within or resolution.id, []).append(resolution)
+        groups.setdefault(state.problems[resolution.about[0]].merged_into or resolution.id, []).append(resolution)
     merged = []
     for group in groups.values():
         first, *others = group

@@ -81,8 +81,8 @@ def list_due_notifications(
             notification_id = tracked.incident_id if incidents else tracked.id
             sent_by_id.setdefault(notification_id, []).append((key, tracked))
             if (
-                not tracked.gone
-                or unix_now - tracked.gone < _compute_resolve_delay(tracked, delay_seconds)
+                not tracked.inactive_since
+                or unix_now - tracked.inactive_since < _compute_resolve_delay(tracked, delay_seconds)
                 or is_retry_delayed(state, key, unix_now)
             ):
                 unresolved_ids.add(notification_id)
@@ -107,7 +107,11 @@ def _group_delivered_alerts_by_cause(
     """
     groups: dict[str, list[TrackedAlert]] = {}
     for key, tracked in state.problems.items():
-        if tracked.cause and tracked.delivered and (not tracked.gone or tracked.gone > active_after):
+        if (
+            tracked.cause
+            and tracked.delivered
+            and (not tracked.inactive_since or tracked.inactive_since > active_after)
+        ):
             active_outages = list_outage_digests(alerts[key].outages) if key in alerts else ()
             lasting_outages = tuple(outage for outage in tracked.outages if outage in active_outages)
             groups.setdefault(tracked.cause, []).append(replace(tracked, outages=lasting_outages))

@@ -23,13 +23,15 @@ class TrackedAlert(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     id: str  # of the alert's notification
     title: str
     since: float  # when the alert started, as far as known
-    ends: float = 0.0  # when the alert ends automatically, which causes no notification but closes an incident
-    gone: float = 0.0  # since when the alert has been inactive
+    # when the alert ends automatically, which causes no notification but closes an incident
+    ends_at: float = msgspec.field(default=0.0, name="ends")
+    inactive_since: float = msgspec.field(default=0.0, name="gone")  # since when the alert has been inactive
     tried: float = 0.0  # when the notification was first sent; it may have been lost
     delivered: float = msgspec.field(default=0.0, name="told")  # when the notification was delivered
     over: float = 0.0  # when the receiver was notified of the resolution
     returns: int = 0  # how often the alert has recurred since the notification was sent
-    within: str = ""  # the ID of the merged notification that included the alert, if any
+    # the ID of the merged notification that included the alert, if any
+    merged_into: str = msgspec.field(default="", name="within")
     worse: float = 0.0  # the time of the last escalation that the receiver was notified of
     parts: str = ""  # digests of the `Alert.parts` that the receiver was notified of, separated by spaces
     additions: int = 0  # how often new parts, a worse level or a reminder have caused another notification
@@ -46,12 +48,12 @@ class TrackedAlert(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     @property
     def incident_id(self) -> str:
         """The ID of the incident that the alert's notification opens, if the receiver tracks incidents."""
-        return self.within or self.id
+        return self.merged_into or self.id
 
     @property
     def has_ended_as_planned(self) -> bool:
         """Whether the alert has lasted until its automatic end, so that nothing suggests a fix."""
-        return 0 < self.ends <= self.gone
+        return 0 < self.ends_at <= self.inactive_since
 
 
 class FailedSendAttempts(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -66,14 +68,14 @@ class NotificationState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults
     """The notifications that one receiver has been sent.
 
     `problems` and `attempts` are indexed by alert key. `digest` is the month of the last digest, such as `2026-12`. An
-    address can have several targets: `apart` has a state for each target that missed notifications which the other
-    targets received. `address` identifies the receiver's address.
+    address can have several targets: `lagging_targets` has a state for each target that missed notifications which
+    the other targets received. `address` identifies the receiver's address.
     """
 
     problems: Mapping[str, TrackedAlert] = {}
     digest: str = ""
     attempts: Mapping[str, FailedSendAttempts] = {}
-    apart: Mapping[str, NotificationState] = {}
+    lagging_targets: Mapping[str, NotificationState] = msgspec.field(default={}, name="apart")
     address: str = ""  # empty if unknown
     reminders_since: float = 0.0  # reminders that were due earlier, such as before an upgrade, are not sent
 
@@ -91,14 +93,17 @@ def filter_state_by_alert(state: NotificationState, alert_key: str) -> Notificat
         attempts={
             tracked_key: failures for tracked_key, failures in state.attempts.items() if tracked_key == alert_key
         },
-        apart={target: filter_state_by_alert(target_state, alert_key) for target, target_state in state.apart.items()},
+        lagging_targets={
+            target: filter_state_by_alert(target_state, alert_key)
+            for target, target_state in state.lagging_targets.items()
+        },
     )
 
 
 def reduce_state(state: NotificationState) -> NotificationState:
     """Return only what prevents repeated notifications, for places where the whole state is too large."""
     problems = {
-        key: replace(tracked, within="", parts="", additions=0, rank=None, cause="", outages=(), reminder_for=0.0)
+        key: replace(tracked, merged_into="", parts="", additions=0, rank=None, cause="", outages=(), reminder_for=0.0)
         for key, tracked in state.problems.items()
     }
-    return replace(state, problems=problems, attempts={}, apart={}, address="", reminders_since=0.0)
+    return replace(state, problems=problems, attempts={}, lagging_targets={}, address="", reminders_since=0.0)

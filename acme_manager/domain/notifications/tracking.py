@@ -27,7 +27,7 @@ _MAX_TRACKED_ALERTS = 200  # per receiver, because the state is part of a storag
 _MAX_STORED_TITLE_CHARACTERS = 200
 _MAX_TRACKED_PARTS = 20  # per alert; further parts cause no notification
 _PART_DIGEST_CHARACTERS = 6
-_TIMESTAMP_FIELDS = ("since", "gone", "tried", "delivered", "over")
+_TIMESTAMP_FIELDS = ("since", "inactive_since", "tried", "delivered", "over")
 
 
 def track_active_alerts(
@@ -53,12 +53,12 @@ def track_active_alerts(
     for key, tracked in previous.items():
         if key in alerts:
             continue
-        inactive_since = tracked.gone or (0.0 if key in hidden_keys or key in superseded_keys else unix_now)
+        inactive_since = tracked.inactive_since or (0.0 if key in hidden_keys or key in superseded_keys else unix_now)
         should_keep = tracked.tried or tracked.over or not inactive_since or unix_now - inactive_since < delay_seconds
         if not should_keep and tracked.returns:
             should_keep = True
             tracked = replace(tracked, over=unix_now)  # noqa: PLW2901
-        inactive = replace(tracked, gone=inactive_since)
+        inactive = replace(tracked, inactive_since=inactive_since)
         has_incident = incidents and tracked.tried
         ends_silently = inactive.has_ended_as_planned and not has_incident
         resolved_long_ago = tracked.over and unix_now - tracked.over >= SECONDS_PER_DAY
@@ -88,7 +88,7 @@ def _track_active_alert(tracked: TrackedAlert | None, alert: Alert, unix_now: fl
             id=derive_notification_id(alert.key, alert.episode or unix_now),
             title=title,
             since=since,
-            ends=planned_end,
+            ends_at=planned_end,
             worse=escalated_at,
             rank=level.rank,
             cause=cause,
@@ -96,14 +96,14 @@ def _track_active_alert(tracked: TrackedAlert | None, alert: Alert, unix_now: fl
             parts=_add_part_digests("", alert),
             returns=0 if tracked is None else tracked.returns + 1,
         )
-    if tracked.ends:  # an alert that has started without a planned end always gets a resolution
-        tracked = replace(tracked, ends=planned_end)
+    if tracked.ends_at:  # an alert that has started without a planned end always gets a resolution
+        tracked = replace(tracked, ends_at=planned_end)
     if not (tracked.tried and tracked.parts):  # a reduced state has no parts
         tracked = replace(tracked, parts=_add_part_digests("", alert))
     if not tracked.tried or tracked.rank is None:  # an unknown level must not repeat a notification
         tracked = replace(tracked, rank=level.rank, cause=cause, outages=outages)
     if not tracked.tried:
-        return replace(tracked, title=title, since=min(since, tracked.since), gone=0.0, worse=escalated_at)
+        return replace(tracked, title=title, since=min(since, tracked.since), inactive_since=0.0, worse=escalated_at)
     parts = _add_part_digests(tracked.parts, alert)
     has_new_parts = parts != tracked.parts or not set(outages).issubset(tracked.outages)
     pause_seconds = _ESCALATION_BACKOFF.get_delay(max(tracked.returns, tracked.additions))
@@ -111,11 +111,11 @@ def _track_active_alert(tracked: TrackedAlert | None, alert: Alert, unix_now: fl
     if may_notify_again and (has_new_parts or level.is_worse_than(tracked.level)):
         needs_new_id = has_new_parts or level.escalated_at <= tracked.worse  # a later escalation changes the ID itself
         is_addition = needs_new_id or bool(tracked.delivered)
-        has_recurred = bool(tracked.gone and tracked.delivered) and not has_new_parts
+        has_recurred = bool(tracked.inactive_since and tracked.delivered) and not has_new_parts
         return replace(
             tracked,
             title=title,
-            gone=0.0,
+            inactive_since=0.0,
             delivered=0.0,
             returns=tracked.returns + has_recurred,
             worse=max(escalated_at, tracked.worse),
@@ -126,7 +126,7 @@ def _track_active_alert(tracked: TrackedAlert | None, alert: Alert, unix_now: fl
             outages=tuple(dict.fromkeys((*outages, *tracked.outages)))[:_MAX_TRACKED_PARTS],
             reminder_for=0.0,
         )
-    return replace(tracked, gone=0.0, returns=tracked.returns + bool(tracked.gone))
+    return replace(tracked, inactive_since=0.0, returns=tracked.returns + bool(tracked.inactive_since))
 
 
 def _add_part_digests(known_digests: str, alert: Alert) -> str:
@@ -164,5 +164,5 @@ def merge_states_from_other_nodes(
         local = merged.get(key)
         is_newer = local is None or not local.delivered or (local.over and local.over < remote.delivered)
         if is_newer and (is_leader or not remote.over) and unix_now - remote.delivered < SECONDS_PER_DAY:
-            merged[key] = replace(remote, gone=0.0, over=0.0)
+            merged[key] = replace(remote, inactive_since=0.0, over=0.0)
     return replace(state, problems=merged)

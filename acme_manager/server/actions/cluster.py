@@ -138,7 +138,7 @@ def describe_worker_runs() -> list[WorkerRunResponse]:
     """Return the latest run of each background worker."""
     now = current_services().clock.now()
     return [
-        build_struct_from_attributes(WorkerRunResponse, run, late=run.is_overdue(now))
+        build_struct_from_attributes(WorkerRunResponse, run, began=run.started_at, late=run.is_overdue(now))
         for run in current_services().activity.worker_runs.latest_runs()
     ]
 

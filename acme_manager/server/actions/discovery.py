@@ -90,7 +90,9 @@ async def search_discovered_certificates(
         certificates = [entry async for entry in CooperativeIterator(certificates) if entry.owner == owner]
     if expires_within_days is not None:
         latest_expiry = current_services().clock.now().timestamp() + expires_within_days * SECONDS_PER_DAY
-        certificates = [entry async for entry in CooperativeIterator(certificates) if entry.about.ends <= latest_expiry]
+        certificates = [
+            entry async for entry in CooperativeIterator(certificates) if entry.about.not_after <= latest_expiry
+        ]
     return certificates
 
 
@@ -98,14 +100,16 @@ def matches_discovered_certificate(certificate: DiscoveryEntry, query: GlobalQue
     """Return True if a certificate has the serial number, the fingerprint or all words, or covers the name."""
     if query.dns_name and get_covering_wildcard(query.dns_name) in certificate.names:
         return True
-    identifiers = (text for seen in certificate.seen for text in (seen.serial, seen.sha256, seen.sha1))
+    identifiers = (text for seen in certificate.observations for text in (seen.serial, seen.sha256, seen.sha1))
     if query.identifiers and not query.identifiers.isdisjoint(map(normalize_serial, identifiers)):
         return True
     return matches_search_terms(query.terms, _build_discovery_search_text(certificate))
 
 
 def _build_discovery_search_text(certificate: DiscoveryEntry) -> str:
-    places = (f"{location.place} {location.file} {location.program} {location.by}" for location in certificate.seen)
+    places = (
+        f"{location.place} {location.file} {location.program} {location.by}" for location in certificate.observations
+    )
     key = build_key_search_text(certificate.about.encryption)
     return normalize_for_search(
         " ".join((certificate.about.names, certificate.about.issuer, certificate.about.serial, key, *places))
@@ -121,9 +125,9 @@ def _build_discovery_csv_row(certificate: DiscoveryEntry) -> tuple[str, ...]:
         " ".join(list_weakness_codes(certificate)),
         facts.issuer,
         facts.serial,
-        format_rfc3339(datetime.fromtimestamp(facts.begins, UTC)),
-        format_rfc3339(datetime.fromtimestamp(facts.ends, UTC)),
-        " ".join(location.place or location.file for location in certificate.seen),
+        format_rfc3339(datetime.fromtimestamp(facts.not_before, UTC)),
+        format_rfc3339(datetime.fromtimestamp(facts.not_after, UTC)),
+        " ".join(location.place or location.file for location in certificate.observations),
         format_exported_fingerprint(certificate.sha256),
         certificate.owner,
     )
@@ -167,7 +171,7 @@ async def assign_discovered_certificate(viewer: Viewer, certificate_id: str, own
 
 def can_delete_discovered_certificate(viewer: Viewer, entry: DiscoveryEntry) -> bool:
     """Return True for an administrator, and for an owner whose own source has found the certificate."""
-    is_reporter = viewer.admin or any(observation.owner == viewer.owner for observation in entry.seen)
+    is_reporter = viewer.admin or any(observation.owner == viewer.owner for observation in entry.observations)
     return is_reporter and viewer.has_scope(Scope.DELETE)
 
 

@@ -332,9 +332,9 @@ def _encode_entry(entry: DiscoveryEntry, max_locations: int | None = None) -> It
     """Encode an entry while it is sent, because a certificate can have tens of thousands of locations."""
     details = entry.about
     ignored = None
-    if entry.left is not None and entry.verdict is DiscoveredCertificateStatus.IGNORED:
-        until = format_unix_seconds(entry.left.until)
-        ignored = IgnoreRuleResponse(reason=entry.left.reason, by=entry.left.by, until=until)
+    if entry.ignore_rule is not None and entry.verdict is DiscoveredCertificateStatus.IGNORED:
+        until = format_unix_seconds(entry.ignore_rule.until)
+        ignored = IgnoreRuleResponse(reason=entry.ignore_rule.reason, by=entry.ignore_rule.by, until=until)
     locations = (
         DiscoveredLocation(
             endpoint=observation.place,
@@ -343,9 +343,9 @@ def _encode_entry(entry: DiscoveryEntry, max_locations: int | None = None) -> It
             source=observation.by,
             owner=observation.owner,
             first_seen_at=format_unix_seconds(observation.since),
-            last_seen_at=format_unix_seconds(observation.seen),
+            last_seen_at=format_unix_seconds(observation.seen_at),
         )
-        for observation in entry.seen[:max_locations]
+        for observation in entry.observations[:max_locations]
     )
     severity, _label = get_discovery_badge(entry)
     response = DiscoveredCertificateResponse(
@@ -358,11 +358,11 @@ def _encode_entry(entry: DiscoveryEntry, max_locations: int | None = None) -> It
         serial=details.serial,
         key_type=encryption_to_key_type(details.encryption) or details.encryption.lower(),
         weaknesses=list_weakness_codes(entry),
-        not_before=format_unix_seconds(details.begins),
-        not_after=format_unix_seconds(details.ends),
-        managed_certificate=build_optional_reference(entry.ours),
+        not_before=format_unix_seconds(details.not_before),
+        not_after=format_unix_seconds(details.not_after),
+        managed_certificate=build_optional_reference(entry.managed_key),
         ignored=ignored,
-        location_count=len(entry.seen),
+        location_count=len(entry.observations),
         locations=[],
     )
     return stream_object_with_list(response, locations)

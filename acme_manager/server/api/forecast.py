@@ -59,7 +59,7 @@ async def read_forecast() -> Response:
     caller = require_token_or_api_key()
     viewer = Viewer.from_token(caller) if caller else Viewer.from_api_key(require_api_key())
     forecast = await build_forecast(collector, await report_visible_health(viewer))
-    body = OutageForecastResponse(unseen=forecast.unseen)
+    body = OutageForecastResponse(unseen=forecast.unverified_count)
     outage = forecast.first
     if outage is not None:
         explanation = await _explain(viewer, outage)

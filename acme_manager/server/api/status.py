@@ -279,7 +279,7 @@ def _convert_running_order(order: IssuanceAttemptEntry) -> RunningOrder:
     attempt = order.attempt
     return RunningOrder(
         certificate=build_certificate_reference(order.id),
-        started_at=format_rfc3339(attempt.began),
+        started_at=format_rfc3339(attempt.started_at),
         reason=attempt.reason,
         step=attempt.steps[-1][0] if attempt.steps else "",
     )

@@ -114,10 +114,12 @@ def _filter_by_state(certificates: Sequence[DiscoveryEntry], state: str) -> Sequ
 
 def build_takeover_request_url(viewer: Viewer, entry: DiscoveryEntry) -> str:
     """Return the URL of the request form for the same names; empty if there is nothing to take over."""
-    if entry.ours or not viewer.has_scope(Scope.CREATE):
+    if entry.managed_key or not viewer.has_scope(Scope.CREATE):
         return ""
     domain, *alternative_names = _choose_replacement_names(entry)
-    locations = sorted(entry.seen, key=lambda location: not location.file)  # files, which agents report, come first
+    locations = sorted(
+        entry.observations, key=lambda location: not location.file
+    )  # files, which agents report, come first
     reporting_owner = next((location.owner for location in locations if location.owner), "")
     owner = (entry.assigned_owner or reporting_owner) if viewer.admin else viewer.owner
     key_type = encryption_to_key_type(entry.about.encryption).upper()
@@ -127,7 +129,7 @@ def build_takeover_request_url(viewer: Viewer, entry: DiscoveryEntry) -> str:
 
 def _choose_replacement_names(entry: DiscoveryEntry) -> Sequence[str]:
     """Return the certificate's names or, for a factory name such as `printer`, the device's only known DNS name."""
-    hosts = {location.place.rpartition(":")[0] for location in entry.seen if location.served}
+    hosts = {location.place.rpartition(":")[0] for location in entry.observations if location.served}
     dns_names = [host for host in hosts if "." in host and is_plain_ascii_domain(host)]
     has_factory_names = not any("." in name for name in entry.names)
     return dns_names if has_factory_names and len(dns_names) == 1 else entry.names
@@ -154,10 +156,10 @@ async def show_discovered_certificate_page(viewer: Viewer, form: Form, error: Ba
         entry=discovered,
         weakness_codes=list_weakness_codes(discovered),
         badge=get_discovery_badge(discovered),
-        managed_id=CertificateId.from_key(discovered.ours) if discovered.ours else None,
+        managed_id=CertificateId.from_key(discovered.managed_key) if discovered.managed_key else None,
         takeover_link=build_takeover_request_url(viewer, discovered),
         agent_config_entry=format_config_entry_as_yaml(build_agent_config_entry(replacement))
-        if any(location.file for location in discovered.seen)
+        if any(location.file for location in discovered.observations)
         else "",
         issuer_placeholder="" if issuer in issuers else issuer,
         form=form,
@@ -166,7 +168,7 @@ async def show_discovered_certificate_page(viewer: Viewer, form: Form, error: Ba
         may_delete=bool(viewer.session) and can_delete_discovered_certificate(viewer, discovered),
         may_ignore=viewer.has_scope(Scope.UPDATE)
         and viewer.session
-        and not (discovered.ours or discovered.partly or discovered.protected_by),
+        and not (discovered.managed_key or discovered.partly or discovered.protected_by),
     )
 
 

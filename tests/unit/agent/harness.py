@@ -330,7 +330,7 @@ def fill(disk: pytest.MonkeyPatch) -> None:
     """Simulate a disk that has space for certificates, but not for recording their deployment state."""
 
     def write(notes: AgentState) -> str:
-        if notes.handovers or any(deployment.tries for deployment in notes.deliveries.values()):
+        if notes.destination_deliveries or any(deployment.attempts for deployment in notes.deployments.values()):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         return serialize_state_file(notes)
 

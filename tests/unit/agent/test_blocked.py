@@ -188,7 +188,7 @@ async def test_served_certificate_of_another_entry_does_not_hold_back_a_deletion
     host.configure(WWW, {**WWW, "name": "renamed"})
     await host.run()
     leaf = LeafCertificate.from_pem_chain(host.text(f"{NAME}.crt") + host.text(f"{NAME}.ca.crt"))
-    older_leaf = replace(leaf, begins=leaf.begins - timedelta(hours=1))
+    older_leaf = replace(leaf, not_before=leaf.not_before - timedelta(hours=1))
     listener = TcpListener(LocalServiceId(), "caddy", "127.0.0.1", 443, frozenset())
     monkeypatch.setattr(sampling, "fetch_served_certificate", AsyncMock(return_value=older_leaf))
     monkeypatch.setattr(services, "find_tcp_listeners", lambda: [listener])

@@ -119,8 +119,10 @@ class ServiceDeployer:
         for key, schedule in self._describe_retry_times().items():
             identity = self._hooks.get_identity(key)
             hook_retries.setdefault(identity, []).append(schedule)
-            if self._deployments[key].left:
-                problems.append(f"{identity} is installed, but not deployed: {self._deployments[key].why}; {schedule}")
+            if self._deployments[key].pending_hooks:
+                problems.append(
+                    f"{identity} is installed, but not deployed: {self._deployments[key].error}; {schedule}"
+                )
         verification = replace(verification, hook_retries=hook_retries)
         failed_checks = {identity for identity, result in verification.checked.items() if result.is_failure}
         for identity, reason in verification.problems.items():
@@ -167,7 +169,7 @@ class ServiceDeployer:
 
     @property
     def _deployments(self) -> LocalDeployments:
-        return self._context.state.deliveries
+        return self._context.state.deployments
 
     async def _forget_removed_exports(self) -> None:
         state = self._context.state
@@ -275,7 +277,7 @@ class ServiceDeployer:
                 continue
             if deployment.may_hook_be_running(unix_now, self._context.common.post_cmd_timeout):
                 continue
-            next_try = deployment.next_try
+            next_try = deployment.next_attempt_at
             if self._hooks.is_result_pending(key):
                 next_try = max(next_try, deployment.start_deadline)
             service = self._hooks.services.get(key)

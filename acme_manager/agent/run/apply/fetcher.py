@@ -61,13 +61,13 @@ class CertificateFetcher:
         )
         if step.identity in self.context.state_file.entries:
             await self.context.state_file.update_entry(
-                step.identity, asked=digest_configured_settings(self.context.common, configured)
+                step.identity, matched_settings_digest=digest_configured_settings(self.context.common, configured)
             )
         if not self.installer.installs_files(step.identity) or configured.device_key:
             return
         parts = await self.installer.read_installed_files(step)
         entry = self.context.state_file.entries.get(step.identity)
-        rolled_back_fingerprint = entry.given_up if entry else ""
+        rolled_back_fingerprint = entry.rolled_back_fingerprint if entry else ""
         if stored.certificate.fingerprint not in {hash_pem_text(parts.certificate), rolled_back_fingerprint}:
             if await self._is_server_version_older(step, stored):
                 await self._replace_older_server_version(step, stored)

@@ -96,8 +96,8 @@ class HookRunner:
     def select_deployments_past_backoff(self) -> LocalDeployments:
         """Return the incomplete deployments whose backoff has ended, or is ignored in this run."""
         context = self.context
-        due = select_due_deployments(context.state.deliveries, context.unix_now)
-        candidates = select_due_deployments(context.state.deliveries, context.unix_now, forced=context.forced)
+        due = select_due_deployments(context.state.deployments, context.unix_now)
+        candidates = select_due_deployments(context.state.deployments, context.unix_now, forced=context.forced)
         return {
             key: deployment
             for key, deployment in candidates.items()
@@ -122,12 +122,12 @@ class HookRunner:
 
     def has_hooks_left(self, key: str) -> bool:
         """Return whether a hook of a service has yet to succeed."""
-        deployment = self.context.state.deliveries.get(key)
-        return bool(deployment and deployment.left)
+        deployment = self.context.state.deployments.get(key)
+        return bool(deployment and deployment.pending_hooks)
 
     def is_result_pending(self, key: str) -> bool:
         """Return whether a service has not answered since its hook, and still has time to start."""
-        return key not in self.answering and self.context.state.deliveries[key].may_be_starting(self.context.unix_now)
+        return key not in self.answering and self.context.state.deployments[key].may_be_starting(self.context.unix_now)
 
     def list_post_command_errors(self, key: str = "") -> list[str]:
         """Return this run's errors, for one service or for all. A timeout is no error if the command has worked."""
@@ -170,7 +170,7 @@ class HookRunner:
         self, command: HookCommand | None, hooks_by_key: Mapping[str, frozenset[PostDeployHook]]
     ) -> _PostCommandError | None:
         """Run a command and return its error. The attempt is recorded first, as the command may stop this agent."""
-        previous = {key: self.context.state.deliveries[key] for key in hooks_by_key}
+        previous = {key: self.context.state.deployments[key] for key in hooks_by_key}
         unix_now = self.context.unix_now
         if command is None:
             await self.save_deployments(
@@ -217,8 +217,10 @@ class HookRunner:
         self, command: HookCommand | None, hooks_by_key: Mapping[str, frozenset[PostDeployHook]]
     ) -> None:
         """Retry a failed command with the previous versions. An export never causes a rollback."""
-        deployments = self.context.state.deliveries
-        suspects = [key for key in hooks_by_key if not (is_export_key(key) or deployments[key].blameless)]
+        deployments = self.context.state.deployments
+        suspects = [
+            key for key in hooks_by_key if not (is_export_key(key) or deployments[key].fails_with_previous_version)
+        ]
         rolled_back: dict[str, PemBundle] = {}
         for identity in suspects:
             replaced_parts = await roll_back_certificate(identity, self.context)
@@ -231,9 +233,12 @@ class HookRunner:
         ):
             for identity, parts in rolled_back.items():
                 await undo_rollback(identity, parts, self.context)
-            deployments = self.context.state.deliveries
+            deployments = self.context.state.deployments
             await self.save_deployments(
-                {identity: attrs.evolve(deployments[identity], blameless=True) for identity in rolled_back}
+                {
+                    identity: attrs.evolve(deployments[identity], fails_with_previous_version=True)
+                    for identity in rolled_back
+                }
             )
             return
         with collecting_state_write_errors(self.nonfatal_errors):
@@ -350,9 +355,9 @@ async def record_rollback(identity: str, newer_version: PemBundle, context: RunC
         certificate=identity,
     )
     context.metrics.rollbacks.inc()
-    times = {"issued_at": 0, "installed_at": context.unix_now, "given_up_at": context.unix_now}
+    times = {"issued_at": 0, "installed_at": context.unix_now, "rolled_back_at": context.unix_now}
     await context.state_file.update_entry(
-        identity, fingerprint=installed_fingerprint, given_up=rejected_fingerprint, files=(), **times
+        identity, fingerprint=installed_fingerprint, rolled_back_fingerprint=rejected_fingerprint, files=(), **times
     )
 
 
@@ -368,7 +373,7 @@ async def try_defer_revocation(identity: str, context: RunContext) -> bool:
         or await context.server_client.is_version_revoked(entry, entry.fingerprint) is None
     ):
         return False
-    await context.state_file.update_entry(identity, doomed=entry.fingerprint)
+    await context.state_file.update_entry(identity, fingerprint_to_revoke=entry.fingerprint)
     return True
 
 
@@ -386,7 +391,7 @@ async def revoke_replaced_versions(
     if not context.common.revoke_on_update:
         return problems
     for identity, entry in state_file.entries.items():
-        if entry.fingerprint == entry.doomed or not entry.doomed:
+        if entry.fingerprint == entry.fingerprint_to_revoke or not entry.fingerprint_to_revoke:
             continue
         if identity in still_served or _is_rollout_in_progress(identity, entry, context):
             continue
@@ -410,7 +415,7 @@ async def revoke_replaced_versions(
                 await server_client.update_certificate(
                     build_request_params(server_certificate, csr=server_certificate.csr, revoke=True)
                 )
-                await state_file.update_entry(identity, doomed="")
+                await state_file.update_entry(identity, fingerprint_to_revoke="")
         except AcmeManagerError as error:
             problems.append(f"{identity}: the old certificate is not revoked yet: {error}")
     return problems
@@ -422,7 +427,7 @@ def _is_rollout_in_progress(identity: str, entry: CertificateStateEntry, context
     state = context.state
     destinations = configured.destinations if configured else ()
     deliveries = [state.get_destination_delivery(name, identity) for name in destinations]
-    active_hosts = (section for section in state.others.values() if section.get("next_by", 0.0) > context.unix_now)
+    active_hosts = (section for section in state.other_hosts.values() if section.get("next_by", 0.0) > context.unix_now)
     if any(identity in section["commands"] for section in active_hosts):
         return True
     return not all(

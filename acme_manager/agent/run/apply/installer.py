@@ -93,7 +93,7 @@ class CertificateInstaller:
             remove = partial(
                 self.context.certificate_files(step.identity).remove,
                 self.context.clock.now(),
-                requested_here=entry is not None and entry.ours,
+                requested_here=entry is not None and entry.was_created_here,
                 revoked=revoked,
             )
             await self.change_files_and_queue_hooks(step, remove)
@@ -123,7 +123,7 @@ class CertificateInstaller:
         else:
             await self._install_if_changed(step, stored, key)
         if step.identity in self.context.state_file.entries:
-            await self.context.state_file.update_entry(step.identity, unsaved=not backed_up)
+            await self.context.state_file.update_entry(step.identity, lacks_backup=not backed_up)
 
     def _report_fingerprint_mismatch(self, step: PlannedStep, stored: StoredCertificate) -> None:
         differs = stored.certificate.fingerprint != hash_pem_text(stored.cert)
@@ -192,7 +192,7 @@ class CertificateInstaller:
 
     async def change_files_and_queue_hooks(self, step: PlannedStep, change_files: Callable[[], T]) -> T:
         """Change a certificate's files. The pending deployment is recorded first, so that a crash can't lose it."""
-        previous_deployment = self.context.state.deliveries.get(step.identity)
+        previous_deployment = self.context.state.deployments.get(step.identity)
         await self.context.state_file.apply_change(
             lambda state: state.with_deployments({step.identity: LocalDeploymentState()})
         )
@@ -234,7 +234,7 @@ class CertificateInstaller:
     ) -> None:
         previous_entry = self.context.state_file.entries.get(step.identity)
         common = self.context.common
-        settings_digest = "" if previous_entry is None else previous_entry.asked
+        settings_digest = "" if previous_entry is None else previous_entry.matched_settings_digest
         if step.configured is not None and not find_differing_fields(common, step.configured, metadata):
             settings_digest = digest_configured_settings(common, step.configured)
         entry = CertificateStateEntry(
@@ -244,11 +244,11 @@ class CertificateInstaller:
             san=metadata.san,
             uid=metadata.ref.uid,
             from_install_entry=isinstance(step.configured, InstallEntry),
-            ours=not self.context.config.only_installs(step.identity)
+            was_created_here=not self.context.config.only_installs(step.identity)
             and previous_entry is not None
-            and previous_entry.ours,
-            asked=settings_digest,
-            doomed="" if previous_entry is None else previous_entry.doomed,
+            and previous_entry.was_created_here,
+            matched_settings_digest=settings_digest,
+            fingerprint_to_revoke="" if previous_entry is None else previous_entry.fingerprint_to_revoke,
             fingerprint=installed_fingerprint,
             issued_at=metadata.issued_at,
             next_issuer=metadata.next_issuer,

@@ -162,7 +162,9 @@ def plan_fetch_if_renewed(plan_input: PlanInput, subject: CertificatePlanInput) 
         subject.server_certificate and subject.disk.renewed_on_server and plan_input.config.common.certificate_deploy
     ):
         return None
-    rolled_back = subject.entry is not None and is_same_version(subject.entry.given_up, subject.server_certificate)
+    rolled_back = subject.entry is not None and is_same_version(
+        subject.entry.rolled_back_fingerprint, subject.server_certificate
+    )
     return (
         None
         if rolled_back or requires_new_key(subject.server_certificate)

@@ -56,7 +56,7 @@ def plan_unconfigured_certificates(plan_input: PlanInput, read_only: Collection[
     owned_entries = {
         identity: entry
         for identity, entry in plan_input.record.items()
-        if (entry.ours or entry.from_install_entry)
+        if (entry.was_created_here or entry.from_install_entry)
         and identity not in moved_identities
         and not plan_input.config.only_installs(identity)
     }

@@ -120,7 +120,7 @@ def _retry_failed_backup(plan_input: PlanInput, step: PlannedStep) -> PlannedSte
         and not step.configured.install
         and step.server_certificate
         and entry
-        and entry.unsaved
+        and entry.lacks_backup
     ):
         return step
     return replace(step, action=StepAction.FETCH, reason="the certificate has not been backed up yet")

@@ -37,12 +37,20 @@ ROLLBACK_RETRY_DELAY_SECONDS = 86400.0  # the command may have failed for a reas
 def would_reinstall_rolled_back_version(plan_input: PlanInput, step: PlannedStep) -> bool:
     """Return whether a step would install a version that was rolled back recently."""
     entry = plan_input.record.get(step.identity)
-    if plan_input.forced or step.action not in {StepAction.FETCH, StepAction.RESTORE} or not (entry and entry.given_up):
+    if (
+        plan_input.forced
+        or step.action not in {StepAction.FETCH, StepAction.RESTORE}
+        or not (entry and entry.rolled_back_fingerprint)
+    ):
         return False
     waiting = should_wait_until(
-        entry.given_up_at + ROLLBACK_RETRY_DELAY_SECONDS, plan_input.unix_now, ROLLBACK_RETRY_DELAY_SECONDS
+        entry.rolled_back_at + ROLLBACK_RETRY_DELAY_SECONDS, plan_input.unix_now, ROLLBACK_RETRY_DELAY_SECONDS
     )
-    return waiting and step.server_certificate is not None and is_same_version(entry.given_up, step.server_certificate)
+    return (
+        waiting
+        and step.server_certificate is not None
+        and is_same_version(entry.rolled_back_fingerprint, step.server_certificate)
+    )
 
 
 def block_if_rolled_back(plan_input: PlanInput, step: PlannedStep) -> PlannedStep:
@@ -94,7 +102,12 @@ def block_if_other_host_affected(plan_input: PlanInput, step: PlannedStep) -> Pl
         else find_differing_fields(common, step.configured, server_certificate)
     )
     # Only the server's copy changed.
-    if other_host and changed_fields and entry and entry.asked == digest_configured_settings(common, step.configured):
+    if (
+        other_host
+        and changed_fields
+        and entry
+        and entry.matched_settings_digest == digest_configured_settings(common, step.configured)
+    ):
         subject = plan_input.for_certificate(step.identity)
         if (
             subject.disk.fingerprint

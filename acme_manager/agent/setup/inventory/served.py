@@ -64,7 +64,9 @@ def _find_origins(
     files = [file for file, leaf in old_leaves.items() if leaf.fingerprint == served.fingerprint]
     if files or index.is_installed(served) or served.self_signed:
         return files
-    return [file for file, leaf in old_leaves.items() if leaf.names == served.names and leaf.begins > served.begins]
+    return [
+        file for file, leaf in old_leaves.items() if leaf.names == served.names and leaf.not_before > served.not_before
+    ]
 
 
 def _read_leaves(files: Mapping[str, Path]) -> Mapping[str, LeafCertificate]:

@@ -72,8 +72,8 @@ def _iter_cyclonedx_components(report: ComplianceReport) -> Iterator[Mapping[str
         facts = {
             "subjectName": leaf.subject,
             "issuerName": leaf.issuer,
-            "notValidBefore": format_rfc3339(leaf.begins),
-            "notValidAfter": format_rfc3339(leaf.ends),
+            "notValidBefore": format_rfc3339(leaf.not_before),
+            "notValidAfter": format_rfc3339(leaf.not_after),
             "signatureAlgorithmRef": f"signature {leaf.signature}",
             "certificateFormat": "X.509",
         }
@@ -94,8 +94,8 @@ def _iter_cyclonedx_components(report: ComplianceReport) -> Iterator[Mapping[str
 def _build_discovered_cyclonedx_component(discovered: DiscoveredCertificate) -> Mapping[str, Any]:
     facts = {
         "issuerName": discovered.issuer,
-        "notValidBefore": format_rfc3339(datetime.fromtimestamp(discovered.begins, UTC)),
-        "notValidAfter": format_rfc3339(datetime.fromtimestamp(discovered.ends, UTC)),
+        "notValidBefore": format_rfc3339(datetime.fromtimestamp(discovered.not_before, UTC)),
+        "notValidAfter": format_rfc3339(datetime.fromtimestamp(discovered.not_after, UTC)),
         "certificateFormat": "X.509",
     }
     return {

@@ -98,7 +98,7 @@ def build_discovered_hit(viewer: Viewer, entry: DiscoveryEntry) -> SearchHit:
     """Return a discovered certificate's result. Its page shows where and since when the certificate was seen."""
     about = entry.about
     link = build_page_url("finding", id=about.certificate)
-    locations = sorted({location.place or location.file for location in entry.seen} - {""})
+    locations = sorted({location.place or location.file for location in entry.observations} - {""})
     return SearchHit(
         id=about.certificate,
         title=entry.names[0],
@@ -108,7 +108,7 @@ def build_discovered_hit(viewer: Viewer, entry: DiscoveryEntry) -> SearchHit:
             current_services().features.discovery.reclassify_for_viewer(entry, viewer.read_access)
         ),
         serial=about.serial,
-        expires_at=format_optional_time(datetime.fromtimestamp(about.ends, UTC)),
+        expires_at=format_optional_time(datetime.fromtimestamp(about.not_after, UTC)),
         hosts=locations[:_MAX_LISTED_HOSTS],
         host_count=len(locations),
         history_link=link,

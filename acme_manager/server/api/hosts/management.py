@@ -612,7 +612,7 @@ def _convert_host(host: HostStatus, newest_agent_version: str, nested_limit: int
         refused=host.refusal is not None,
         duplicate=host.doubled,
         cloned=bool(host.cloned_token_id),
-        removable=host.gone,
+        removable=host.can_dismiss,
         can_redeploy=host.redelivers,
         token_ids=current_services().hosts.token_users.list_token_ids(host.owner, host.name),
         sync_issuer=sync.permission.issuer if sync else "",
@@ -621,8 +621,8 @@ def _convert_host(host: HostStatus, newest_agent_version: str, nested_limit: int
         deployments=[
             build_deployment_response(host.name, deployment) for deployment in host.certificates[:nested_limit]
         ],
-        unmanaged_certificates=list(host.foreign),
-        manual_steps=list(host.undone),
+        unmanaged_certificates=list(host.unmanaged_certificates),
+        manual_steps=list(host.manual_step_messages),
         old_client_hint=host.old_client_hint,
         sync_hint=host.sync_hint,
         sync_command="" if host.sites is None else SYNC_COMMAND,

@@ -452,7 +452,7 @@ class CleanupScanner:
         try:
             content = self._decode_content(key, value)
         except Exception as error:  # noqa: BLE001 whatever the error, cleanup must not touch the version
-            return replace(version, deleted=False, foreign=str(error) or type(error).__name__)
+            return replace(version, deleted=False, foreign_reason=str(error) or type(error).__name__)
         return replace(version, deleted=False, content=content)
 
     def _decode_content(self, key: str, value: Mapping[str, Any]) -> VersionedCertificate:

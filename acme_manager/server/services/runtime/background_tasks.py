@@ -89,7 +89,7 @@ class WorkerRun(ProblemFacts):
     node: str
     leader_only: bool  # otherwise every node has its own
     interval: float  # seconds between runs, unless something triggers one sooner
-    began: datetime
+    started_at: datetime
     ended: datetime
     succeeded: datetime | None = None  # when a run on this node last succeeded
     error: str = ""  # why the run failed; empty if it succeeded
@@ -110,7 +110,7 @@ class WorkerRun(ProblemFacts):
     @property
     def next(self) -> datetime:
         """When the next run is due."""
-        return max(self.began + timedelta(seconds=self.interval), self.ended)
+        return max(self.started_at + timedelta(seconds=self.interval), self.ended)
 
     def is_overdue(self, now: datetime) -> bool:
         """Return whether the next run is overdue, allowing for its duration and for the delay in learning of it."""
@@ -164,7 +164,7 @@ class WorkerRunTracker:
             if run.ended + jump / 2 < self._clock.now():  # otherwise the run has ended after the jump
                 succeeded = run.succeeded + jump if run.succeeded else None
                 self._local_runs[worker] = attrs.evolve(
-                    run, began=run.began + jump, ended=run.ended + jump, succeeded=succeeded
+                    run, started_at=run.started_at + jump, ended=run.ended + jump, succeeded=succeeded
                 )
                 if run.leader_only:
                     self._unpublished.add(worker)
@@ -220,7 +220,7 @@ class WorkerRunTracker:
             node=self.ring.name,
             leader_only=leader_only,
             interval=interval,
-            began=began,
+            started_at=began,
             ended=began,
             succeeded=previous_run.succeeded if previous_run else None,
         )
@@ -251,7 +251,7 @@ class WorkerRunTracker:
     def _runs_in_progress(self) -> Iterator[WorkerRun]:
         now = self._clock.now()
         for started_run, get_progress in tuple(self._active_runs.values()):
-            if started_run.worker not in self._local_runs or now - started_run.began >= _SHOW_IN_PROGRESS_AFTER:
+            if started_run.worker not in self._local_runs or now - started_run.started_at >= _SHOW_IN_PROGRESS_AFTER:
                 yield attrs.evolve(started_run, ended=now, figures=get_progress())
 
     async def remove_expired_runs(self) -> None:
@@ -293,6 +293,7 @@ def _classify_failure(failure: Exception) -> str:
 
 def _encode_worker_run(run: WorkerRun) -> bytes:
     record = attrs.asdict(run, filter=lambda field, value: field.name not in {"worker", "leader_only"} and bool(value))
+    record["began"] = record.pop("started_at")
     if run.cause:
         record["error"] = _ERROR_PREFIX_BY_CAUSE[record.pop("cause")] + run.error
     times = {name: to_unix_milliseconds(value) for name, value in record.items() if isinstance(value, datetime)}
@@ -306,7 +307,10 @@ def _decode_worker_run(worker: str, value: bytes) -> WorkerRun:
     for cause, prefix in _ERROR_PREFIX_BY_CAUSE.items():
         if error.startswith(prefix):
             record |= {"cause": cause, "error": error.removeprefix(prefix)}
-    times = {name: from_unix_milliseconds(record[name]) for name in ("began", "ended", "succeeded") if name in record}
+    record["started_at"] = record.pop("began")
+    times = {
+        name: from_unix_milliseconds(record[name]) for name in ("started_at", "ended", "succeeded") if name in record
+    }
     return WorkerRun(**{**record, **times, "worker": worker, "leader_only": True})
 
 

@@ -170,8 +170,8 @@ async def set_session_cookie(response: Response, session: LoginSession) -> None:
     """Log the browser in with a response, and name the user in the request's audit entry."""
     request = current_request()
     get_login_throttle_and_metrics().outcomes.labels("ok").inc()
-    _log.info("logged in", name=session.name, proof=session.proof.value, ends=session.ends.isoformat())
-    remaining_seconds = (session.ends - current_services().clock.now()).total_seconds()
+    _log.info("logged in", name=session.name, proof=session.proof.value, ends=session.expires_at.isoformat())
+    remaining_seconds = (session.expires_at - current_services().clock.now()).total_seconds()
     set_cookie(
         response,
         SESSION_COOKIE,
@@ -213,7 +213,7 @@ async def set_id_token_cookie(response: Response, id_token: str, issuer: str, se
     """Store the ID token in a cookie for the logout at the identity provider, unless the token is too long."""
     if len(id_token) + sum(map(len, response.headers.getlist("Set-Cookie"))) <= _MAX_ID_TOKEN_AND_COOKIES_LENGTH:
         sealed = await current_services().access.sessions.encrypt_cookie({"id_token": id_token, "issuer": issuer})
-        remaining_seconds = (session.ends - current_services().clock.now()).total_seconds()
+        remaining_seconds = (session.expires_at - current_services().clock.now()).total_seconds()
         set_cookie(response, _ID_TOKEN_COOKIE, sealed, max(1, int(remaining_seconds)), _get_login_page_path())
 
 

@@ -45,7 +45,7 @@ def build_host_row(viewer: Viewer, host: HostStatus, newest_agent_version: str) 
         has_outdated_agent=is_older_version(host.version, newest_agent_version),
         machine_count=_count_enrolled_machines(host) if can_revoke else 0,
         can_redeploy=can_change and host.lacks_delivery,
-        can_dismiss=can_change and (host.gone or viewer.admin),
+        can_dismiss=can_change and (host.can_dismiss or viewer.admin),
         can_lock_out=can_revoke and viewer.session is not None,
     )
 

@@ -178,7 +178,7 @@ def test_configured_certificate_is_imported_and_not_ordered_until_due(
     entry = result.entry
     assert entry is not None
     assert entry.imported is not None
-    assert not entry.ours
+    assert not entry.was_created_here
     assert get_certificate_paths(config.common, IDENTITY).key.read_text() == KEY
     assert import_certificates(config, finding, NOW, server_certificates={})[0].entry == entry
 

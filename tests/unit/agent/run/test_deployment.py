@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from datetime import timedelta
@@ -12,7 +11,6 @@ import pytest
 import trio
 
 from acme_manager.agent.config_file.run_lock import lock_config_for_run
-from acme_manager.agent.files.layout import STATE_FILE_NAME
 from acme_manager.agent.hooks.command import run_hook_command
 from acme_manager.agent.run.apply import hooks as hooks_module
 from acme_manager.agent.run.runner import COMMAND_FAILED, INCOMPLETE, OK
@@ -133,19 +131,6 @@ async def test_export_causes_no_rollback_and_gets_no_rejected_version(host: Host
     new = host.server.renew_by_itself("www").cert
     assert (await host.run()).exit_code == COMMAND_FAILED
     assert (host.folder / "export/fullchain.pem").read_text().startswith(new if fails_in_export else old)
-
-
-async def test_pending_hook_outlasts_an_earlier_release_that_rewrites_the_state(host: Host) -> None:
-    configure_hooks(host, "false")
-    await host.run()
-    state = json.loads(host.text(STATE_FILE_NAME))
-    assert state.pop("exports")
-    assert (state["version"], state["commands"], state["deliveries"]) == (1, {}, {})
-    (host.certificates / STATE_FILE_NAME).write_text(json.dumps(state))
-    assert (await host.run()).exit_code == COMMAND_FAILED
-    host.configure(WWW)
-    assert (await host.run()).exit_code == OK
-    assert "exports" not in json.loads(host.text(STATE_FILE_NAME))
 
 
 async def test_agent_waits_while_a_command_deploys_a_service(host: Host) -> None:

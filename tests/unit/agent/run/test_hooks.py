@@ -368,26 +368,6 @@ async def test_nothing_is_revoked_before_the_service_was_reloaded(host: Host, mo
 
 
 @pytest.mark.exhaustive
-async def test_revocation_missed_by_an_earlier_release_happens_with_the_next_replacement(host: Host) -> None:
-    entry, common = {**WWW, "rollback": True}, {"revoke_on_update": True, "verify": False}
-    host.configure(entry, **common)
-    await host.run()
-    host.configure({**entry, "san": "api.example.com"}, **common)
-    host.server.losing_answers = True
-    await host.run()
-    host.server.losing_answers = False
-    host.server.revoked.clear()
-    record = json.loads(host.text(RECORD))
-    assert record["certificates"][NAME].pop("doomed")
-    (host.certificates / RECORD).write_text(json.dumps(record))
-    assert (await host.run()).exit_code == OK
-    assert host.server.revoked == []  # it may not have been meant to be
-    host.configure({**entry, "san": "more.example.com"}, **common)
-    assert (await host.run()).exit_code == OK
-    assert host.server.revoked == ["www.example.com"]
-
-
-@pytest.mark.exhaustive
 async def test_key_of_a_rolled_back_version_is_not_mistaken_for_a_new_key(host: Host) -> None:
     entry = {**WWW, "rollback": True, "key_renewal": "renew"}
     host.configure(entry)

@@ -53,7 +53,7 @@ ON_DISK = InstalledFilesState(
     key_matches=True,
     key_type="ec256",
 )
-ENTRY = CertificateStateEntry(issuer="ca", domain="example.com", ours=True, fingerprint="f")
+ENTRY = CertificateStateEntry(issuer="ca", domain="example.com", was_created_here=True, fingerprint="f")
 STAYS = ConfiguredCertificate(issuer="ca", domain="stays.org")
 FLAGS = {flag: flag for flag in ("new_key", "blocked", "held", "final")} | {"spared": "revocation_skip_reason"}
 Changes = Mapping[str, Any]
@@ -459,7 +459,7 @@ def test_certificate_stays_if_a_new_entry_may_be_a_rename(new: dict[str, str], a
     certificate = ConfiguredCertificate(**{"issuer": "ca", **new})
     given = situation(config_changes=None, alone=alone)
     config = attrs.evolve(given.config, certificates=(*given.config.certificates, certificate))
-    record = {NAME: ENTRY, STAYS.identity: attrs.evolve(ENTRY, ours=False)}
+    record = {NAME: ENTRY, STAYS.identity: attrs.evolve(ENTRY, was_created_here=False)}
     # Without the previous configuration, the state file is used.
     for listed in (
         given.previously_configured,

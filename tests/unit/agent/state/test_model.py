@@ -18,24 +18,24 @@ from acme_manager.agent.state.model import (
     serialize_state_file,
 )
 
-ENTRY = CertificateStateEntry(issuer="ca", domain="www.example.com", ours=True)
+ENTRY = CertificateStateEntry(issuer="ca", domain="www.example.com", was_created_here=True)
 
 
 def test_missing_fields_get_their_defaults() -> None:
     entries = {"web": {"issuer": "ca", "domain": "www.example.com"}}
     notes = parse_state_file(json.dumps({"version": 1, "certificates": entries, "handovers": {"nas web": {}}}))
     assert {name: value for name, value in attrs.asdict(notes.certificates["web"]).items() if value} == entries["web"]
-    assert notes.handovers["nas web"] == DestinationDeliveryState()
-    assert not notes.deliveries
+    assert notes.destination_deliveries["nas web"] == DestinationDeliveryState()
+    assert not notes.deployments
     assert not notes.configurations
 
 
 def test_fields_of_a_newer_version_are_ignored() -> None:
     notes = AgentState(
         certificates={"web": ENTRY},
-        deliveries={"web": LocalDeploymentState(left=frozenset({PostDeployHook.OWN}), tries=1)},
+        deployments={"web": LocalDeploymentState(pending_hooks=frozenset({PostDeployHook.OWN}), attempts=1)},
     )
-    notes = notes.with_deployments({"shop": LocalDeploymentState(left=frozenset(), served=True)})
+    notes = notes.with_deployments({"shop": LocalDeploymentState(pending_hooks=frozenset(), served=True)})
     document = json.loads(serialize_state_file(notes))
     assert document["commands"] == {"web": ["own"]}  # earlier releases deliver all that is in there
     assert serialize_state_file(notes).startswith('{\n  "version": 1,\n  "cert')  # human-readable
@@ -43,26 +43,26 @@ def test_fields_of_a_newer_version_are_ignored() -> None:
     document["commands"]["web"].append("more")
     assert parse_state_file(json.dumps(document)) == notes
     del document["deliveries"]  # as earlier releases write it
-    assert parse_state_file(json.dumps(document)).deliveries == {
-        "web": LocalDeploymentState(left=frozenset({PostDeployHook.OWN}))
+    assert parse_state_file(json.dumps(document)).deployments == {
+        "web": LocalDeploymentState(pending_hooks=frozenset({PostDeployHook.OWN}))
     }
 
 
 def test_deployments_are_stored_per_host_and_a_new_host_inherits_the_latest() -> None:
-    failed = LocalDeploymentState(left=frozenset({PostDeployHook.OWN}), tries=1)
+    failed = LocalDeploymentState(pending_hooks=frozenset({PostDeployHook.OWN}), attempts=1)
     document = json.loads(
-        serialize_state_file(AgentState(host="a", certificates={"web": ENTRY}, deliveries={"web": failed}))
+        serialize_state_file(AgentState(host="a", certificates={"web": ENTRY}, deployments={"web": failed}))
     )
     document["more"] = 1
     notes = parse_state_file(json.dumps(document), "b")
-    assert notes.deliveries == {"web": failed}
+    assert notes.deployments == {"web": failed}
     notes = notes.with_deployments({"web": None}).with_entry("web", attrs.evolve(ENTRY, installed_at=1.0))
     for number in range(60):  # like the names of containers that are recreated at each start
         notes = parse_state_file(serialize_state_file(notes), f"new{number}")
-        assert notes.deliveries == {}
-    assert parse_state_file(serialize_state_file(notes), "new20").deliveries == {}
-    assert len(parse_state_file(serialize_state_file(notes), "new20").others) == 50
-    assert parse_state_file(serialize_state_file(notes.with_entry("web", None)), "new20").deliveries == {
+        assert notes.deployments == {}
+    assert parse_state_file(serialize_state_file(notes), "new20").deployments == {}
+    assert len(parse_state_file(serialize_state_file(notes), "new20").other_hosts) == 50
+    assert parse_state_file(serialize_state_file(notes.with_entry("web", None)), "new20").deployments == {
         "web": LocalDeploymentState()
     }
 
@@ -82,15 +82,15 @@ def test_state_update_drops_destination_records_of_removed_certificates() -> Non
     some = notes.with_deployments({"web": LocalDeploymentState(), "shop": LocalDeploymentState()}).with_deployments(
         {"web": None}
     )
-    assert some == attrs.evolve(notes, deliveries={"shop": LocalDeploymentState()})
+    assert some == attrs.evolve(notes, deployments={"shop": LocalDeploymentState()})
     given = notes.with_destination_delivery(
         destination_delivery_key("nas", "web"), DestinationDeliveryState()
     ).with_destination_delivery(destination_delivery_key("nas", "shop"), DestinationDeliveryState())
     assert given == attrs.evolve(
-        notes, handovers={"nas web": DestinationDeliveryState(), "nas shop": DestinationDeliveryState()}
+        notes, destination_deliveries={"nas web": DestinationDeliveryState(), "nas shop": DestinationDeliveryState()}
     )
-    tried = given.with_entry("web", None).with_destination_delivery("nas shop", DestinationDeliveryState(tries=1))
-    assert tried.handovers == {"nas shop": DestinationDeliveryState(tries=1)}
+    tried = given.with_entry("web", None).with_destination_delivery("nas shop", DestinationDeliveryState(attempts=1))
+    assert tried.destination_deliveries == {"nas shop": DestinationDeliveryState(attempts=1)}
 
 
 def test_config_keeps_its_certificates_and_inherits_those_of_a_deleted_config() -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import json
 import os
 import threading
 from pathlib import Path
@@ -16,7 +15,7 @@ from structlog.testing import capture_logs
 from acme_manager.agent.config.model import CommonSection
 from acme_manager.agent.run.runner import INCOMPLETE, OK
 from acme_manager.agent.state.local_deployments import LocalDeploymentState
-from acme_manager.agent.state.model import CertificateStateEntry, parse_state_file
+from acme_manager.agent.state.model import CertificateStateEntry
 from acme_manager.agent.state.state_file import collecting_state_write_errors, lock_folder, open_state_file
 from acme_manager.domain.certificates.certificate import Certificate
 from tests.support.program import WAIT_TIMEOUT_SECONDS
@@ -48,7 +47,7 @@ async def test_agents_sharing_a_folder_do_not_overwrite_each_others_state(tmp_pa
             nursery.start_soon(take_notes, number)
     notes = await open_state_file(common)
     assert sorted(notes.entries) == [f"{number}-{each}" for number in range(4) for each in range(1, 5)]
-    assert len(notes.state.deliveries) == 20
+    assert len(notes.state.deployments) == 20
 
 
 async def test_claiming_a_requested_certificate_keeps_its_existing_state(tmp_path: Path) -> None:
@@ -59,7 +58,7 @@ async def test_claiming_a_requested_certificate_keeps_its_existing_state(tmp_pat
         written = (tmp_path / "new" / RECORD).stat()
         await state_file.mark_as_created_here("web", Certificate(issuer="other", domain="a", name="web"))
         assert (tmp_path / "new" / RECORD).stat() == written  # nothing has changed
-        web = CertificateStateEntry(issuer="ca", domain="a", name="web", ours=True, fingerprint="f")
+        web = CertificateStateEntry(issuer="ca", domain="a", name="web", was_created_here=True, fingerprint="f")
         assert (await open_state_file(common)).entries == state_file.entries == {"web": web}
     assert (tmp_path / "new").stat().st_mode & 0o777 == 0o750
 
@@ -145,30 +144,8 @@ async def test_certificate_in_a_folder_of_the_first_release_can_be_deleted(host:
     assert not (host.certificates / f"{NAME}.crt").exists()
 
 
-@pytest.mark.exhaustive
-async def test_the_first_release_may_use_the_folder_in_between(host: Host) -> None:
-    move_in(host)
-    released = json.loads(host.text(RECORD))
-    await host.run()
-    (host.certificates / RECORD).write_text(as_written_by(released, host.text(RECORD)))
-    configure_the_last(host)
-    assert (await host.run()).exit_code == OK
-    assert list(host.server.stored) == ["shop"]
-    notes = parse_state_file(host.text(RECORD))
-    assert [configuration.certificates for configuration in notes.configurations.values()] == [{"shop"}]
-
-
 def configure_the_last(host: Host) -> None:
     host.configure(FOLDER["certificates"][-1], **FOLDER["common"])
-
-
-def as_written_by(release: dict[str, Any], text: str) -> str:
-    """Return the state as an older release writes it: without the fields that the release does not know."""
-    fields = next(iter(release["certificates"].values()))
-    document = {name: value for name, value in json.loads(text).items() if name in release}
-    for identity, entry in document["certificates"].items():
-        document["certificates"][identity] = {name: value for name, value in entry.items() if name in fields}
-    return json.dumps(document)
 
 
 async def test_state_file_keeps_a_file_name_that_is_not_utf8(tmp_path: Path) -> None:

@@ -94,7 +94,9 @@ async def test_site_that_returns_to_the_old_files_gets_the_fix(host, write, monk
     await host.run()
     ours = LeafCertificate.from_pem_chain(host.text(f"ca/{NAME}.crt") + host.text(f"ca/{NAME}.ca.crt"))
     fingerprint = LeafCertificate.from_certificate(OLD).fingerprint
-    served = replace(ours, fingerprint=fingerprint, serial="4d", begins=ours.begins + timedelta(days=days_newer))
+    served = replace(
+        ours, fingerprint=fingerprint, serial="4d", not_before=ours.not_before + timedelta(days=days_newer)
+    )
     listener = TcpListener(LocalServiceId(), "nginx", "127.0.0.1", 443, frozenset())
 
     async def handshake(*_) -> LeafCertificate:

@@ -327,7 +327,7 @@ async def test_slow_service_is_still_probed_near_the_timeout(autojump_clock, mon
 
     async def refuse_connection(*_, **_options):
         probe_times.append(trio.current_time())
-        return Mock(is_failure=True, foreign=False)
+        return Mock(is_failure=True, is_rejected=False)
 
     monkeypatch.setattr("acme_manager.agent.verification.probe._verify_all_addresses", refuse_connection)
     check = parse_probe_target("localhost:8443")
@@ -385,7 +385,7 @@ async def test_wildcard_is_checked_by_the_sites_of_its_server() -> None:
             verify_served_certificate, at, pem(wildcard), name="example.test", neighbors=neighbors, retry_timeout=0
         )
         assert (await verify(site_names={"example.test", "shop.example.test"})).ok
-        assert (await verify(site_names={"blog.example.test", "shop.example.test"})).foreign
+        assert (await verify(site_names={"blog.example.test", "shop.example.test"})).is_rejected
         assert (await verify(site_names=())).unverified
 
 

@@ -161,7 +161,7 @@ async def test_unmanaged_certificate_is_probed_again_to_detect_its_renewal(
     host: Host, autojump_clock: MockClock
 ) -> None:
     first = leaf("blog")
-    day = replace(first, ends=first.begins + timedelta(days=1))
+    day = replace(first, not_after=first.not_before + timedelta(days=1))
     host.serve(NGINX, 443, **{"": day})
     await host.old()
     host.serve(NGINX, 443, **{"": replace(day, serial="2")})
@@ -295,7 +295,7 @@ async def conclude(host: Host, ours: LeafCertificate, **others: LeafCertificate)
     text = "; ".join(filter(None, (result.message, *result.notes)))
     if not result.is_failure:
         return "deployed" if result.ok else "not verified", text
-    return "outage" if result.foreign or result.status in {None, "expired"} else "at risk", text
+    return "outage" if result.is_rejected or result.status in {None, "expired"} else "at risk", text
 
 
 @pytest.mark.parametrize(
@@ -306,7 +306,7 @@ async def conclude(host: Host, ours: LeafCertificate, **others: LeafCertificate)
         (named("*.example.test"), "at risk"),
         (named("*.example.test", version=3), "at risk"),
         (named("app.example.test"), "outage"),
-        (named(SHOP, ends=NOW), "outage"),
+        (named(SHOP, not_after=NOW), "outage"),
         (named(SHOP, self_signed=True), "outage"),
         (TlsHandshakeRefused("unrecognized name"), "outage"),
         (TlsUnavailable("no answer within 5 s"), "not verified"),
@@ -335,10 +335,10 @@ async def test_unmanaged_certificate_of_a_site_is_validated(host: Host, issuer, 
     theirs = LeafCertificate.from_pem_chain(to_pem(issuer.issue(SHOP), *[issuer.certificate] * has_chain))
     host.site_names[443] = {SHOP}
     host.serve(NGINX, 443, **{"": ours, SHOP: theirs})
-    now = theirs.begins + timedelta(days=age_days)
+    now = theirs.not_before + timedelta(days=age_days)
     observations = await host.sights.probe_services(InstalledCertificateIndex({"ours": ours}, {}, now))
     result = await combine_observations_into_result(observations["ours"], ours, now)
-    assert (result.foreign, f"{SHOP} that clients reject" in result.message) == (is_rejected, is_rejected)
+    assert (result.is_rejected, f"{SHOP} that clients reject" in result.message) == (is_rejected, is_rejected)
 
 
 async def test_site_that_is_removed_during_the_probes_is_no_outage(host: Host, monkeypatch) -> None:
@@ -424,7 +424,7 @@ async def test_service_that_uses_the_files_and_has_never_answered_is_not_verifie
         (WILDCARD, True, "at risk"),
         (WILDCARD, False, "at risk"),
         (named(SHOP), False, "at risk"),
-        (named(SHOP, ends=NOW), False, "outage"),
+        (named(SHOP, not_after=NOW), False, "outage"),
         (named(SHOP), True, "deployed"),
     ],
 )

@@ -23,7 +23,9 @@ from acme_manager.domain.access.token import NEVER_EXPIRES, Scope, Token
 from acme_manager.domain.times import format_go_time
 
 NOW = datetime(2026, 11, 24, 12, tzinfo=UTC)
-SESSION = LoginSession(id="i", proof=LoginMethod.TOKEN, ground=compute_truncated_sha256("hash"), name="alice", ends=NOW)
+SESSION = LoginSession(
+    id="i", proof=LoginMethod.TOKEN, ground=compute_truncated_sha256("hash"), name="alice", expires_at=NOW
+)
 TOKEN = Token(id="t", token_hash="hash", username="alice")
 
 
@@ -35,9 +37,11 @@ TOKEN = Token(id="t", token_hash="hash", username="alice")
         proof=st.sampled_from(LoginMethod),
         ground=st.text(),
         name=st.text(),
-        ends=st.datetimes(min_value=datetime(1970, 1, 2), max_value=datetime(9999, 1, 1), timezones=st.just(UTC)).map(  # noqa: DTZ001
-            lambda at: at.replace(microsecond=0)
-        ),
+        expires_at=st.datetimes(
+            min_value=datetime(1970, 1, 2),  # noqa: DTZ001
+            max_value=datetime(9999, 1, 1),  # noqa: DTZ001
+            timezones=st.just(UTC),
+        ).map(lambda at: at.replace(microsecond=0)),
         token_id=st.text(),
         admin=st.booleans(),
         owner=st.text(),

@@ -47,7 +47,7 @@ def iter_inputs() -> Iterator[ConditionInputs]:
     yield replace(base, hold_reason="operation 7 revokes it")
     yield replace(base, renewal=RenewalState(waits_for="50 certificates per 7d"))
     yield replace(base, renewal=RenewalState(defect="its CA has expired"))
-    yield replace(base, attempt=IssuanceAttempt(outcome="running", began=ISSUED))
+    yield replace(base, attempt=IssuanceAttempt(outcome="running", started_at=ISSUED))
     for flag in ("revoked", "disclosed", "has_revoked_serial", "is_renewed_manually", "has_acme_client"):
         yield replace(base, **{flag: True})
     for custody in ("is_renewed_manually", "has_acme_client", "host_key"):
@@ -60,14 +60,14 @@ def iter_inputs() -> Iterator[ConditionInputs]:
         yield replace(base, hosts={status: ("web",)})
     for cause in (*load_runbook_entries(), "from a later release"):
         yield replace(base, renewal=RenewalState(failures=1, error=RAW_ERROR, cause=cause))
-        yield replace(base, attempt=IssuanceAttempt(outcome="failed", began=ISSUED, error=RAW_ERROR, cause=cause))
+        yield replace(base, attempt=IssuanceAttempt(outcome="failed", started_at=ISSUED, error=RAW_ERROR, cause=cause))
 
 
 @pytest.fixture(scope="module")
 def conditions() -> list[CertificateCondition]:
     times = (ISSUED, ISSUED + DAY, PLAN.due, PLAN.end, VALIDITY.end)
     results = [evaluate_condition(inputs, now) for inputs in iter_inputs() for now in times]
-    results.append(evaluate_failed_request(IssuanceAttempt(outcome="removed", began=ISSUED), ISSUED))
+    results.append(evaluate_failed_request(IssuanceAttempt(outcome="removed", started_at=ISSUED), ISSUED))
     assert {condition.code for condition in results} == set(ConditionCode)
     return results
 

@@ -129,7 +129,9 @@ def test_nothing_is_decided_about_a_secret_that_has_no_versions() -> None:
 
 
 def test_secret_with_foreign_version_is_skipped() -> None:
-    foreign = CleanupSecretVersion(number=2, created=NOW, foreign="has fields that ACME Manager does not write: key")
+    foreign = CleanupSecretVersion(
+        number=2, created=NOW, foreign_reason="has fields that ACME Manager does not write: key"
+    )
     decisions = plan_version_cleanup([version(1, -100), foreign, version(3, 60)], RULES, NOW)
     assert [(decision.action, decision.version) for decision in decisions] == [(CleanupAction.SKIP, 0)]
     assert (

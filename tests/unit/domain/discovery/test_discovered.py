@@ -104,7 +104,7 @@ def test_successor_must_cover_every_name(discovered: str, managed: list[str], su
     records = [replace(RENEWED, domain=names.partition(",")[0], san=names.partition(",")[2]) for names in managed]
     match = find_managed_successor(observed, records)
     assert (match and match.domain) == successor
-    older = [replace(record, issued_at=(observed.begins - 1) * 1000) for record in records]
+    older = [replace(record, issued_at=(observed.not_before - 1) * 1000) for record in records]
     assert find_managed_successor(observed, older) is None
 
 
@@ -117,7 +117,7 @@ def test_discovered_certificate_becomes_obsolete_when_unseen_or_expired() -> Non
     ):
         assert not discovered.is_obsolete(obsolete_at)
         assert discovered.is_obsolete(obsolete_at + 1)
-    late = replace(make_discovered(**ON_PORT), seen=end + SECONDS_PER_DAY)
+    late = replace(make_discovered(**ON_PORT), seen_at=end + SECONDS_PER_DAY)
     assert not late.is_obsolete(end + 2 * SECONDS_PER_DAY), "clients get an expired one"
 
 

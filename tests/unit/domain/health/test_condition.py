@@ -42,7 +42,7 @@ HEALTHY = ConditionInputs(validity=VALIDITY, plan=PLAN, issuer="le", hosts=DEPLO
 
 
 def attempt(outcome: str, began: datetime, **facts: Any) -> IssuanceAttempt:
-    return IssuanceAttempt(outcome=outcome, began=began, **facts)
+    return IssuanceAttempt(outcome=outcome, started_at=began, **facts)
 
 
 @pytest.mark.exhaustive
@@ -408,8 +408,8 @@ def test_attempt_is_parsed_with_steps_and_invalid_records_are_rejected() -> None
     read = attempt_from_json(record | {"records": []})
     assert (read.request, read.ended) == (Certificate(domain="a.example"), read.steps[0][1])
     assert read.steps == (("ordered", datetime(2026, 11, 24, 12, 0, 1, tzinfo=UTC)),)
-    assert read.is_in_progress(read.began)
-    assert read.failed_at == read.began + HOUR, "its node must have died"
+    assert read.is_in_progress(read.started_at)
+    assert read.failed_at == read.started_at + HOUR, "its node must have died"
     for broken in ({}, {"outcome": "failed", "began": "soon"}, record | {"steps": [7]}, record | {"ended": 7}):
         with pytest.raises(ValueError, match="invalid attempt"):
             attempt_from_json(broken)

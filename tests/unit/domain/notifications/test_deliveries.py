@@ -45,7 +45,7 @@ class Receiver:
         alerts = {key: Alert(key=key, severity=Severity.BAD, title=key) for key in alert_keys}
         self.state = prune_lagging_targets(track_active_alerts(self.state, alerts, self.now, 0.0))
         before = len(self.received)
-        for target, state in {"": self.state, **self.state.apart}.items():
+        for target, state in {"": self.state, **self.state.lagging_targets}.items():
             for message in list_due_notifications(state, alerts, self.now, 0.0, incidents=self.incidents):
                 outcome = joe
                 to_joe = target or "joe" not in iter_targets_in_backoff(self.state, self.now)
@@ -67,7 +67,7 @@ def test_permanent_refusal_by_one_target_does_not_block_others() -> None:
     assert receiver.check_alerts("a", joe=refused) == [("ann", "a")]
     assert receiver.check_alerts("a", "b", joe=refused) == [("ann", "b")]
     assert receiver.check_alerts("a", "b", joe=refused, later=DAY) == []
-    assert not receiver.state.apart
+    assert not receiver.state.lagging_targets
     assert receiver.check_alerts("a", "b", "c", joe=UNREACHABLE) == [("ann", "c")]
     assert receiver.check_alerts("a", "b", "c", joe=refused) == receiver.check_alerts("a", "b", "c", later=DAY) == []
 
@@ -81,7 +81,7 @@ def test_unreachable_target_catches_up_without_duplicates_for_others() -> None:
     assert receiver.check_alerts("b", "c", joe=UNREACHABLE) == [("ann", "Resolved: a")]
     assert receiver.check_alerts("b", "c") == [("joe", "Resolved: a")]
     assert receiver.check_alerts("b", "c", later=DAY / 2) == []
-    assert not receiver.state.apart
+    assert not receiver.state.lagging_targets
 
 
 @example([({"a", "b"}, True, UNREACHABLE, 1.0), ({"b"}, True, UNREACHABLE, 1.0), ({"b"}, True, UNREACHABLE, 1.0)])
@@ -103,7 +103,8 @@ def test_no_target_gets_duplicates_and_state_ends_empty(
     for alert_keys, ann, joe, later in steps:
         receiver.check_alerts(*sorted(alert_keys), ann=ann, joe=joe, later=later)
         assert all(
-            state.attempts.keys() <= state.problems.keys() for state in (receiver.state, *receiver.state.apart.values())
+            state.attempts.keys() <= state.problems.keys()
+            for state in (receiver.state, *receiver.state.lagging_targets.values())
         )
     assert len(set(receiver.ids)) == len(receiver.ids)
     for _ in range(4):
@@ -115,8 +116,8 @@ def test_state_is_filtered_to_one_alert() -> None:
     receiver = Receiver()
     receiver.check_alerts("a", "b", joe=UNREACHABLE)
     filtered = filter_state_by_alert(receiver.state, "a")
-    assert [list(ledger.problems) for ledger in (filtered, filtered.apart["joe"])] == [["a"], ["a"]]
-    assert list(filtered.apart["joe"].attempts) == ["a"]
+    assert [list(ledger.problems) for ledger in (filtered, filtered.lagging_targets["joe"])] == [["a"], ["a"]]
+    assert list(filtered.lagging_targets["joe"].attempts) == ["a"]
 
 
 def test_alert_resolved_before_delivery_is_not_sent() -> None:
@@ -151,7 +152,7 @@ def test_incident_is_resolved_when_all_its_alerts_are() -> None:
     receiver = Receiver(incidents=True)
     assert receiver.check_alerts(*many) == [("ann", "12 new alerts"), ("joe", "12 new alerts")]
     assert receiver.check_alerts(*many[:1]) == []
-    (incident_id,) = {tracked.within for tracked in receiver.state.problems.values()}
+    (incident_id,) = {tracked.merged_into for tracked in receiver.state.problems.values()}
     state = track_active_alerts(receiver.state, {}, receiver.now + 1, 0.0)
     (resolved,) = list_due_notifications(state, {}, receiver.now + 2, 0.0, incidents=True)
     assert resolved.id == f"{incident_id}-over"
@@ -167,7 +168,7 @@ def test_digest_is_resent_to_targets_that_missed_it() -> None:
     after = apply_send_result(
         before, "", digest, NotificationSendResult(reached=True, missed_targets={"joe": False}), 1e9
     )
-    assert (after.digest, prune_lagging_targets(after).apart["joe"].digest) == ("2026-12", "2026-11")
-    assert not prune_lagging_targets(apply_send_result(after, "joe", digest, SENT, 1e9)).apart
+    assert (after.digest, prune_lagging_targets(after).lagging_targets["joe"].digest) == ("2026-12", "2026-11")
+    assert not prune_lagging_targets(apply_send_result(after, "joe", digest, SENT, 1e9)).lagging_targets
     failed = track_active_alerts(apply_send_result(before, "", digest, UNREACHABLE, 1e9), {}, 1e9, 0.0)
     assert [is_retry_delayed(failed, DIGEST_KEY, 1e9 + later) for later in (1, MINUTE)] == [True, False]

@@ -425,12 +425,12 @@ def test_changed_address_resets_alerts_but_keeps_digest_month() -> None:
 
 def test_reduced_state_keeps_only_what_prevents_repetitions() -> None:
     state = next(state for state, _, _ in simulate_notifications("xxxxx"))
-    problems = {key: replace(alert, within="another") for key, alert in state.problems.items()}
+    problems = {key: replace(alert, merged_into="another") for key, alert in state.problems.items()}
     full_state = replace(
         state,
         problems=problems,
         attempts={"digest": FailedSendAttempts()},
-        apart={"joe": NotificationState()},
+        lagging_targets={"joe": NotificationState()},
         address="x",
     )
     unranked = {key: replace(alert, rank=None) for key, alert in state.problems.items()}

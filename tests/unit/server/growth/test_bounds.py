@@ -99,7 +99,7 @@ async def test_install_commands_of_members_are_limited_per_team_and_hour(monkeyp
 
         async def create_command(owner="alice", admin=False):
             login = LoginSession(
-                id="1", proof=LoginMethod.OIDC, ground="", name="a", ends=NOW, owner=owner, admin=admin
+                id="1", proof=LoginMethod.OIDC, ground="", name="a", expires_at=NOW, owner=owner, admin=admin
             )
             creator = InstallCommandCreator(actor="oidc a", login=login)
             await harness.services.hosts.enrollment.create_enrollment_code(stored.certificate, creator)

@@ -18,11 +18,11 @@ def move_target(name: str, old_identity: str, new_identity: str, state: AgentSta
     if old_identity not in targets:
         return state
     targets[new_identity] = targets.pop(old_identity)
-    deliveries = dict(state.handovers)
+    deliveries = dict(state.destination_deliveries)
     old_key = destination_delivery_key(name, old_identity)
     if old_key in deliveries:
         deliveries[destination_delivery_key(name, new_identity)] = deliveries.pop(old_key)
-    return attrs.evolve(state, targets={**state.targets, name: targets}, handovers=deliveries)
+    return attrs.evolve(state, targets={**state.targets, name: targets}, destination_deliveries=deliveries)
 
 
 async def follow_moved_destinations(before: AgentConfig, after: AgentConfig) -> None:

@@ -98,7 +98,7 @@ class RevokedSessions:
         timeout. `sync_with_storage` stores the logout later.
         """
         digest = compute_truncated_sha256(session.id)
-        self._merge_revocations({digest: to_unix_milliseconds(session.ends)})
+        self._merge_revocations({digest: to_unix_milliseconds(session.expires_at)})
         self._broadcast_revocation(digest)
         with trio.move_on_after(_LOGOUT_SAVE_TIMEOUT_SECONDS), suppress(StorageUnavailable, StorageDenied):
             await self._save_pending_revocations()
@@ -118,7 +118,7 @@ class RevokedSessions:
     async def read_revocation(self, session: LoginSession) -> None:
         """Look for a session's logout in storage, because gossip can be lost. Raises the errors of storage."""
         digest = compute_truncated_sha256(session.id)
-        expires_at = to_unix_milliseconds(session.ends)
+        expires_at = to_unix_milliseconds(session.expires_at)
         if (await self._storage.get(self._build_storage_path(digest, expires_at))).value is not None:
             self._revoked[digest] = expires_at
 

@@ -232,7 +232,7 @@ class WebSessions:
 
     async def confirm_session(self, session: LoginSession, *, strict: bool) -> bool:
         """Return True if a session is still valid. Raises the errors of `load_session`."""
-        if session.ends <= self._clock.now() or session in self.revocations:
+        if session.expires_at <= self._clock.now() or session in self.revocations:
             return False
         if strict:
             with limit_storage_wait():
@@ -323,7 +323,7 @@ class WebSessions:
             proof=auth_method,
             ground=compute_truncated_sha256(credential),
             name=name,
-            ends=compute_session_expiry(
+            expires_at=compute_session_expiry(
                 self._clock.now().astimezone(UTC), self._settings.config.ui.session_duration, token
             ),
             token_id=token.id if token else "",

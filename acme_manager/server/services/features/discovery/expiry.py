@@ -82,15 +82,15 @@ class DiscoveredExpiryMonitor:
         next_change = math.inf
         async for entry in CooperativeIterator(all_entries):
             details = entry.about
-            latest_expiry[details.names] = max(details.ends, latest_expiry[details.names])
+            latest_expiry[details.names] = max(details.not_after, latest_expiry[details.names])
             if entry.verdict not in _WATCHED_VERDICTS or _is_reported_by_endpoints(entry):
                 continue
-            warning_at = compute_expiry_warning_time(details.begins, details.ends)
+            warning_at = compute_expiry_warning_time(details.not_before, details.not_after)
             if unix_now < warning_at:
                 next_change = min(next_change, warning_at)
                 continue
             candidates.append(entry)
-            change_times = (next_change, details.ends, details.ends - IMMINENT_OUTAGE_PERIOD.total_seconds())
+            change_times = (next_change, details.not_after, details.not_after - IMMINENT_OUTAGE_PERIOD.total_seconds())
             next_change = min(at for at in change_times if at > unix_now)
         expiring = [
             entry
@@ -106,21 +106,23 @@ class DiscoveredExpiryMonitor:
 
 def _is_reported_by_endpoints(entry: DiscoveryEntry) -> bool:
     """Return True if only monitored endpoints have the certificate, and their alerts reach its owner."""
-    return all(seen.reporter == ENDPOINT_REPORTER and seen.assigned_owner in {"", seen.owner} for seen in entry.seen)
+    return all(
+        seen.reporter == ENDPOINT_REPORTER and seen.assigned_owner in {"", seen.owner} for seen in entry.observations
+    )
 
 
 def _is_in_use(entry: DiscoveryEntry, latest_expiry: int, unix_now: float) -> bool:
     """Return True if a certificate is served, or is in a file and is the newest valid certificate for its names."""
     if entry.served:
         return True
-    is_in_file = not all(observation.is_from_ct_log for observation in entry.seen)
-    return is_in_file and unix_now < entry.about.ends == latest_expiry
+    is_in_file = not all(observation.is_from_ct_log for observation in entry.observations)
+    return is_in_file and unix_now < entry.about.not_after == latest_expiry
 
 
 def _build_problem(entry: DiscoveryEntry, now: datetime) -> HealthProblem:
     details = entry.about
     reason = build_expiry_reason(
-        datetime.fromtimestamp(details.ends, UTC),
+        datetime.fromtimestamp(details.not_after, UTC),
         now,
         places=format_truncated_name_list(entry.served),
         advice=_OUTDATED_ADVICE if entry.verdict is DiscoveredCertificateStatus.OUTDATED else _UNMANAGED_ADVICE,

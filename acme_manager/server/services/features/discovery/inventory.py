@@ -77,7 +77,7 @@ _REMAINING_VERDICTS = frozenset({DiscoveredCertificateStatus.UNMANAGED, Discover
 
 def _merge_observations(stored: DiscoveredCertificate, shared: DiscoveredCertificate) -> DiscoveredCertificate:
     """Return the later observation. An assigned owner is a decision, which storage always gets first."""
-    if shared.seen <= stored.seen:
+    if shared.seen_at <= stored.seen_at:
         return stored
     return replace(shared, assigned_owner=stored.assigned_owner) if shared.names == stored.names else shared
 
@@ -102,28 +102,29 @@ OBSERVATIONS = Declaration[DiscoveredCertificate](
 class DiscoveryEntry(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """A discovered certificate with all locations where it was seen.
 
-    `ours` is the key of the managed certificate that it belongs to. `left` says why and until when it is ignored.
+    `managed_key` is the key of the managed certificate that it belongs to. `ignore_rule` says why and until when it
+    is ignored.
     `partly` is True if it also has names that the viewer does not own. `protected_by` are other teams that protect one
     of its names. `replaced` is True if this server has not issued it, but manages a newer certificate for its names,
     or a certificate that replaces it on the host of its ACME client.
     """
 
     verdict: DiscoveredCertificateStatus
-    seen: Sequence[DiscoveredCertificate]
-    ours: str = ""
-    left: DiscoveryIgnoreRule | None = None
+    observations: Sequence[DiscoveredCertificate]
+    managed_key: str = ""
+    ignore_rule: DiscoveryIgnoreRule | None = None
     partly: bool = False
     protected_by: Sequence[str] = ()
     replaced: bool = False
 
     def get_managed_key_visible_to(self, access: CertificateAccessFilter) -> str:
-        """Return `ours`, or an empty string if the certificate belongs to another owner."""
-        return self.ours if access.covers(Owner(self.ours.partition("/")[0])) else ""
+        """Return `managed_key`, or an empty string if the certificate belongs to another owner."""
+        return self.managed_key if access.covers(Owner(self.managed_key.partition("/")[0])) else ""
 
     @property
     def about(self) -> DiscoveredCertificate:
         """The first observation, for the certificate details that all observations share."""
-        return self.seen[0]
+        return self.observations[0]
 
     @property
     def names(self) -> Sequence[str]:
@@ -133,29 +134,35 @@ class DiscoveryEntry(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     @property
     def sha256(self) -> str:
         """The fingerprint; empty if unknown. CT logs come last, because a precertificate has another fingerprint."""
-        return min(self.seen, key=lambda observation: (not observation.sha256, observation.is_from_ct_log)).sha256
+        return min(
+            self.observations, key=lambda observation: (not observation.sha256, observation.is_from_ct_log)
+        ).sha256
 
     @property
     def served(self) -> Sequence[str]:
         """The locations that serve the certificate to clients."""
-        return [observation.place for observation in self.seen if observation.served]
+        return [observation.place for observation in self.observations if observation.served]
 
     @property
     def is_left_to_migrate(self) -> bool:
         """Whether the certificate is unmanaged, or in use although it has a successor. Placeholders don't count."""
-        return self.verdict in _REMAINING_VERDICTS and not any(observation.is_placeholder for observation in self.seen)
+        return self.verdict in _REMAINING_VERDICTS and not any(
+            observation.is_placeholder for observation in self.observations
+        )
 
     @property
     def assigned_owner(self) -> str:
         """The owner that an administrator has chosen; empty if there is none."""
-        return max(observation.assigned_owner for observation in self.seen)
+        return max(observation.assigned_owner for observation in self.observations)
 
     @property
     def owner(self) -> str:
         """The managed certificate's owner, the assigned owner, or the first owner whose source has found it."""
-        if self.ours:
-            return self.ours.partition("/")[0]
-        return self.assigned_owner or min(filter(None, (observation.owner for observation in self.seen)), default="")
+        if self.managed_key:
+            return self.managed_key.partition("/")[0]
+        return self.assigned_owner or min(
+            filter(None, (observation.owner for observation in self.observations)), default=""
+        )
 
     @property
     def sort_key(self) -> SortKey:
@@ -252,8 +259,8 @@ class DiscoveryInventory:
             else:
                 updated = replace(observation, since=self._removed_first_seen.get(observation.subject, now))
             if existing is not None:
-                is_unchanged = replace(updated, seen=existing.seen) == existing
-                if is_unchanged and updated.seen - existing.seen < SECONDS_PER_DAY:
+                is_unchanged = replace(updated, seen_at=existing.seen_at) == existing
+                if is_unchanged and updated.seen_at - existing.seen_at < SECONDS_PER_DAY:
                     continue
             self._observations.put(key, updated)
         if reporter != ENDPOINT_REPORTER:  # a client may never repeat an acknowledged submission
@@ -409,11 +416,11 @@ class DiscoveryInventory:
 
     def reclassify_for_viewer(self, entry: DiscoveryEntry, access: CertificateAccessFilter) -> DiscoveryEntry:
         """Classify one entry again, because managed certificates may have changed since the last full run."""
-        fresh = self._classify_observations(entry.seen, self._get_unix_seconds())
+        fresh = self._classify_observations(entry.observations, self._get_unix_seconds())
         teams = self.deps.state.team_index
         protected_by = () if access.owner is None else find_other_protecting_teams(teams, access.owner, entry.names)
         return replace(
-            fresh, ours=fresh.get_managed_key_visible_to(access), partly=entry.partly, protected_by=protected_by
+            fresh, managed_key=fresh.get_managed_key_visible_to(access), partly=entry.partly, protected_by=protected_by
         )
 
     def list_new_certificates(self, owner: str | None) -> Sequence[DiscoveryEntry]:
@@ -483,7 +490,13 @@ class DiscoveryInventory:
         )
         replaced = verdict is DiscoveredCertificateStatus.MANAGED and issued is None
         key = related.key if related else ""
-        return DiscoveryEntry(verdict=verdict, seen=tuple(observations), ours=key, left=ignore_rule, replaced=replaced)
+        return DiscoveryEntry(
+            verdict=verdict,
+            observations=tuple(observations),
+            managed_key=key,
+            ignore_rule=ignore_rule,
+            replaced=replaced,
+        )
 
     def _find_replacement(self, observations: Sequence[DiscoveredCertificate]) -> Certificate | None:
         """Return the managed certificate that replaces an old ACME client's certificate, unless that is in use."""
@@ -511,11 +524,15 @@ class DiscoveryInventory:
             is_assigned = row.assigned_owner == owner
             is_owned = [is_assigned or name in owned for name in row.names]
             observations = (
-                row.seen if any(is_owned) else [observation for observation in row.seen if observation.owner == owner]
+                row.observations
+                if any(is_owned)
+                else [observation for observation in row.observations if observation.owner == owner]
             )
             if observations:
                 managed_key = row.get_managed_key_visible_to(access)
-                visible.append(replace(row, seen=observations, ours=managed_key, partly=not all(is_owned)))
+                visible.append(
+                    replace(row, observations=observations, managed_key=managed_key, partly=not all(is_owned))
+                )
         return visible
 
     async def refresh_notifications(self) -> None:
@@ -547,10 +564,10 @@ class DiscoveryInventory:
             if (
                 row.verdict is DiscoveredCertificateStatus.UNMANAGED
                 and details.certificate in previously_managed
-                and all(observation.is_from_ct_log for observation in row.seen)
+                and all(observation.is_from_ct_log for observation in row.observations)
             ):
                 if self.deps.ring.is_leader():  # the managed certificate was deleted; only CT logs list it
-                    for observation in row.seen:
+                    for observation in row.observations:
                         self._observations.remove(observation.key)
                 continue
             if (
@@ -592,4 +609,4 @@ _SORT_OFFSET_BY_VERDICT = {verdict: rank << 40 for rank, verdict in enumerate(Di
 
 
 def _rank_entry(entry: DiscoveryEntry) -> int:
-    return _SORT_OFFSET_BY_VERDICT[entry.verdict] + entry.about.ends
+    return _SORT_OFFSET_BY_VERDICT[entry.verdict] + entry.about.not_after

@@ -25,7 +25,7 @@ async def mark_old_client_certificates(
     unmarked = [
         entry
         async for entry in CooperativeIterator(entries)
-        if any(seen.is_reported_once and certificates.get(seen.replaced_by) is None for seen in entry.seen)
+        if any(seen.is_reported_once and certificates.get(seen.replaced_by) is None for seen in entry.observations)
     ]
     if not unmarked:
         return

@@ -207,7 +207,7 @@ class EndpointCheckRecorder:
             issuer=fields["issuer"],
             serial=fields["serial"],
             sha256=fields["sha256"],
-            not_after=fields["ends"],
+            not_after=fields["not_after"],
             managed=managed.key if managed else "",
         )
         result = AddressResult(address=address, certificate=certificate)

@@ -162,16 +162,16 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
     version: str  # the agent's
     reported: datetime
     oldest_report_at: datetime  # earlier than `reported` if the latest report did not cover all certificates
-    silent: bool  # offline: all its agents have stopped reporting
-    gone: bool  # can be dismissed; see `HostEvaluator.can_dismiss_host`
+    is_offline: bool  # all its agents have stopped reporting
+    can_dismiss: bool  # see `HostEvaluator.can_dismiss_host`
     redelivers: bool  # its agent can deliver certificates again on request
     doubled: bool  # two machines report under this name
     senders: Collection[str]  # the IDs of the tokens with which it reports
     certificates: Sequence[HostDeployment]
     unreported: Sequence[HostDeployment]  # of an online host: lost in a rebuild, or their own agent has stopped
-    foreign: Sequence[UnmanagedCertificate]  # unmanaged certificates that its services present
-    undone: Sequence[str]  # manual steps that its agent has left, with the reasons
-    manual_steps: Sequence[ManualStep] = ()  # the facts about `undone`
+    unmanaged_certificates: Sequence[UnmanagedCertificate]  # that its services present
+    manual_step_messages: Sequence[str]  # that its agent has left, with the reasons
+    manual_steps: Sequence[ManualStep] = ()  # the facts about `manual_step_messages`
     crls: Sequence[HostCrl] = ()
     installs_crls: bool = False  # also if their state is unknown
     serves_expired_unmanaged: bool = False  # discovery raises the alert, unless the certificate is ignored
@@ -278,7 +278,7 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
         return any(
             (
                 self.refusal,
-                self.silent,
+                self.is_offline,
                 self.disconnected_at,
                 self.unreported,
                 self.problem_deployments,
@@ -288,7 +288,7 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
                 self.doubled,
                 self.cloned_token_id,
                 self.unverifiable_certificates,
-                self.undone,
+                self.manual_step_messages,
                 self.expiring_crls,
             )
         )
@@ -296,7 +296,7 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def state(self) -> HostState:
         """The summary of the status."""
-        if self.silent and not self.refusal:
+        if self.is_offline and not self.refusal:
             return HostState.OFFLINE
         return HostState.ATTENTION if self.needs_attention or self.severity.needs_attention else HostState.OK
 
@@ -316,14 +316,14 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
             ("missing chain", self.deployments_without_chain),
             ("uncovered names", self.deployments_with_uncovered_names),
             ("broken web server", self.has_broken_web_server),
-            ("undone", self.undone),
+            ("undone", self.manual_step_messages),
             ("twice", self.doubled),
             ("cloned host", self.cloned_token_id),
             ("unseen", self.unverifiable_certificates),
         )
         problems = [deployment.runbook_key for deployment in (*self.problem_deployments, *self.deleted)]
         problems += [kind for kind, is_present in other_problems if is_present]
-        if self.silent:
+        if self.is_offline:
             return self.get_runbook_steps("silent")
         if self.disconnected_at:
             return self.get_runbook_steps("disconnected")
@@ -352,7 +352,7 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
         """Whether the host is a destination that may lack a current certificate, and its agent can deliver again."""
         return (
             self.redelivers
-            and not self.silent
+            and not self.is_offline
             and any(deployment.use.is_unconfirmed for deployment in self.certificates)
         )
 
@@ -362,10 +362,12 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
         has_expired_crl = any(crl.expired for crl in self.crls)
         if self.serves_expired_unmanaged or has_expired_crl or self.deployments_with_uncovered_names:
             return Severity.BAD
-        deployments = self.failed_verifications if self.silent else self.certificates
+        deployments = self.failed_verifications if self.is_offline else self.certificates
         severities = {deployment.severity for deployment in deployments}
-        is_cut_off = self.refusal or self.silent or self.disconnected_at or self.unreported
-        has_warning = is_cut_off or self.doubled or self.cloned_token_id or self.undone or self.expiring_crls
+        is_cut_off = self.refusal or self.is_offline or self.disconnected_at or self.unreported
+        has_warning = (
+            is_cut_off or self.doubled or self.cloned_token_id or self.manual_step_messages or self.expiring_crls
+        )
         severities.add(Severity.WARN if has_warning else Severity.GOOD)
         return min(severities, key=operator.attrgetter("rank"))
 
@@ -461,9 +463,9 @@ class HostEvaluator:
             version=host.report.version,
             reported=from_unix_milliseconds(host.at),
             oldest_report_at=from_unix_milliseconds(host.get_oldest_report_time(visible)),
-            silent=is_offline,
+            is_offline=is_offline,
             disconnected_at=from_unix_milliseconds(host.disconnected_at) if host.disconnected_at else None,
-            gone=self.can_dismiss_host(host),
+            can_dismiss=self.can_dismiss_host(host),
             runs_as_service=host.keeps_stream or bool(host.disconnected_at),
             refusal=refusal,
             redelivers=host.report.redelivers,
@@ -472,8 +474,8 @@ class HostEvaluator:
             senders=tuple(host.senders),
             certificates=certificates,
             unreported=() if is_offline else self._select_unreported(host, certificates),
-            foreign=() if is_restricted else host.report.foreign,
-            undone=() if is_restricted else host.report.undone,
+            unmanaged_certificates=() if is_restricted else host.report.foreign,
+            manual_step_messages=() if is_restricted else host.report.undone,
             manual_steps=() if is_restricted else host.report.manual_steps,
             crls=() if is_restricted else list_most_urgent_crls(host, self.clock.now(), refusal),
             installs_crls=not is_restricted and bool(host.report.crls),

@@ -219,12 +219,12 @@ def _place_by_owner(row: HostRow) -> Mapping[str, object]:
 
 
 def _place_removable(row: HostRow) -> Mapping[str, object]:
-    return {row.status.owner: row.urgency} if row.state is HostState.OFFLINE and row.status.gone else {}
+    return {row.status.owner: row.urgency} if row.state is HostState.OFFLINE and row.status.can_dismiss else {}
 
 
 def _place_online_by_version(row: HostRow) -> Mapping[str, object]:
     is_destination = bool(row.report.report.delivering_host)  # its agent is counted in the row of the agent's host
-    return {} if row.status.silent or is_destination else {row.status.version: row.urgency}
+    return {} if row.status.is_offline or is_destination else {row.status.version: row.urgency}
 
 
 def _place_by_certificate(row: HostRow) -> Mapping[str, object]:

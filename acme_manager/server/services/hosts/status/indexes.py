@@ -88,9 +88,9 @@ class HostIndexes:
         unix_now = self._clock.now().timestamp()
         expiring = await monitor.find_expiring(ALL_CERTIFICATES)
         expired = {
-            (normalize_serial(entry.about.serial), datetime.fromtimestamp(entry.about.ends, UTC))
+            (normalize_serial(entry.about.serial), datetime.fromtimestamp(entry.about.not_after, UTC))
             async for entry in CooperativeIterator(expiring.entries)
-            if entry.about.ends <= unix_now
+            if entry.about.not_after <= unix_now
         }
         if expired != self._evaluator.expired_unmanaged:
             self._evaluator.expired_unmanaged.clear()

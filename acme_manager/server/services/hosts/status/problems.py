@@ -58,7 +58,7 @@ def iter_host_problems(host: HostStatus) -> Iterator[HostFacts]:
     # A disconnected host keeps its alert after a week, because the end of that alert would announce a recovery.
     elif host.disconnected_at and host.has_managed_certificates:
         yield HostFacts(host, HostProblemKind.DISCONNECTED, rank=host.disconnected_at.timestamp())
-    elif host.silent and host.has_managed_certificates:
+    elif host.is_offline and host.has_managed_certificates:
         yield HostFacts(host, HostProblemKind.OFFLINE, rank=host.reported.timestamp())
     elif host.unreported:
         yield HostFacts(host, HostProblemKind.UNREPORTED, rank=host.oldest_report_at.timestamp())
@@ -74,7 +74,7 @@ def iter_host_problems(host: HostStatus) -> Iterator[HostFacts]:
             silence_parts=_list_places_without_chain(deployment),
         )
     yield from _iter_uncovered_name_problems(host)
-    if not host.silent or host.failed_verifications:
+    if not host.is_offline or host.failed_verifications:
         yield from _iter_reported_problems(host)
 
 
@@ -128,7 +128,7 @@ def _iter_reported_problems(host: HostStatus) -> Iterator[HostFacts]:
     for deployment in host.deleted:
         key = deployment.id.key
         yield HostFacts(host, HostProblemKind.DELETED, (deployment.runbook_key, key), deployment.severity.rank, key)
-    if host.undone:  # hosts with one configuration have the same mistakes
+    if host.manual_step_messages:  # hosts with one configuration have the same mistakes
         steps = sorted(map(identify_step, host.manual_steps[:_MAX_STEPS_IN_KEY]))
         further_steps = tuple(map(identify_step, host.manual_steps[_MAX_STEPS_IN_KEY:]))
         yield HostFacts(host, HostProblemKind.MANUAL_STEPS, tuple(steps), silence_parts=further_steps)

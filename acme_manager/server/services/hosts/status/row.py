@@ -108,7 +108,7 @@ def build_host_row(
     other_outages = [outage for outage in outages if not evaluator.get_facts(outage.prediction.certificate)]
     health_problem = evaluate_host_problem(host, other_outages, now)
     inputs.times += [outage.prediction.at - IMMINENT_OUTAGE_PERIOD.total_seconds() for outage in other_outages]
-    offline_since = status.reported.timestamp() if status.silent else 0
+    offline_since = status.reported.timestamp() if status.is_offline else 0
     row = HostRow(
         key=host.key,
         report=host,
@@ -116,7 +116,7 @@ def build_host_row(
         state=status.state,
         urgency=(
             status.severity.rank,
-            status.silent,
+            status.is_offline,
             -len(status.problem_deployments),
             offline_since,
             status.name,
@@ -181,7 +181,7 @@ def _build_search_text(host: HostStatus) -> str:
     labels = {HOST_USE_LABELS[deployment.use] for deployment in host.certificates}
     if host.refusal:
         labels.add(REFUSED_SEARCH_TERM)
-    if host.silent:
+    if host.is_offline:
         labels.update(("offline", OFFLINE_SEARCH_TERM))
     if host.disconnected_at:
         labels.add(DISCONNECTED_SEARCH_TERM)

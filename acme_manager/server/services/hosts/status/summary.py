@@ -40,25 +40,25 @@ def _iter_problems(host: HostStatus) -> Iterator[Status]:
         yield Status(Severity.BAD, "CRL expired") if crl.expired else Status(Severity.WARN, "CRL expires soon")
     if host.refusal:
         yield _REFUSED
-    elif host.silent:
+    elif host.is_offline:
         yield _OFFLINE
     elif host.disconnected_at:
         yield _DISCONNECTED
     elif host.unreported:
         yield Status(Severity.WARN, "Certificate not reported")
-    for deployment in host.failed_verifications if host.silent else host.certificates:
+    for deployment in host.failed_verifications if host.is_offline else host.certificates:
         if deployment.severity.needs_attention:
             yield Status(deployment.severity, deployment.label)
     if host.serves_expired_unmanaged:
         yield Status(Severity.BAD, "Unmanaged certificate expired")
-    if not host.silent:  # the rest of an offline host's last report may be outdated
+    if not host.is_offline:  # the rest of an offline host's last report may be outdated
         yield from _iter_agent_problems(host)
 
 
 def _iter_agent_problems(host: HostStatus) -> Iterator[Status]:
     if host.deployments_with_uncovered_names:
         yield Status(Severity.BAD, NAME_NOT_COVERED_LABEL)
-    if host.undone:
+    if host.manual_step_messages:
         yield Status(Severity.WARN, "Won't survive a restart" if host.has_broken_web_server else "Manual step needed")
     if host.doubled:
         yield Status(Severity.WARN, "Duplicate host name")

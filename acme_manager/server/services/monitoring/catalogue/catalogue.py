@@ -667,7 +667,7 @@ class CertificateCatalogue:
     ) -> list[IssuanceAttemptEntry]:
         failed = sorted(
             self._list_visible_attempts(self._rows.failed_request_keys, access),
-            key=lambda work: work.attempt.began,
+            key=lambda work: work.attempt.started_at,
             reverse=True,
         )
         find_files = self._renewability.find_defining_files
@@ -682,7 +682,7 @@ class CertificateCatalogue:
             for work in self._list_visible_attempts(self._attempts.keys(), access)
             if work.attempt.is_in_progress(now)
         )
-        return sorted(running, key=lambda work: work.attempt.began)
+        return sorted(running, key=lambda work: work.attempt.started_at)
 
     def _list_visible_attempts(
         self, keys: Iterable[str], access: CertificateAccessFilter

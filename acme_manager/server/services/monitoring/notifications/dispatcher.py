@@ -216,7 +216,7 @@ class NotificationDispatcher:
         if receiver is not _AUDIT_LOG_RECEIVER:
             state = schedule_reminders(state, selected, notified.next_outages, unix_now)
         outgoing = list[TargetedMessage]()
-        for target, target_state in {"": state, **state.apart}.items():
+        for target, target_state in {"": state, **state.lagging_targets}.items():
             messages = list_due_notifications(
                 target_state,
                 selected,
@@ -291,7 +291,7 @@ class NotificationDispatcher:
             state = prune_lagging_targets(track_active_alerts(state, alerts, unix_now, receiver.after))
             messages = [
                 (target, message)
-                for target, target_state in {"": state, **state.apart}.items()
+                for target, target_state in {"": state, **state.lagging_targets}.items()
                 for message in list_due_notifications(
                     target_state, alerts, unix_now, receiver.after + delay, self._server_url()
                 )

@@ -71,8 +71,8 @@ class LeafCertificateDetails(msgspec.Struct, frozen=True, kw_only=True, gc=False
     key: str
     signature: str
     purposes: str
-    begins: datetime
-    ends: datetime  # notAfter
+    not_before: datetime
+    not_after: datetime
 
     @classmethod
     def from_pem(cls, pem: str) -> LeafCertificateDetails:
@@ -84,8 +84,8 @@ class LeafCertificateDetails(msgspec.Struct, frozen=True, kw_only=True, gc=False
             key=intern(leaf.key),
             signature=intern(leaf.signature),
             purposes=intern(", ".join(sorted(leaf.usages)) or "any"),
-            begins=leaf.not_before,
-            ends=leaf.not_after,
+            not_before=leaf.not_before,
+            not_after=leaf.not_after,
         )
 
 

@@ -30,7 +30,7 @@ def list_weakness_codes(certificate: DiscoveryEntry) -> list[str]:
     codes = []
     if is_short_rsa_key(encryption_to_key_type(details.encryption)):
         codes.append("short_rsa")
-    if is_long_lifetime((details.ends - details.begins) / SECONDS_PER_DAY):
+    if is_long_lifetime((details.not_after - details.not_before) / SECONDS_PER_DAY):
         codes.append("long_life")
     return codes
 

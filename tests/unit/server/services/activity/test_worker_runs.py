@@ -45,7 +45,7 @@ def test_leader_runs_are_visible_cluster_wide_and_other_runs_only_locally() -> N
         node="a",
         leader_only=True,
         interval=HOUR,
-        began=NOW,
+        started_at=NOW,
         ended=NOW + timedelta(seconds=2),
         succeeded=NOW + timedelta(seconds=2),
         figures={"checked": 7},
@@ -109,7 +109,7 @@ async def test_long_run_is_shown_as_running_and_never_as_late(
                 clock.at += timedelta(minutes=1)
                 await trio.sleep(60)
                 (seen,) = other.latest_runs()
-                assert (seen.under_way, seen.began, seen.is_overdue(clock.at)) == (True, NOW, False)
+                assert (seen.under_way, seen.started_at, seen.is_overdue(clock.at)) == (True, NOW, False)
                 assert seen.figures["checked"] in {done - 1, done}
         await trio.sleep(60)
         assert not other.latest_runs()[0].under_way

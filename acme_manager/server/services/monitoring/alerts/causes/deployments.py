@@ -213,7 +213,11 @@ class DeploymentCauses:
             return self._stopped_agents.get(host.alert_key, "")
         unreported = self._unreported.get((host.alert_key, certificate_key))
         if not (
-            unreported or host.silent or host.disconnected_at or host.undone or certificate_key in self._certificates
+            unreported
+            or host.is_offline
+            or host.disconnected_at
+            or host.manual_step_messages
+            or certificate_key in self._certificates
         ):
             return ""
         deployment = self._get_deployment(host, certificate_key)

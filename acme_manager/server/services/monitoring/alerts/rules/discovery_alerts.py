@@ -65,7 +65,7 @@ async def _list_possible_owners(state: NodeState) -> Sequence[str]:
     if entries:
         owners.update(state.cluster_state.certificates.owners(), state.cluster_state.teams.keys())
     async for entry in CooperativeIterator(entries):
-        owners.update(filter(None, (entry.assigned_owner, *(seen.owner for seen in entry.seen))))
+        owners.update(filter(None, (entry.assigned_owner, *(seen.owner for seen in entry.observations))))
     return sorted(owners)
 
 
@@ -94,7 +94,7 @@ def _build_problems(
             if problem.health.level is level
         ]
         if entries:
-            expiry_times = [entry.about.ends for entry in entries]
+            expiry_times = [entry.about.not_after for entry in entries]
             yield build_problem(
                 key=f"{key} {monday:%Y-%m-%d}",
                 title=title,
@@ -114,7 +114,7 @@ def _describe(problems: Sequence[Problem], reader: Reader) -> AlertText:
     }.values()
     sources = defaultdict[str, list[str]](list)
     for entry in entries:
-        seen = datetime.fromtimestamp(entry.about.seen, UTC)  # a scan may be weeks old
+        seen = datetime.fromtimestamp(entry.about.seen_at, UTC)  # a scan may be weeks old
         separator = " at " if entry.served else ""
         location = f"{entry.names[0]}{separator}{format_truncated_name_list(entry.served)}"
         sources[f"{format_source(entry.about.by)} on {seen:%-d %b}"].append(location)

@@ -15,7 +15,7 @@ _MAX_DEPLOYMENT_TIME = timedelta(minutes=5)
 
 def find_recovering_certificates(state: NodeState, host: HostStatus) -> set[str]:
     """Return the keys of the urgently replaced certificates that a working agent is about to fetch."""
-    is_cut_off = host.silent or host.disconnected_at or host.refusal or host.unreported
+    is_cut_off = host.is_offline or host.disconnected_at or host.refusal or host.unreported
     if is_cut_off or any(step.is_failed_fetch for step in host.manual_steps):
         return set()
     keys = set()

@@ -21,7 +21,9 @@ from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
 from tests.unit.server.services.harness import NOW, MovableClock, make_partial_deps, settings_with
 
-SESSION = LoginSession(id="one", proof=LoginMethod.API_KEY, ground="x", name="root", ends=NOW + timedelta(hours=12))
+SESSION = LoginSession(
+    id="one", proof=LoginMethod.API_KEY, ground="x", name="root", expires_at=NOW + timedelta(hours=12)
+)
 ANOTHER = replace(SESSION, id="another")
 MARK = compute_truncated_sha256("one")
 
@@ -128,7 +130,7 @@ async def test_logout_does_not_wait_long_for_storage(autojump_clock: MockClock) 
 async def test_leader_stores_ended_sessions_missing_from_storage(storage: MemoryStorage) -> None:
     """Covers sessions that an earlier release shared, and those that storage lost in a snapshot restore."""
     cluster = SingleNode()
-    cluster.put(f"session-ended/{MARK}", b"%d" % to_unix_milliseconds(SESSION.ends))
+    cluster.put(f"session-ended/{MARK}", b"%d" % to_unix_milliseconds(SESSION.expires_at))
     instance = node(storage, cluster)
     assert SESSION in instance
     await instance.load_from_storage()

@@ -274,11 +274,11 @@ async def test_session_is_not_treated_as_revoked_before_tokens_are_loaded() -> N
 async def test_a_session_lasts_as_configured_and_never_longer_than_its_token() -> None:
     instance = node()
     configure(instance, session_duration=600.0)
-    assert instance.sessions.log_in_with_api_key("admin").ends == NOW + timedelta(seconds=600)
+    assert instance.sessions.log_in_with_api_key("admin").expires_at == NOW + timedelta(seconds=600)
     instance.state.loaded.set()
     instance.state.tokens.put(ALICE.id, attrs.evolve(ALICE, expires=format_go_time(NOW + timedelta(minutes=5))))
     session = await instance.sessions.log_in_with_token(encode_bearer_token(ALICE.id, "s"))
-    assert session.ends == NOW + timedelta(minutes=5)
+    assert session.expires_at == NOW + timedelta(minutes=5)
     cookie = await instance.sessions.encrypt_session(session)
     instance.clock.at = NOW + timedelta(minutes=5)
     assert await instance.sessions.load_session(cookie) is None

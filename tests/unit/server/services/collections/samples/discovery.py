@@ -12,10 +12,10 @@ def make_observation(key: str, number: int) -> DiscoveredCertificate:
         serial="1",
         issuer="CA",
         encryption="",
-        begins=0,
-        ends=seen,
+        not_before=0,
+        not_after=seen,
         since=0,
-        seen=seen,
+        seen_at=seen,
         by="nmap",
     )
 

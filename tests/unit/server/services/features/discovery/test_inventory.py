@@ -54,7 +54,7 @@ async def states(
     seen: DiscoveryInventory, access: CertificateAccessFilter = ALL_CERTIFICATES
 ) -> dict[str, tuple[str, int]]:
     return {
-        discovered.about.names: (discovered.verdict, len(discovered.seen))
+        discovered.about.names: (discovered.verdict, len(discovered.observations))
         for discovered in await seen.list_visible_certificates(access)
     }
 
@@ -86,8 +86,12 @@ async def test_load_balancer_address_serving_the_old_certificate_is_identified()
             "", build_report("nmap", *((LEAF if at == 3 else new, PLACE.format(at)) for at in range(1, 5)))
         )
         old, current = await seen.list_visible_certificates(ALL_CERTIFICATES)
-        assert (old.verdict, old.served, old.ours) == (DiscoveredCertificateStatus.OUTDATED, ["10.0.0.3:443"], ours.key)
-        assert (current.verdict, len(current.seen)) == (DiscoveredCertificateStatus.MANAGED, 3)
+        assert (old.verdict, old.served, old.managed_key) == (
+            DiscoveredCertificateStatus.OUTDATED,
+            ["10.0.0.3:443"],
+            ours.key,
+        )
+        assert (current.verdict, len(current.observations)) == (DiscoveredCertificateStatus.MANAGED, 3)
         assert current.owner == ours.owner
         await seen.record_submission("", build_report("nmap", (new, PLACE.format(3))))
         assert await states(seen) == {"www.example.com": ("ours", 4)}, "it was mended"

@@ -54,7 +54,7 @@ def observe_entries() -> list[object]:
                     Problem(key="key", code=key, names=("name",), reason="It failed", defining_files=files), Reader()
                 )
             )
-            attempt = IssuanceAttempt(outcome="failed", began=NOW, error="refused", cause=key)
+            attempt = IssuanceAttempt(outcome="failed", started_at=NOW, error="refused", cause=key)
             condition = evaluate_failed_request(attempt, NOW, files)
             steps = [(step.action, step.command) for step in alert.steps + condition.steps]
             observations.append((key, alert.cause, alert.error, condition.remedy, steps))

@@ -1,0 +1,1 @@
+"""Converts the files that earlier releases of the agent have written. No other package knows their shapes."""
