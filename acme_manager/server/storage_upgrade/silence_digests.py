@@ -50,7 +50,7 @@ async def _map_former_digests(problems: ProblemList) -> Mapping[str, str]:
     async for problem in CooperativeIterator(problems.problems):
         facts = problem.facts
         if isinstance(facts, HostFacts) and facts.kind is HostProblemKind.MANUAL_STEPS:
-            messages = tuple(facts.host.undone[: len(facts.details)])
+            messages = tuple(facts.host.manual_step_messages[: len(facts.details)])
             former_key = build_host_problem_key(replace(facts, details=messages))
             if former_key != problem.key:
                 current_digests[compute_subject_digest(former_key)] = compute_subject_digest(problem.key)

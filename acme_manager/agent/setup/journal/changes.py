@@ -1,7 +1,4 @@
-"""The journal's records of what commands have changed.
-
-Releases 0.4.0 and 0.5.0 read these records too, so the stored names and the first six fields can't change.
-"""
+"""The journal's records of what commands have changed."""
 
 from __future__ import annotations
 
@@ -43,9 +40,8 @@ class RecordedBinding(msgspec.Struct, frozen=True, kw_only=True):
     needs_route: bool | None = None  # whether its challenges pass this host's relay; None: unknown
     route_listener: str = ""  # the web server that the command has given the route, or PUBLIC_RELAY
     routed_names: tuple[str, ...] = ()  # whose route has worked there; stored after the change
-    waiting_names: tuple[
-        str, ...
-    ] = ()  # that keep the route without a certificate, until DNS changes or a person confirms
+    # These keep the route without a certificate, until DNS changes or a person confirms.
+    waiting_names: tuple[str, ...] = ()
 
 
 class ChangeMetadata(msgspec.Struct, frozen=True, kw_only=True):
@@ -62,7 +58,7 @@ class ChangeMetadata(msgspec.Struct, frozen=True, kw_only=True):
     uses: Sequence[str] = ()  # the certificate files that the web server reads since the change
     was_enabled: bool = False  # whether the agent's service was enabled before the change
     version: int = 0  # 0: written by release 0.5.0 or earlier
-    kind: CommandKind | None = None  # not stored by release 0.6.0 or earlier; `legacy.py` derives the kind
+    kind: CommandKind
     command: str = ""  # the number of the command's first record
     modules: Sequence[str] = ()  # of Apache, which the change has enabled
     permissions: ServicePermissions = {}  # before the change

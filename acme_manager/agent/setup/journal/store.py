@@ -19,9 +19,9 @@ import attrs
 import msgspec
 from msgspec.structs import replace
 
+from acme_manager.agent.file_upgrade import journal as upgrade
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.journal.changes import AFTER_FOLDER, JOURNAL_VERSION, ChangeMetadata, ChangeRecord
-from acme_manager.agent.setup.journal.legacy import LegacyRecords
 from acme_manager.agent.setup.journal.pending import PendingChange
 from acme_manager.agent.setup.journal.requests import HostRequest, InstallRequest, Request
 from acme_manager.common.errors import Conflict
@@ -30,7 +30,6 @@ from acme_manager.common.util.files import write_text_atomically
 _CHANGE_FILE = "set-up.json"
 _REQUEST_FILE = "request.json"
 _INSTALL_KEY = "install"
-_RELEASE_KEY = "release"
 _LOCK_POLL_INTERVAL_SECONDS = 0.2
 
 
@@ -41,22 +40,13 @@ class _StoredRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     install: InstallRequest | None = None
     host_request: HostRequest | None = msgspec.field(default=None, name="migration")
     pending: PendingChange | None = None
-    released_identities: tuple[str, ...] = ()  # what release 0.6.0 has written in place of `pending`
-
-    @property
-    def pending_change(self) -> PendingChange | None:
-        """The change that the server has yet to confirm, if the request is of that kind."""
-        if self.released_identities:
-            return PendingChange(id=_RELEASE_KEY, released_uids=dict.fromkeys(self.released_identities, ""))
-        return self.pending
 
     @property
     def key(self) -> str:
         """What identifies the request. The journal has only one install command."""
         if self.host_request:
             return self.host_request.id
-        change = self.pending_change
-        return change.id if change else _INSTALL_KEY
+        return self.pending.id if self.pending else _INSTALL_KEY
 
 
 _Stored = TypeVar("_Stored", ChangeMetadata, _StoredRequest)
@@ -101,11 +91,12 @@ class Journal:
 
     def list_changes(self) -> Sequence[ChangeRecord]:
         """Return the changes that can be undone, the most recent first."""
-        records = [
-            ChangeRecord(folder=file.parent, metadata=_decode(file, ChangeMetadata))
-            for file in self._list_files(_CHANGE_FILE)
+        documents = {file: _read_document(file) for file in self._list_files(_CHANGE_FILE)}
+        upgrade.upgrade_changes(self.folder, documents)
+        return [
+            ChangeRecord(folder=file.parent, metadata=_convert(file, document, ChangeMetadata))
+            for file, document in documents.items()
         ]
-        return list(self._legacy.complete_changes(records))
 
     def create_folder(self) -> Path:
         """Create the folder of the next record. The record exists once the folder has a change or a request."""
@@ -143,11 +134,9 @@ class Journal:
         """Store an install command as the most recent request, in place of any other install command."""
         public = replace(request, enrollment=replace(request.enrollment, token="", readable_certificates=None))
         self._replace_request(_INSTALL_KEY, _StoredRequest(version=JOURNAL_VERSION, install=public))
-        self._legacy.delete_install_request()
 
     def delete_install_request(self) -> None:
         """Forget the unfinished install command, if there is one."""
-        self._legacy.delete_install_request()
         self._replace_request(_INSTALL_KEY, None)
 
     def save_host_request(self, request: HostRequest) -> None:
@@ -156,25 +145,20 @@ class Journal:
 
     def delete_host_request(self, request_id: str) -> None:
         """Forget a host request."""
-        self._legacy.delete_migration(request_id)
         self._replace_request(request_id, None)
 
     def list_pending_changes(self) -> Sequence[PendingChange]:
         """Return the removals and undos that the server has not confirmed, the oldest first."""
-        return list(filter(None, (stored.pending_change for _, stored in reversed(self._list_stored_requests()))))
+        return list(filter(None, (stored.pending for _, stored in reversed(self._list_stored_requests()))))
 
     def save_pending_change(self, change: PendingChange) -> None:
         """Store a pending change, which keeps its place among the others. Delete a change that is empty."""
         if change.is_empty:
             self._replace_request(change.id, None)
             return
-        folder = next((folder for folder, stored in self._list_stored_requests() if stored.key == change.id), None)
+        file = next((file for file, stored in self._list_stored_requests() if stored.key == change.id), None)
         stored = _StoredRequest(version=JOURNAL_VERSION, pending=change)
-        _encode((folder or self.create_folder()) / _REQUEST_FILE, stored)
-
-    @property
-    def _legacy(self) -> LegacyRecords:
-        return LegacyRecords(self.folder)
+        _encode(file or self.create_folder() / _REQUEST_FILE, stored)
 
     def _list_folders(self) -> Sequence[Path]:
         """Return the folders of all records, the most recent first."""
@@ -185,22 +169,30 @@ class Journal:
         return [folder / name for folder in self._list_folders() if (folder / name).exists()]
 
     def _list_stored_requests(self) -> Sequence[tuple[Path, _StoredRequest]]:
-        return [(file.parent, _decode(file, _StoredRequest)) for file in self._list_files(_REQUEST_FILE)]
+        """Return each request with its file, the most recent first."""
+        documents = {file: _read_document(file) for file in self._list_files(_REQUEST_FILE)}
+        for document in documents.values():
+            upgrade.upgrade_request(document)
+        documents |= upgrade.read_request_files(self.folder)
+        return [(file, _convert(file, document, _StoredRequest)) for file, document in documents.items()]
 
     def _list_requests(self) -> Iterable[Request]:
         """Return the newest version of each install command and host request, the most recently continued first."""
         requests = [stored.install or stored.host_request for _, stored in self._list_stored_requests()]
         newest: dict[str, Request] = {}
-        for request in filter(None, (*requests, *self._legacy.list_requests())):
+        for request in filter(None, requests):
             newest.setdefault(request.id if isinstance(request, HostRequest) else _INSTALL_KEY, request)
         return newest.values()
 
     def _replace_request(self, key: str, new: _StoredRequest | None) -> None:
-        outdated = [folder for folder, stored in self._list_stored_requests() if stored.key == key]
+        outdated = [file for file, stored in self._list_stored_requests() if stored.key == key]
         if new:
             _encode(self.create_folder() / _REQUEST_FILE, new)
-        for folder in reversed(outdated):
-            shutil.rmtree(folder)
+        for file in reversed(outdated):
+            if file.name == _REQUEST_FILE:
+                shutil.rmtree(file.parent)
+            else:
+                upgrade.delete_request_file(file)
 
     def _wait_for_lock(self, timeout_seconds: float) -> int:
         deadline = time.monotonic() + timeout_seconds
@@ -267,11 +259,23 @@ def _encode(file: Path, stored: ChangeMetadata | _StoredRequest) -> None:
     write_text_atomically(file, msgspec.json.encode(stored).decode())
 
 
-def _decode(file: Path, stored_type: type[_Stored]) -> _Stored:
+def _read_document(file: Path) -> upgrade.Document:
+    with _explain_damage(file):
+        document = msgspec.json.decode(file.read_bytes(), type=upgrade.Document)
+        version = msgspec.convert(document.get("version", 0), int)
+    if version > JOURNAL_VERSION:
+        raise Conflict(f"a newer release of the agent has written {file}: upgrade the agent")
+    return document
+
+
+def _convert(file: Path, document: upgrade.Document, stored_type: type[_Stored]) -> _Stored:
+    with _explain_damage(file):
+        return msgspec.convert(document, stored_type, str_keys=True)
+
+
+@contextmanager
+def _explain_damage(file: Path) -> Iterator[None]:
     try:
-        stored = msgspec.json.decode(file.read_bytes(), type=stored_type)
+        yield
     except msgspec.DecodeError as error:
         raise Conflict(f"{file} is damaged ({error}): restore the file, or delete its folder") from None
-    if stored.version > JOURNAL_VERSION:
-        raise Conflict(f"a newer release of the agent has written {file}: upgrade the agent")
-    return stored

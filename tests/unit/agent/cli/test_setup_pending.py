@@ -18,7 +18,7 @@ from acme_manager.agent.server.errors import ServerRejectedRequest, ServerUnavai
 from acme_manager.agent.setup.apply import request_undo
 from acme_manager.agent.setup.enrollment.enroller import HostEnroller
 from acme_manager.agent.setup.inventory.model import Candidate
-from acme_manager.agent.setup.journal.changes import ChangeMetadata, RecordedBinding
+from acme_manager.agent.setup.journal.changes import ChangeMetadata, CommandKind, RecordedBinding
 from acme_manager.agent.setup.journal.recording import CommandRecorder
 from acme_manager.agent.setup.journal.store import Journal
 from acme_manager.agent.setup.sync import runner as sync_runner
@@ -221,7 +221,9 @@ def test_undo_that_fails_for_an_earlier_removal_is_not_repeated_either(host, ser
     server.fault = "down"
     assert remove(host, "b.test") == 3
     journal = Journal(host.places)
-    with CommandRecorder(journal, ChangeMetadata(name="x", description="x", own=[str(host.places.config)])).recording():
+    with CommandRecorder(
+        journal, ChangeMetadata(kind=CommandKind.INSTALL, name="x", description="x", own=[str(host.places.config)])
+    ).recording():
         host.places.config.write_text(f"# changed\n{host.places.config.read_text()}")
     assert host.setup(*UNDO) == 3
     server.fault = ""
@@ -242,6 +244,7 @@ def record_changed_names(host):
     journal = Journal(host.places)
     journal.save_host_request(request)
     metadata = ChangeMetadata(
+        kind=CommandKind.SYNC,
         name="a.test",
         description="the sync of a.test",
         request_id=request.id,

@@ -61,12 +61,11 @@ def test_next_command_completes_the_record_of_a_killed_command_without_later_edi
         assert not unrecorded_folder.exists()
 
 
-def test_change_has_the_fields_that_released_agents_require_and_a_newer_version_is_refused(journal):
+def test_change_of_a_newer_version_is_refused(journal):
     with record_agent_files(journal.places, journal.places.token):
         journal.places.token.write_text("token")
     (file,) = journal.folder.glob("*/set-up.json")
     stored = json.loads(file.read_text())
-    assert {"name", "web_server", "own", "edited", "uses", "was_enabled"} <= stored.keys()
     file.write_text(json.dumps(stored | {"version": JOURNAL_VERSION + 1}))
     with pytest.raises(Conflict, match="upgrade the agent"):
         journal.list_changes()

@@ -17,7 +17,13 @@ from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.inventory.model import ClientCertificate, FileUser
 from acme_manager.agent.setup.inventory.readers import FileReaders
 from acme_manager.agent.setup.inventory.references import PathReference
-from acme_manager.agent.setup.journal.changes import PUBLIC_RELAY, ChangeMetadata, ChangeRecord, RecordedBinding
+from acme_manager.agent.setup.journal.changes import (
+    PUBLIC_RELAY,
+    ChangeMetadata,
+    ChangeRecord,
+    CommandKind,
+    RecordedBinding,
+)
 from acme_manager.agent.setup.old_clients import RenewalStop, StopPlan
 from acme_manager.agent.setup.plan.planner import plan_host
 from acme_manager.agent.setup.plan.route_needs import RouteNeeds, decide_route_needs
@@ -50,7 +56,10 @@ def binding(identity, *names, listener="nginx", needs_route=True):
 
 
 def change(**metadata):
-    return ChangeRecord(folder=Path("/host/1"), metadata=ChangeMetadata(name="a.test", **metadata))
+    return ChangeRecord(
+        folder=Path("/host/1"),
+        metadata=ChangeMetadata(name="a.test", **{"kind": CommandKind.SERVICE_UPDATE, **metadata}),
+    )
 
 
 def config(*identities):

@@ -10,7 +10,7 @@ from cryptography import x509
 
 from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
-from acme_manager.agent.setup.journal.changes import ChangeMetadata, ChangeRecord
+from acme_manager.agent.setup.journal.changes import ChangeMetadata, ChangeRecord, CommandKind
 from acme_manager.agent.setup.site_observation import compare_host_sites, record_site_history
 from acme_manager.agent.setup.web_servers import apache, haproxy
 from acme_manager.agent.setup.web_servers.change import WebServerDriver
@@ -182,7 +182,9 @@ def test_name_is_dropped_only_with_a_history_and_a_complete_reading(host: Host) 
 
 def test_journal_shows_a_site_that_was_removed_before_the_host_had_a_history(host: Host) -> None:
     site = host.root / SITE_FILES["nginx"]
-    metadata = ChangeMetadata(name="a", web_server="nginx", edited=[str(site)], uses=[f"{host.folder}/a.crt"])
+    metadata = ChangeMetadata(
+        kind=CommandKind.INSTALL, name="a", web_server="nginx", edited=[str(site)], uses=[f"{host.folder}/a.crt"]
+    )
     record = ChangeRecord(folder=host.root / "record", metadata=metadata)
     copy = str(site.relative_to("/"))
     files = {"before": "/etc/letsencrypt/live/a.test/fullchain.pem", "after": metadata.uses[0]}

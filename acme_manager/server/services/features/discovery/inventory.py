@@ -110,9 +110,9 @@ class DiscoveryEntry(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """
 
     verdict: DiscoveredCertificateStatus
-    observations: Sequence[DiscoveredCertificate]
-    managed_key: str = ""
-    ignore_rule: DiscoveryIgnoreRule | None = None
+    observations: Sequence[DiscoveredCertificate] = msgspec.field(name="seen")
+    managed_key: str = msgspec.field(default="", name="ours")
+    ignore_rule: DiscoveryIgnoreRule | None = msgspec.field(default=None, name="left")
     partly: bool = False
     protected_by: Sequence[str] = ()
     replaced: bool = False

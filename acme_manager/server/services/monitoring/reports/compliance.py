@@ -71,8 +71,8 @@ class LeafCertificateDetails(msgspec.Struct, frozen=True, kw_only=True, gc=False
     key: str
     signature: str
     purposes: str
-    not_before: datetime
-    not_after: datetime
+    not_before: datetime = msgspec.field(name="begins")
+    not_after: datetime = msgspec.field(name="ends")
 
     @classmethod
     def from_pem(cls, pem: str) -> LeafCertificateDetails:
