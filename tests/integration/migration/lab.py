@@ -53,6 +53,7 @@ class Lab:
     admin_environment: Mapping[str, str]
     machines: Mapping[str, Machine]
     addresses: Mapping[str, str]  # by machine
+    cli_command: tuple[str, ...] = (str(Path(sys.executable).with_name("acme-manager")),)
 
     async def publish(self, machine: Machine, *names: str) -> None:
         """Point names to a machine."""
@@ -65,7 +66,7 @@ class Lab:
         def run() -> subprocess.CompletedProcess[str]:
             with self.server.program.place.entered():
                 return subprocess.run(
-                    [Path(sys.executable).with_name("acme-manager"), *arguments],
+                    [*self.cli_command, *arguments],
                     env=self.admin_environment,
                     stdin=subprocess.DEVNULL,
                     capture_output=True,

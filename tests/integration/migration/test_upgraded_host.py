@@ -8,6 +8,7 @@ import shlex
 import shutil
 from pathlib import Path
 
+import attrs
 import pytest
 import trio
 
@@ -60,12 +61,12 @@ async def test_host_that_0_5_0_has_migrated_adds_a_name_after_the_upgrade(tmp_pa
         certbot_serials = visitor.read_serials()
 
         with visitor.expect_no_failed_handshake():
-            await enroll(lab, machine)
+            await enroll(attrs.evolve(lab, cli_command=release.cli_command), machine)
             expect_current_certificates(lab, machine, BLOG, SHOP)
             assert list_stopped_renewals(machine) == {BLOG, SHOP}
             assert machine.run("nginx -T").count(OLD_ROUTE_MARK) >= 2
 
-            await upgrade_node(lab.server)
+            await upgrade_node(lab.server)  # stops the old server first, and converts its storage
             await expect_renewal_test_to_pass(lab, BLOG)  # through the old route and the old relay
             await upgrade_agent(machine)
             await follow_upgrade_steps(lab, machine)
