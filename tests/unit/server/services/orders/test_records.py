@@ -8,7 +8,6 @@ from acme_manager.agent.files.formats import build_base64_csr
 from acme_manager.common.ports.issuance import PlacedOrder
 from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate, encode_quoted_text
 from acme_manager.domain.certificates.keys import KeyType, generate_private_key, key_to_pem
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.server.services.certificate_store.versions import CertificateVersion, LoadedVersion
 from acme_manager.server.services.orders.records import OrderRecord, OrderRecordStore
@@ -23,7 +22,7 @@ async def test_record_preserves_revocation_reason_and_open_operations(
     revoke: RevocationReason | None,
 ) -> None:
     storage = MemoryStorage(FixedClock())
-    order_records = OrderRecordStore(storage, "certificates", lambda: formats.NEWEST)
+    order_records = OrderRecordStore(storage, "certificates")
     certificate = Certificate(owner="alice", issuer="test", domain="example.com")
     order = PlacedOrder("https://ca/1")
     record = OrderRecord(
@@ -38,7 +37,7 @@ async def test_old_record_is_read_with_its_only_revocation_reason() -> None:
     storage = MemoryStorage(FixedClock())
     value = {"owner": "alice", "issuer": "test", "domain": "example.com", "order_url": "u", "order_csr": ""}
     await storage.put(KEY, {**value, "order_expected": 1, "order_revoke": True}, expected=0)
-    (record,) = await OrderRecordStore(storage, "certificates", lambda: formats.NEWEST).read_all()
+    (record,) = await OrderRecordStore(storage, "certificates").read_all()
     assert (record.revoke, record.directive_ids) == (RevocationReason.superseded, ())
 
 
@@ -52,7 +51,7 @@ async def test_the_record_of_a_dead_leader_that_the_network_delivers_late_is_rep
         harness.cluster.put("challenge/late", b"answer")
         order = PlacedOrder("https://ca/1", ({"token": "late", "answer": "answer"},))
         certificate = Certificate(owner="alice", issuer="test", domain="example.com")
-        dead = OrderRecordStore(storage, "certificates", lambda: formats.NEWEST)
+        dead = OrderRecordStore(storage, "certificates")
         await dead.write(OrderRecord(certificate=certificate, csr=b"csr", expected=0, order=order))
         await harness.certificates.request(ALICE, certificate_params())
         assert noted == ["https://ca.test/order/1"]
@@ -122,7 +121,7 @@ async def test_externally_deleted_record_causes_no_error() -> None:
     await storage.put(KEY, {"order_url": "u"}, expected=0)
     await storage.delete(KEY)
     with capture_logs() as logs:
-        assert await OrderRecordStore(storage, "certificates", lambda: formats.NEWEST).read_all() == []
+        assert await OrderRecordStore(storage, "certificates").read_all() == []
     assert not logs
 
 
@@ -131,7 +130,7 @@ async def test_record_without_an_owner_does_not_block_other_records() -> None:
     value |= {"order_csr": "", "order_expected": 1, "labels": key_to_pem(generate_private_key(KeyType.EC256))}
     await storage.put(KEY, value, expected=0)
     await storage.put(f"{KEY}.org", {**value, "owner": "alice"}, expected=0)
-    (record,) = await OrderRecordStore(storage, "certificates", lambda: formats.NEWEST).read_all()
+    (record,) = await OrderRecordStore(storage, "certificates").read_all()
     assert record.certificate.owner == "alice"
 
 
@@ -142,7 +141,7 @@ async def test_a_private_key_that_was_pasted_into_a_request_goes_from_all_versio
     value |= {"order_url": "u", "order_csr": "", "order_expected": 1}
     for number in range(2):
         await storage.put(KEY, value, expected=number)
-    (record,) = await OrderRecordStore(storage, "certificates", lambda: formats.NEWEST).read_all()
+    (record,) = await OrderRecordStore(storage, "certificates").read_all()
     assert record.certificate.labels.strip() == "team=web"
     assert [version.destroyed for version in await storage.list_versions(KEY)] == [True, True, False]
 
@@ -172,7 +171,7 @@ async def test_record_for_another_ca_duplicates_only_differing_fields() -> None:
     record = OrderRecord(
         certificate=certificate, csr=b"", expected=0, fallback_request=ordered, order=order
     ).with_latest_csr(certificate)
-    await OrderRecordStore(storage, "certificates", lambda: formats.NEWEST).write(record)
+    await OrderRecordStore(storage, "certificates").write(record)
     assert (await storage.get(KEY)).value["order_instead"] == {"issuer": "other", "profile": None}
 
 
@@ -180,7 +179,7 @@ async def test_caller_csr_is_stored_once_in_the_record() -> None:
     storage, order = MemoryStorage(FixedClock()), PlacedOrder("https://ca/1")
     certificate = Certificate(owner="alice", issuer="test", domain="example.com", quoted_csr=encode_quoted_text("sent"))
     record = OrderRecord(certificate=certificate, csr=b"csr", expected=0, order=order)
-    await OrderRecordStore(storage, "certificates", lambda: formats.NEWEST).write(record)
+    await OrderRecordStore(storage, "certificates").write(record)
     stored = (await storage.get(KEY)).value
     assert stored is not None
     assert (stored["csr"], stored["order_csr"]) == ("sent", "")

@@ -9,7 +9,6 @@ from itertools import permutations
 import pytest
 
 from acme_manager.domain.alerts.severity import Severity
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
 from acme_manager.domain.hosts.legacy_reports import MISSING_CHAIN_WARNING
 from acme_manager.domain.notifications.state import NotificationState, TrackedAlert
@@ -58,12 +57,10 @@ async def test_further_certificate_notifies_once_also_after_a_failover(monkeypat
         assert await report(site, shop, blog) == []
 
 
-async def test_further_manual_step_notifies_but_an_upgrade_or_a_new_reason_does_not(monkeypatch):
+async def test_further_manual_step_notifies_but_a_restart_or_a_new_reason_does_not(monkeypatch):
     async with open_site(monkeypatch) as site:
         shop = await install(site, "shop.test")
-        with pytest.MonkeyPatch.context() as before_upgrade:
-            before_upgrade.setattr(formats, "ALERT_PARTS", formats.NEWEST + 1)
-            assert await report(site, shop, undone=("shop: failed at 10:00",))
+        assert await report(site, shop, undone=("shop: failed at 10:00",))
         await site.restart()
         for time in ("11:00", "12:00"):
             assert await report(site, shop, undone=(f"shop: failed at {time}",)) == []

@@ -11,7 +11,6 @@ from msgspec.structs import replace
 
 from acme_manager.domain.alerts.problem import Problem
 from acme_manager.domain.alerts.severity import Severity
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.notifications.delivery import NotificationSendResult
 from acme_manager.domain.notifications.messages import Notification
 from acme_manager.domain.renewal.plan import RenewalState
@@ -170,18 +169,6 @@ async def test_upgrade_sends_no_missed_reminder_and_no_known_problem(problems, m
         for day, count in ((27, 0), (28, 0), (34, 1)):
             await site.restart()
             assert len(await dispatch_on(site, day)) == count
-
-
-async def test_fields_of_format_32_wait_for_all_nodes(problems, monkeypatch):
-    monkeypatch.setattr(formats, "OUTAGE_REMINDERS", formats.NEWEST + 1)
-    async with open_site(monkeypatch) as site:
-        problems.append(predict_outage("token", 20))
-        assert await dispatch_on(site, 0)
-        assert await dispatch_on(site, 6)
-        history = await site.api.harness.base.collections.open(SENT_NOTIFICATIONS).reread("")
-        assert b"reminder" not in msgspec.json.encode(history)
-        await site.restart()
-        assert await dispatch_on(site, 8) == []
 
 
 async def test_each_revoked_certificate_of_a_zone_is_notified_once(monkeypatch):

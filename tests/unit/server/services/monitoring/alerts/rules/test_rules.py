@@ -5,6 +5,7 @@ from __future__ import annotations
 from datetime import timedelta
 
 import attrs
+import msgspec
 import pytest
 from msgspec.structs import replace
 
@@ -14,7 +15,6 @@ from acme_manager.domain.alerts.active_alert import describe_from_runbook
 from acme_manager.domain.alerts.advice import AdviceStep
 from acme_manager.domain.alerts.problem import Blockage, Problem, Symptoms
 from acme_manager.domain.alerts.visibility import Reader, Subject, can_see
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.endpoints.state import EndpointProblemCode
 from acme_manager.domain.health.health import HealthProblem, HealthReason, SubjectKind, evaluate_health
 from acme_manager.domain.health.reasons import REASON_LABELS, ReasonCode
@@ -278,10 +278,11 @@ async def test_new_problem_of_a_group_ends_its_silence_unless_silenced_one_by_on
     found = add_rule(monkeypatch)
     async with open_site(monkeypatch) as site:
         found.append(replace(PROBLEM, group="all"))
-        with monkeypatch.context() as patch:
-            if is_before_upgrade:
-                patch.setattr(formats, "ALERT_LEVELS", formats.NEWEST + 1)
-            await site.silence("")
+        await site.silence("")
+        if is_before_upgrade:
+            store = site.api.services.monitoring.silencer.store
+            (silence,) = (await store.collection.stored.read_all()).entries.values()
+            await store.save(replace(silence, includes_consequences=msgspec.UNSET))
         assert await list_notifications(site) == []
         found.append(replace(PROBLEM, key="second", group="all"))
         assert await list_notifications(site) == [(ADMINISTRATORS, "problem")]
