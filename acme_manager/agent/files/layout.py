@@ -67,7 +67,7 @@ def find_file_name_collisions(common: CommonSection, identities: Iterable[str]) 
     return collisions
 
 
-@lru_cache(256)  # each run needs them a dozen times
+@lru_cache(4096)  # each run needs them a dozen times
 def get_certificate_paths(common: CommonSection, identity: str) -> CertificatePaths:
     """Return the paths of a certificate's files; `common.certificate_dir` must be set.
 

@@ -14,7 +14,7 @@ from acme_manager.agent.flags import AgentFlags
 from acme_manager.agent.operations.access_release import HostAccess
 from acme_manager.agent.server.client import HostEnrollment
 from acme_manager.agent.setup.challenges.relay_service import RelaySocket, explain_unavailable_relay, is_relay_enabled
-from acme_manager.agent.setup.enrollment.enrolled_entry import EnrolledEntry, choose_entry
+from acme_manager.agent.setup.enrollment.enrolled_entry import EnrolledEntry, EntryChooser
 from acme_manager.agent.setup.enrollment.enroller import HostEnroller
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.inventory.model import ClientCertificate, FileUser
@@ -55,6 +55,7 @@ class HostFacts:
         self.web_servers = WebServerFacts(places)
         self.now = SystemClock().now()
         self._tls = tls or AgentFlags()
+        self._entries = EntryChooser(places)
         self._examine_stops = cache(self._read_stops)
 
     @cached_property
@@ -136,7 +137,7 @@ class HostFacts:
 
     def choose_entry(self, enrollment: HostEnrollment) -> EnrolledEntry:
         """Return the existing or new entry for a certificate."""
-        return choose_entry(self.places, enrollment)
+        return self._entries.choose(enrollment)
 
     def render_configs(self, identities: Sequence[str], switches: Sequence[SiteSwitch]) -> AgentConfigs:
         """Return the agent's configuration with the entries of some switches, or else with plain entries."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import socket
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from functools import cache, partial
+from functools import cache, lru_cache, partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -32,6 +32,7 @@ from acme_manager.agent.web_config.model import (
 APACHE_PROCESS_NAMES = ("apache2", "httpd", "httpd-event", "httpd-prefork", "httpd-worker")
 """The names on Debian, on Red Hat, and on SUSE, which has one program for each multi-processing module."""
 
+_MAX_CACHED_FILES = 4096
 _LINE = re.compile(r"(?:\\\r?\n|[^\n])++\n?")
 _CONTINUATION = re.compile(r"\\\r?\n")
 _WORD = re.compile(r""""((?:\\.|[^"\\])*+)"?|'([^']*+)'?|(\S+)""")
@@ -42,6 +43,7 @@ _MOD_MD_DIRECTIVES = frozenset({"mdomain", "mdomainset"})
 _ANY_ADDRESS_SPELLINGS = frozenset({"", "_default_", ANY_IPV4_ADDRESS, ANY_IPV6_ADDRESS})
 
 
+@lru_cache(_MAX_CACHED_FILES)  # a command reads each file many times
 def parse_apache_config(text: str, path: Path) -> Sequence[Directive]:
     """Parse one file. Offsets span whole lines, and sections lose their brackets. Raises WebConfigUnreadable."""
     directives: list[Directive] = []
@@ -94,14 +96,19 @@ def read_apache_configuration(
     `defines`, `before` and `after` are Apache's options -D, -C and -c.
     """
     variables = {f"${{{name}}}": value for name, value in (environ or {}).items()}
-    preprocessor = _Preprocessor(files, server_root, set(defines), variables)
     main_file = server_root / main_file
-    directives = [
-        directive
-        for text in (before, files.read_text(main_file), after)
-        for directive in preprocessor.expand(parse_apache_config(text, main_file), {})
-    ]
-    return ApacheConfiguration(directives, preprocessor.server_root, preprocessor.references)
+
+    def read() -> ApacheConfiguration:
+        preprocessor = _Preprocessor(files, server_root, set(defines), variables)
+        directives = [
+            directive
+            for text in (before, files.read_text(main_file), after)
+            for directive in preprocessor.expand(parse_apache_config(text, main_file), {})
+        ]
+        return ApacheConfiguration(directives, preprocessor.server_root, preprocessor.references)
+
+    options = (server_root, frozenset(defines), frozenset(variables.items()), before, after)
+    return files.read_once(("Apache configuration", main_file, options), read)
 
 
 def read_apache_sites(files: ConfigFiles, main_file: Path, **options: Any) -> ServerSites:
@@ -260,14 +267,15 @@ class _Preprocessor:
         """Yield the directives that are in effect. `parameters` are those of the enclosing macro."""
         for original in directives:
             self.files.count_bytes(len(original.words))  # a macro repeats directives
-            line = self._substitute(original.line, parameters)
+            line = self._substitute(original.line, parameters) if parameters or "${" in original.line else original.line
             directive = original if line == original.line else replace(original, words=_split_words(line))
             words = directive.words
             if len(words) <= 1:
                 continue
-            if directive.name == "macro":
+            name = directive.name
+            if name == "macro":
                 self.macros[words[1].lower()] = original
-            elif directive.body_start or directive.name in {"include", "includeoptional", "use"}:
+            elif directive.body_start or name in {"include", "includeoptional", "use"}:
                 with self.files.enter_block(directive.path):
                     yield from self._expand_block(directive, parameters)
             else:

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager
 from fnmatch import fnmatchcase
 from pathlib import Path
+from typing import TypeVar
 
 from acme_manager.agent.web_config.model import WebConfigBroken, WebConfigUnreadable
 from acme_manager.common.util.files import get_file_fingerprints
+
+_Result = TypeVar("_Result")
 
 _MAX_TOTAL_BYTES = 64 << 20
 _MAX_STEPS = 200_000  # file accesses and nested blocks
@@ -41,6 +44,13 @@ class ConfigFiles:
             )
         except WebConfigUnreadable:
             return True
+
+    def read_once(self, _key: Hashable, read: Callable[[], _Result], /) -> _Result:
+        """Return the result of `read`, which must depend only on the key and on what these methods return.
+
+        A subclass may keep the result until one of those files gets an edit, so callers must not change the result.
+        """
+        return read()
 
     def read_text(self, path: Path) -> str:
         """Return a file's text, with its line endings and any bytes that are not UTF-8. Special files are empty."""
@@ -121,7 +131,8 @@ class ConfigFiles:
     def _access(self, path: Path) -> Path:
         self._count_step()
         file = self._resolve(path)
-        self._fingerprints.setdefault(path, get_file_fingerprints(file))
+        if path not in self._fingerprints:
+            self._fingerprints[path] = get_file_fingerprints(file)
         return file
 
     def _resolve(self, path: Path) -> Path:

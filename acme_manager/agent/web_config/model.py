@@ -88,7 +88,7 @@ class ServerSites(msgspec.Struct, frozen=True, kw_only=True):
 
 def list_arguments(directives: Iterable[Directive], name: str) -> list[str]:
     """Return the arguments of all directives with a name, which is given in lower case."""
-    return [word for directive in directives if directive.name == name for word in directive.words[1:]]
+    return [word for directive in directives if directive.words[0].lower() == name for word in directive.words[1:]]
 
 
 def walk_directives(directives: Iterable[Directive]) -> Iterator[Directive]:

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator, Sequence
-from functools import lru_cache, partial
+from functools import cache, lru_cache, partial
 from pathlib import Path
 
+import attrs
 from msgspec.structs import replace
 
 from acme_manager.agent.web_config.files import ConfigFiles
@@ -94,34 +95,62 @@ def read_nginx_http_context(files: ConfigFiles, main_file: Path) -> Sequence[Dir
 
 def _read_configuration(files: ConfigFiles, main_file: Path) -> tuple[Sequence[Directive], Sequence[FileReference]]:
     """Return the directives in `http`, and the references in all files that were read."""
-    references = []
 
-    def record_references(directive: Directive, server: Directive | None) -> None:
+    def read() -> tuple[Sequence[Directive], Sequence[FileReference]]:
+        expander = _IncludeExpander(files, cache(main_file.parent.joinpath))
+        blocks = expander.expand_file(main_file, None)
+        http = [directive for block in blocks if block.name == "http" for directive in block.children]
+        return http, expander.references
+
+    return files.read_once(("nginx configuration", main_file), read)
+
+
+@attrs.frozen
+class _IncludeExpander:
+    """Applies includes, and collects the `references`. `locate` returns the path for a directive's argument."""
+
+    files: ConfigFiles
+    locate: Callable[[str], Path]
+    references: list[FileReference] = attrs.field(factory=list)
+
+    def expand_file(self, path: Path, server: Directive | None) -> Iterator[Directive]:
+        """Yield the directives of a file, which may be included in a `server` block."""
+        return self._expand(parse_nginx_config(self.files.read_text(path), path), server)
+
+    def _expand(self, directives: Sequence[Directive], server: Directive | None) -> Iterator[Directive]:
+        for directive in directives:
+            name = directive.name
+            if name == "include":
+                self._record_references(directive, server)
+                with self.files.enter_block(directive.path):
+                    for path in self.files.expand(self.locate(directive.words[-1])):
+                        yield from self.expand_file(path, server)
+            elif name == "server":
+                key = ("nginx server", self.locate("."), id(directive))
+                _, block, references = self.files.read_once(key, partial(self._expand_server, directive))
+                self.references.extend(references)
+                yield block
+            elif name == "http":
+                with self.files.enter_block(directive.path):
+                    yield replace(directive, children=list(self._expand(directive.children, None)))
+            else:
+                self._record_references(directive, server)
+                yield directive
+
+    def _expand_server(self, server: Directive) -> tuple[Directive, Directive, Sequence[FileReference]]:
+        """Return a block without and with its includes, and its references. The former keeps its `id` from reuse."""
+        expander = _IncludeExpander(self.files, self.locate)
+        with self.files.enter_block(server.path):
+            children = list(expander._expand(server.children, server))
+        return server, replace(server, children=children), expander.references
+
+    def _record_references(self, directive: Directive, server: Directive | None) -> None:
         pending = [directive]
         while pending:
             current = pending.pop()
             pending += current.children
             if current.name in _REFERENCE_DIRECTIVES:
-                references.append(FileReference(current, main_file.parent / current.words[-1], server))
-
-    def expand(directives: Sequence[Directive], server: Directive | None) -> Iterator[Directive]:
-        for directive in directives:
-            if directive.name == "include":
-                record_references(directive, server)
-                with files.enter_block(directive.path):
-                    for path in files.expand(main_file.parent / directive.words[-1]):
-                        yield from expand(parse_nginx_config(files.read_text(path), path), server)
-            elif directive.name in {"http", "server"}:
-                with files.enter_block(directive.path):
-                    children = expand(directive.children, directive if directive.name == "server" else None)
-                    yield replace(directive, children=list(children))
-            else:
-                record_references(directive, server)
-                yield directive
-
-    blocks = expand(parse_nginx_config(files.read_text(main_file), main_file), None)
-    http = [directive for block in blocks if block.name == "http" for directive in block.children]
-    return http, references
+                self.references.append(FileReference(current, self.locate(current.words[-1]), server))
 
 
 def read_nginx_sites(files: ConfigFiles, main_file: Path) -> ServerSites:

@@ -40,7 +40,7 @@ def require_installed(
             f"the entry '{entry.identity}' installs {installed.key} instead of {entry.certificate_key}, so "
             "nothing else was changed: run a new install command"
         )
-    key_file = get_certificate_paths(host.places.load_config(pull_only=True).common, entry.identity).key
+    key_file = get_certificate_paths(host.places.load_common_section(), entry.identity).key
     if not all(Path(path).exists() for path in required_files or [str(key_file)]):
         message = "the certificate could not be installed, so nothing else was changed:"
         raise Conflict("\n".join((message, *outcome.problems)))

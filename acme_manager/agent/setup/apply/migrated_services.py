@@ -9,7 +9,7 @@ from itertools import count
 from acme_manager.agent.config.services import list_local_services
 from acme_manager.agent.server.client import HostEnrollment
 from acme_manager.agent.setup.apply.services import apply_target_plan
-from acme_manager.agent.setup.enrollment.enrolled_entry import choose_entry
+from acme_manager.agent.setup.enrollment.enrolled_entry import EntryChooser
 from acme_manager.agent.setup.enrollment.enroller import HostEnroller
 from acme_manager.agent.setup.installation.service_lookup import SERVICE_COMMAND
 from acme_manager.agent.setup.inventory.host import take_inventory
@@ -89,7 +89,7 @@ def _plan_service(
     host: HostEnroller, enrollment: HostEnrollment, name: str, users: Sequence[FileUser]
 ) -> LocalTargetPlan:
     """Plan a new export, or the export of an earlier run with the settings that it has now."""
-    entry = choose_entry(host.places, enrollment)
+    entry = EntryChooser(host.places).choose(enrollment)
     services = list_local_services(host.places.load_config(pull_only=True))
     identities = {service.key: service.identity for service in services}
     first_folder = str(host.places.path.absolute() / _EXPORTS_FOLDER / name)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Collection, Iterable, Mapping
+from functools import cache
 from pathlib import Path
 
 import attrs
@@ -15,6 +16,7 @@ from acme_manager.agent.server.client import HostEnrollment
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.installation.agent_service import read_agent_flags
 from acme_manager.agent.state.matching import match_server_certificates
+from acme_manager.agent.state.model import EntriesByIdentity
 from acme_manager.agent.state.state_file import open_state_file
 from acme_manager.common.errors import Conflict
 from acme_manager.domain.certificates.certificate import Certificate
@@ -42,17 +44,29 @@ class EnrolledEntry:
         return sorted({file for file in previous if keys.get(file, file) not in served_certificates})
 
 
-def choose_entry(places: AgentInstallation, enrollment: HostEnrollment) -> EnrolledEntry:
-    """Return the existing or new entry for the enrolled certificate. Raises Conflict and ConfigInvalid."""
-    gets_new_token = enrollment.readable_certificates is None
-    if gets_new_token:
-        pull_only = places.has_pull_only_flag() or places.has_request_entries()
-    else:
-        pull_only = read_agent_flags(places, dict(os.environ)).pull_only
-    return trio.run(choose_enrolled_entry, places.load_config(pull_only=pull_only), enrollment)
+class EntryChooser:
+    """Chooses the entries for any number of certificates from one reading of the agent's files."""
+
+    def __init__(self, places: AgentInstallation) -> None:
+        self._places = places
+        self._read_files = cache(self._load_files)
+
+    def choose(self, enrollment: HostEnrollment) -> EnrolledEntry:
+        """Return the existing or new entry for the enrolled certificate. Raises Conflict and ConfigInvalid."""
+        config, record = self._read_files(gets_new_token=enrollment.readable_certificates is None)
+        return _choose_entry(config, record, enrollment)
+
+    def _load_files(self, *, gets_new_token: bool) -> tuple[AgentConfig, EntriesByIdentity]:
+        places = self._places
+        if gets_new_token:
+            pull_only = places.has_pull_only_flag() or places.has_request_entries()
+        else:
+            pull_only = read_agent_flags(places, dict(os.environ)).pull_only
+        config = places.load_config(pull_only=pull_only)
+        return config, trio.run(lambda: open_state_file(config.common, read_only=True)).entries
 
 
-async def choose_enrolled_entry(config: AgentConfig, enrollment: HostEnrollment) -> EnrolledEntry:
+def _choose_entry(config: AgentConfig, record: EntriesByIdentity, enrollment: HostEnrollment) -> EnrolledEntry:
     """Return the entry under which the host already has the certificate, or else a new entry.
 
     If a renamed certificate keeps the files of that name, the new entry has the ID with the owner. Raises Conflict if
@@ -66,7 +80,6 @@ async def choose_enrolled_entry(config: AgentConfig, enrollment: HostEnrollment)
         name=enrollment.entry.get("name", ""),
     )
     listed = {certificate.key: certificate for certificate in (enrolled, *(enrollment.readable_certificates or ()))}
-    record = (await open_state_file(config.common, read_only=True)).entries
     matched = match_server_certificates(config, record, listed.values())
     local_identities = [*config.certificates_by_identity, *record]
     keys = {identity: matched[identity].key for identity in local_identities if identity in matched}

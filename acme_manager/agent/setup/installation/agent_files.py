@@ -321,6 +321,10 @@ class AgentInstallation:
             return AgentConfig()
         return load_agent_config(self.config, os.environ, pull=pull_only).config
 
+    def load_common_section(self) -> CommonSection:
+        """Return the section `common`, without validating an unchanged file again. Raises ConfigInvalid."""
+        return self._load_common_settings() or CommonSection()
+
     def has_request_entries(self) -> bool:
         """Return True if the agent's configuration has an entry without `install`. Raises ConfigInvalid."""
         return any(not entry.install for entry in self.load_config(pull_only=False).certificates)

@@ -30,6 +30,7 @@ from acme_manager.agent.setup.web_servers.key_types import (
 )
 from acme_manager.agent.setup.web_servers.option_copies import add_option_copies
 from acme_manager.agent.setup.web_servers.processes import require_main_file_in_use
+from acme_manager.agent.setup.web_servers.readings import ConfigReadings
 from acme_manager.agent.setup.web_servers.redirects import describe_missing_redirect
 from acme_manager.agent.setup.web_servers.routing import REPLACE_ADVICE
 from acme_manager.agent.verification.web_servers import WEB_SERVER_PROGRAMS
@@ -61,6 +62,7 @@ class SiteSwitch(msgspec.Struct, frozen=True, kw_only=True):
 
     `settings` are those of the agent's entry, without the `hook` and the `check`, which need the changed sites.
     `displaced_files` are the agent's files that the web server no longer serves. `notes` are shown with the change.
+    The next plan for the web server continues with the `readings`.
     """
 
     entry: EnrolledEntry
@@ -73,6 +75,7 @@ class SiteSwitch(msgspec.Struct, frozen=True, kw_only=True):
     check: str = ""
     displaced_files: Sequence[Path] = ()
     notes: Sequence[str] = ()
+    readings: ConfigReadings = msgspec.field(default_factory=ConfigReadings)
 
     @property
     def reloads_web_server(self) -> bool:
@@ -122,15 +125,16 @@ def plan_site_switch(
         earlier=[plan.certificate for plan in earlier_on_server],
         dropped_names=options.dropped_names,
     )
-    plan = SiteSwitch(entry=enrolled, certificate=new, server=server, settings=entry)
+    readings = earlier_on_server[-1].readings if earlier_on_server else ConfigReadings()
+    plan = SiteSwitch(entry=enrolled, certificate=new, server=server, settings=entry, readings=readings)
     if server is None:
         return plan
     if options.keeps_site_files:
         return replace(plan, hook=build_reload_hook(server))
-    if is_web_server_stopped(server):
+    if readings.read_once("is stopped", partial(is_web_server_stopped, server)):
         raise Conflict(f"{facts.name} is not running: start it, and run the install command again")
     try:
-        change = _plan_web_server_change(server, new, earlier_on_server)
+        change = _plan_web_server_change(server, new, earlier_on_server, readings)
     except WebConfigUnreadable as error:  # the usual reload may not reach this web server
         note = _NO_HOOK_NOTICE.format(server=facts.name, config=places.config)
         return replace(plan, change=_leave_out_all_names(new, error), notes=[note])
@@ -214,7 +218,7 @@ def _describe_displaced_file(file: Path, server_name: str, config: AgentConfig) 
 
 
 def _plan_web_server_change(
-    server: WebServerDriver, new: NewCertificate, earlier: Sequence[SiteSwitch]
+    server: WebServerDriver, new: NewCertificate, earlier: Sequence[SiteSwitch], readings: ConfigReadings
 ) -> WebServerConfigChange:
     """Return the change, which may leave out all names. Raises WebConfigUnreadable and other AcmeManagerErrors."""
     if not earlier:
@@ -222,19 +226,18 @@ def _plan_web_server_change(
         require_main_file_in_use(server)
     earlier_edits = [edit for plan in earlier for edit in plan.change.edits]
     try:
-        change = server.plan_change(new, earlier_edits)
+        change = server.plan_change(new, earlier_edits, readings)
         require_ports_available(server, change.outcomes)
     except WebServerRefused as error:
         return _leave_out_all_names(new, error)
-    exact_names = {
-        outcome.name for outcome in change.outcomes if outcome.find_overriding_file(new.read_certificate(new.file))
-    }
+    certificate = new.read_certificate(new.file)
+    exact_names = {outcome.name for outcome in change.outcomes if outcome.find_overriding_file(certificate)}
     if exact_names and not change.left_out and new.file not in change.served_files:
         raise Conflict(
             "no site needs this certificate, because a certificate for the exact name takes precedence for "
             f"{format_truncated_name_list(sorted(exact_names))}. {REPLACE_ADVICE}"
         )
-    return add_option_copies(server, change, new.file, earlier_edits)
+    return add_option_copies(server, change, new.file, earlier_edits, readings)
 
 
 def _leave_out_all_names(new: NewCertificate, reason: AcmeManagerError) -> WebServerConfigChange:

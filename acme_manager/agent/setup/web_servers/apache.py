@@ -6,7 +6,7 @@ import re
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase
-from functools import lru_cache, partial
+from functools import cache, lru_cache, partial
 from itertools import chain
 from pathlib import Path
 from typing import TypeVar
@@ -128,6 +128,9 @@ def list_editable_sites(
     """Return the virtual hosts among the directives of a whole configuration."""
     tls_sites = {id(site.block): site for site in list_tls_sites(directives, server_root)}
     redirect_files = _describe_redirect_files(files)
+    inherited = [directive for directive in directives if directive.name != "virtualhost"]
+    inherited_name = cache(partial(find_inherited_name, inherited))
+    proxy_settings = [directive for directive in inherited if directive.name == "remoteipproxyprotocol"]
     sites = []
     for block in directives:
         if block.name != "virtualhost":
@@ -146,8 +149,8 @@ def list_editable_sites(
             tls_addresses=addresses if tls_site else [],
             certificate_files=tls_site.certificate_files if tls_site else [],
             http_addresses=[address for address in addresses if address[1] == HTTP_PORT and not tls_site],
-            proxy_addresses=addresses if uses_proxy_protocol(block, directives) else [],
-            inherited_name=find_inherited_name(directives) if inherits_name else "",
+            proxy_addresses=addresses if uses_proxy_protocol(block, proxy_settings) else [],
+            inherited_name=inherited_name() if inherits_name else "",
             is_catch_all=is_catch_all(block),
             redirects_to_https=is_apache_https_redirect(block, names),
             redirect=redirect_files.read_redirect(block, names),
@@ -198,26 +201,34 @@ def index_sites(sites: Sequence[EditableSite]) -> SiteFinder:
     return find_site
 
 
+def _read_sites(files: ConfigFiles) -> Sequence[EditableSite]:
+    return files.read_once("Apache editable sites", lambda: list_editable_sites(files, *read_configuration(files)))
+
+
 def _read_listeners(files: ConfigFiles, new: NewCertificate) -> Mapping[Address, Listener]:
-    return build_site_listeners(list_editable_sites(files, *read_configuration(files)), new, index_sites)
+    return build_site_listeners(_read_sites(files), new, index_sites)
 
 
 def _plan_edits(files: ConfigFiles, new: NewCertificate) -> WebServerConfigChange:
     directives, server_root = read_configuration(files)
-    sites = list_editable_sites(files, directives, server_root)
+    sites = _read_sites(files)
     edits, change = NamePlanner(sites, new, index_sites).plan()
     editor = _VirtualHostEditor(files, server_root, directives, sites, new)
     replacements = defaultdict(list)
     for path, replacement in editor.list_replacements(edits):
         replacements[path].append(replacement)
-    modules = list_modules_to_enable(["ssl"]) if edits or change.previous else []
+
+    def list_missing(module: str) -> Sequence[str]:
+        return files.read_once(("Apache module", module), partial(list_modules_to_enable, [module]))
+
+    modules = list_missing("ssl") if edits or change.previous else []
     context = _build_redirect_context(files, directives, server_root, sites)
     planner = RedirectPlanner(context, new, edits)
     planner.plan_certificate(change.left_out)
     redirects = planner.redirects
     warnings = [*change.warnings, *planner.notes]
     try:
-        modules = [*modules, *(list_modules_to_enable(["rewrite"]) if redirects else ())]
+        modules = [*modules, *(list_missing("rewrite") if redirects else ())]
     except WebServerRefused as refusal:
         warnings = [*change.warnings, describe_missing_redirect(new.names, str(refusal))]
         redirects = {}
@@ -245,7 +256,7 @@ def _guard_included_files(files: ConfigFiles, edits: Sequence[ConfigFileEdit]) -
 def read_redirect_context(files: ConfigFiles) -> RedirectContext:
     """Return what the redirects to HTTPS depend on. Raises WebConfigUnreadable."""
     directives, server_root = read_configuration(files)
-    return _build_redirect_context(files, directives, server_root, list_editable_sites(files, directives, server_root))
+    return _build_redirect_context(files, directives, server_root, _read_sites(files))
 
 
 def _build_redirect_context(

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
 from difflib import unified_diff
+from functools import partial
 from pathlib import Path
+from typing import TypeVar
 
 import msgspec
 
 from acme_manager.agent.setup.web_servers.key_types import NameMatch, NewCertificate, SiteCertificate, find_best_match
+from acme_manager.agent.setup.web_servers.readings import ConfigReadings
 from acme_manager.agent.setup.web_servers.root_only import require_writable_only_by_root
 from acme_manager.agent.setup.web_servers.routing import (
     Address,
@@ -25,6 +28,8 @@ from acme_manager.common.errors import AcmeManagerError, Conflict
 from acme_manager.common.installation.host_commands import SYSTEMD_RUNTIME_DIR, find_executable, run_host_command
 from acme_manager.domain.certificates.wildcards import is_name_covered
 from acme_manager.domain.hosts.service_snippets import WebServerSnippet
+
+_Result = TypeVar("_Result")
 
 _SYSTEMD_UNIT_DIR = Path("/usr/lib/systemd/system")
 _DIRECTIVE_INDENTATION = re.compile(r"^[ \t]*(?=[^\s#}])(?!</)", re.MULTILINE)
@@ -116,22 +121,41 @@ def merge_edits(edits: Iterable[ConfigFileEdit]) -> Sequence[ConfigFileEdit]:
 
 
 class PlannedConfigFiles(ConfigFiles):
-    """A configuration as it will be after some edits."""
+    """A configuration as it will be after some edits. Consecutive plans share their `readings`."""
 
-    def __init__(self, edits: Iterable[ConfigFileEdit] = ()) -> None:
+    def __init__(self, edits: Iterable[ConfigFileEdit] = (), readings: ConfigReadings | None = None) -> None:
         super().__init__()
         self.edits = list(edits)
         self._texts = {edit.path: edit.after for edit in self.edits}
+        self._readings = readings or ConfigReadings()
+
+    def read_once(self, key: Hashable, read: Callable[[], _Result], /) -> _Result:
+        """Return the result of `read`, which is called again only after an edit of a file that it has used."""
+        self._readings.use_planned_texts(self._texts)
+        return self._readings.read_once(key, read)
 
     def exists(self, path: Path) -> bool:
         """Return True if a file or folder exists, or is planned."""
-        return super().exists(path) or bool(self._texts.get(path))
+        exists_on_disk = super().exists
+        return self.read_once(
+            ("exists", path), lambda: exists_on_disk(path) or bool(self._readings.get_planned_text(path))
+        )
+
+    def is_folder(self, path: Path) -> bool:
+        """Return True if the path leads to a folder."""
+        return self.read_once(("is folder", path), partial(super().is_folder, path))
+
+    def expand(self, pattern: Path) -> list[Path]:
+        """Return the sorted paths that match a shell pattern."""
+        return list(self.read_once(("matches", pattern), partial(super().expand, pattern)))
 
     def read_text(self, path: Path) -> str:
         """Return a file's planned text."""
-        if path not in self._texts:
-            self._texts[path] = super().read_text(path)
-        return self._texts[path]
+        return self.read_once(("text", path), partial(self._load_text, path))
+
+    def _load_text(self, path: Path) -> str:
+        text = self._readings.get_planned_text(path)
+        return super().read_text(path) if text is None else text
 
 
 class WebServerConfigChange(msgspec.Struct, frozen=True, kw_only=True):
@@ -210,18 +234,21 @@ class WebServerDriver(msgspec.Struct, frozen=True, kw_only=True):
         shipped = (name for name in self.process_names if (_SYSTEMD_UNIT_DIR / f"{name}.service").exists())
         return ["systemctl", systemctl_verb, next(shipped, self.process_names[0])]
 
-    def plan_change(self, new: NewCertificate, earlier_edits: Sequence[ConfigFileEdit] = ()) -> WebServerConfigChange:
+    def plan_change(
+        self, new: NewCertificate, earlier_edits: Sequence[ConfigFileEdit] = (), readings: ConfigReadings | None = None
+    ) -> WebServerConfigChange:
         """Return the change that serves a certificate, with the outcome for every name. Raises AcmeManagerError.
 
-        The change builds on `earlier_edits`, which were planned for other certificates.
+        The change builds on `earlier_edits`, which were planned for other certificates with the same `readings`.
         """
         if not earlier_edits:
             self.require_safe_to_run(())
-        change = self.plan_edits(PlannedConfigFiles(earlier_edits), new)
+        readings = readings or ConfigReadings()
+        change = self.plan_edits(PlannedConfigFiles(earlier_edits, readings), new)
         for edit in change.edits:
             if is_generated_file(edit.before):
                 raise WebServerRefused(explain_generated_file(edit.path, edit.before))
-        outcomes = self.predict_outcomes(change.edits, new, earlier_edits)
+        outcomes = self.predict_outcomes(change.edits, new, earlier_edits, readings)
         served = [outcome for outcome in outcomes if outcome.gets_file(new.file) and new.match(outcome.name)]
         if change.edits and not served:
             raise WebServerRefused(f"another site answers for {new.names[0]}, and hides the site of that name")
@@ -233,11 +260,16 @@ class WebServerDriver(msgspec.Struct, frozen=True, kw_only=True):
         )
 
     def predict_outcomes(
-        self, edits: Sequence[ConfigFileEdit], new: NewCertificate, earlier_edits: Sequence[ConfigFileEdit] = ()
+        self,
+        edits: Sequence[ConfigFileEdit],
+        new: NewCertificate,
+        earlier_edits: Sequence[ConfigFileEdit] = (),
+        readings: ConfigReadings | None = None,
     ) -> Sequence[NameOutcome]:
         """Return what each name gets before and after some edits. Raises WebServerRefused and WebConfigUnreadable."""
-        before = self.read_listeners(PlannedConfigFiles(earlier_edits), new)
-        after = self.read_listeners(PlannedConfigFiles([*earlier_edits, *edits]), new) if edits else before
+        readings = readings or ConfigReadings()
+        before = self.read_listeners(PlannedConfigFiles(earlier_edits, readings), new)
+        after = self.read_listeners(PlannedConfigFiles([*earlier_edits, *edits], readings), new) if edits else before
         names = [name for certificate in (*new.earlier, new) for name in certificate.names]
         return [outcome for outcome in compare_listeners(before, after, names) if outcome.name not in new.dropped_names]
 
@@ -245,14 +277,17 @@ class WebServerDriver(msgspec.Struct, frozen=True, kw_only=True):
         self, outcomes: Sequence[NameOutcome], new: NewCertificate, left_out: Collection[str]
     ) -> None:
         """Raise WebServerRefused if a name gets a worse certificate, and Conflict if --replace has no effect."""
+        certificate = new.read_certificate(new.file)
         for outcome in outcomes:
-            exact_file = outcome.find_overriding_file(new.read_certificate(new.file))
-            if exact_file and new.replaces_exact and outcome.name not in left_out:
+            exact_file = outcome.find_overriding_file(certificate) if new.replaces_exact else None
+            if exact_file and outcome.name not in left_out:
                 raise Conflict(
                     f"--replace can't switch {outcome.name} to the wildcard, because {self.kind.name} would still "
                     f"serve {exact_file}: run the install command without --replace, and then remove that file, and "
                     "any SNI filter for that name, from the web server's configuration"
                 )
+            if outcome.before == outcome.after:
+                continue
             if outcome.breaks_name:
                 raise WebServerRefused(
                     f"{outcome.name} would lose its certificate {outcome.before[0].path}: give that name its own "

@@ -5,6 +5,7 @@ from __future__ import annotations
 import enum
 from collections.abc import Collection, Iterable, Sequence
 from datetime import datetime
+from functools import cached_property
 from pathlib import Path
 
 import attrs
@@ -80,10 +81,14 @@ class NewCertificate:
     dropped_names: Collection[str] = ()  # that a person has given up, so that they need no certificate
     _certificates_by_file: dict[Path, SiteCertificate] = attrs.field(factory=dict, init=False)
 
-    @property
+    @cached_property
     def file(self) -> Path:
         """The certificate file."""
         return Path(self.paths[0])
+
+    @cached_property
+    def _certificate(self) -> SiteCertificate:
+        return self.read_certificate(self.file)
 
     def is_planned_file(self, file: Path) -> bool:
         """Return True if the change installs this certificate file."""
@@ -91,7 +96,7 @@ class NewCertificate:
 
     def match(self, name: str) -> NameMatch:
         """Return how the new certificate matches a name."""
-        return self.read_certificate(self.file).match(name)
+        return self._certificate.match(name)
 
     def takes_name(self, name: str, existing: Iterable[SiteCertificate]) -> bool:
         """Return True if the new certificate covers a name at least as specifically as the existing certificates."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from functools import lru_cache, partial
 from pathlib import Path
 
 import msgspec
@@ -61,8 +62,9 @@ from acme_manager.agent.web_config.site_roles import (
     is_nginx_https_redirect,
     list_names_without_certbot_redirect,
 )
-from acme_manager.common.installation.host_commands import run_host_command
+from acme_manager.common.installation.host_commands import find_executable, run_host_command
 from acme_manager.common.net.http01 import ACME_CHALLENGE_PATH
+from acme_manager.common.util.files import get_file_fingerprints
 from acme_manager.domain.hosts.service_snippets import NGINX
 
 _DEFAULT_PREFIX = "/usr/local/nginx"
@@ -81,7 +83,13 @@ _NAMED_GROUP = re.compile(r"\(\?p?<\w+>")
 
 
 def _locate_configuration() -> tuple[Path, Path]:
-    """Return nginx's prefix and main file. `nginx -V` reads no configuration."""
+    """Return nginx's prefix and main file."""
+    return _read_build_paths(get_file_fingerprints(find_executable("nginx")))
+
+
+@lru_cache(1)
+def _read_build_paths(_program_fingerprint: object) -> tuple[Path, Path]:
+    """Run `nginx -V`, which reads no configuration, once for each version of the program."""
     options = dict(_BUILD_OPTION.findall(run_host_command(["nginx", "-V"], with_stderr=True)))
     prefix = Path(options.get("prefix", _DEFAULT_PREFIX))
     return prefix, prefix / options.get("conf-path", _DEFAULT_MAIN_FILE)
@@ -131,7 +139,13 @@ def read_listens(block: Directive) -> Mapping[Address, set[str]]:
     return {(host, 0 if host.startswith("unix:") else port): options for (host, port), options in listens}
 
 
-def _list_sites(files: ConfigFiles, http: Sequence[Directive], folder: Path) -> Sequence[EditableSite]:
+def _read_sites(files: ConfigFiles, main_file: Path) -> Sequence[EditableSite]:
+    return files.read_once(("nginx editable sites", main_file), partial(_list_sites, files, main_file))
+
+
+def _list_sites(files: ConfigFiles, main_file: Path) -> Sequence[EditableSite]:
+    folder = main_file.parent
+    http = read_nginx_http_context(files, main_file)
     servers = [(block, read_listens(block)) for block in http if block.name == "server"]
     all_tls_addresses = {address for _, listens in servers for address in listens if "ssl" in listens[address]}
     inherited_files = list_arguments(http, _CERTIFICATE_DIRECTIVE)
@@ -140,8 +154,8 @@ def _list_sites(files: ConfigFiles, http: Sequence[Directive], folder: Path) -> 
     }
     has_implied_ipv4 = HTTP_PORT in dual_stack_ports and HTTPS_PORT not in dual_stack_ports
     redirect_files = _describe_redirect_files(files, folder)
-    sites = []
-    for block, listens in servers:
+
+    def describe_site(block: Directive, listens: Mapping[Address, set[str]]) -> EditableSite:
         http_addresses = [
             address for address in listens if address[1] == HTTP_PORT and address not in all_tls_addresses
         ]
@@ -153,7 +167,7 @@ def _list_sites(files: ConfigFiles, http: Sequence[Directive], folder: Path) -> 
         obstacle = explain_generated_file(block.path, files.read_text(block.path))
         if any("$" in path for path in paths):
             obstacle = f"the site in {block.path} selects its certificate with a variable"
-        site = EditableSite(
+        return EditableSite(
             block=block,
             names=names,
             tls_addresses=[address for address in listens if address in all_tls_addresses],
@@ -167,8 +181,12 @@ def _list_sites(files: ConfigFiles, http: Sequence[Directive], folder: Path) -> 
             rejected_names=list_names_without_certbot_redirect(block, names),
             obstacle=obstacle,
         )
-        sites.append(site)
-    return sites
+
+    surroundings = (folder, frozenset(all_tls_addresses), tuple(inherited_files), has_implied_ipv4)
+    return [  # a site holds its block, so that the block's `id` is not reused
+        files.read_once(("nginx editable site", id(block), surroundings), partial(describe_site, block, listens))
+        for block, listens in servers
+    ]
 
 
 def index_sites(sites: Sequence[EditableSite]) -> SiteFinder:
@@ -196,7 +214,7 @@ def _matches_expression(expression: str, name: str) -> bool:
 def read_editable_sites(files: ConfigFiles) -> Sequence[EditableSite]:
     """Return all `server` blocks. Raises WebConfigUnreadable."""
     _, main_file = _locate_configuration()
-    return _list_sites(files, read_nginx_http_context(files, main_file), main_file.parent)
+    return _read_sites(files, main_file)
 
 
 def _read_listeners(files: ConfigFiles, new: NewCertificate) -> Mapping[Address, Listener]:
@@ -207,7 +225,7 @@ def _plan_edits(files: ConfigFiles, new: NewCertificate) -> WebServerConfigChang
     _, main_file = _locate_configuration()
     http = read_nginx_http_context(files, main_file)
     inherited_pairs = _list_file_pairs(http)
-    sites = _list_sites(files, http, main_file.parent)
+    sites = _read_sites(files, main_file)
     edits, change = NamePlanner(sites, new, index_sites).plan()
     snippets = find_editable_snippets(
         files,
@@ -254,7 +272,7 @@ def read_redirect_context(files: ConfigFiles) -> RedirectContext:
     """Return what the redirects to HTTPS depend on. Raises WebConfigUnreadable."""
     _, main_file = _locate_configuration()
     http = read_nginx_http_context(files, main_file)
-    return _build_redirect_context(files, main_file.parent, http, _list_sites(files, http, main_file.parent))
+    return _build_redirect_context(files, main_file.parent, http, _read_sites(files, main_file))
 
 
 def _build_redirect_context(

@@ -26,6 +26,7 @@ from acme_manager.agent.setup.web_servers.change import (
     explain_generated_file,
     merge_edits,
 )
+from acme_manager.agent.setup.web_servers.readings import ConfigReadings
 from acme_manager.agent.web_config.client_folders import find_client_references, is_in_client_folder
 from acme_manager.agent.web_config.model import FileReference, ServerSites
 
@@ -37,15 +38,21 @@ def add_option_copies(
     change: WebServerConfigChange,
     certificate_file: Path,
     earlier_edits: Sequence[ConfigFileEdit],
+    readings: ConfigReadings,
 ) -> WebServerConfigChange:
     """Extend a change with the copies for the sites that then have a certificate file. Raises WebConfigUnreadable."""
-    copying = plan_option_copies(server, lambda file: file == certificate_file, [*earlier_edits, *change.edits])
+    copying = plan_option_copies(
+        server, lambda file: file == certificate_file, [*earlier_edits, *change.edits], readings
+    )
     edits = merge_edits([*change.edits, *copying.edits])
     return replace(change, edits=edits, warnings=[*change.warnings, *copying.warnings])
 
 
 def plan_option_copies(
-    server: WebServerDriver, is_managed: Callable[[Path], bool], earlier_edits: Sequence[ConfigFileEdit] = ()
+    server: WebServerDriver,
+    is_managed: Callable[[Path], bool],
+    earlier_edits: Sequence[ConfigFileEdit] = (),
+    readings: ConfigReadings | None = None,
 ) -> WebServerConfigChange:
     """Return the change for the sites whose certificate file `is_managed`. Raises WebConfigUnreadable.
 
@@ -53,7 +60,7 @@ def plan_option_copies(
     """
     if server.read_sites is None:
         return WebServerConfigChange(edits=())
-    files = PlannedConfigFiles(earlier_edits)
+    files = PlannedConfigFiles(earlier_edits, readings)
     sites = server.read_sites(files)
     return _CopyPlanner(files, sites, find_client_references(sites, is_managed)).plan()
 

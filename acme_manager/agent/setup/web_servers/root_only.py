@@ -10,8 +10,9 @@ import grp
 import os
 import shlex
 import stat
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
+from functools import cache
 from pathlib import Path
 
 from acme_manager.common.errors import AcmeManagerError
@@ -29,10 +30,12 @@ def require_writable_only_by_root(program: str, paths: Iterable[Path]) -> None:
     """Raise WritableByOtherUser if this process is root, and another user can write, replace or create a path."""
     if os.geteuid() != _ROOT_ID:
         return
+    take_step = cache(_take_step)  # most paths have the same folders
+    find_fix = cache(_find_fix)
     for path in paths:
-        steps = list(_walk_existing_path(path))
+        steps = list(_walk_existing_path(path, take_step))
         for step in steps:
-            fix = _find_fix(step, is_last=step == steps[-1])
+            fix = find_fix(step, is_last=step == steps[-1])
             if fix:
                 raise WritableByOtherUser(
                     f"{program} was not run, because a user other than root can write {step}, and could become root "
@@ -41,19 +44,29 @@ def require_writable_only_by_root(program: str, paths: Iterable[Path]) -> None:
                 )
 
 
-def _walk_existing_path(path: Path) -> Iterator[Path]:
+def _take_step(folder: Path, name: str) -> tuple[Path | None, Path | None]:
+    """Return an entry of a folder, or None if the entry is missing, and the entry's target if the entry is a link."""
+    step = Path(os.path.normpath(folder / name))
+    if not os.path.lexists(step):
+        return None, None
+    return step, step.readlink() if step.is_symlink() else None
+
+
+def _walk_existing_path(
+    path: Path, take_step: Callable[[Path, str], tuple[Path | None, Path | None]]
+) -> Iterator[Path]:
     """Yield each folder and link on the way to a file, and the file. For a missing file, end with the last folder."""
     current = Path("/")
     remaining = list(reversed(path.absolute().parts))
     link_count = 0
     while remaining and link_count <= _MAX_SYMBOLIC_LINKS:
-        step = Path(os.path.normpath(current / remaining.pop()))
-        if not os.path.lexists(step):
+        step, target = take_step(current, remaining.pop())
+        if step is None:
             break
         yield step
-        if step.is_symlink():
+        if target:
             link_count += 1
-            remaining += reversed(step.readlink().parts)
+            remaining += reversed(target.parts)
         else:
             current = step
     yield current

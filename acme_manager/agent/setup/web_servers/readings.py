@@ -1,0 +1,55 @@
+"""Keeps what has been read from one configuration, so that consecutive plans read only what an edit has changed."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Hashable, Iterable, Mapping
+from pathlib import Path
+from typing import Any, TypeVar
+
+_Result = TypeVar("_Result")
+
+
+class ConfigReadings:
+    """Results by key, for files that don't change on disk. A result is dropped with any result that it has used."""
+
+    def __init__(self) -> None:
+        self._results: dict[Hashable, Any] = {}
+        self._users = defaultdict[Hashable, set[Hashable]](set)  # of each result, and of each file's planned text
+        self._running: list[Hashable] = []
+        self._planned_texts: Mapping[Path, str] = {}
+
+    def use_planned_texts(self, texts: Mapping[Path, str]) -> None:
+        """Make some texts the planned texts, and drop the results that depend on a different text."""
+        previous = self._planned_texts
+        if texts is not previous:
+            self._drop_users(path for path, _ in previous.items() ^ texts.items())
+            self._planned_texts = texts
+
+    def get_planned_text(self, path: Path) -> str | None:
+        """Return the planned text of a file; None if the file has no edit."""
+        self._record_use(path)
+        return self._planned_texts.get(path)
+
+    def read_once(self, key: Hashable, read: Callable[[], _Result]) -> _Result:
+        """Return the result for a key, and call `read` if there is no such result yet."""
+        self._record_use(key)
+        if key not in self._results:
+            self._running.append(key)
+            try:
+                self._results[key] = read()
+            finally:
+                self._running.pop()
+        result: _Result = self._results[key]
+        return result
+
+    def _record_use(self, source: Hashable) -> None:
+        if self._running:
+            self._users[source].add(self._running[-1])
+
+    def _drop_users(self, sources: Iterable[Hashable]) -> None:
+        pending = list(sources)
+        while pending:
+            for key in self._users.pop(pending.pop(), ()):
+                self._results.pop(key, None)
+                pending.append(key)

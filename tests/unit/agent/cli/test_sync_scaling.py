@@ -1,0 +1,47 @@
+"""The work of `sync` for each site must not grow with the number of new sites. The test counts calls."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import pytest
+
+from acme_manager.agent.setup.installation.agent_files import AgentInstallation
+from acme_manager.agent.setup.web_servers import nginx
+from acme_manager.agent.web_config.files import ConfigFiles
+from tests.unit.agent.cli.syncing_host import SyncingHost
+
+
+def count_calls(root, capsys, site_count: int) -> Counter[str]:
+    """Return how often one `sync` for some new sites does each kind of work for an unchanged site."""
+    calls = Counter[str]()
+    with pytest.MonkeyPatch.context() as monkeypatch:
+        host = SyncingHost(root, monkeypatch, capsys, "a.test")
+        folder = host.sites.with_name("more-sites")
+        folder.mkdir()
+        host.sites.with_name("nginx.conf").write_text(f"http {{ include {folder}/*; include {host.sites}; }}")
+        unchanged = folder / "internal"
+        unchanged.write_text("server { listen 8080; server_name internal.test; }\n")
+        for number in range(site_count):
+            host.add_site(f"new{number}.test")
+
+        def count(owner, name, is_counted) -> None:
+            function = getattr(owner, name)
+
+            def counting(*arguments, **options):
+                calls[name] += is_counted(*arguments)
+                return function(*arguments, **options)
+
+            monkeypatch.setattr(owner, name, counting)
+
+        count(ConfigFiles, "read_text", lambda _files, path: path == unchanged)
+        count(ConfigFiles, "list_folder", lambda _files, path, *_: path == folder)
+        count(nginx, "is_catch_all", lambda block: block.path == unchanged)
+        count(AgentInstallation, "load_config", lambda _places: True)
+        assert [item["state"] for item in host.sync()["certificates"]] == ["done"] * site_count
+    assert all(calls.values())
+    return calls
+
+
+def test_further_new_sites_cause_no_further_reading_of_the_configuration(tmp_path, capsys):
+    assert count_calls(tmp_path / "few", capsys, 2) == count_calls(tmp_path / "many", capsys, 6)
