@@ -87,7 +87,8 @@ class _RouteCheck:
         with trio.move_on_after(timeout_seconds):
             while failures:
                 await map_concurrently(check, list(failures), max_concurrency=_MAX_CONCURRENT_REQUESTS)
-                await trio.sleep(_POLL_INTERVAL_SECONDS)  # also after a success: old workers accept for a moment
+                if failures:
+                    await trio.sleep(_POLL_INTERVAL_SECONDS)
         return failures
 
     async def list_failing_names(self, names: Collection[str]) -> Collection[str]:

@@ -35,7 +35,7 @@ from acme_manager.common.errors import AcmeManagerError, Conflict
 from acme_manager.common.installation.host_commands import HostCommandFailed, run_host_command
 from acme_manager.domain.certificates.client_validation import TrustStore
 
-_WORKER_POLL_INTERVAL_SECONDS = 0.1
+_WORKER_POLL_INTERVAL_SECONDS = 0.025
 
 
 class ChangeRolledBack(AcmeManagerError):

@@ -165,7 +165,8 @@ class SiteComparison:
             while changing:
                 visits = await self._visit(changing)
                 changing = [outcome for outcome, visit in visits.items() if not self._is_as_planned(outcome, visit)]
-                await trio.sleep(_POLL_INTERVAL_SECONDS)
+                if changing:
+                    await trio.sleep(_POLL_INTERVAL_SECONDS)
 
     def _expects_other_answer(self, outcome: NameOutcome) -> bool:
         before = self._before[outcome]
