@@ -29,7 +29,7 @@ _BENCHES = {
     "plugins": "a DNS record with each family of providers",
     "agent": "the agent, next to the libraries that it is built on",
     "agents": "time until hosts serve renewed certificates",
-    "sync": "acme-manager-client sync on a host with many sites, next to certbot; needs root",
+    "sync": "acme-manager-client sync on hosts with many sites, next to certbot; needs root",
     "access-review": "access reviews with 400 days of audit entries",
     "hosts": "pages, alerts and metrics with 10,000 hosts, next to 100 hosts",
     "renewal-tests": "CPU time of the daily renewal tests of 10,000 certificates; needs root",
@@ -62,6 +62,7 @@ _PUBLISHED = (
 )
 _GROUPS = {"published": _PUBLISHED, "all": tuple(_BENCHES)}
 _GROUP_HELP = {"published": "the benchmarks of docs/internals/performance.md", "all": "every benchmark (default)"}
+_SYNC_HOSTS = ("nginx", "apache", "large")
 _CONTENDERS = ("acme-manager", "bare loop", "lego", "certbot")
 # These can measure another commit too.
 _COMPARING_BENCHES = (
@@ -86,6 +87,7 @@ _PROGRAMS = {  # the package of each program, and the benchmarks and contenders 
     "lego": ("lego", ("lego", "plugins")),
     "certbot": ("certbot", ("certbot", "sync")),
     "/usr/lib/python3/dist-packages/certbot_nginx": ("python3-certbot-nginx", ("sync",)),
+    "/usr/lib/python3/dist-packages/certbot_apache": ("python3-certbot-apache", ("sync",)),
     "nginx": ("nginx-light", ("sync", "renewal-tests")),
     "systemd-nspawn": ("systemd-container", ("sync", "renewal-tests")),
     _CERTBOT_PLUGIN: ("python3-certbot-dns-rfc2136", ("certbot",)),
@@ -108,10 +110,14 @@ def main(arguments: list[str]) -> int:
     parser.add_argument("--rounds", type=_count, help="default 3; failover: kills, default 10")
     parser.add_argument("--stops", type=_count, help="graceful stops; failover: default 3; planned-stops: default 30")
     parser.add_argument("--tokens", type=_count, help="failover: tokens to create first, default none")
-    sizes = "issue: for us and the bare loop (100); fleet: to replace, beside a tenth of them (1000)"
+    sizes = (
+        "issue: for us and the bare loop (100); fleet: to replace, beside a tenth of them (1000); "
+        "sync: of the large host (1000)"
+    )
     parser.add_argument("--certificates", type=_count, help=sizes)
     parser.add_argument("--agents", type=_count, default=50, help="agents: how many, each with a certificate")
     parser.add_argument("--sites", type=_count, default=100, help="sync: how many the host has (100)")
+    parser.add_argument("--host", action="append", choices=_SYNC_HOSTS, help="sync: only these; may be repeated")
     parser.add_argument("--followers", type=_count, help="agents: also measure this many long polls on one node")
     parser.add_argument("--connections", type=_count, default=10_000, help="connections: how many agents")
     parser.add_argument("--entries", type=_count, default=100_500, help="access-review: audit entries (100500)")

@@ -93,7 +93,7 @@ def _run_benches(names: Sequence[str], given: Namespace, sources: Sequence[Sourc
         "fleet": partial(bench_fleet, given.certificates or 1000, rounds),
         "agent": partial(bench_agent, rounds, 60 if given.idle is None else given.idle, sources),
         "agents": partial(bench_agents, given.agents, 10, given.followers, sources),
-        "sync": partial(bench_sync, given.sites, rounds),
+        "sync": partial(bench_sync, given.host, given.sites, given.certificates or 1000, rounds),
         "access-review": partial(bench_access_review, given.entries, given.segment_entries, rounds, sources),
         "idle": partial(bench_idle, TWO_QUIET_PERIODS_SECONDS if given.idle is None else given.idle, sources),
         "hosts": partial(bench_hosts, given.rounds or 9),

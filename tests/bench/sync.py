@@ -1,4 +1,4 @@
-"""`scripts/bench sync`: `acme-manager-client sync` next to certbot, on nginx hosts that already have many sites.
+"""`scripts/bench sync`: `acme-manager-client sync` next to certbot, on hosts that already have many sites.
 
 The agent has ordered each site's certificate. certbot has ordered one certificate, and the other sites have copies of
 that lineage: certbot reads the same files as for real lineages, and nothing is due.
@@ -7,27 +7,35 @@ that lineage: certbot reads the same files as for real lineages, and nothing is 
 from __future__ import annotations
 
 import json
+import math
+import os
 import shlex
 import tempfile
-from collections.abc import Sequence
+from collections import defaultdict
+from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
+from typing import NamedTuple
 
+from acme_manager.domain.hosts.migration import MAX_PROPOSED_CERTIFICATES
 from scripts.packages.system import Failed
 from tests.bench.figures import ratio, say, spread
 from tests.bench.servers import BenchFailed
 from tests.integration.machines import Machine
 from tests.integration.migration.lab import ZONE, Lab, add_nginx_site, open_lab, run_on
-from tests.integration.migration.site_owner import SYNC, enroll, observe, set_up_certbot_site
+from tests.integration.migration.site_owner import EXIT_INCOMPLETE, SYNC, enroll, observe
 from tests.support.namespace_hosts import why_no_hosts
 
 _TARGET_RATIOS = {"one new site": 0.5, "nothing to do": 1.0}
 _TARGET_MEGABYTES = 100
-_MEASURE_SCRIPT = """
+_TARGET_CPU_RATIO = 12
+_MEASURE_SCRIPT = f"""
 import json, resource, subprocess, sys, time
 started = time.monotonic()
-subprocess.run(sys.argv[1:], check=True, stdout=sys.stderr)
-kilobytes = resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss
-json.dump([time.monotonic() - started, kilobytes / 1024], open("measurement.json", "w"))
+if subprocess.run(sys.argv[1:], stdout=sys.stderr).returncode not in (0, {EXIT_INCOMPLETE}):
+    sys.exit(1)
+seconds = time.monotonic() - started
+usage = resource.getrusage(resource.RUSAGE_CHILDREN)
+json.dump([seconds, usage.ru_utime + usage.ru_stime, usage.ru_maxrss / 1024], open("measurement.json", "w"))
 """
 _COPY_SITE_SCRIPT = """
 cd /etc/letsencrypt
@@ -36,75 +44,161 @@ for name in {names}; do
     mkdir live/$name
     for file in cert chain fullchain privkey; do ln -s ../../archive/$name/${{file}}1.pem live/$name/$file.pem; done
     sed s/{first}/$name/g renewal/{first}.conf >renewal/$name.conf
-    sed s/{first}/$name/g /etc/nginx/sites-available/{first} >/etc/nginx/sites-enabled/$name
+    for site in /etc/{service}/sites-available/{first}*; do
+        sed s/{first}/$name/g $site >/etc/{service}/sites-enabled/$name${{site#*{first}}}
+    done
 done
-systemctl reload nginx
+systemctl reload {service}
 """
 
 
-async def bench_sync(site_count: int, rounds: int) -> None:
-    """Run both contenders in alternating order, and print the results. Raises BenchFailed."""
+class _Measurement(NamedTuple):
+    """The cost of a command with its subprocesses. `megabytes` is the peak memory of the largest process."""
+
+    seconds: float
+    cpu_seconds: float
+    megabytes: float
+
+    def __str__(self) -> str:
+        return f"{self.seconds:5.2f} s, {self.cpu_seconds:5.2f} s of CPU, {self.megabytes:3.0f} MB"
+
+
+class _WebServer(NamedTuple):
+    """A web server, with the name of certbot's plugin and of the systemd service."""
+
+    plugin: str
+    service: str
+    add_site: Callable[[Machine, str], None]
+
+
+def _add_apache_site(machine: Machine, name: str) -> None:
+    machine.file(f"/etc/apache2/sites-available/{name}.conf").write_text(
+        f"<VirtualHost *:80>\n    ServerName {name}\n    DocumentRoot /var/www/html\n</VirtualHost>\n"
+    )
+    machine.file(f"/etc/apache2/sites-enabled/{name}.conf").symlink_to(f"../sites-available/{name}.conf")
+
+
+_NGINX = _WebServer("nginx", "nginx", add_nginx_site)
+_APACHE = _WebServer("apache", "apache2", _add_apache_site)
+
+
+async def bench_sync(hosts: Collection[str] | None, site_count: int, large_site_count: int, rounds: int) -> None:
+    """Measure some of the hosts, or else all, and print the results. Raises BenchFailed."""
     if reason := why_no_hosts():
         raise BenchFailed(reason)
-    say(f"sync: nginx hosts with {site_count} sites, each with its own certificate, by HTTP-01 against Pebble")
+    hosts = hosts or ("nginx", "apache", "large")
+    cpu_seconds = {}
+    if "nginx" in hosts:
+        cpu_seconds["nginx"] = await _bench_host(_NGINX, site_count, rounds, ("agent", "certbot"))
+    if "apache" in hosts:
+        await _bench_host(_APACHE, site_count, rounds, ("agent", "certbot"))
+    if "large" in hosts:
+        cpu_seconds["large"] = await _bench_host(_NGINX, large_site_count, rounds, ("agent",))
+    if {"nginx", "large"} <= cpu_seconds.keys():
+        say(
+            f"CPU time of {large_site_count} new sites / of {site_count}: "
+            f"{cpu_seconds['large'] / cpu_seconds['nginx']:.1f} (target for 1000 / 100: {_TARGET_CPU_RATIO})"
+        )
+
+
+async def _bench_host(server: _WebServer, site_count: int, rounds: int, contenders: Sequence[str]) -> float:
+    """Print the results for one kind of host, and return the CPU seconds in which `sync` has added its sites."""
+    say(f"sync: {server.plugin} with {site_count} sites, each with its own certificate, by HTTP-01 against Pebble")
     with tempfile.TemporaryDirectory(prefix="acme-manager-bench-") as folder:
-        async with open_lab(Path(folder), ("agent", "certbot")) as lab:
+        async with open_lab(Path(folder), contenders) as lab:
             try:
-                await _add_existing_sites(lab, site_count)
-                await _compare(lab, rounds)
+                for machine in lab.machines.values():
+                    await _add_first_site(lab, machine, server)
+                if "certbot" in contenders:
+                    await _copy_first_site(lab.machines["certbot"], server, site_count)
+                cpu_seconds = await _sync_further_sites(lab, server, site_count)
+                await _compare(lab, server, site_count, rounds)
             except (Failed, OSError) as error:
                 raise BenchFailed(f"a contender has failed: {error}") from error
+    return cpu_seconds
 
 
-async def _add_existing_sites(lab: Lab, site_count: int) -> None:
-    agent, certbot = lab.machines.values()
-    for machine in (agent, certbot):
-        await set_up_certbot_site(lab, machine, _build_name(machine, "first"))
-    copied_names = " ".join(_build_name(certbot, f"site{index}") for index in range(1, site_count))
-    await run_on(certbot, _COPY_SITE_SCRIPT.format(first=_build_name(certbot, "first"), names=copied_names))
-    await enroll(lab, agent, "--allow-sync")
-    await _add_plain_sites(lab, agent, [_build_name(agent, f"site{index}") for index in range(1, site_count)])
-    seconds, megabytes = await _measure(agent, f"{SYNC} --yes")
-    say(f"  one sync has added {site_count - 1} sites in {seconds:.1f} s, with {megabytes:.0f} MB")
+async def _add_first_site(lab: Lab, machine: Machine, server: _WebServer) -> None:
+    name = _build_name(machine, "first")
+    await _add_plain_sites(lab, machine, server, [name])
+    await run_on(machine, f"certbot --{server.plugin} -d {name}")
 
 
-async def _compare(lab: Lab, rounds: int) -> None:
-    seconds = {task: {contender: list[float]() for contender in lab.machines} for task in _TARGET_RATIOS}
-    peak_megabytes = 0.0
+async def _copy_first_site(machine: Machine, server: _WebServer, site_count: int) -> None:
+    names = " ".join(_list_further_names(machine, site_count))
+    first = _build_name(machine, "first")
+    await run_on(machine, _COPY_SITE_SCRIPT.format(first=first, names=names, service=server.service))
+
+
+async def _sync_further_sites(lab: Lab, server: _WebServer, site_count: int) -> float:
+    """Add all sites at once, run `sync` until they have certificates, and return the CPU seconds of these commands."""
+    machine = lab.machines["agent"]
+    await enroll(lab, machine, "--allow-sync")
+    names = _list_further_names(machine, site_count)
+    await _add_plain_sites(lab, machine, server, names)
+    cpu_seconds = 0.0
+    for number in range(math.ceil(len(names) / MAX_PROPOSED_CERTIFICATES)):
+        measurement = await _measure(machine, f"{SYNC} --yes")
+        say(f"  sync {number + 1} for the new sites: {measurement}")
+        cpu_seconds += measurement.cpu_seconds
+        await _reset_rate_limit(lab, site_count)
+    observe(lab, machine, *names).read_serials()
+    say(f"  {len(names)} new sites have taken {cpu_seconds:.1f} s of CPU")
+    return cpu_seconds
+
+
+async def _reset_rate_limit(lab: Lab, site_count: int) -> None:
+    """Restart the server of a large host, which would otherwise wait minutes for further name verifications."""
+    if site_count > MAX_PROPOSED_CERTIFICATES:
+        await lab.server.program.stop()
+        with lab.server.program.place.here():
+            await lab.server.start()
+
+
+async def _compare(lab: Lab, server: _WebServer, site_count: int, rounds: int) -> None:
+    """Run the contenders in alternating order."""
+    measurements = defaultdict[tuple[str, str], list[_Measurement]](list)
     for number in range(rounds):
         for contender in sorted(lab.machines, reverse=bool(number % 2)):
             machine = lab.machines[contender]
             name = _build_name(machine, f"new{number}")
-            await _add_plain_sites(lab, machine, [name])
-            commands = {"agent": [f"{SYNC} --yes"] * 2, "certbot": [f"certbot --nginx -d {name}", "certbot renew"]}
+            await _add_plain_sites(lab, machine, server, [name])
+            commands = {
+                "agent": [f"{SYNC} --yes"] * 2,
+                "certbot": [f"certbot --{server.plugin} -d {name}", "certbot renew"],
+            }
             for task, command in zip(_TARGET_RATIOS, commands[contender], strict=True):
-                duration, megabytes = await _measure(machine, command)
-                seconds[task][contender].append(duration)
-                say(f"  round {number + 1}  {contender:<8} {task:<14} {duration:5.1f} s {megabytes:4.0f} MB")
-                if contender == "agent":
-                    peak_megabytes = max(peak_megabytes, megabytes)
+                measurement = await _measure(machine, command)
+                measurements[task, contender].append(measurement)
+                say(f"  round {number + 1}  {contender:<8} {task:<14} {measurement}")
             observe(lab, machine, name).read_serials()
-    say("\nmedian (minimum - maximum)")
+        await _reset_rate_limit(lab, site_count)
+    say(f"\nmedian (minimum - maximum), at a load average of {os.getloadavg()[0]:.1f}")
     for task, target in _TARGET_RATIOS.items():
-        ours, theirs = seconds[task]["agent"], seconds[task]["certbot"]
-        say(f"{task}: sync {spread(ours)} s, certbot {spread(theirs)} s")
-        say(f"  sync / certbot: {ratio(ours, theirs, 2)} (target for 100 sites: {target})")
-    say(f"peak memory of sync: {peak_megabytes:.0f} MB (target: {_TARGET_MEGABYTES})")
+        ours = [measurement.seconds for measurement in measurements[task, "agent"]]
+        theirs = [measurement.seconds for measurement in measurements[task, "certbot"]]
+        megabytes = max(measurement.megabytes for measurement in measurements[task, "agent"])
+        say(f"{task}: sync {spread(ours, 2)} s, {megabytes:.0f} MB (target for 100 sites: {_TARGET_MEGABYTES})")
+        if theirs:
+            say(f"  certbot {spread(theirs, 2)} s")
+            say(f"  sync / certbot: {ratio(ours, theirs, 2)} (target for 100 sites: {target})")
 
 
 def _build_name(machine: Machine, label: str) -> str:
     return f"{label}.{machine.name}.{ZONE}"
 
 
-async def _add_plain_sites(lab: Lab, machine: Machine, names: Sequence[str]) -> None:
+def _list_further_names(machine: Machine, site_count: int) -> Sequence[str]:
+    return [_build_name(machine, f"site{index}") for index in range(1, site_count)]
+
+
+async def _add_plain_sites(lab: Lab, machine: Machine, server: _WebServer, names: Sequence[str]) -> None:
     for name in names:
-        add_nginx_site(machine, name)
+        server.add_site(machine, name)
     await lab.publish(machine, *names)
-    await run_on(machine, "systemctl reload nginx")
+    await run_on(machine, f"systemctl reload-or-restart {server.service}")
 
 
-async def _measure(machine: Machine, command: str) -> tuple[float, float]:
-    """Return the seconds that a command takes, and the peak memory of its largest process, in megabytes."""
+async def _measure(machine: Machine, command: str) -> _Measurement:
     await run_on(machine, f"/usr/bin/python3 -c {shlex.quote(_MEASURE_SCRIPT)} {command}")
-    seconds, megabytes = json.loads(machine.file("/srv/measurement.json").read_text())
-    return seconds, megabytes
+    return _Measurement(*json.loads(machine.file("/srv/measurement.json").read_text()))
