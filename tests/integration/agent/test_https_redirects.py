@@ -522,3 +522,14 @@ async def test_name_that_is_added_to_one_certbot_block_after_the_other_gets_a_hi
         assert await get_location(WWW) == f"https://{WWW}/page"
     write_edits(host.plan_undo().edits)
     assert host.server.config.read_text() == expected
+
+
+def test_redirect_waits_while_apache_opens_port_443_only_for_ipv4(tmp_path, monkeypatch):
+    host = RedirectingHost("apache2", tmp_path, monkeypatch, "Listen ADDRESS:443", "Listen 0.0.0.0:443")
+    host.edit(f"Listen {ADDRESS}:80", "Listen 80")
+    host.edit(f"{ADDRESS}:80", "*:80")
+    host.apply(host.plan(NEW))
+    (notice,) = host.plan_later_step(OPEN).notices
+    assert "does not listen on [::]:443" in notice.message
+    host.edit("Listen 0.0.0.0:443", "Listen 0.0.0.0:443\nListen [::]:443")
+    assert host.plan_later_step(OPEN).names == [NEW]

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import re
+import socket
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
-from acme_manager.agent.setup.web_servers import nginx
+from acme_manager.agent.setup.web_servers import ipv6_clients, nginx
 from acme_manager.agent.setup.web_servers.key_types import NewCertificate
 from acme_manager.agent.setup.web_servers.routing import format_outcome_notes
 from acme_manager.agent.web_config.model import WebConfigUnreadable
@@ -175,9 +178,37 @@ def test_default_site_stays_the_default_if_an_earlier_site_gets_tls(change) -> N
     assert after.endswith("server { listen 443 ssl default_server; server_name b.test; }")
 
 
-@pytest.mark.parametrize("other_listen", ["", "listen [::]:443 ssl;"])
-def test_ipv6_stays_closed_if_the_other_tls_sites_lack_it(change, other_listen: str) -> None:
-    other = f"server {{ listen 443 ssl; {other_listen} server_name b.test; }}"
+@pytest.mark.parametrize(
+    ("other_lines", "lookup_error", "opens_ipv6"),
+    [
+        ("", None, False),
+        ("", socket.EAI_AGAIN, False),
+        ("", socket.EAI_NONAME, True),
+        ("server_name *.b.test;", socket.EAI_NONAME, False),
+        ("listen [::]:443 ssl;", None, True),
+    ],
+)
+def test_ipv6_stays_closed_if_other_tls_sites_may_rely_on_that(
+    change, monkeypatch: pytest.MonkeyPatch, other_lines: str, lookup_error: int | None, opens_ipv6: bool
+) -> None:
+    monkeypatch.setattr(socket, "getaddrinfo", Mock(side_effect=lookup_error and socket.gaierror(lookup_error, "")))
+    monkeypatch.setattr(ipv6_clients, "_may_have_ipv6_address", ipv6_clients._may_have_ipv6_address.__wrapped__)
+    other = f"server {{ listen 443 ssl; {other_lines} server_name b.test; }}"
     after, _ = change(f"{other} server {{ {A_PLAIN} listen [::]:80; }}", "a.test")
     assert "listen 443 ssl;" in after.removeprefix(other)
-    assert ("[::]:443" in after.removeprefix(other)) == bool(other_listen)
+    assert ("[::]:443" in after.removeprefix(other)) is opens_ipv6
+
+
+@pytest.mark.parametrize(
+    ("other_listens", "listens", "expected"),
+    [
+        ("listen 443 ssl; listen 192.0.2.1:443 ssl;", "listen 80;", ["443", "192.0.2.1:443"]),
+        ("listen 443 ssl; listen 192.0.2.1:443 ssl; listen 192.0.2.1:80;", "listen 80;", ["443"]),
+        ("listen 443 ssl;", "listen 80; listen 192.0.2.1:80;", ["443"]),
+        ("listen [::]:80 ipv6only=off;", "listen [::]:80;", ["[::]:443", "443"]),
+    ],
+)
+def test_site_gets_port_443_wherever_its_visitors_connect(change, other_listens, listens, expected) -> None:
+    other = f"server {{ {other_listens} server_name b.test; }}"
+    after, _ = change(f"{other} server {{ {listens} server_name a.test; }}", "a.test")
+    assert re.findall(r"listen (\S+) ssl;", after.removeprefix(other)) == expected
