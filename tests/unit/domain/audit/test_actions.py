@@ -76,6 +76,7 @@ def test_every_audit_action_has_a_label_and_every_label_is_used() -> None:
     sources = [path.read_text() for path in Path(acme_manager.__file__).parent.rglob("*.py")]
     has_candidate = re.compile(f'"({_ACTION.pattern})"').search  # parsing every module would take seconds
     used = {action for source in filter(has_candidate, sources) for action in find_actions(source)}
+    used.add("team.answer")  # only stored entries have this action
     assert used - {"audit.verify"} == AUDIT_ACTIONS.keys()  # the last row of an export is not in the log
 
 
