@@ -17,6 +17,7 @@ from acme_manager.agent.setup.enrollment.enroller import HostEnroller
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.installation.agent_service import (
     allow_writing,
+    is_unit_permanently_enabled,
     plan_sandbox_drop_in,
     read_unit_properties,
 )
@@ -79,9 +80,11 @@ def enable_relay(host: HostEnroller, socket: RelaySocket) -> None:
     was_enabled = is_relay_enabled(places, socket)
     _get_condition_file(places, socket).touch()
     try:
-        if not _is_listening(socket):
+        is_listening = _is_listening(socket)
+        if not is_listening:
             run_host_command(["systemctl", "stop", RELAY_SERVICE])  # systemd gives no new socket to a running service
-        run_host_command(["systemctl", "enable", "--now", socket.value])
+        if not (is_listening and is_unit_permanently_enabled(socket.value)):
+            run_host_command(["systemctl", "enable", "--now", socket.value])
     except HostCommandFailed:
         if not was_enabled:
             disable_relay(places, socket)

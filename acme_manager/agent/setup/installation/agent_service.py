@@ -44,8 +44,16 @@ def start_agent_service(places: AgentInstallation, *, restart: bool = True) -> N
     A running service notices a new configuration, and needs the `restart` only for other changes, such as its flags.
     """
     if places.has_systemd_service:
-        run_host_command(["systemctl", "enable", AGENT_SERVICE])
+        if not is_unit_permanently_enabled(AGENT_SERVICE):
+            run_host_command(["systemctl", "enable", AGENT_SERVICE])
         run_host_command(["systemctl", "restart" if restart else "start", AGENT_SERVICE])
+
+
+def is_unit_permanently_enabled(unit: str) -> bool:
+    """Return True if a unit needs no `systemctl enable`, which makes systemd reload all units even without a change."""
+    with suppress(HostCommandFailed):
+        return run_host_command(["systemctl", "is-enabled", unit]).strip() == "enabled"
+    return False
 
 
 def restart_running_agent_service(places: AgentInstallation) -> None:
