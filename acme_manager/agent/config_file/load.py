@@ -115,6 +115,36 @@ def load_agent_config(
     if other users can read them.
     """
     reader = _AgentConfigReader(read_yaml_document(path, "client.config-path"))
+    config, raw_common, refusals = _read_config(reader, path, environ, pull=pull)
+    _check_against_host(reader, path, config)
+    reader.warnings += reader.add_file_positions(find_ineffective_settings(config, raw_common))
+    reader.warnings += reader.add_file_positions(warn_about_world_readable_keys(config.common))
+    if os.path.isdir(path.with_name(SETUP_RECORDS_FOLDER_NAME)):  # noqa: PTH112 never raises
+        reader.warnings += reader.add_file_positions(find_outdated_hooks(config))
+    permission_warnings = find_world_readable_secret_files(
+        [*([path] if has_secrets(reader.document.content) else []), *secret_files]
+    )
+    return LoadedAgentConfig(
+        config=config,
+        warnings=(*reader.warnings, *permission_warnings),
+        invalid_settings=tuple(dict.fromkeys([*reader.add_file_positions(refusals), *reader.invalid_settings])),
+        may_lack_entries=bool(refusals),
+        digest=reader.document.compute_digest(),
+        ended=reader.document.ends_with_newline,
+    )
+
+
+def load_agent_settings(path: Path, environ: Mapping[str, str], *, pull: bool) -> AgentConfig:
+    """Return only the `config` of `load_agent_config`, without inspecting the host for warnings."""
+    reader = _AgentConfigReader(read_yaml_document(path, "client.config-path"))
+    config, _, _ = _read_config(reader, path, environ, pull=pull)
+    return config
+
+
+def _read_config(
+    reader: _AgentConfigReader, path: Path, environ: Mapping[str, str], *, pull: bool
+) -> tuple[AgentConfig, Mapping[str, Any], Sequence[SettingError]]:
+    """Return the configuration, its unparsed section `common`, and the errors that refuse entries."""
     top_level = reader.filter_known_keys((), reader.document.content, _TOP_LEVEL_KEYS)
     common = reader.read_section(("common",), top_level.get("common"), CommonSection)
     certificates = _read_certificate_sections(reader, top_level.get("certificate"), common or CommonSection())
@@ -156,22 +186,7 @@ def load_agent_config(
     refusals = [*reader.unknown_keys, *reader.misread_values, *find_misread_values(reader.document)]
     refusals += find_broken_hooks(config, raw_common)
     config = attrs.evolve(config, refused=refuse_affected_entries(config, reader.document, refusals))
-    _check_against_host(reader, path, config)
-    reader.warnings += reader.add_file_positions(find_ineffective_settings(config, raw_common))
-    reader.warnings += reader.add_file_positions(warn_about_world_readable_keys(common))
-    if os.path.isdir(path.with_name(SETUP_RECORDS_FOLDER_NAME)):  # noqa: PTH112 never raises
-        reader.warnings += reader.add_file_positions(find_outdated_hooks(config))
-    permission_warnings = find_world_readable_secret_files(
-        [*([path] if has_secrets(reader.document.content) else []), *secret_files]
-    )
-    return LoadedAgentConfig(
-        config=config,
-        warnings=(*reader.warnings, *permission_warnings),
-        invalid_settings=tuple(dict.fromkeys([*reader.add_file_positions(refusals), *reader.invalid_settings])),
-        may_lack_entries=bool(refusals),
-        digest=reader.document.compute_digest(),
-        ended=reader.document.ends_with_newline,
-    )
+    return config, raw_common, refusals
 
 
 @attrs.define(eq=False)

@@ -10,6 +10,7 @@ import pwd
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import cache
 from itertools import filterfalse
 from pathlib import Path
 
@@ -119,8 +120,9 @@ def find_local_config_warnings(config: AgentConfig) -> Iterator[SettingError]:
     """Yield warnings about this host: missing programs, and files that services can't reach."""
     common = config.common
     certificates = config.certificates
+    explain_why_unrunnable = cache(HookCommand.explain_why_unrunnable)  # most entries have the same command
     for steps, command in list_configured_commands(config):
-        if common.cmd_enabled and (problem := command.explain_why_unrunnable()):
+        if common.cmd_enabled and (problem := explain_why_unrunnable(command)):
             yield steps, problem
     if common.certificate_dir is None:
         return

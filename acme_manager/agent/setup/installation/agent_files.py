@@ -16,7 +16,7 @@ import msgspec
 import yaml
 
 from acme_manager.agent.config.model import AgentConfig, CommonSection
-from acme_manager.agent.config_file.load import load_agent_config
+from acme_manager.agent.config_file.load import load_agent_settings
 from acme_manager.agent.files.layout import SETUP_RECORDS_FOLDER_NAME
 from acme_manager.common.config import dotenv
 from acme_manager.common.config.document import KeyPath, load_yaml_text
@@ -319,7 +319,7 @@ class AgentInstallation:
         """Return the agent's configuration, which is empty on a new host. Raises ConfigInvalid."""
         if not self.config.exists():
             return AgentConfig()
-        return load_agent_config(self.config, os.environ, pull=pull_only).config
+        return load_agent_settings(self.config, os.environ, pull=pull_only)
 
     def load_common_section(self) -> CommonSection:
         """Return the section `common`, without validating an unchanged file again. Raises ConfigInvalid."""
