@@ -164,9 +164,14 @@ def list_worker_processes(listener: TcpListener) -> Collection[tuple[int, int]]:
     return [(pid, start_time) for pid, start_time in listener.processes if pid not in {main_pid, _SYSTEMD_PID}]
 
 
+def is_process_running(pid: int, start_time: int) -> bool:
+    """Return True if a process of a listener still exists. Blocks, but is much faster than `find_tcp_listeners`."""
+    return _read_process_start_time(pid) == start_time
+
+
 def has_been_reloaded(listener: TcpListener) -> bool:
     """Return True if a listener's main process or oldest worker has exited. Other workers come and go. Blocks."""
-    return any(_read_process_start_time(pid) != start_time for start_time, pid in _list_oldest_processes(listener))
+    return any(not is_process_running(pid, start_time) for start_time, pid in _list_oldest_processes(listener))
 
 
 def measure_seconds_since_reload(listener: TcpListener) -> float:

@@ -5,11 +5,13 @@ from __future__ import annotations
 import time
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from itertools import count
 from pathlib import Path
 
 import attrs
 import trio
 
+from acme_manager.agent.host.listeners import is_process_running
 from acme_manager.agent.setup.transaction.comparison import RELOAD_TIMEOUT_SECONDS, ComparisonResult, SiteComparison
 from acme_manager.agent.setup.transaction.interruption import Interruption
 from acme_manager.agent.setup.transaction.scope import select_outcomes_to_compare
@@ -35,7 +37,8 @@ from acme_manager.common.errors import AcmeManagerError, Conflict
 from acme_manager.common.installation.host_commands import HostCommandFailed, run_host_command
 from acme_manager.domain.certificates.client_validation import TrustStore
 
-_WORKER_POLL_INTERVAL_SECONDS = 0.025
+_WORKER_POLL_INTERVAL_SECONDS = 0.01
+_WORKER_POLLS_PER_SOCKET_SEARCH = 25  # a worker with open connections closes its sockets long before it exits
 
 
 class ChangeRolledBack(AcmeManagerError):
@@ -131,10 +134,14 @@ class WebServerTransaction:
         old_workers = list_accepting_workers(self.server, self._ports)
         self.server.test_and_reload(systemctl_verb)
         deadline = time.monotonic() + RELOAD_TIMEOUT_SECONDS
-        while old_workers and time.monotonic() < deadline:
+        for number in count(1):
+            if not old_workers or time.monotonic() >= deadline:
+                return
             self.interruption.check()
             time.sleep(_WORKER_POLL_INTERVAL_SECONDS)
-            old_workers &= list_accepting_workers(self.server, self._ports)
+            old_workers = {worker for worker in old_workers if is_process_running(*worker)}
+            if old_workers and number % _WORKER_POLLS_PER_SOCKET_SEARCH == 0:
+                old_workers &= list_accepting_workers(self.server, self._ports)
 
     def _require_success(self, result: ComparisonResult, *, was_listening: bool) -> None:
         self.interruption.check()
