@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import attrs
@@ -45,10 +46,12 @@ _STATUSES_WITHOUT_ROUTE = (NameStatus.ELSEWHERE, NameStatus.SHARED, NameStatus.U
 def plan_sync(facts: HostFacts, host: HostEnroller, candidates: CandidateBuilder, options: SyncOptions) -> SyncPlan:
     """Return the tasks that make the certificates follow the sites. Raises AcmeManagerError and OSError."""
     comparison = compare_host_sites(facts, left_out_names=list_left_out_names(facts), named=options.site_names)
-    tasks = list_tasks(comparison, trio.run(host.fetch_installed_enrollments), options)
-    names = [name for task in tasks if not task.is_unused for name in task.names]
-    hidden_names = _select_hidden_names(comparison, names)
-    checks = _check_names(facts, host, names, {hidden.name for hidden in hidden_names})
+    with ThreadPoolExecutor() as executor:  # the web server's test runs during the wait for the server
+        configuration_test = executor.submit(require_accepted_configurations, facts, comparison, options)
+        tasks = list_tasks(comparison, trio.run(host.fetch_installed_enrollments), options)
+        names = [name for task in tasks if not task.is_unused for name in task.names]
+        hidden_names = _select_hidden_names(comparison, names)
+        checks = _check_names(facts, host, names, {hidden.name for hidden in hidden_names})
     requested_names = _select_requested_names(tasks, options, list_requested_names(facts.host_requests))
     reviews = [
         TaskReview(task, checks, attrs.evolve(options, always_proposes=not requested_names.isdisjoint(task.names)))
@@ -72,7 +75,7 @@ def plan_sync(facts: HostFacts, host: HostEnroller, candidates: CandidateBuilder
         review.apply_removal(removal, _list_other_local_users(facts, review.task.identity) if options.may_drop else ())
     tasks = [review.task for review in reviews if review.task.action is not SyncAction.KEEP]
     if tasks or not options.keeps_site_files:  # or else the command may yet restore a link that a site names
-        require_accepted_configurations(facts, comparison, options)
+        configuration_test.result()
     tasks, stopped_server_notices = _omit_tasks_of_stopped_web_servers(facts, tasks, options)
     notices = [notice for review in reviews for notice in review.notices]
     mentioned_names = {name for notice in notices for name in notice.subjects}
