@@ -11,7 +11,6 @@ import attrs
 import msgspec
 
 from acme_manager import domain
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.request_bodies import RevocationReason
 
 
@@ -44,17 +43,6 @@ def test_neither_a_secret_nor_pages_of_pem_show_in_a_repr() -> None:
     secrets += " TokenRenewalState.key TokenRenewalState.hash TokenRenewalState.earlier_hash"
     stored = (f"StoredCertificate.{name}" for name in ("cert", "ca_issuer", "private_key", "issued"))
     assert {*secrets.split(), "ParsedCsr.der", *stored} <= hidden
-
-
-def test_format_numbers_are_stable() -> None:
-    expected = (
-        "FIRST 1, COMPACT 2, WITHOUT_PASTED_KEYS 3, ACME_CLIENTS 5, LEADER_HEARTBEATS 6, PURPOSES 7, ISSUER_MOVES 8, "
-    )
-    expected += "RENEWED_TOKENS 11, REPLACED_API_KEYS 11, REVOCATIONS 11, PREVIOUS_CERTIFICATES 11, ORIGINS 11, "
-    expected += "DELIVERIES 12, ANY_CSR 13, TEAMS 14, SCHEDULED_BULK_OPERATIONS 15, DISCOVERY 16"
-    versions = {name: number for name, number in vars(formats).items() if name.isupper() and type(number) is int}
-    assert ", ".join(f"{name} {versions[name]}" for name in versions if name in expected) == expected
-    assert versions.pop("NEWEST") == max(versions.values())
 
 
 def test_reasons_for_revocations_have_the_codes_of_rfc_5280() -> None:

@@ -12,12 +12,13 @@ import yaml
 
 from acme_manager.common.config.load import load_config
 from scripts.packages import containers
+from tests.support.program import find_program
 
 CHART = Path(__file__).parents[3] / containers.CHART
 
 
 def run_helm(command, values, *options, chart=CHART):
-    arguments = ["helm", command, chart, "--namespace=tools", "--values=-", *options]
+    arguments = [find_program("helm"), command, chart, "--namespace=tools", "--values=-", *options]
     return subprocess.run(arguments, input=values, capture_output=True, text=True, timeout=120, check=False)
 
 

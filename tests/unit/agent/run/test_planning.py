@@ -115,17 +115,19 @@ DEVICE = {"device_key": True}
 ONE_MORE = {"san": "x.example.com"}
 OTHER_KEY = {"key_type": "rsa2048"}
 IMPORTED = {"imported": ImportRecord(source="/a.pem", names=("example.com",), not_after=NOW + DAY, order_from=NOW + 1)}
-GIVEN_UP = {"given_up": "f", "given_up_at": NOW}
+GIVEN_UP = {"rolled_back_fingerprint": "f", "rolled_back_at": NOW}
 # Complete plan inputs.
 UNCONFIGURED = {"config_changes": None}
 NOT_THERE = {"present": None}
 LOST = {"disk": {"key": MISSING}}
 OLD = {"entry": GIVEN_UP, "disk": {"fingerprint": "e"}}
-UNSAVED = {"backup_enabled": True, "entry": {"unsaved": True}}
+UNSAVED = {"backup_enabled": True, "entry": {"lacks_backup": True}}
 UNCLEAR = {"config_doubt": "a typo"}
 IN_USE = {"in_use": {NAME: "/nginx.conf has its files: take them out there"}}
 SHARED = {"other_hosts": {NAME: {"b": "f"}}}
-AS_BEFORE = {"entry": {"asked": digest_configured_settings(CommonSection(certificate_deploy=True), CONFIGURED)}}
+AS_BEFORE = {
+    "entry": {"matched_settings_digest": digest_configured_settings(CommonSection(certificate_deploy=True), CONFIGURED)}
+}
 UNSURE = {"other_hosts": {NAME: FailedServerQuery("timed out")}}
 PULLED = {"pull_only": True}
 CLEANED = {**UNCONFIGURED, **NOT_THERE, **PULLED, "cleanup": True}
@@ -237,7 +239,7 @@ ORPHAN = beside(OtherConfigStatus.GONE)
         ),
         # A backup has failed.
         ("fetch", "certificate has not been backed up yet", UNSAVED),
-        ("keep", "", {"entry": {"unsaved": True}}),
+        ("keep", "", {"entry": {"lacks_backup": True}}),
         ("keep", "", {"backup_enabled": True}),
         ("keep", "", {"backup_enabled": True, "entry": None}),
         ("change", "", {**UNSAVED, "config_changes": {"labels": "a=b"}}),
@@ -306,8 +308,8 @@ ORPHAN = beside(OtherConfigStatus.GONE)
         # The configuration does not list the certificate.
         ("delete final", "^the certificate is no longer in the configuration$", UNCONFIGURED),
         ("remove final", "and not on the server either$", {**UNCONFIGURED, **NOT_THERE}),
-        ("keep", "because this agent did not create it$", {**UNCONFIGURED, "entry": {"ours": False}}),
-        ("nothing", "", {**UNCONFIGURED, **NOT_THERE, "entry": {"ours": False}}),
+        ("keep", "because this agent did not create it$", {**UNCONFIGURED, "entry": {"was_created_here": False}}),
+        ("nothing", "", {**UNCONFIGURED, **NOT_THERE, "entry": {"was_created_here": False}}),
         ("keep", "did not create it", {**UNCONFIGURED, **beside(OtherConfigStatus.MOVED)}),
         (
             "keep blocked held",
@@ -354,7 +356,11 @@ ORPHAN = beside(OtherConfigStatus.GONE)
         ("keep", "because a typo", {**UNCONFIGURED, "max_deletions": 0, **UNCLEAR}),
         # Files are cleaned up.
         ("keep", "", {"cleanup": True}),
-        ("remove final", "is neither on", {**UNCONFIGURED, **NOT_THERE, "entry": {"ours": False}, "cleanup": True}),
+        (
+            "remove final",
+            "is neither on",
+            {**UNCONFIGURED, **NOT_THERE, "entry": {"was_created_here": False}, "cleanup": True},
+        ),
         (
             "keep blocked held",
             f"lists no certificates at all, .*; {BY_HAND}",
@@ -363,7 +369,11 @@ ORPHAN = beside(OtherConfigStatus.GONE)
         ("keep blocked held", "because a typo$", {**CLEANED, **UNCLEAR}),
         ("remove final", "", CLEANED),
         ("keep", "but 1 del", {**CLEANED, "max_deletions": 0}),
-        ("nothing", "", {**UNCONFIGURED, **NOT_THERE, "entry": {"ours": False}, "cleanup": True, "alone": True}),
+        (
+            "nothing",
+            "",
+            {**UNCONFIGURED, **NOT_THERE, "entry": {"was_created_here": False}, "cleanup": True, "alone": True},
+        ),
         # Pull-only mode: only existing certificates are installed.
         ("keep", "^up to date$", {**PULLED, **UNCONFIGURED}),
         (

@@ -316,7 +316,7 @@ ELSEWHERE = frozenset(
         "ui_home.redirect_to_trailing_slash",
         "ui_heatmap.serve_heatmap_image",
         "ui_heatmap.redirect_to_heatmap_selection",
-        "ui_manual.redirect_to_manual_page",
+        "ui_manual.redirect_to_manual_folder",
         "ui_manual.serve_manual_file",
         "ui_manual.redirect_to_manual_index",
     }

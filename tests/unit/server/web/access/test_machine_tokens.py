@@ -2,8 +2,8 @@
 
 from datetime import timedelta
 
-import attrs
 import pytest
+from msgspec.structs import replace
 
 from acme_manager.domain.access.token import FULL_ACCESS_SCOPES, NEVER_EXPIRES, Scope, parse_token_expiry
 from tests.unit.server.acme_server.harness import open_acme_test_server
@@ -76,7 +76,7 @@ async def test_installation_tab_gives_a_rotating_secret_to_no_script():
     ],
 )
 async def test_default_lifetime(settings, administrator_days, member_days, member_days_without_rotation):
-    async with member(attrs.evolve(TEAM, **settings)) as site:
+    async with member(replace(TEAM, **settings)) as site:
         api = site.api
         admin = await administrator(api)
 
