@@ -20,7 +20,7 @@ from acme_manager.agent.setup.challenges.model import (
     RouteRequest,
 )
 from acme_manager.agent.setup.web_servers import haproxy
-from acme_manager.agent.setup.web_servers.change import WebServerRefused, explain_generated_file
+from acme_manager.agent.setup.web_servers.change import WebServerRefused, explain_generated_file, get_body_indentation
 from acme_manager.agent.web_config.haproxy import (
     list_enabled_sections,
     list_http_binds,
@@ -46,9 +46,9 @@ _BACKEND_RULE = f"use_backend {_NAME} {_CONDITION}"
 _INDENTATION = "    "
 
 
-def _format_backend(upstream: str) -> Sequence[str]:
+def _format_backend(upstream: str, indentation: str = _INDENTATION) -> Sequence[str]:
     server = f"server responder {upstream} no-check no-ssl no-send-proxy no-send-proxy-v2"  # no `default-server`
-    return [f"backend {_NAME}", f"{_INDENTATION}mode http", _INDENTATION + server]
+    return [f"backend {_NAME}", f"{indentation}mode http", indentation + server]
 
 
 ROUTE_LINES: Sequence[str] = (
@@ -95,13 +95,15 @@ def place_route(files: FilesWithoutMarkedLines, request: RouteRequest) -> RouteP
     for frontend in frontends:
         path = frontend.path
         text = texts[path]
+        indentation = get_body_indentation(text, frontend)
         # HAProxy warns about rules that are not in the order of their evaluation.
         offset = _find_rule_offset(frontend, {"http-request", "redirect", "use_backend", "use-server"})
-        placement.insert(path, text, offset, _mark(_REQUEST_RULES), _INDENTATION)
+        placement.insert(path, text, offset, _mark(_REQUEST_RULES), indentation)
         offset = _find_rule_offset(frontend, {"use_backend", "use-server"})
-        placement.insert(path, text, offset, _mark([_BACKEND_RULE]), _INDENTATION)
+        placement.insert(path, text, offset, _mark([_BACKEND_RULE]), indentation)
+    indentation = get_body_indentation(texts[frontends[0].path], frontends[0])
     text = texts[backend_file]
-    placement.insert(backend_file, text, len(text), _mark(_format_backend(RELAY_UPSTREAM)))
+    placement.insert(backend_file, text, len(text), _mark(_format_backend(RELAY_UPSTREAM, indentation)))
     return placement
 
 

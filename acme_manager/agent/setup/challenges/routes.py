@@ -143,7 +143,7 @@ def _write_route(
     edits = list(placement.route_file_edits)
     for path, before in files.texts_on_disk.items():
         after = apply_replacements(files.read_text(path), placement.replacements.get(path, ()))
-        if after != before:
+        if after.split() != before.split():  # a route with another indentation is in place
             edits.append(ConfigFileEdit(path=path, before=before, after=after))
     return WebServerConfigChange(
         edits=edits,

@@ -11,6 +11,7 @@ import pytest
 from acme_manager.agent.setup.challenges import haproxy as haproxy_route
 from acme_manager.agent.setup.challenges.files import FilesWithoutMarkedLines
 from acme_manager.agent.setup.challenges.model import RouteRequest
+from acme_manager.agent.setup.challenges.routes import are_routes_in_place
 from acme_manager.agent.setup.web_servers import haproxy
 from acme_manager.agent.setup.web_servers.change import build_file_edits
 from acme_manager.agent.web_config import haproxy_service
@@ -57,6 +58,18 @@ def test_frontend_gets_the_route_and_certificates_in_its_own_file(main_file: Pat
         applied(plan(haproxy, [name], [certificate]))
         assert certificate in frontend_file.read_text()
         accepts(*haproxy.WEB_SERVER.build_test_command())
+
+
+@pytest.mark.parametrize("indentation", ["\t", "  "])
+def test_route_is_indented_like_its_frontend(main_file: Path, indentation: str) -> None:
+    main_file.write_text((DEFAULTS + FRONTEND + BACKEND).replace("  ", indentation))
+    files = FilesWithoutMarkedLines(haproxy.WEB_SERVER)
+    placement = haproxy_route.place_route(files, RouteRequest(add=["a.test"], needs_relay=True))
+    (route,) = build_file_edits(files, placement.replacements)
+    assert {line.removesuffix(line.lstrip()) for line in route.after.splitlines()} == {"", indentation}
+
+    main_file.write_text(route.after.replace(f"\n{indentation}http-request", "\n    http-request"))
+    assert are_routes_in_place(haproxy.WEB_SERVER, ["a.test"])
 
 
 def test_unit_has_the_options_of_its_environment_file_and_drop_ins(main_file: Path) -> None:
