@@ -44,6 +44,7 @@ from acme_manager.domain.hosts.service_snippets import HAPROXY
 
 CONFIG = HAPROXY_CONFIG
 _SERVICE_DEFAULTS = Path("/etc/default/haproxy")  # `service haproxy` runs the file as a script
+_MAX_WORDS_PER_LINE = 64  # HAProxy's MAX_LINE_ARGS
 _CRT_OPTION = re.compile(r"""#.*|(?<!\S)(?P<kind>crt|crt-list)[ \t]+["']?(?P<place>[^\s"'#]+)["']?""")
 _SOCKET_OPTION = re.compile(r" (?:accept-proxy|transparent|v4v6|v6only|(?:interface|namespace) \S+)")
 _TLS_1_3_WARNING = (
@@ -230,6 +231,7 @@ def _plan_edits(files: PlannedConfigFiles, new: NewCertificate) -> WebServerConf
     warnings = list[str]()
     changed_binds = _read_binds(PlannedConfigFiles([*files.edits, *edits]), new)
     for before, after, replaced in zip(binds, changed_binds, replaced_files, strict=True):
+        _require_word_limit_kept(files, before, after)
         _require_list_options_kept(before, after)
         warnings += _describe_changed_default(before, after)
         warnings += _describe_replaced_links(after, replaced, new)
@@ -247,6 +249,20 @@ def _plan_edits(files: PlannedConfigFiles, new: NewCertificate) -> WebServerConf
 def _binds_https_port(files: ConfigFiles) -> bool:
     binds = (line for section in read_sections(files) for line in section.children if line.name == "bind")
     return any(re.search(r":443\b", address) for bind in binds for address in bind.words[1:2])
+
+
+def _require_word_limit_kept(files: ConfigFiles, before: _Bind, after: _Bind) -> None:
+    """Raise WebServerRefused if a `bind` line would have more words than HAProxy accepts."""
+    if len(after.site.block.words) <= _MAX_WORDS_PER_LINE:
+        return
+    bind = before.site.block
+    list_paths = (CONFIG.with_name(f"certificates-{number}.crt-list") for number in count(1))
+    list_path = next(path for path in list_paths if not files.exists(path))
+    raise WebServerRefused(
+        f"the line `bind {bind.words[1]}` in {bind.path} would exceed HAProxy's limit of {_MAX_WORDS_PER_LINE} words. "
+        f"Write the paths of its last two `crt` files into {list_path}, one per line, and replace these two options "
+        f"with `crt-list {list_path}` in each `bind` line that has them. Then run this command again"
+    )
 
 
 def _require_list_options_kept(before: _Bind, after: _Bind) -> None:
@@ -308,7 +324,10 @@ def _list_replaced_files(reviewed: Sequence[SiteCertificate]) -> Collection[Path
 def _add_certificate(
     files: ConfigFiles, bind: _Bind, reviewed: Sequence[SiteCertificate], new: NewCertificate
 ) -> Iterator[tuple[Path, Replacement]]:
-    """Put the new file in the place of the certificates that it replaces, or before those that other names need."""
+    """Put the new file in the place of the certificates that it replaces, or before those that other names need.
+
+    A file that replaces nothing comes last. If the `bind` line is full, that file goes into the line's last `crt-list`.
+    """
     replaced_files = _list_replaced_files(reviewed)
     missing_names = set(new.names)
     offsets = []
@@ -323,7 +342,12 @@ def _add_certificate(
         offsets.append(entry.option.start - 1)  # an option starts after a space
         if is_redundant and entry.is_own_option:
             yield entry.option.path, Replacement(offsets[-1], entry.option.end, "")
-    if offsets or missing_names:
+    list_lines = [entry.list_line for entry in bind.entries if entry.list_line]
+    is_line_full = len(bind.site.block.words) + len(["crt", new.file]) > _MAX_WORDS_PER_LINE
+    if missing_names and not offsets and is_line_full and list_lines:
+        line = list_lines[-1]
+        yield line.path, Replacement(line.end, line.end, f"\n{new.file}")
+    elif offsets or missing_names:
         line = bind.site.block
         text = files.read_text(line.path)[line.start : line.end]
         end = bind.entries[-1].option.end if bind.entries else line.start + len(text.partition("#")[0].rstrip())

@@ -13,7 +13,7 @@ from acme_manager.agent.setup.challenges.files import FilesWithoutMarkedLines
 from acme_manager.agent.setup.challenges.model import RouteRequest
 from acme_manager.agent.setup.challenges.routes import are_routes_in_place
 from acme_manager.agent.setup.web_servers import haproxy
-from acme_manager.agent.setup.web_servers.change import build_file_edits
+from acme_manager.agent.setup.web_servers.change import WebServerRefused, build_file_edits
 from acme_manager.agent.web_config import haproxy_service
 from acme_manager.agent.web_config.haproxy_service import find_service_config_paths
 from tests.unit.agent.setup.test_web_servers import accepts, applied, pem, plan
@@ -70,6 +70,27 @@ def test_route_is_indented_like_its_frontend(main_file: Path, indentation: str) 
 
     main_file.write_text(route.after.replace(f"\n{indentation}http-request", "\n    http-request"))
     assert are_routes_in_place(haproxy.WEB_SERVER, ["a.test"])
+
+
+@pytest.mark.parametrize("option", ["", "strict-sni"])
+def test_full_bind_line_is_refused_until_it_has_a_certificate_list(main_file: Path, option: str) -> None:
+    folder = main_file.parent
+    files = [str(pem(folder, f"site{number}.test")[0]) for number in range(33)]
+    options = " ".join(f"crt {file}" for file in files[:29])
+    main_file.write_text(f"{DEFAULTS}frontend web\n  bind *:443 {option} ssl {options}\n")
+    applied(plan(haproxy, ["site29.test"], [files[29]]))
+    accepts(*haproxy.WEB_SERVER.build_test_command())
+    list_file = folder / "certificates-1.crt-list"
+    with pytest.raises(WebServerRefused, match=f"limit of 64 words.*last two.*`crt-list {list_file}`"):
+        plan(haproxy, ["site30.test"], [files[30]])
+
+    list_file.write_text(f"{files[28]}\n{files[29]}\n")
+    main_file.write_text(main_file.read_text().replace(f"crt {files[28]} crt {files[29]}", f"crt-list {list_file}"))
+    for number in range(30, 33):
+        applied(plan(haproxy, [f"site{number}.test"], [files[number]]))
+    assert list_file.read_text().splitlines() == [files[28], files[29], files[31], files[32]]
+    assert not plan(haproxy, ["site32.test"], [files[32]]).edits
+    accepts(*haproxy.WEB_SERVER.build_test_command())
 
 
 def test_unit_has_the_options_of_its_environment_file_and_drop_ins(main_file: Path) -> None:
