@@ -178,6 +178,7 @@ class Deployment:
                     switch.change.undoable_edits,
                     name=result.binding.enrollment.title,
                     certificate_files=switch.certificate.paths,
+                    newly_covered_names=switch.change.newly_covered_names,
                     renewal_files=list_renewal_files(replaced),
                 )
             )

@@ -56,6 +56,7 @@ class ChangeMetadata(msgspec.Struct, frozen=True, kw_only=True):
     own: Sequence[str] = ()  # the agent's files
     edited: Sequence[str] = ()  # the web server's files
     uses: Sequence[str] = ()  # the certificate files that the web server reads since the change
+    newly_covered_names: Sequence[str] = ()  # for which the web server had no certificate before the change
     was_enabled: bool = False  # whether the agent's service was enabled before the change
     version: int = 0  # 0: written by release 0.5.0 or earlier
     kind: CommandKind

@@ -86,6 +86,7 @@ class CommandRecorder:
         *,
         name: str = "",
         certificate_files: Sequence[str] = (),
+        newly_covered_names: Sequence[str] = (),
         renewal_files: Sequence[str] = (),
     ) -> Iterator[None]:
         """Record the planned edits that the block makes, for the certificate `name`. A rollback deletes the record."""
@@ -98,6 +99,7 @@ class CommandRecorder:
             web_server=web_server,
             edited=[str(edit.path) for edit in edits],
             uses=certificate_files,
+            newly_covered_names=newly_covered_names,
             renewal_files=renewal_files,
         )
         record = ChangeRecord(folder=self._journal.create_folder(), metadata=metadata)

@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 
 import attrs
+from msgspec.structs import replace
 
 from acme_manager.agent.setup.desired.model import DesiredState
 from acme_manager.agent.setup.facts import HostFacts
@@ -20,6 +21,7 @@ from acme_manager.agent.web_config.model import HTTPS_PORT
 from acme_manager.common.errors import Conflict
 from acme_manager.common.tls_probe.judge import CertificateJudge
 from acme_manager.domain.certificates.verdict import REJECTION_CODES, VerdictCode
+from acme_manager.domain.hosts.service_snippets import HAPROXY
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
@@ -59,7 +61,7 @@ def plan_restoration(facts: HostFacts, desired: DesiredState, retired_files: Col
             final = plan_site_restoration(sites, originals, _list_names_without_https(https_outcomes))
             if final.edits != restoration.edits:
                 change = facts.web_servers.predict_restoration(server, final.edits)
-            changes[name] = change
+            changes[name] = _mark_lost_certificates(change, records) if server.kind is HAPROXY else change
     if not changes:
         return Restoration()
     outcomes = [outcome for change in changes.values() for outcome in change.outcomes]
@@ -69,6 +71,22 @@ def plan_restoration(facts: HostFacts, desired: DesiredState, retired_files: Col
     remaining = [record for record in facts.changes if record not in desired.undone] if desired.undone else []
     refusal = _refuse_deleted_certificates(facts, restoration_plan.edits, remaining)
     return attrs.evolve(restoration_plan, skipped_sites=refused_sites, refusal=refusal)
+
+
+def _mark_lost_certificates(change: WebServerConfigChange, records: Sequence[ChangeRecord]) -> WebServerConfigChange:
+    """Mark the names that lose HTTPS in HAProxy, because the restored commands gave them their first certificate.
+
+    A name has no TLS site to lose there, and falls back to the default certificate of its `bind`. So does a name whose
+    original certificate was deleted from a folder, and only the records tell the two cases apart.
+    """
+    names = {name for record in records for name in record.metadata.newly_covered_names}
+    outcomes = [
+        replace(outcome, loses_certificate=True)
+        if outcome.name in names and outcome.was_covered and not outcome.is_covered
+        else outcome
+        for outcome in change.outcomes
+    ]
+    return replace(change, outcomes=outcomes)
 
 
 def _refuse_sites(refused_sites: Sequence[str], journal: Path) -> Conflict:

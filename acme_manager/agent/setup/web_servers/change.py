@@ -188,6 +188,12 @@ class WebServerConfigChange(msgspec.Struct, frozen=True, kw_only=True):
             if is_name_covered(certificate.names, outcome.name)
         )
 
+    @property
+    def newly_covered_names(self) -> Sequence[str]:
+        """The names that get a certificate, and had none at any address, not even an expired certificate."""
+        covered_before = {outcome.name for outcome in self.outcomes if outcome.was_covered}
+        return sorted({outcome.name for outcome in self.outcomes if outcome.is_covered} - covered_before)
+
     def list_files_beside(self, file: Path) -> frozenset[Path]:
         """Return the certificate files that any name gets together with this file after the change."""
         shared = (outcome for outcome in self.outcomes if outcome.gets_file(file))

@@ -400,6 +400,36 @@ def test_undo_removes_the_certificate_list_that_the_setup_created(
     assert (config.read_text(), certificate_list.exists()) == (before, False)
 
 
+@pytest.mark.usefixtures("nginx_site")
+@pytest.mark.parametrize("option", ["", "strict-sni"])
+@pytest.mark.parametrize("original", ["none", "expired", "deleted"])
+def test_undo_in_haproxy_needs_force_only_for_a_name_that_had_a_certificate(
+    setup: Setup, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, original: str, option: str
+) -> None:
+    config = tmp_path / "haproxy.cfg"
+    monkeypatch.setattr(haproxy, "CONFIG", config)
+    monkeypatch.setattr(WebServerDriver, "is_installed", True)
+    folder = tmp_path / "certs"
+    folder.mkdir()
+    write_certificate(folder / "default.pem", "ECDSA", ["default.test"])
+    if original != "none":
+        write_certificate(folder / "old.pem", "ECDSA", ["a.test"], days=-1 if original == "expired" else 30)
+    before = f"frontend web\n  bind :443 ssl crt {folder} {option}\n  use_backend a if {{ hdr(host) a.test }}\n"
+    config.write_text(before)
+    file = offer(monkeypatch, tmp_path, "new", "ECDSA")
+    file.rename(file.with_name("new.combined.pem"))
+    assert setup("--yes", "--web-server=haproxy")[0] == 0
+    if original == "deleted":
+        (folder / "old.pem").unlink()
+    code, output = setup("--undo", "--yes")
+    if original == "none":
+        assert (code, config.read_text()) == (0, before), output
+        assert "HTTPS will no longer work for a.test." in output
+    else:
+        assert (code, "new.combined.pem" in config.read_text()) == (1, True)
+        assert "a.test would get" in output
+
+
 def test_an_agent_whose_commands_are_switched_off_stays_as_it_is(
     setup: Setup, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
