@@ -166,10 +166,10 @@ async def test_redirect_keeps_the_url_and_spares_challenges_and_proxies(kind, is
         assert await get("http", NEW, "/page") == (200, "content")
         assert await get_location(NEW, **{"X-Forwarded-Proto": "https"}) == 200
         assert await get_location(NEW, **{"X-Forwarded-Proto": "http"}) == f"https://{NEW}/page"
-        assert (await get_location(f"{WWW.upper()}:80")).lower() == f"https://{WWW}/page"
-        assert await get_location(DEFAULT) == 200
-        assert await get_location(WWW, CHALLENGE) == 200
-        assert await get_location(WWW, f"{OTHER_CHALLENGE}?acme-manager=pass") == 200
+        assert (await get_location(f"{NEW.upper()}:80")).lower() == f"https://{NEW}/page"
+        assert [await get_location(name) for name in (DEFAULT, WWW)] == [200, 200]
+        assert await get_location(NEW, CHALLENGE) == 200
+        assert await get_location(NEW, f"{OTHER_CHALLENGE}?acme-manager=pass") == 200
 
 
 @each_web_server
@@ -188,7 +188,7 @@ async def test_default_site_redirects_only_the_names_that_have_the_certificate(k
     async with host.running():
         assert [await get_location(name) for name in (DEFAULT, WWW)] == [200, 200]
     assert not INCLUDE_LINE.search(host.server.config.read_text())
-    assert not list(tmp_path.glob("acme-manager/*redirect*"))
+    assert not list(tmp_path.glob("acme-manager/*"))
 
 
 @each_web_server
@@ -208,7 +208,7 @@ def test_undo_removes_the_redirect_also_after_edits(kind, later_edit, tmp_path, 
         host.edit("/private", "/secret")
         expected = expected.replace("/private", "/secret")
     elif later_edit == "redirect":
-        file = tmp_path / "acme-manager/redirect-to-https.conf"
+        file = tmp_path / f"acme-manager/{NEW}/redirect-to-https.conf"
         file.write_text(file.read_text().replace("301", "308"))
     write_edits(host.plan_undo().edits)
     assert host.server.config.read_text() == expected
@@ -316,7 +316,7 @@ def test_site_gets_one_line_with_its_own_indentation_and_line_ends(kind, tmp_pat
     without_redirect = host.plan(NEW, redirects=False).edits[0].after.splitlines()
     text = host.plan(NEW).edits[0].after
     (line,) = (line for line in text.splitlines() if line not in without_redirect)
-    assert re.fullmatch(r"  (include |IncludeOptional \S+/)acme-manager/redirect-to-https\*\.conf;?", line)
+    assert re.fullmatch(rf"  (include |IncludeOptional \S+/)acme-manager/{NEW}/redirect-to-https\*\.conf;?", line)
     assert text.count("\n") == text.count("\r\n")
     assert kind != "nginx" or f":80;\r\n  listen {ADDRESS}:443 ssl;\r\n  ssl_certificate " in text
     assert set(re.findall(r"^([ \t]*)(?:ssl_|SSL|Server[NA]\w+ new)", text, re.MULTILINE)) == {"  "}
@@ -413,9 +413,83 @@ async def test_marked_redirect_of_an_earlier_release_is_extended_and_undone(is_e
             f"https://{WWW}/page",
         ]
     if is_edited:
-        host.edit("return 301", "return 308")
+        host.edit("/private", "/secret")
     write_edits(host.plan_undo().edits)
-    assert host.server.config.read_text() == host.original.replace(DEFAULT, f"{DEFAULT} {WWW}")
+    expected = host.original.replace(DEFAULT, f"{DEFAULT} {WWW}")
+    assert host.server.config.read_text().replace("/secret", "/private") == expected
+
+
+@pytest.mark.parametrize("is_default", [False, True])
+@pytest.mark.parametrize("is_edited", [False, True])
+async def test_marked_redirect_for_any_name_is_narrowed_and_undone(is_default, is_edited, tmp_path, monkeypatch):
+    monkeypatch.setattr(comparison, "RETRY_DELAYS_SECONDS", [0])
+    host = RedirectingHost("nginx", tmp_path, monkeypatch)
+    (edit,) = host.plan(NEW, redirects=False).edits
+    marked = MARKED_REDIRECT.replace(f"    # Only for: {DEFAULT}\n", "").replace("(default[.]example[.]test)", "[^/]+")
+    after = edit.after.replace("server {\n", f"server {{\n{marked}")
+    apply_recorded_edits(
+        host.places, "nginx", [ConfigFileEdit(path=edit.path, before=edit.before, after=after)], [str(host.file)]
+    )
+    assert not host.plan_later_step().subjects
+    old, new = (f"listen {ADDRESS}:80; server_name {DEFAULT}", f"listen {ADDRESS}:81; server_name {DEFAULT}")
+    if not is_default:
+        old, new = (f"server_name {NEW}", f"server_name {NEW} {WWW}")
+    host.edit(old, new)
+    step = host.plan_later_step()
+    assert step.narrowed_sites == [NEW]
+    with defer_interruption() as interruption:
+        sites = comparison.SiteComparison(step.change.outcomes, (), TrustStore(()), interruption, new_files=[])
+        async with host.running():
+            assert await get_location(WWW) == f"https://{WWW}/page"
+            await sites.record_baseline()
+        host.apply(step.change)
+        async with host.running():
+            assert [await get_location(name) for name in (NEW, WWW)] == [f"https://{NEW}/page", 200]
+            assert (await sites.compare()).losses == []
+    assert not host.plan_later_step().subjects
+    if is_edited:
+        host.edit("/private", "/secret")
+    write_edits(host.plan_undo().edits)
+    assert host.server.config.read_text().replace("/secret", "/private") == host.original.replace(old, new)
+
+
+@each_web_server
+async def test_redirect_follows_the_names_of_the_certificate(kind, tmp_path, monkeypatch):
+    host = RedirectingHost(kind, tmp_path, monkeypatch)
+    host.apply(host.plan(NEW))
+    host.add_name(NEW, WWW)
+    assert not host.plan_later_step(OPEN).subjects
+    for names, target in (([NEW, WWW], f"https://{WWW}/page"), ([NEW], 200)):
+        write_certificate(host.file, "ECDSA", names)
+        host.apply(host.plan_later_step(OPEN).change)
+        assert not host.plan_later_step(OPEN).subjects
+        async with host.running():
+            assert [await get_location(name) for name in (NEW, WWW)] == [f"https://{NEW}/page", target]
+
+
+@each_web_server
+async def test_site_that_becomes_the_default_redirects_no_other_name(kind, tmp_path, monkeypatch):
+    host = RedirectingHost(kind, tmp_path, monkeypatch)
+    host.apply(host.plan(NEW))
+    host.server.config.write_text(re.sub(rf":80(\W+\w+ {DEFAULT})", r":81\1", host.server.config.read_text()))
+    async with host.running():
+        assert [await get_location(name) for name in (NEW, DEFAULT, ADDRESS)] == [f"https://{NEW}/page", 200, 200]
+
+
+@pytest.mark.parametrize("keeps_line", [True, False])
+async def test_copy_of_a_site_gets_a_file_with_only_its_own_names(keeps_line, tmp_path, monkeypatch):
+    host = RedirectingHost("nginx", tmp_path, monkeypatch)
+    host.apply(host.plan(NEW))
+    (block,) = re.findall(r"server \{\n.*?\n\}\n", host.server.config.read_text(), re.DOTALL)
+    copy = block.replace(f"name {NEW}", f"name {WWW}") if keeps_line else block.replace(NEW, WWW)
+    host.edit(block, block + copy)
+    host.file = tmp_path / "agent/copy.pem"
+    host.apply(host.plan(WWW))
+    for name in (NEW, WWW):
+        text = (tmp_path / f"acme-manager/{name}/redirect-to-https.conf").read_text()
+        assert re.findall("Only for: (.*)", text) == [name]
+    async with host.running():
+        assert [await get_location(name) for name in (NEW, WWW)] == [f"https://{NEW}/page", f"https://{WWW}/page"]
 
 
 OPEN = HttpsResult(is_reachable=True)
@@ -439,7 +513,7 @@ async def test_redirect_waits_until_the_server_has_reached_port_443(kind, name, 
     for options in ({"redirects_to_https": False}, {"keeps_site_files": True}, {"site_names": [WWW]}):
         assert not host.plan_later_step(OPEN, **options).change.edits
     step = host.plan_later_step(OPEN)
-    assert [edit.path.parent.name for edit in step.change.edits] == ["acme-manager"]
+    assert [edit.path.parent.name for edit in step.change.edits] == [name]
     host.apply(step.change)
     assert host.plan_later_step(OPEN) == sync_redirects.RedirectStep(notices=[])
     async with host.running():

@@ -1,4 +1,4 @@
-"""Adds the redirects to HTTPS that sites with the agent's certificates still lack, as the last step of `sync`.
+"""Makes the redirects to HTTPS cover the names of the sites' certificates, as the last step of `sync`.
 
 While no site listens on port 443, the server can't tell whether a firewall blocks that port. The host's first TLS sites
 therefore get their redirects in this step too.
@@ -45,22 +45,42 @@ _CONTEXT_READERS = {"nginx": nginx.read_redirect_context, "apache": apache.read_
 
 @attrs.frozen(kw_only=True)
 class RedirectStep:
-    """The change that redirects some `names`, and the notices about the names that stay as they are."""
+    """The change that redirects some `names`, and the notices about the names that stay as they are.
+
+    `narrowed_sites` has the first name of each site whose redirect loses the names without a certificate.
+    """
 
     server: WebServerDriver | None = None
     change: WebServerConfigChange = attrs.field(factory=lambda: WebServerConfigChange(edits=()))
     names: Sequence[str] = ()
+    narrowed_sites: Sequence[str] = ()
     notices: Sequence[SyncNotice] = ()
+
+    @property
+    def subjects(self) -> Sequence[str]:
+        """The names that the change is about; empty if the step changes nothing."""
+        return list(dict.fromkeys([*self.names, *self.narrowed_sites]))
 
     def describe(self) -> Iterator[str]:
         """Yield the lines for the plan."""
+        yield from describe_edits(self.change.edits)
         if self.names:
-            yield from describe_edits(self.change.edits)
             yield f"\nHTTP requests for {format_truncated_name_list(self.names)} will be redirected to HTTPS."
+        if self.narrowed_sites:
+            sites = format_truncated_name_list(self.narrowed_sites)
+            yield f"\nThe redirect to HTTPS in the site of {sites} will cover only names that have a certificate."
+
+    def describe_result(self) -> Iterator[str]:
+        """Yield the lines for the applied change."""
+        if self.names:
+            yield f"\nHTTP requests for {format_truncated_name_list(self.names)} are redirected to HTTPS."
+        if self.narrowed_sites:
+            sites = format_truncated_name_list(self.narrowed_sites)
+            yield f"\nThe redirect to HTTPS in the site of {sites} covers only names that have a certificate."
 
 
 def plan_redirect_step(facts: HostFacts, host: HostEnroller, options: SyncOptions) -> RedirectStep:
-    """Return the redirects that can be added now. Changes nothing. Raises OSError."""
+    """Return the redirects that can be added now, or that have to be narrowed. Changes nothing. Raises OSError."""
     server = facts.web_servers.on_port_80
     if server is None or options.keeps_site_files or get_web_server_name(server) not in _CONTEXT_READERS:
         return RedirectStep()
@@ -80,6 +100,12 @@ def _plan_step(server: WebServerDriver, facts: HostFacts, host: HostEnroller, op
     missing = list(planner.list_missing_redirects()) if options.redirects_to_https else []
     missing = [item for item in missing if _is_selected([*item.site.names, *item.names], options)]
     results = check_https_port(host, [name for item in missing if not item.obstacle for name in item.names])
+    narrowed_sites = list[str]()
+    for site in planner.list_excessive_redirects():
+        names = [*site.names, *site.redirect.names]
+        if _is_selected(names, options):
+            planner.narrow(site)
+            narrowed_sites.append(names[0])
     added_names = list[str]()
     for item in missing:
         names_by_obstacle = _group_by_obstacle(item, results)
@@ -88,11 +114,17 @@ def _plan_step(server: WebServerDriver, facts: HostFacts, host: HostEnroller, op
             planner.add(item.site, ready)
             added_names += ready
         notices += (_describe_obstacle(planner, item, names, obstacle) for obstacle, names in names_by_obstacle.items())
-    if not added_names:
+    if not planner.redirects:
         return RedirectStep(notices=notices)
     edits = planner.plan_own_edits()
     change = WebServerConfigChange(edits=edits, outcomes=server.predict_outcomes(edits, no_certificate))
-    return RedirectStep(server=server, change=change, names=list(dict.fromkeys(added_names)), notices=notices)
+    return RedirectStep(
+        server=server,
+        change=change,
+        names=list(dict.fromkeys(added_names)),
+        narrowed_sites=narrowed_sites,
+        notices=notices,
+    )
 
 
 def apply_redirect_step(facts: HostFacts, step: RedirectStep, command: ChangeMetadata) -> SyncNotice | None:
@@ -119,7 +151,8 @@ def apply_redirect_step(facts: HostFacts, step: RedirectStep, command: ChangeMet
         except (AcmeManagerError, OSError) as error:
             if interruption.was_requested:
                 raise Interrupted(str(error)) from None
-            return SyncNotice(subjects=step.names, message=f"is not redirected to HTTPS: {error}", is_failure=True)
+            problem = "keeps its redirect to HTTPS unchanged" if step.narrowed_sites else "is not redirected to HTTPS"
+            return SyncNotice(subjects=step.subjects, message=f"{problem}: {error}", is_failure=True)
     return None
 
 

@@ -37,7 +37,6 @@ from acme_manager.agent.setup.sync.redirects import apply_redirect_step, plan_re
 from acme_manager.agent.setup.sync.session import SyncSession, create_sync_request, number_tasks, submit_sync_request
 from acme_manager.domain.hosts.migration import MigrationState, MigrationStatus
 from acme_manager.domain.hosts.sites import SYNC_COMMAND
-from acme_manager.domain.text.name_lists import format_truncated_name_list
 
 
 @attrs.define(kw_only=True)
@@ -95,13 +94,13 @@ class HostSync:
     @property
     def has_work(self) -> bool:
         """Whether the command would change anything."""
-        return bool(self.plan.tasks or self.redirects.names) or not self._direct_plan.is_empty
+        return bool(self.plan.tasks or self.redirects.subjects) or not self._direct_plan.is_empty
 
     @property
     def is_only_proposal(self) -> bool:
         """Whether nothing happens, and nothing is dropped, before a person has confirmed on the server."""
         tasks = self.plan.tasks
-        changes_host = self.redirects.names or not self._direct_plan.is_empty
+        changes_host = self.redirects.subjects or not self._direct_plan.is_empty
         return not changes_host and tasks == self.plan.proposed_tasks and not _list_dropped_names(tasks)
 
     def run(self, output: Output, unlock: Unlock) -> SyncResult:
@@ -124,26 +123,26 @@ class HostSync:
         for task in still_read:
             message = "stays installed, because a site or service still reads its files."
             self._result.notices.append(SyncNotice(subjects=[task.title], message=message))
-        self._add_redirects(output)
+        self._update_redirects(output)
         return self._result
 
-    def _add_redirects(self, output: Output) -> None:
-        """Add the redirects of the plan, and those that the deployed sites still lack."""
-        if not (self.redirects.names or any(result.state is TaskState.DONE for result in self._result.results)):
+    def _update_redirects(self, output: Output) -> None:
+        """Make the plan's changes of redirects, and those that follow from the deployed certificates."""
+        if not (self.redirects.subjects or any(result.state is TaskState.DONE for result in self._result.results)):
             return
         facts = self._observe()
         step = self.redirects
         if self._result.results or self._result.has_changed:
             step = plan_redirect_step(facts, self._host, self._options)
         self._result.notices += [notice for notice in step.notices if notice not in self._result.notices]
-        if not step.names:
+        if not step.subjects:
             return
-        failure = apply_redirect_step(facts, step, build_sync_metadata(step.names, "", self._group))
+        failure = apply_redirect_step(facts, step, build_sync_metadata(step.subjects, "", self._group))
         if failure:
             self._result.notices.append(failure)
         else:
             self._result.has_changed = True
-            output([f"\nHTTP requests for {format_truncated_name_list(step.names)} are redirected to HTTPS."])
+            output(list(step.describe_result()))
 
     def _observe(self) -> HostFacts:
         return HostFacts(self._host.places, self._host.tls)

@@ -32,6 +32,7 @@ from acme_manager.agent.setup.web_servers.processes import (
     list_accepting_workers,
     list_listening_addresses,
 )
+from acme_manager.agent.setup.web_servers.redirect_files import is_redirect_file
 from acme_manager.common.config.writing import write_config_file_atomically
 from acme_manager.common.errors import AcmeManagerError, Conflict
 from acme_manager.common.installation.host_commands import HostCommandFailed, run_host_command
@@ -188,11 +189,15 @@ def _write_or_remove_file(edit: ConfigFileEdit, text: str) -> None:
     path = edit.path
     if not text:
         path.unlink(missing_ok=True)
+        if is_redirect_file(path):
+            with suppress(OSError):  # a person may have added files
+                path.parent.rmdir()
         return
     is_new = not path.exists()
-    if not path.parent.exists():
-        path.parent.mkdir()
-        path.parent.chmod(0o755)
+    for folder in reversed(path.parents):
+        if not folder.exists():
+            folder.mkdir()
+            folder.chmod(0o755)
     write_config_file_atomically(path, text.encode("utf-8", "surrogateescape"))
     if is_new:
         path.chmod(edit.mode)

@@ -30,7 +30,9 @@ class RedirectFollower:
     ) -> None:
         self._interruption = interruption
         configured = {outcome.address for outcome in outcomes}
-        changing = [outcome for outcome in outcomes if outcome.changes_redirect and "*" not in outcome.name]
+        changing = [
+            outcome for outcome in outcomes if outcome.changes_redirect and outcome.name and "*" not in outcome.name
+        ]
         addresses = {outcome.address for outcome in changing}
         hosts = {address: set(_list_local_hosts(address, configured, listening)) - {""} for address in addresses}
         self._places = [(outcome, host) for outcome in changing for host in sorted(hosts[outcome.address])]

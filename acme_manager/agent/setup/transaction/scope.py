@@ -10,6 +10,7 @@ from pathlib import Path
 from acme_manager.agent.setup.web_servers import nginx
 from acme_manager.agent.setup.web_servers.change import ConfigFileEdit, WebServerConfigChange, WebServerDriver
 from acme_manager.agent.setup.web_servers.processes import find_loaded_sites
+from acme_manager.agent.setup.web_servers.redirect_files import is_redirect_file
 from acme_manager.agent.setup.web_servers.routing import UNKNOWN_NAME, Address, NameOutcome
 from acme_manager.agent.web_config.model import ServerSites
 
@@ -54,6 +55,7 @@ def _list_edited_names(sites: ServerSites, edits: Sequence[ConfigFileEdit]) -> C
     names_by_file = defaultdict[str, set[str]](set)
     for block, site_names in (*sites.plain, *((site.block, site.names) for site in sites.tls)):
         names_by_file[os.path.realpath(block.path)].update(site_names)
+    edits = [edit for edit in edits if not is_redirect_file(edit.path)]  # the outcomes show the names of such an edit
     files = {os.path.realpath(edit.path) for edit in edits if not _changes_only_comments(edit)}
     if not files.issubset(names_by_file):
         return None

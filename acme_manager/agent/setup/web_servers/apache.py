@@ -310,7 +310,7 @@ def _format_redirect(names_pattern: str) -> Sequence[str]:
         f"%{{SERVER_PORT}} -eq {HTTP_PORT}",
         "%{HTTP:X-Forwarded-Proto} in {'', 'http'}",
         f"%{{THE_REQUEST}} =~ m#^[A-Z]+ (?!{challenges})/#",
-        *([f"%{{HTTP_HOST}} =~ m#^({names_pattern})[.]?(:[0-9]+)?$#i"] if names_pattern else []),
+        f"%{{HTTP_HOST}} =~ m#^({names_pattern})[.]?(:[0-9]+)?$#i",
     ]
     expression = " && ".join(conditions)
     return [

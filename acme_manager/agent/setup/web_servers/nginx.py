@@ -306,11 +306,10 @@ def _read_block(files: ConfigFiles, site: EditableSite) -> str:
 
 def _format_redirect(names_pattern: str) -> Sequence[str]:
     """Return the redirect for port 80, except for challenges, and for requests that have reached a proxy with TLS."""
-    host = f"({names_pattern})" if names_pattern else "[^/]+"
     challenges = ACME_CHALLENGE_PATH.removeprefix("/").replace(".", "[.]")
     return [
         'set $acme_manager_request "$server_port $http_x_forwarded_proto $host$request_uri";',
-        f'if ($acme_manager_request ~ "^{HTTP_PORT} (http)? {host}/(?!{challenges})") {{',
+        f'if ($acme_manager_request ~ "^{HTTP_PORT} (http)? ({names_pattern})/(?!{challenges})") {{',
         "    return 301 https://$host$request_uri;",
         "}",
     ]

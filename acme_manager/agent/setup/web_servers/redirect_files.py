@@ -1,14 +1,14 @@
 """How the files of nginx and Apache show the redirect to HTTPS. These files are the only record of a redirect.
 
-A site has one line, which includes a file of the agent. Most sites share a file that lists no names, so that the
-redirect also applies to a name that is added later. A site has a file of its own if the site also answers for names
-without the certificate, or if a name waits for its redirect. Release 0.6.0 wrote the rules between two comments.
+A site has one line, which includes a file of the agent. That file lists the names that are redirected, so that no other
+name is sent to a certificate that lacks the name. Each such file has its own folder, because the line's wildcard makes
+every reader list the folder. Release 0.6.0 wrote the rules between two comments, and mostly for any name.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Container, Iterable, Iterator, Sequence
 from itertools import count
 from pathlib import Path
 from textwrap import wrap
@@ -20,17 +20,16 @@ from acme_manager.agent.web_config.files import ConfigFiles
 from acme_manager.agent.web_config.model import Directive
 
 FOLDER_NAME = "acme-manager"  # beside the web server's main file
-_SHARED_STEM = "redirect-to-https"
-_SITE_STEM_SUFFIX = "_redirect"
-_STEM = rf"{_SHARED_STEM}|[\w.-]+{_SITE_STEM_SUFFIX}"
-_MAX_NAME_CHARACTERS_IN_STEM = 100
+_FILE_STEM = "redirect-to-https"
+_FILE_REFERENCE = re.compile(rf"{FOLDER_NAME}/(?P<folder>[\w.-]+)/{_FILE_STEM}")
+_MAX_FOLDER_NAME_CHARACTERS = 100
 _MAX_NAME_CHARACTERS_PER_RULE = 1500  # nginx reads at most 4 KiB per word, and a pattern is up to twice as long
 _HEADER = "# The redirect to HTTPS of ACME Manager's agent, which writes this file."
 _NAMES_LABEL = "# Only for: "
 _WAITING_LABEL = "# Not yet for: "
 _BLOCKED_LABEL = "# Port 443 was closed for: "
 _INCLUDE_LINE = re.compile(
-    rf"(?:^|(?<=\{{))[ \t]*(?:include|IncludeOptional) \S*{FOLDER_NAME}/(?P<stem>{_STEM})\*\.conf;?"
+    rf"(?:^|(?<=\{{))[ \t]*(?:include|IncludeOptional) \S*{_FILE_REFERENCE.pattern}\*\.conf;?"
     r"[ \t]*(?:#[^\n]*)?\r?\n",
     re.MULTILINE,
 )
@@ -43,7 +42,7 @@ _DIRECTIVE_LINE = re.compile(r"^[ \t]*[^#\s]", re.MULTILINE)
 
 @attrs.frozen(kw_only=True)
 class SiteRedirect:
-    """The agent's redirect in one site, with its `file`. Unless it `lists_names`, the redirect is for any name.
+    """The agent's redirect in one site, with its `file`. Only marked lines can be for any name.
 
     The `waiting_names` get the redirect as soon as their visitors can reach HTTPS. For the `blocked_names` among them,
     the server has found port 443 closed.
@@ -52,7 +51,7 @@ class SiteRedirect:
     names: Sequence[str] = ()
     waiting_names: Sequence[str] = ()
     blocked_names: Sequence[str] = ()
-    lists_names: bool = True
+    is_for_any_name: bool = False
     file: Path | None = None
 
 
@@ -61,7 +60,7 @@ class RedirectFiles:
     """The redirects' files of one configuration, which are in `folder`.
 
     `include_prefix` and `include_suffix` surround a file's name in the line that includes the file. `format_rule` gets
-    a regular expression for some names, which is empty for any name.
+    a regular expression for some names.
     """
 
     files: ConfigFiles
@@ -70,57 +69,53 @@ class RedirectFiles:
     include_suffix: str = ""
     format_rule: Callable[[str], Iterable[str]]
 
-    @property
-    def shared_file(self) -> Path:
-        """The file of all sites that redirect any name."""
-        return self.folder / f"{_SHARED_STEM}.conf"
-
     def read_redirect(self, block: Directive, site_names: Sequence[str]) -> SiteRedirect:
         """Return the redirect of a site, which has no names if the site has no redirect."""
         text = self.files.read_text(block.path)
         line = _INCLUDE_LINE.search(text, block.start, block.end)
-        file = self.folder / f"{line['stem']}.conf" if line else None
+        file = self._get_file(line["folder"]) if line else None
         included = self._read(file) if file else ""
         marked = _MARKED_LINES.search(text, block.start, block.end)
         names = list[str]()
-        lists_names = True
+        is_for_any_name = False
         for rules in filter(_DIRECTIVE_LINE.search, (marked[0] if marked else "", included)):
             listed = _read_labeled_names(rules, _NAMES_LABEL)
             names += listed or site_names
-            lists_names = lists_names and bool(listed)
+            is_for_any_name = is_for_any_name or not listed
         return SiteRedirect(
             names=list(dict.fromkeys(names)),
             waiting_names=_read_labeled_names(included, _WAITING_LABEL),
             blocked_names=_read_labeled_names(included, _BLOCKED_LABEL),
-            lists_names=lists_names,
+            is_for_any_name=is_for_any_name,
             file=file,
         )
 
-    def choose_site_file(self, redirect: SiteRedirect, taken: Collection[Path]) -> Path:
+    def choose_site_file(self, name: str, redirect: SiteRedirect, taken: Container[Path]) -> Path:
         """Return a new file for one site. A file with other content may belong to a site that is disabled."""
-        name = [*redirect.names, *redirect.waiting_names][0].replace("*", "_")[:_MAX_NAME_CHARACTERS_IN_STEM]
-        stems = (name if number == 1 else f"{name}-{number}" for number in count(1))
-        paths = (self.folder / f"{stem}{_SITE_STEM_SUFFIX}.conf" for stem in stems)
+        base = re.sub(r"[^\w.-]|^\.|^$", "_", name)[:_MAX_FOLDER_NAME_CHARACTERS]
+        paths = (self._get_file(base if number == 1 else f"{base}-{number}") for number in count(1))
         return next(path for path in paths if path not in taken and self._read(path) in {"", self._format(redirect)})
 
     def plan_file_edits(self, redirects: Iterable[SiteRedirect]) -> Sequence[ConfigFileEdit]:
-        """Return the edits of the files of some redirects. Of several redirects with one file, the last one counts."""
+        """Return the edits of the files of some redirects."""
         texts = {redirect.file: self._format(redirect) for redirect in redirects if redirect.file}
         edits = (ConfigFileEdit(path=path, before=self._read(path), after=text) for path, text in texts.items())
         return [edit for edit in edits if edit.after != edit.before]
 
     def format_include_line(self, file: Path) -> str:
         """Return the line that includes a file. With the wildcard, a missing file is no error."""
-        return f"{self.include_prefix}{file.stem}*.conf{self.include_suffix}"
+        return f"{self.include_prefix}{file.parent.name}/{file.stem}*.conf{self.include_suffix}"
 
     def plan_include_line(self, text: str, block: Directive, redirect: SiteRedirect) -> Sequence[Replacement]:
-        """Return what gives a block in a text the line that includes a redirect, unless the block has that line."""
+        """Return what gives a block in a text the line that includes a redirect, in place of any marked lines."""
         file = redirect.file
         assert file is not None
         line = f"{get_body_indentation(text, block)}{self.format_include_line(file)}\n"
-        earlier = _INCLUDE_LINE.search(text, block.start, block.end)
-        if earlier:
-            return [] if earlier["stem"] == file.stem else [Replacement(*earlier.span(), line)]
+        removals = plan_redirect_removal(text, block)
+        if removals:
+            first, *others = removals
+            is_present = self.format_include_line(file) in text[first.start : first.end]
+            return others if is_present else [Replacement(first.start, first.end, line), *others]
         offset = block.body_start
         if text.endswith("\n", 0, offset):
             return [Replacement(offset, offset, line)]
@@ -129,17 +124,17 @@ class RedirectFiles:
             return [Replacement(rest_of_line.end(), rest_of_line.end(), line)]
         return [Replacement(offset, offset, f"\n{line}")]
 
+    def _get_file(self, folder_name: str) -> Path:
+        return self.folder / folder_name / f"{_FILE_STEM}.conf"
+
     def _read(self, path: Path) -> str:
         return self.files.read_text(path) if self.files.exists(path) else ""
 
     def _format(self, redirect: SiteRedirect) -> str:
         lines = [_HEADER, *(_WAITING_LABEL + name for name in redirect.waiting_names)]
         lines += (_BLOCKED_LABEL + name for name in redirect.blocked_names)
-        if redirect.lists_names:
-            lines += (_NAMES_LABEL + name for name in redirect.names)
-            lines += (line for pattern in _list_name_patterns(redirect.names) for line in self.format_rule(pattern))
-        else:
-            lines += self.format_rule("")
+        lines += (_NAMES_LABEL + name for name in redirect.names)
+        lines += (line for pattern in _list_name_patterns(redirect.names) for line in self.format_rule(pattern))
         return "".join(f"{line}\n" for line in lines)
 
 
@@ -164,9 +159,10 @@ def plan_redirect_removal(text: str, block: Directive) -> Sequence[Replacement]:
 
 def is_redirect_file(path: Path) -> bool:
     """Return True for a file that the agent writes for a redirect."""
-    return path.parent.name == FOLDER_NAME and re.fullmatch(rf"(?:{_STEM})\.conf", path.name) is not None
+    return path.name == f"{_FILE_STEM}.conf" and path.parent.parent.name == FOLDER_NAME
 
 
 def list_unused_redirect_files(paths: Iterable[Path], texts: Collection[str]) -> Sequence[Path]:
     """Return the redirects' files among some paths that none of the texts mentions."""
-    return [path for path in filter(is_redirect_file, paths) if not any(f"/{path.stem}" in text for text in texts)]
+    used_folders = {folder for text in texts for folder in _FILE_REFERENCE.findall(text)}
+    return [path for path in filter(is_redirect_file, paths) if path.parent.name not in used_folders]

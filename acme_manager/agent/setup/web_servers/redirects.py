@@ -1,5 +1,6 @@
 """Decides which names of nginx or Apache get the redirect to HTTPS, and which names have to wait for it.
 
+A redirect covers only names that have a certificate, and follows that certificate's names.
 A name waits while some of its visitors could not follow the redirect: its site lacks port 443 at an address where the
 site has port 80, or the server has found port 443 closed.
 """
@@ -27,7 +28,7 @@ from acme_manager.agent.setup.web_servers.sites import (
 )
 from acme_manager.agent.web_config.model import HTTP_PORT, HTTPS_PORT, Directive, walk_directives
 from acme_manager.agent.web_config.site_roles import has_redirect_to_own_name
-from acme_manager.domain.certificates.wildcards import is_name_covered
+from acme_manager.domain.certificates.wildcards import get_covering_wildcard, is_name_covered
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 
 _LISTABLE_NAME = re.compile(r"(?:\*\.)?[a-z0-9.-]+")
@@ -98,13 +99,17 @@ class RedirectPlanner:
             self._add_or_postpone(site, names)
 
     def list_missing_redirects(self) -> Iterator[MissingRedirect]:
-        """Yield the names that wait for their redirect, or that get status 404 from certbot's redirect."""
+        """Yield the names with the agent's certificate that the agent's or certbot's redirect lacks."""
         for site in self._sites:
             waiting = [name for name in site.redirect.waiting_names if name in site.names or site.is_catch_all]
-            rejected = site.rejected_names if site.http_addresses and not site.obstacle else ()
+            others = list[str]()
+            if site.http_addresses and not site.obstacle:
+                others += site.rejected_names
+                if not site.rejected_names and (site.redirect.file or site.redirect.names):
+                    others += (name for name in site.names if name in self._https_sites_by_name)
             names = [
                 name
-                for name in dict.fromkeys([*waiting, *filter(_LISTABLE_NAME.fullmatch, rejected)])
+                for name in dict.fromkeys([*waiting, *filter(_LISTABLE_NAME.fullmatch, others)])
                 if name not in site.redirect.names and self._has_managed_certificate(name)
             ]
             if not names:
@@ -115,6 +120,19 @@ class RedirectPlanner:
                 names_by_obstacle[loop or self._explain_missing_listener(site, name)].append(name)
             for obstacle, group in names_by_obstacle.items():
                 yield MissingRedirect(site=site, names=group, obstacle=obstacle)
+
+    def list_excessive_redirects(self) -> Iterator[EditableSite]:
+        """Yield the sites that redirect a name without a certificate."""
+        for site in self._sites:
+            if site.obstacle or not site.redirect.names or not self._list_certificate_files(site.names):
+                continue  # a site that has lost its TLS lines gets them back
+            redirects_unlisted_names = site.redirect.is_for_any_name and site in self._default_sites
+            if redirects_unlisted_names or self._list_certified_names(site) != site.redirect.names:
+                yield site
+
+    def narrow(self, site: EditableSite) -> None:
+        """Plan a site's redirect without the names that have no certificate."""
+        self._set_redirect(site, attrs.evolve(site.redirect, names=self._list_certified_names(site)))
 
     def list_names_without_port_80(self) -> Iterator[tuple[EditableSite, Sequence[str]]]:
         """Yield each site on port 80 that lacks names of its TLS site, with those names."""
@@ -138,27 +156,12 @@ class RedirectPlanner:
 
     def add(self, site: EditableSite, names: Sequence[str], waiting_names: Sequence[str] = ()) -> None:
         """Plan a site's redirect for some more names."""
-        own_file = site.redirect.file if site.redirect.file != self.redirect_files.shared_file else None
-        present = site.redirect
-        if own_file:  # a copy of the site may include the same file
-            present = next((other for other in reversed(self.redirects.values()) if other.file == own_file), present)
+        present = self.redirects.get(site, site.redirect)
         names = list(dict.fromkeys([*present.names, *names]))
         waiting = [name for name in dict.fromkeys([*present.waiting_names, *waiting_names]) if name not in names]
-        has_other_names = any(name not in names or "*" in name for name in site.names)  # `*` matches several labels
-        is_for_other_sites = site.is_catch_all or site in self._default_sites or self._file_users[own_file] > 1
-        closed = {*present.blocked_names, *self._new.names_with_closed_https_port}
-        redirect = SiteRedirect(
-            names=names,
-            waiting_names=waiting,
-            blocked_names=[name for name in waiting if name in closed],
-            lists_names=bool(has_other_names or waiting or is_for_other_sites),
-        )
-        file = own_file or self.redirect_files.shared_file
-        if redirect.lists_names and not own_file:
-            planned = [other.file for other in self.redirects.values() if other.file]
-            file = self.redirect_files.choose_site_file(redirect, [*planned, *filter(None, self._file_users)])
-        self.redirects.pop(site, None)
-        self.redirects[site] = attrs.evolve(redirect, file=file)
+        closed = self._new.names_with_closed_https_port
+        blocked = [name for name in waiting if name in closed or name in present.blocked_names]
+        self._set_redirect(site, attrs.evolve(present, names=names, waiting_names=waiting, blocked_names=blocked))
 
     def plan_own_edits(self) -> Sequence[ConfigFileEdit]:
         """Return the edits for the planned redirects in a configuration whose sites get no other edit."""
@@ -169,6 +172,23 @@ class RedirectPlanner:
         site_edits = build_file_edits(self.redirect_files.files, replacements)
         return [*site_edits, *self.redirect_files.plan_file_edits(self.redirects.values())]
 
+    def _set_redirect(self, site: EditableSite, redirect: SiteRedirect) -> None:
+        """Plan a site's redirect in a file that no other site includes, as a copy of a site does at first."""
+        is_shared = redirect.file is not None and self._file_users[redirect.file] > 1
+        if is_shared and not site.is_catch_all:
+            redirect = attrs.evolve(
+                redirect,
+                names=[name for name in redirect.names if name in site.names],
+                waiting_names=[name for name in redirect.waiting_names if name in site.names],
+                blocked_names=[name for name in redirect.blocked_names if name in site.names],
+            )
+        if is_shared or not redirect.file:
+            name = [*redirect.names, *redirect.waiting_names, *site.redirect.names][0]
+            file = self.redirect_files.choose_site_file(name, redirect, self._file_users)
+            self._file_users[file] += 1
+            redirect = attrs.evolve(redirect, file=file)
+        self.redirects[site] = redirect
+
     @cached_property
     def _http_groups(self) -> Mapping[tuple[str, int], Sequence[EditableSite]]:
         return {address: group for address, group in self._groups.items() if address in group[0].http_addresses}
@@ -178,7 +198,7 @@ class RedirectPlanner:
         return {find_default_site(group, address) for address, group in self._http_groups.items()}
 
     @cached_property
-    def _file_users(self) -> Counter[Path | None]:
+    def _file_users(self) -> Counter[Path]:
         return Counter(site.redirect.file for site in self._sites if site.redirect.file)
 
     @cached_property
@@ -193,6 +213,22 @@ class RedirectPlanner:
     def _list_https_sites(self, name: str) -> Sequence[EditableSite]:
         return self._https_sites_by_name.get(name) or self._https_sites_by_name.get("", ())
 
+    def _list_certificate_files(self, names: Iterable[str]) -> Collection[Path]:
+        return {file for name in names for site in self._list_https_sites(name) for file in site.certificate_files}
+
+    def _list_certified_names(self, site: EditableSite) -> Sequence[str]:
+        """Return the redirected names of a site that have a certificate. An unreadable file may have any name."""
+        site_files = self._list_certificate_files(site.names)
+        names = []
+        for name in filter(_LISTABLE_NAME.fullmatch, site.redirect.names):
+            files = self._list_certificate_files([name])
+            if name not in self._https_sites_by_name:
+                files = {*site_files, *self._list_certificate_files([name, get_covering_wildcard(name)])}
+            certificates = map(self._new.read_certificate, files)
+            if any(not certificate.names or is_name_covered(certificate.names, name) for certificate in certificates):
+                names.append(name)
+        return names
+
     def _has_managed_certificate(self, name: str) -> bool:
         files = (file for site in self._list_https_sites(name) for file in site.certificate_files)
         certificates = map(self._new.read_certificate, files)
@@ -203,7 +239,8 @@ class RedirectPlanner:
         edited_names = {name for edit in self._edits for name in (*edit.site_names, *edit.copy_names)}
         for site in self._sites:
             known = {*site.redirect.names, *site.redirect.waiting_names}
-            if site.obstacle or not (known or self._may_complete_certbot_redirect(site)):
+            has_redirect = bool(known or site.redirect.file)
+            if site.obstacle or not (has_redirect or self._may_complete_certbot_redirect(site)):
                 continue
             added = [
                 name
@@ -211,7 +248,7 @@ class RedirectPlanner:
                 if (name in edited_names or name in self._https_sites_by_name)
                 and not (name in known or name in left_out)
             ]
-            if not any(known or name in site.rejected_names for name in added):
+            if not any(has_redirect or name in site.rejected_names for name in added):
                 continue
             loop = self._explain_loop(site, added)
             if loop:

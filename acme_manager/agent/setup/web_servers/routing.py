@@ -110,6 +110,7 @@ def compare_listeners(
         for name in sorted({*names, UNKNOWN_NAME}):
             old_certificates = sort_by_client_preference(previous.select_certificates(name))
             certificates = sort_by_client_preference(listener.select_certificates(name))
+            site_name = name if name in listener.site_names else UNKNOWN_NAME
             outcome = NameOutcome(
                 name=name,
                 address=address,
@@ -125,7 +126,7 @@ def compare_listeners(
                 gains_site=name in added_names,
                 loses_site=listener is _NO_LISTENER or name in removed_names,
                 loses_certificate=falls_back_to_default and bool(old_certificates) and not certificates,
-                changes_redirect=is_name_covered(changed_redirects, name),
+                changes_redirect=site_name in changed_redirects or is_name_covered(changed_redirects, name),
             )
             outcomes.append(_share_outcome(outcome))
     return outcomes

@@ -10,7 +10,7 @@ import msgspec
 
 from acme_manager.agent.setup.web_servers.key_types import NewCertificate, SiteCertificate
 from acme_manager.agent.setup.web_servers.redirect_files import SiteRedirect
-from acme_manager.agent.setup.web_servers.routing import Address, Listener
+from acme_manager.agent.setup.web_servers.routing import UNKNOWN_NAME, Address, Listener
 from acme_manager.agent.web_config.model import Directive
 from acme_manager.domain.certificates.wildcards import get_covering_wildcard
 
@@ -110,6 +110,8 @@ def build_site_listeners(
         )
         if address in group[0].http_addresses:
             redirected_names = frozenset(name for site in group for name in site.redirect.names)
+            if find_default_site(group, address).redirect.is_for_any_name:
+                redirected_names |= {UNKNOWN_NAME}
             listeners[address] = build_listener(site_names, has_tls=False, redirected_names=redirected_names)
             continue
         default = find_default_site(group, address)

@@ -20,5 +20,5 @@ def apply_recorded_edits(places, web_server, edits, certificate_files):
     recorder = CommandRecorder(Journal(places), ChangeMetadata(kind=CommandKind.INSTALL, name="a.test"))
     with recorder.recording(), recorder.recording_site_edits(web_server, edits, certificate_files=certificate_files):
         for edit in edits:
-            edit.path.parent.mkdir(exist_ok=True)
+            edit.path.parent.mkdir(parents=True, exist_ok=True)
             edit.path.write_text(edit.after)
