@@ -67,6 +67,18 @@ def is_catch_all(block: Directive) -> bool:
     return ("_" in names or names <= {"", "localhost"}) and not _is_nginx_dead_end(block)
 
 
+def list_content_sources(block: Directive) -> frozenset[str]:
+    """Return the folders and backends from which a site of nginx or Apache serves its start page."""
+    sources = set[str]()
+    for directive in _list_root_directives(block):
+        match [directive.name, *directive.words[1:]]:
+            case ["root" | "documentroot" | "proxy_pass" | "fastcgi_pass" | "uwsgi_pass", source]:
+                sources.add(source.rstrip("/"))
+            case ["proxypass", "/", source, *_]:
+                sources.add(source.rstrip("/"))
+    return frozenset(sources)
+
+
 def _is_nginx_dead_end(server: Directive) -> bool:
     """Return True if a `server` block rejects every request, as with `return 444`."""
     if "on" in list_arguments(server.children, "ssl_reject_handshake"):

@@ -344,6 +344,23 @@ async def test_alias_keeps_its_name_with_canonical_names(name, tmp_path, monkeyp
         assert await get_location("other.example.test") == 200
 
 
+def test_site_with_its_own_rewrite_to_https_does_not_give_its_certificate_to_a_welcome_page(tmp_path, monkeypatch):
+    welcome_site = """<VirtualHost ADDRESS:443>
+    DocumentRoot FOLDER/welcome
+    SSLEngine on
+    SSLCertificateFile FOLDER/placeholder.pem
+</VirtualHost>
+"""
+    write_certificate(tmp_path / "placeholder.pem", "ECDSA", ["placeholder"])
+    host = RedirectingHost("apache2", tmp_path, monkeypatch, "Listen ADDRESS:443", f"{welcome_site}Listen ADDRESS:443")
+    rule = "RewriteRule ^ https://%{SERVER_NAME}%{REQUEST_URI} [END,R=permanent]"
+    host.edit("RewriteRule ^ /disabled [R]", rule)
+    change = host.plan(NEW)
+    assert (change.edits, "remove that redirect" in change.left_out[NEW]) == ([], True)
+    host.edit(rule, "")
+    assert host.file in host.plan(NEW).served_files
+
+
 BACK_TO_HTTP = "RewriteEngine on\nRewriteCond %{HTTPS} on\nRewriteRule ^ http://%{HTTP_HOST}%{REQUEST_URI} [R=301]\n"
 OVERRIDES = "<Directory />\nAllowOverride All\n</Directory>"
 

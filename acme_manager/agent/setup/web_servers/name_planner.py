@@ -17,7 +17,7 @@ from acme_manager.agent.setup.web_servers.sites import (
     group_by_address,
 )
 from acme_manager.agent.web_config.model import ANY_ADDRESS, HTTPS_PORT
-from acme_manager.agent.web_config.site_roles import has_fixed_http_scheme
+from acme_manager.agent.web_config.site_roles import has_fixed_http_scheme, list_content_sources
 from acme_manager.domain.certificates.names import normalize_name
 from acme_manager.domain.certificates.wildcards import get_covering_wildcard, is_name_covered
 
@@ -133,12 +133,16 @@ class NamePlanner:
                 )
         if not redirects and any(name in site.names for site in self._sites):
             raise WebServerRefused("the name's site is not on port 80, and port 443 could make an internal site public")
-        catch_alls = [site for site in defaults if site.is_catch_all]
+        own_content = {source for site in redirects for source in list_content_sources(site.block)}
+        catch_alls = [  # with other content, such as a package's welcome page, a catch-all is not the name's site
+            site for site in defaults if site.is_catch_all and own_content <= list_content_sources(site.block)
+        ]
         if catch_alls or any(site.certificate_files and self._may_cover(site, name) for site in defaults):
             return catch_alls  # a name that works through another name's site keeps that content
         if redirects:
             raise WebServerRefused(
-                f"the site in {redirects[0].block.path} redirects to HTTPS, where the name has no site"
+                f"the site in {redirects[0].block.path} redirects to HTTPS, where the name has no site: remove "
+                "that redirect, or add a TLS site for the name"
             )
         if any(not site.is_catch_all for site, _ in self._list_taken_names()):
             return []  # the certificate is meant for that site, and the default site may be a placeholder

@@ -133,6 +133,12 @@ LAYOUTS = {
     "placeholder beside a plain site": (["listen 80 default_server;", A_PLAIN], [1], []),
     "placeholder beside a TLS site": (["listen 80 default_server;", "TLS(a) server_name a.test;"], [1], []),
     "redirect beside a placeholder": ([A_PLAIN + TO_HTTPS, "TLS(other)"], [1], []),
+    "redirect with content beside a placeholder": (
+        [f"{A_PLAIN} root /a; {TO_HTTPS}", "TLS(other) root /welcome;"],
+        [1],
+        ["a.test"],
+    ),
+    "redirect with the placeholder's content": ([f"{A_PLAIN} root /a/; {TO_HTTPS}", "TLS(other) root /a;"], [1], []),
     "own site beside a working default": ([A_PLAIN, "TLS(a)"], [1], []),
     "own sites beside a placeholder": ([A_PLAIN, B_PLAIN, "TLS(other)"], [0, 1], []),
     "default that rejects requests": (["TLS(a) return 444;", A_PLAIN], [1], []),
