@@ -17,7 +17,8 @@ from acme_manager.agent.setup.sites.name_results import list_name_results
 from acme_manager.agent.setup.sites.switching import SiteSwitch
 from acme_manager.agent.setup.web_servers.change import ConfigFileEdit, merge_edits
 from acme_manager.agent.setup.web_servers.detection import WEB_SERVERS
-from acme_manager.agent.setup.web_servers.routing import NO_OTHER_CHANGE_NOTE, format_outcome_notes
+from acme_manager.agent.setup.web_servers.redirect_files import is_redirect_file
+from acme_manager.agent.setup.web_servers.routing import format_outcome_notes, merge_outcomes
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 
 
@@ -64,6 +65,8 @@ def _describe_bindings(plan: BindingsPlan) -> Iterator[str]:
     notes = [note for switch in plan.switches for note in switch.notes]
     for note in dict.fromkeys([*_describe_other_names(plan.switches), *notes]):
         yield f"\n{note}"
+    if any(is_redirect_file(edit.path) for switch in plan.switches for edit in switch.change.edits):
+        yield "\nA redirect to HTTPS is postponed if the server reaches the site's port 80, but not its port 443."
     switches = [switch for item in plan.items if not item.binding.requires_all_sites for switch in item.switches]
     results = [result for switch in switches for result in list_name_results(switch, confirmed={})]
     reasons = [f"{result.name}: {result.reason}" for result in results if result.reason]
@@ -73,24 +76,16 @@ def _describe_bindings(plan: BindingsPlan) -> Iterator[str]:
 
 def _describe_other_names(switches: Sequence[SiteSwitch]) -> Sequence[str]:
     """Return the notes on other names for switches that are applied together, without their intermediate states."""
-    notes_by_switch = []
-    for index, switch in enumerate(switches):
-        if not switch.change.edits:
-            continue
-        served_later = {
-            (outcome.name, outcome.address)
-            for later in switches[index + 1 :]
-            for outcome in later.change.outcomes
-            if outcome.is_covered and outcome.gets_file(later.certificate.file)
-        }
-        outcomes = [
-            outcome for outcome in switch.change.outcomes if (outcome.name, outcome.address) not in served_later
-        ]
-        new = switch.certificate
-        notes_by_switch.append(format_outcome_notes(outcomes, new.read_certificate(new.file)))
-    changes_other_names = any(NO_OTHER_CHANGE_NOTE not in notes for notes in notes_by_switch)
-    all_notes = [note for notes in notes_by_switch for note in notes]
-    return [note for note in all_notes if not (changes_other_names and note == NO_OTHER_CHANGE_NOTE)]
+    switches = [switch for switch in switches if switch.change.edits]
+    if not switches:
+        return []
+    outcomes = [
+        outcome
+        for server in WEB_SERVERS.values()
+        for outcome in merge_outcomes(switch.change.outcomes for switch in switches if switch.server is server)
+    ]
+    certificates = (switch.certificate.read_certificate(switch.certificate.file) for switch in switches)
+    return format_outcome_notes(outcomes, *certificates)
 
 
 def _describe_restoration(restoration: Restoration) -> Iterator[str]:

@@ -18,7 +18,6 @@ ANY_HOSTS = frozenset({ANY_ADDRESS, ANY_IPV4_ADDRESS, ANY_IPV6_ADDRESS})
 _MAX_SHARED_OUTCOMES = 8192
 _PREFIX_PATTERN = re.compile(r"[\w-]+\.\*")
 REPLACE_ADVICE = "To switch to the wildcard, get a new install command, and end it with `sudo sh -s -- --replace`"
-NO_OTHER_CHANGE_NOTE = "No other name changes its certificate."
 UNKNOWN_NAME = ""
 """Stands for all names that no site and no certificate has, and for clients without SNI."""
 
@@ -167,47 +166,80 @@ def sort_by_client_preference(certificates: Iterable[SiteCertificate]) -> tuple[
     return tuple(sorted(certificates, key=lambda certificate: certificate.algorithm != "ECDSA"))
 
 
-def format_outcome_notes(outcomes: Sequence[NameOutcome], new: SiteCertificate) -> Sequence[str]:
-    """Return notes on the other names that change their certificate, and on covered names that don't get `new`."""
-    served_names = {outcome.name for outcome in outcomes if outcome.gets_file(new.path)}
+def merge_outcomes(consecutive_outcomes: Iterable[Sequence[NameOutcome]]) -> Sequence[NameOutcome]:
+    """Return the outcomes of consecutive changes to one web server, without the states between the changes."""
+    merged: dict[tuple[str, Address], NameOutcome] = {}
+    for outcomes in consecutive_outcomes:
+        for outcome in outcomes:
+            earlier = merged.setdefault((outcome.name, outcome.address), outcome)
+            if earlier.after != outcome.after or outcome.gains_site:
+                gains_site = earlier.gains_site or outcome.gains_site
+                merged[outcome.name, outcome.address] = msgspec.structs.replace(
+                    earlier, after=outcome.after, gains_site=gains_site
+                )
+    return list(merged.values())
+
+
+def format_outcome_notes(outcomes: Sequence[NameOutcome], *certificates: SiteCertificate) -> Sequence[str]:
+    """Return notes on the other names that change their certificate, and on covered names that get no new one."""
+    new_files = {certificate.path for certificate in certificates}
+    new_names = {name for certificate in certificates for name in certificate.names}
+    served_names = {outcome.name for outcome in outcomes if not new_files.isdisjoint(_list_files(outcome.after))}
     outcomes = [outcome for outcome in outcomes if outcome.has_tls]
     https_names = {outcome.name for outcome in outcomes if outcome.was_covered or outcome.is_covered}
     changed = []
     kept = []
     for outcome in sorted(outcomes, key=lambda outcome: outcome.name == UNKNOWN_NAME):
         label = f"  {outcome.name or 'names without a site'} on port {outcome.address[1]}"
-        is_requested = outcome.name in new.names and outcome.gets_file(new.path)
+        is_requested = any(new.path in new_files and outcome.name in new.names for new in outcome.after)
         is_first_default = not (outcome.before or outcome.gains_site or outcome.name in https_names)
         opens_ipv6 = outcome.is_new_address and ":" in outcome.address[0]
         if opens_ipv6 and outcome.name in https_names and not outcome.is_covered:
             continue  # the port is opened for IPv6 only if such a name has no IPv6 address
-        if outcome.before == outcome.after:
-            if outcome.name not in served_names and is_name_covered(new.names, outcome.name):
-                kept.append(f"{label}: {_format_files(outcome.after, new)}")
+        if _list_files(outcome.before) == _list_files(outcome.after):
+            if outcome.name not in served_names and is_name_covered(new_names, outcome.name):
+                kept.append(f"{label}: {_format_files(outcome.after, new_files)}")
         elif not (is_requested or is_first_default):
-            change = f"{_format_files(outcome.before, new)} -> {_format_files(outcome.after, new)}"
+            change = f"{_format_files(outcome.before, new_files)} -> {_format_files(outcome.after, new_files)}"
             changed.append(f"{label}: {change}{_format_mismatch_warning(outcome)}")
-    notes = [NO_OTHER_CHANGE_NOTE]
+    notes = ["No other name changes its certificate."]
     if changed:
         notes = ["\n".join(["These other names will change their certificate:", *dict.fromkeys(changed)])]
     if kept:
         heading = "These names will not get the new certificate, although the certificate covers them:"
         notes.append("\n".join([heading, *dict.fromkeys(kept)]))
-    if any(outcome.find_overriding_file(new) for outcome in outcomes):
+    wildcards = [new for new in certificates if any(name.startswith("*") for name in new.names)]
+    if any(outcome.find_overriding_file(new) for new in wildcards for outcome in outcomes):
         notes.append(f"A certificate for the exact name takes precedence. {REPLACE_ADVICE}.")
     return notes
 
 
-def _format_files(certificates: Sequence[SiteCertificate], new: SiteCertificate) -> str:
-    files = ("the new certificate" if certificate == new else str(certificate.path) for certificate in certificates)
+def _list_files(certificates: Sequence[SiteCertificate]) -> Sequence[Path]:
+    return [certificate.path for certificate in certificates]
+
+
+def _format_files(certificates: Sequence[SiteCertificate], new_files: set[Path]) -> str:
+    files = ("the new certificate" if new_files == {file} else str(file) for file in _list_files(certificates))
     return " and ".join(files) or "no certificate file"
+
+
+def _may_have_had_valid_https(outcome: NameOutcome) -> bool:
+    """Return False if a name's clients have certainly found no valid certificate before the change."""
+    if not outcome.before:
+        return not outcome.gains_site
+    is_pattern = not set(outcome.name).isdisjoint("*?~")
+    return any(
+        certificate.is_usable
+        and (is_pattern or not certificate.names or is_name_covered(certificate.names, outcome.name))
+        for certificate in outcome.before
+    )
 
 
 def _format_mismatch_warning(outcome: NameOutcome) -> str:
     if outcome.name == UNKNOWN_NAME or (outcome.after and is_name_covered(outcome.after[0].names, outcome.name)):
         return ""
-    if outcome.before and not any(certificate.is_usable for certificate in outcome.before):
-        return ""  # clients already get errors
+    if not _may_have_had_valid_https(outcome):
+        return ""
     if outcome.name.startswith("*"):
         return "\n    Warning: names below this wildcard get TLS errors, unless they have their own site."
     return "\n    Warning: clients will get TLS errors. If the name is in use, first give the name its own site."

@@ -593,3 +593,23 @@ def test_plan_does_not_warn_about_a_name_that_gets_its_own_certificate_from_the_
     assert "names without a site on port 443" in description
     assert "clients will get TLS errors" not in description
     assert "No other name changes its certificate" not in description
+
+
+def test_plan_has_one_list_of_other_names_and_no_warning_for_names_without_valid_https(empty_host):
+    empty_host.add_site("z.test", file=empty_host.add_lineage("z.test"))
+    empty_host.add_site("a.test late.a.test")
+    empty_host.add_site("b.test late.b.test")
+    bindings = [
+        Binding(
+            enrollment=HostEnrollment("alice", [name], {"issuer": "le", "domain": name}, ""),
+            web_servers=[nginx.WEB_SERVER],
+            redirects_to_https=True,
+        )
+        for name in ("z.test", "a.test", "b.test")
+    ]
+    plan = plan_host(HostFacts(empty_host.places), DesiredState(bindings=bindings))
+    description = "\n".join(describe_plan(plan))
+    assert description.count("These other names will change") == 1
+    assert description.count("  late.b.test on port 443") == 1
+    assert "clients will get TLS errors" not in description
+    assert description.count("not its port 443") == 1
