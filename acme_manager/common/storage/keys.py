@@ -214,7 +214,7 @@ IGNORE_RULES = RecordKind("ignore-rules/{shard}", OnRestore.KEEP)  # of discover
 LEGACY_APPROVALS = RecordKind("legacy-approvals/{shard}", OnRestore.KEEP)
 ORDER_COUNTS = RecordKind("order-counts/{shard}", OnRestore.KEEP)
 KEPT_KEY_RIGHTS = RecordKind("kept-key-rights/{shard}", OnRestore.KEEP)
-KEY_RULE_START = RecordKind("key-rule-start", OnRestore.REVERT)  # since when keys of restricted issuers need a grant
+KEY_RULE_START = RecordKind("key-rule-start", OnRestore.KEEP)  # since when keys of restricted issuers need a grant
 KEY_SEARCH = RecordKind("pasted-keys", OnRestore.REVERT)  # progress of the search for pasted private keys
 LAST_BACKUP = RecordKind("last-backup", OnRestore.REVERT)  # the time of the last scheduled backup
 # A TXT record that could not be removed yet:

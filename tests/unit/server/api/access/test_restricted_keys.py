@@ -18,6 +18,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from acme_manager.common.config.model import CommonConfig
 from acme_manager.common.errors import NameNotAllowed, StorageUnavailable, Unavailable
+from acme_manager.common.storage import keys
 from acme_manager.domain.access.origin import CredentialOrigin
 from acme_manager.domain.access.team import Team
 from acme_manager.domain.alerts.runbook import get_runbook_entry
@@ -263,6 +264,17 @@ async def test_late_record_of_an_earlier_download_counts_but_no_later_download()
         await site.upgrade()
         assert await site.gets_key(early)
         assert not await site.gets_key(late)
+
+
+async def test_rollback_of_storage_to_before_the_upgrade_releases_no_key():
+    async with open_site() as site:
+        idle = await site.token("idle")
+        await site.upgrade()
+        base = site.api.harness.base
+        await base.storage.purge(keys.KEY_RULE_START.build_path(base.certificate_prefix))
+        base.ring.storage.rolled_back = True
+        await base.collections.reconcile(after_rollback=True)
+        assert not await site.gets_key(idle)
 
 
 async def test_upgrade_that_fails_at_any_storage_call_stops_no_download_and_can_be_repeated():
