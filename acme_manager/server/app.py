@@ -111,7 +111,7 @@ async def open_cluster_membership(
     markers = (embedded.markers if embedded else None) or StorageMarkers.from_config(config, context.flags)
 
     def awaits_upgrade_backup() -> bool:
-        return can_make_backups(context.settings.config) and not context.upgrade_backup_made.is_set()
+        return can_make_backups(context.settings.config) and context.upgrade_backup.delays_format_switch()
 
     settings = attrs.evolve(
         build_ring_settings(config, context.flags),

@@ -54,7 +54,7 @@ class RingSettings:
     is_test_copy: bool = False
     storage_host: str = ""  # this node's host in the cluster of embedded storage
     get_storage_hosts: Callable[[], Collection[str] | None] = tuple  # all hosts of that cluster; None while unknown
-    is_format_switch_delayed: Callable[[], bool] = bool  # true until the backup for a rollback is made
+    is_format_switch_delayed: Callable[[], bool] = bool  # asked before a switch; true until a backup is made
 
     @classmethod
     def from_flags(cls, flags: Flags, *, api_url: str, ring_keys: tuple[str, ...]) -> RingSettings:

@@ -155,8 +155,8 @@ class StorageUpgrade:
         _log.info("storage of an earlier release converted. No action is needed", format=formats.NEWEST)
 
     async def _back_up_once(self) -> None:
-        is_made = self._deps.context.upgrade_backup_made
-        if self._backups is None or is_made.is_set():
+        state = self._deps.context.upgrade_backup
+        if self._backups is None or not state.is_due:
             return
         try:
             backup = await self._backups.back_up_before_upgrade()
@@ -165,7 +165,7 @@ class StorageUpgrade:
                 f"storage is converted only after a backup, which failed in {self._backups.upgrade_folder}: {error}. "
                 "Fix that, or install the earlier release again"
             ) from error
-        is_made.set()
+        state.mark_as_made()
         _log.info("backup saved before the conversion of storage; a rollback needs this file", file=str(backup.path))
 
     async def _move_kept_entries(self, storage: Storage) -> None:

@@ -462,8 +462,9 @@ class StorageGuardDriver:
         if identity is None or self.view.is_switching_storage:  # accepted storage may be a copy, so it needs a new ID
             identity = StorageIdentity(id=secrets.token_hex(8))
         data_format = max(self.get_data_format(), min_format)
-        if not self._must_keep_format():
-            data_format = max(data_format, self._compute_common_readable_format())
+        readable_format = self._compute_common_readable_format()
+        if readable_format > data_format and not self._must_keep_format():
+            data_format = readable_format
         (superseded,) = self.view.accepted_watermark or (None,)
         if superseded is not None:
             identity = replace(identity, generation=max(identity.generation, superseded.identity.generation + 1))
@@ -471,9 +472,9 @@ class StorageGuardDriver:
 
     def _must_keep_format(self) -> bool:
         """Return True if a backup or a member of embedded storage needs the current format."""
-        if self._settings.is_format_switch_delayed():
+        if self._settings.get_storage_hosts() is None or self.list_hosts_blocking_new_format():
             return True
-        return self._settings.get_storage_hosts() is None or bool(self.list_hosts_blocking_new_format())
+        return self._settings.is_format_switch_delayed()
 
     def _compute_common_readable_format(self) -> int:
         """Return the newest storage format that every recent node can read, according to its last report."""

@@ -65,13 +65,13 @@ class BackupScheduler:
             self._status.are_snapshots_on_own_disk = await self._mounts.run(folder, check, _STAT_TIMEOUT_SECONDS)
 
     async def _back_up_before_upgrade_if_due(self) -> BackupFile | None:
-        """Make one backup in the earlier storage format, and then allow this node to switch the format."""
+        """Make a backup in the earlier storage format: at the start, and before this node switches the format."""
         await self._deps.ring.storage.require_usable()
-        is_made = self._deps.context.upgrade_backup_made
-        if is_made.is_set() or self._deps.ring.get_data_format() >= formats.RELEASE_0_7:
+        state = self._deps.context.upgrade_backup
+        if not state.is_due or self._deps.ring.get_data_format() >= formats.RELEASE_0_7:
             return await self._local.find_newest(self._local.upgrade_folder)
         backup = await self._local.back_up_before_upgrade()
-        is_made.set()
+        state.mark_as_made()
         return backup
 
     async def _copy(self, backup: BackupFile, folder: Path) -> BackupFile:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import attrs
 
-from acme_manager.common.util.concurrency import WakeupEvent
 from acme_manager.server.services.audit.log import AuditLog
 from acme_manager.server.services.backup.backup import LastBackupMonitor
 from acme_manager.server.services.backup.local import LocalBackups
@@ -34,7 +33,7 @@ def build_backup_services(
         return BackupServices(status=status, local=None)
     local = LocalBackups(deps, embedded, audit)
     scheduler = BackupScheduler(deps, local, status)
-    wakeup = WakeupEvent()
+    wakeup = deps.context.upgrade_backup.wakeup
     deps.tasks.recheck_triggers.append(wakeup)
     workers = deps.tasks.on_every_node
     loop = workers.make_periodic_loop(_CHECK_INTERVAL_SECONDS, "daily backup", scheduler.make_due_backups, wakeup)

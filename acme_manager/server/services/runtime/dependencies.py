@@ -6,7 +6,6 @@ from collections.abc import Awaitable, Callable, Sequence
 
 import attrs
 import msgspec
-import trio
 from prometheus_client import CollectorRegistry
 
 from acme_manager.common.config.load import ConfigSources
@@ -34,6 +33,7 @@ from acme_manager.server.services.issuers.renewability_monitor import Renewabili
 from acme_manager.server.services.runtime.background_tasks import BackgroundTasks
 from acme_manager.server.services.runtime.follow_ups import FollowUps
 from acme_manager.server.services.runtime.jobs import JobRunner
+from acme_manager.server.services.runtime.upgrade_backup import UpgradeBackup
 from acme_manager.server.services.settings import Settings
 from acme_manager.server.services.state.access_changes import AccessChangeLog
 from acme_manager.server.services.state.dirty_log import DirtyLog
@@ -56,7 +56,7 @@ class NodeContext(msgspec.Struct, frozen=True, kw_only=True):
     issuers_changed: WakeupEvent  # rung to check the issuers now
     systemd: SystemdNotifier = msgspec.field(default_factory=SystemdNotifier)
     pauses: PauseDetector = msgspec.field(default_factory=PauseDetector)
-    upgrade_backup_made: trio.Event = msgspec.field(default_factory=trio.Event)  # in the earlier storage format
+    upgrade_backup: UpgradeBackup = msgspec.field(default_factory=UpgradeBackup)
     is_usable_apprise_url: Callable[[str], Awaitable[bool]] = is_usable_apprise_url  # starts a process
     probe_http01: ReachabilityProbe = check_http01_reachability
     probe_name_challenge: NameChallengeProbe = probe_name_challenge

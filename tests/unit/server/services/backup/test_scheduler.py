@@ -26,6 +26,7 @@ from acme_manager.server.services.backup.directory import list_backups, name_new
 from acme_manager.server.services.backup.encryption import parse_private_keys
 from acme_manager.server.services.backup.secret_keys import derive_key_file
 from acme_manager.server.services.monitoring.alerts.rules.backups import find_backup_problems
+from acme_manager.server.services.runtime import upgrade_backup
 from acme_manager.server.services.settings import Settings
 from tests.fakes.offline_ca import CA_BUNDLE, sign_csr
 from tests.unit.server.api.audit.helpers import ADMIN, audited, entries
@@ -268,12 +269,28 @@ async def test_format_switch_waits_for_a_backup_without_daily_backups(open_node,
         with monkeypatch.context() as patch:
             fill_disk(patch)
             await node.run_after()
-            assert not node.deps.context.upgrade_backup_made.is_set()
+            assert node.deps.context.upgrade_backup.delays_format_switch()
             assert node.alerts == ["backup failed"]
         assert await node.run_after() == []
-        assert node.deps.context.upgrade_backup_made.is_set()
+        assert not node.deps.context.upgrade_backup.delays_format_switch()
         assert len(list_backups(node.local.upgrade_folder)) == 1
         assert node.alerts == []
+
+
+async def test_late_format_switch_waits_for_a_fresh_backup(open_node, monkeypatch):
+    async with open_node(daily=False) as node:
+        monkeypatch.setattr(type(node.deps.ring), "get_data_format", lambda _ring: formats.NEWEST - 1)
+        state = node.deps.context.upgrade_backup
+        await node.run_after()
+        [first] = list_backups(node.local.upgrade_folder)
+        await node.run_after(timedelta(days=7))
+        assert list_backups(node.local.upgrade_folder) == [first], "no switch is due"
+        with monkeypatch.context() as patch:
+            patch.setattr(upgrade_backup, "_MAX_AGE_SECONDS", -1)
+            assert state.delays_format_switch()
+        await node.run_after()
+        assert max(backup.made for backup in list_backups(node.local.upgrade_folder)) == node.clock.at
+        assert not state.delays_format_switch()
 
 
 @pytest.mark.parametrize("layout", ["usual", "read-only parent", "volume of a container", "disk of a host"])
@@ -300,10 +317,10 @@ async def test_format_switch_waits_for_a_backup_that_outlasts_daily_backups(open
         with monkeypatch.context() as patch:
             fill_disk(patch)
             await node.run_after()
-            assert not node.deps.context.upgrade_backup_made.is_set()
+            assert node.deps.context.upgrade_backup.delays_format_switch()
             await node.renew()
         await node.run_after()
-        assert node.deps.context.upgrade_backup_made.is_set()
+        assert not node.deps.context.upgrade_backup.delays_format_switch()
         [backup] = list_backups(node.local.upgrade_folder)
         for _ in range(8):
             daily_backups = await node.run_after(DAY)
