@@ -99,6 +99,7 @@ async def test_request_during_startup_waits_for_state_with_timeout(autojump_cloc
         for _, token in tuple(api.harness.state.tokens.items()):
             # Publish like a leader, because local-only state is dropped.
             api.harness.state.tokens.publish(token.id, token)
+        api.harness.state.announce_access_loaded(api.harness.cluster.get_latest_stamp())
         api.harness.state.announce_load_complete(api.harness.cluster.get_latest_stamp())
         await trio.sleep(0.1)
         assert statuses[2:] == [200, 200]

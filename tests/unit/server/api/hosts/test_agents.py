@@ -50,7 +50,7 @@ async def test_host_list_shows_installed_and_served_certificate() -> None:
                     "installed_at": "",
                     "check": "127.0.0.1:443",
                     "listed": True,
-                    "served": {**served, "why": "", "not_after": ""},
+                    "served": {**served, "why": "", "not_after": "", "faults": []},
                 },
                 {
                     **facts,

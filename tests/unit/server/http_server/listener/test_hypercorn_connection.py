@@ -37,12 +37,15 @@ def test_hypercorn_internals_are_unchanged(module):
 
 
 @pytest.mark.exhaustive
-def test_only_one_module_imports_hypercorn_internals():
+def test_only_the_two_servers_import_hypercorn_internals():
     package = Path(acme_manager.__file__).parent
     importers = {}
     for path in package.rglob("*.py"):
         imported = re.findall(r"^ *(?:from|import) (hypercorn[\w.]*)", path.read_text(encoding="utf-8"), re.MULTILINE)
         if internals := set(imported) - PUBLIC_MODULES:
             importers[str(path.relative_to(package))] = internals
-    assert list(importers) == ["server/http_server/listener/hypercorn_connection.py"]
-    assert importers["server/http_server/listener/hypercorn_connection.py"] <= REVIEWED_SOURCES.keys()
+    assert importers.keys() == {
+        "server/http_server/listener/hypercorn_connection.py",
+        "agent/monitoring/metrics_server.py",
+    }
+    assert set().union(*importers.values()) <= REVIEWED_SOURCES.keys()

@@ -22,7 +22,7 @@ OLD_RECORDS = {
     ),
     "deleted/alice/0/0a-1-0b": (
         DELETED_CERTIFICATES,
-        {"secret": SECRET, "version": 2, "written_at": f"{TIME}Z", "deletion": None},
+        {"secret": SECRET, "version": 2, "written_at": f"{TIME}Z"},
     ),
     "unrevoked/alice/www/a1": (
         REVOCATION_COPIES,

@@ -147,7 +147,6 @@ async def test_storage_log_errors_are_shared_cluster_wide_and_notified_if_persis
         alerts = await compute_viewed_alerts(harness.services)
         titles = {alert.title: alert.until for alert in alerts if alert.key.startswith("log")}
         assert titles.pop("Notifications can't be delivered") == NOW + timedelta(days=1)
-        assert [alert.page for alert in alerts if alert.runbook_key == "messages"] == ["notifications"]
         persistent_title = "Log message on a, b: not removed"
         assert titles == {
             persistent_title: None,

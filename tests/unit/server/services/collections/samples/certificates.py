@@ -1,3 +1,6 @@
+from cryptography.hazmat.primitives.hashes import SHA256
+from msgspec.structs import replace
+
 from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.server.services.certificate_store.archive import DELETED_CERTIFICATES, ArchivedCertificate
@@ -17,7 +20,8 @@ from tests.unit.server.services.collections.harness import Sample
 from tests.unit.server.services.harness import NOW
 
 CERTIFICATE = Certificate(owner="alice", issuer="test", domain="example.com")
-STORED = StoredCertificate(certificate=CERTIFICATE, cert=to_pem(ROOT.certificate), ca_issuer="", url="")
+ISSUED = replace(CERTIFICATE, uid="1", leaf_sha256=ROOT.certificate.fingerprint(SHA256()).hex())
+STORED = StoredCertificate(certificate=ISSUED, cert=to_pem(ROOT.certificate), ca_issuer="", url="")
 
 SAMPLES = [
     Sample(PENDING_CSRS, lambda _, number: PendingCsr(certificate=CERTIFICATE, csr="CSR", created_at=number)),

@@ -167,7 +167,7 @@ async def test_overview_lists_failures_upcoming_renewals_and_running_orders() ->
         shelf.fail(FINE)
         shelf.attempt(late.id.key, "running", steps=[{"step": "ordered", "at": "2026-11-24T12:00:00Z"}])
         shelf.attempt("alice/le/new.example", "failed", error="the CA refuses it")
-        shelf.attempt("alice/called", "failed", started_at=NOW + DAY, error="so it does")
+        shelf.attempt("alice/called", "failed", began=NOW + DAY, error="so it does")
         overview = await shelf.catalogue.build_overview(ALL_CERTIFICATES)
         shelf.clock.at = NOW + 2 * DAY
         later = await shelf.catalogue.build_overview(ALL_CERTIFICATES, max_problems=1, upcoming_count=1, days=20)
