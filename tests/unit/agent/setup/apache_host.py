@@ -15,7 +15,7 @@ from acme_manager.agent.setup.web_servers import apache
 from acme_manager.agent.setup.web_servers.change import WebServerConfigChange, read_text_losslessly
 from acme_manager.agent.setup.web_servers.key_types import NewCertificate
 from tests.support.program import find_program
-from tests.unit.agent.setup.test_web_servers import MODULES, pem
+from tests.unit.agent.setup.web_server_changes import MODULES, pem
 
 
 def plain_site(name: str, *lines: str, address: str = "*:80") -> str:

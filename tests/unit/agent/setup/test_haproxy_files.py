@@ -16,7 +16,7 @@ from acme_manager.agent.setup.web_servers import haproxy
 from acme_manager.agent.setup.web_servers.change import WebServerRefused, build_file_edits
 from acme_manager.agent.web_config import haproxy_service
 from acme_manager.agent.web_config.haproxy_service import find_service_config_paths
-from tests.unit.agent.setup.test_web_servers import accepts, applied, pem, plan
+from tests.unit.agent.setup.web_server_changes import accepts, applied, pem, plan
 
 DEFAULTS = "defaults\n  mode http\n  timeout connect 5s\n  timeout client 5s\n  timeout server 5s\n"
 FRONTEND = "frontend web\n  bind *:80\n  default_backend app\n"

@@ -8,7 +8,7 @@ import pytest
 
 from acme_manager.agent.setup.web_servers.key_types import NewCertificate
 from tests.integration.agent.web_server import KINDS, WebServer
-from tests.unit.agent.setup.test_web_servers import pem
+from tests.unit.agent.setup.web_server_changes import pem
 
 PLAIN_SITES = {
     "nginx": "http {\n  server {\n    listen 80;\n    server_name a.test;\n  }\n}\n",

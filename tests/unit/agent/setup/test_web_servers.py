@@ -13,43 +13,12 @@ from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.plan import restoration
 from acme_manager.agent.setup.web_servers import apache, caddy, change, haproxy, nginx
 from acme_manager.agent.setup.web_servers.change import ConfigFileEdit, WebServerConfigChange, WebServerRefused
-from acme_manager.agent.setup.web_servers.key_types import NewCertificate
 from acme_manager.agent.web_config.files import ConfigFiles
 from acme_manager.agent.web_config.model import list_arguments
 from acme_manager.common.installation.host_commands import find_executable
-from acme_manager.domain.cluster.server_identity import ServerIdentity
 from tests.support.program import NotInstalled
 from tests.support.self_signed import write_certificate
-from tests.unit.server.services.harness import FixedClock
-
-MODULES = "/usr/lib/apache2/modules/mod_{}.so"
-
-
-def pem(folder: Path, name: str) -> tuple[Path, Path]:
-    """A certificate and its key, which is in both files."""
-    identity = ServerIdentity(name.encode())
-    chain, key = folder / f"{name}.pem", folder / f"{name}.key"
-    chain.write_text(identity.build_certificate_chain([name], FixedClock().now()) + identity.key)
-    key.write_text(identity.key)
-    return chain, key
-
-
-def plan(module, names: list[str], paths: list[str]) -> WebServerConfigChange:
-    return module.WEB_SERVER.plan_change(NewCertificate(names=names, paths=paths))
-
-
-def applied(change: WebServerConfigChange) -> str:
-    for edit in change.edits:
-        edit.path.write_text(edit.after)
-    return "".join(edit.diff for edit in change.edits)
-
-
-def accepts(*command: str) -> None:
-    program = find_executable(command[0])
-    if program is None:
-        raise NotInstalled(command[0])
-    done = subprocess.run([program, *command[1:]], capture_output=True, text=True, timeout=60, check=False)
-    assert done.returncode == 0, done.stderr
+from tests.unit.agent.setup.web_server_changes import MODULES, accepts, applied, pem, plan
 
 
 @pytest.mark.exhaustive

@@ -10,7 +10,7 @@ import pytest
 from acme_manager.agent.web_config.apache import read_apache_sites
 from acme_manager.agent.web_config.files import ConfigFiles
 from tests.unit.agent.setup.apache_host import ApacheHost
-from tests.unit.agent.setup.test_web_servers import pem
+from tests.unit.agent.setup.web_server_changes import pem
 
 MACROS = """\
 Define aliases "d1.test d2.test"
