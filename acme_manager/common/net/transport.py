@@ -139,7 +139,7 @@ class DirectHttpTransport(httpx.AsyncBaseTransport):
         connection = self._take_idle_connection(origin) or self._create_connection(origin)
         try:
             response = await connection.send_request(request)
-        except BaseException as error:
+        except BaseException as error:  # noqa: ASYNC103 only errors of httpx are replaced
             self._slots.release()
             await connection.aclose()
             if not isinstance(error, httpx.NetworkError | httpx.ProtocolError):

@@ -17,6 +17,7 @@ from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.server.services.certificate_store.versions import LoadedVersion
 from acme_manager.server.services.collections.declaration import Declaration, Retention
 from acme_manager.server.services.collections.layouts import RecordPerKey
+from acme_manager.server.services.revocation.pending import PendingRevocations
 from acme_manager.server.services.revocation.requests import RevocationEffect, RevocationRequest
 from acme_manager.server.services.revocation.revocation import RevocationService
 from acme_manager.server.services.runtime.dependencies import NodeDeps
@@ -64,11 +65,18 @@ PENDING_REVOCATIONS = Declaration[PendingSerialRevocation](
 class OldRequestRecords:
     """A `RequestMirror` for the leaders of release 0.6.0. Methods raise the errors of storage."""
 
-    def __init__(self, deps: NodeDeps, revocations: RevocationService, is_upgrade_complete: Callable[[], bool]) -> None:
+    def __init__(
+        self,
+        deps: NodeDeps,
+        revocations: RevocationService,
+        pending: PendingRevocations,
+        is_upgrade_complete: Callable[[], bool],
+    ) -> None:
         self.deletions = deps.collections.open(PENDING_DELETIONS)
         self.withdrawals = deps.collections.open(PENDING_REVOCATIONS)
         self._deps = deps
         self._revocations = revocations
+        self._pending = pending
         self._is_upgrade_complete = is_upgrade_complete
         self._recorded: set[tuple[CertificateId, str]] = set()  # with the serial number
 
@@ -114,7 +122,7 @@ class OldRequestRecords:
             *(await self.deletions.stored.read_all_or_skip()).values(),
             *(await self.withdrawals.stored.read_all_or_skip()).values(),
         ]
-        pending = self._revocations.pending
+        pending = self._pending
         oldest = to_unix_milliseconds(self._deps.clock.now()) - _MAX_REQUEST_AGE_MS
         for record in records:
             id = CertificateId.from_key(record.certificate)

@@ -37,10 +37,10 @@ def build_upgrade_services(deps: NodeDeps, node: NodeParts) -> UpgradeServices:
     reconciler = node.leader.reconciler
     tokens = services.access.tokens
     migrations = services.features.migrations
-    revocations = services.revocation.actions
+    revocation = services.revocation
 
-    old_requests = OldRequestRecords(deps, revocations, lambda: upgrade.is_complete)
-    revocations.pending.mirrors.append(old_requests)
+    old_requests = OldRequestRecords(deps, revocation.actions, revocation.pending, lambda: upgrade.is_complete)
+    revocation.pending.mirrors.append(old_requests)
     silences = SilenceConverter(silences=services.monitoring.silences, alerts=services.monitoring.alerts.collector)
     steps: list[UpgradeStep] = [
         partial(complete_approval_requests, deps),

@@ -94,7 +94,9 @@ class SyncingHost(InstallingHost):
         monkeypatch.setattr(planning, "probe_routes_once", lambda names, _: set(names) - self._list_routed_names())
         monkeypatch.setattr(session, "check_https_port", lambda _host, _names: {})
         for module in (planning, session):
-            monkeypatch.setattr(module, "verify_names", lambda _, names, **_options: {name: self._verify(name) for name in names})
+            monkeypatch.setattr(
+                module, "verify_names", lambda _, names, **_options: {name: self._verify(name) for name in names}
+            )
 
     def _test_configuration(self) -> None:
         if self.configuration_error:
