@@ -64,7 +64,7 @@ def build_upgrade_services(deps: NodeDeps, node: NodeParts) -> UpgradeServices:
 
     # Not a step, because the Go program can store such a key after the upgrade.
     pasted_keys = PastedKeyRemover(
-        deps=deps, disclosures=KeyDisclosures(deps), audit=services.audit, revocations=revocations
+        deps=deps, disclosures=KeyDisclosures(deps), audit=services.audit, revocations=revocation.actions
     )
     reconciler.pasted_key_listeners.append(pasted_keys.schedule_removal)
     deps.tasks.on_leader.add_periodic_worker(
