@@ -35,6 +35,7 @@ class KnownPort(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     names: frozenset[str] = frozenset()
     serials: frozenset[str] = frozenset()  # of the served versions, which may share no name with the next version
     is_faulty: bool = False  # the last answer was not the installed certificate
+    sends_installed_chain: bool = False  # each of the last answers had exactly the installed CA certificates
     is_closed: bool = False  # nothing listens on the port
     silent_since: float = 0.0  # Unix time of the first verification without an answer; 0 while the port answers
     server_id: str = ""  # see `WebServerConfig.server_id`

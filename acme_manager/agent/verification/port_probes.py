@@ -25,6 +25,7 @@ from acme_manager.domain.times import SECONDS_PER_DAY
 _PROBE_TIMEOUT_SECONDS = 10.0
 _SLOW_PROBE_SECONDS = 3.0  # after such a probe without an answer, the port's other names wait for the next update
 _ROUTINE_PROBES_PER_WEB_PORT = 100  # in each run; other services limit the rate of connections, and get one probe
+_SAMPLED_STORED_ANSWERS = 8  # that an update repeats; they show a fault of the whole port
 _QUICK_RETRIES = 6  # runs in a row that repeat a probe without a certificate; after that, once an hour
 _SLOW_RETRY_SECONDS = 3600.0
 
@@ -40,6 +41,7 @@ class PortResponse(msgspec.Struct, frozen=True, kw_only=True):
     at: float = -math.inf  # when the probe started, by Trio's clock
     versions: frozenset[bytes] = frozenset()  # fingerprints of the installed certificates that it concerned
     repeats: int = 1  # consecutive probes with this response
+    is_stored: bool = False  # an earlier process has made the probe
 
 
 _NOT_PROBED = PortResponse(error="the service answered too slowly", unanswered=True, repeats=0)
@@ -65,6 +67,14 @@ class PortProbes:
         """Whether a probe has timed out, and was not repeated yet."""
         return any(response.timed_out and response.repeats == 1 for response in self.responses.values())
 
+    def add_stored_answers(
+        self, leaves_by_name: Mapping[str, LeafCertificate], installed: InstalledCertificateIndex
+    ) -> None:
+        """Use the answers that an earlier process has got, so that `update` repeats only a sample of these probes."""
+        for name, leaf in leaves_by_name.items():
+            versions = installed.get_fingerprints(installed.find_identities(leaf))
+            self.responses[name] = PortResponse(leaves=(leaf,), versions=versions, is_stored=True)
+
     def select_names(
         self, names: Sequence[str], installed: InstalledCertificateIndex, expected: Collection[str]
     ) -> None:
@@ -80,7 +90,9 @@ class PortProbes:
     async def update(self, installed: InstalledCertificateIndex, judge: CertificateJudge) -> None:
         """Request the names without a response, and repeat the oldest probes. If an answer differs, repeat all."""
         earlier = dict(self.responses)
+        stored = [name for name, response in earlier.items() if response.is_stored]
         repeatable = [name for name, response in earlier.items() if self._may_repeat(response)]
+        repeatable += stored[:_SAMPLED_STORED_ANSWERS]
         repeatable.sort(key=lambda name: (not earlier[name].unanswered, earlier[name].at))
         if not await self._request_missing_names(installed, judge):
             return
@@ -104,7 +116,7 @@ class PortProbes:
         return not (nameless is _NOT_PROBED or nameless.leaves or nameless.handshake_refused or self.is_web_port)
 
     def _may_repeat(self, response: PortResponse) -> bool:
-        if response is _NOT_PROBED:
+        if response is _NOT_PROBED or response.is_stored:
             return False
         age = trio.current_time() - response.at
         if self.target.protocol == "mysql":

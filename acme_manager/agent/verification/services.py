@@ -42,6 +42,7 @@ from acme_manager.agent.verification.port_probes import PortProbes
 from acme_manager.agent.verification.probe import NO_NAME, list_hostnames_to_probe
 from acme_manager.agent.verification.restart_risks import find_restart_risks
 from acme_manager.agent.verification.sites import HostSites, PortSites, SiteMatch, locate_sites
+from acme_manager.agent.verification.stored_answers import find_stored_answers
 from acme_manager.agent.verification.web_servers import WebServerConfig, WebServerConfigCache
 from acme_manager.common.tls_probe.handshake import open_tcp_connection
 from acme_manager.common.tls_probe.judge import CertificateJudge
@@ -88,6 +89,8 @@ class LocalServiceProber:
     unmanaged: list[UnmanagedCertificate] = attrs.field(factory=list)
     discovered: list[dict[str, str]] = attrs.field(factory=list)  # served or in files, for `POST /findings`
     outdated_identities: frozenset[str] = frozenset()  # certificates of which a service serves a predecessor
+    # Set by a setup command whose comparison has shown that only the sites of these certificates have changed.
+    changed_identities: Collection[str] | None = None
 
     @property
     def local_web_servers(self) -> Mapping[WebServerConfig, str]:
@@ -236,6 +239,7 @@ class LocalServiceProber:
                         if observation.is_current or observation.needs_reload
                     ),
                     is_faulty=not all(observation.is_current for observation in observed),
+                    sends_installed_chain={observation.leaf.chain_pem for observation in observed} == {leaf.chain_pem},
                     server_id=sites.config.server_id if sites.config else "",
                     caught_names=frozenset(
                         observation.name for observation in observed if observation.site_match is SiteMatch.CAUGHT
@@ -393,6 +397,9 @@ class LocalServiceProber:
                 is_web_port=sites.has_tls or _is_https_port(listener.port),
                 service_state=service_state,
             )
+            if self.changed_identities is not None and not self._probes:
+                changed = {*self.changed_identities, *expected}
+                probes.add_stored_answers(find_stored_answers(listener, sites, installed, changed), installed)
         if probes.is_web_port:
             names = _select_names_for_web_port(listener, sites, installed)
         else:

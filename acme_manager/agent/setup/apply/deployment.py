@@ -158,7 +158,10 @@ class Deployment:
                 for result in results:
                     self._record_site_edits(records, result)
                 with switch_sites(switches, self._places, interruption) as comparison:
-                    self._configure_agent(self._configs.final, results, comparison.confirmed)
+                    are_others_unchanged = bool(switches) and not comparison.differences
+                    self._configure_agent(
+                        self._configs.final, results, comparison.confirmed, are_others_unchanged=are_others_unchanged
+                    )
         except (AcmeManagerError, OSError):
             if not any(result.binding.requires_all_sites for result in results):
                 with suppress(AcmeManagerError, OSError):  # the server should show the result, the user the cause
@@ -184,9 +187,17 @@ class Deployment:
             )
 
     def _configure_agent(
-        self, config: str, results: Sequence[BindingResult], confirmed: Mapping[NameOutcome, str] | None
+        self,
+        config: str,
+        results: Sequence[BindingResult],
+        confirmed: Mapping[NameOutcome, str] | None,
+        *,
+        are_others_unchanged: bool = False,
     ) -> None:
-        """Write the configuration, and have the agent verify and report. `confirmed` is None after a rollback."""
+        """Write the configuration, and have the agent verify and report. `confirmed` is None after a rollback.
+
+        With `are_others_unchanged`, the agent may report its stored results for the sites of other certificates.
+        """
         self._places.write_config(config)
         plans = [result.plan for result in results if not result.binding.requires_all_sites]
         for switch in (switch for plan in plans for switch in plan.switches):
@@ -194,7 +205,8 @@ class Deployment:
             if confirmed is not None:
                 left_out = list_unserved_names(list_name_results(switch, confirmed))
             record_left_out_names(self._places, switch, left_out)
-        self._result.agent_problems = self._host.run_agent_once().problems
+        changed = [result.plan.identity for result in self._results] if are_others_unchanged else None
+        self._result.agent_problems = attrs.evolve(self._host, changed_identities=changed).run_agent_once().problems
         start_agent_service(self._places, restart=self._command.enrolls_host)
         self._is_start_due = False
 

@@ -58,6 +58,7 @@ class HostEnroller:
     url: str
     tls: AgentFlags
     delivers: bool = True  # False: `run_agent_once` leaves the destinations alone
+    changed_identities: Collection[str] | None = None  # for `run_agent_once`; see `LocalServiceProber`
     nodes: ClusterNodes = attrs.field(factory=ClusterNodes)
 
     @classmethod
@@ -182,6 +183,7 @@ class HostEnroller:
     def run_agent_once(self, unconfigured: Collection[str] = ()) -> AgentRunResult:
         """Run the agent once with this host's configuration, without verifying the `unconfigured` identities."""
         runner = attrs.evolve(self.create_agent_runner(), unconfigured=unconfigured, delivers=self.delivers)
+        runner.verifier.prober.changed_identities = self.changed_identities
         return trio.run(runner.plan_and_apply)
 
     def create_agent_runner(self) -> AgentRunner:
