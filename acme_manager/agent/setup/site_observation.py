@@ -136,7 +136,7 @@ def _read_web_servers(facts: HostFacts, reader: CertificateFileReader) -> HostBl
                 proxied_names.update(_list_tls_names(server) if is_active else ())
                 continue
             source = SiteSource(name, os.path.realpath(main_file))
-            server_blocks = _read_blocks(server, source, main_file, reader)
+            server_blocks = _read_blocks(server, facts.web_servers.get_files(server), source, main_file, reader)
         except (AcmeManagerError, OSError, ValueError) as error:
             errors.append(f"the sites of {server.kind.name} can't be read: {error}")
             continue
@@ -146,9 +146,8 @@ def _read_web_servers(facts: HostFacts, reader: CertificateFileReader) -> HostBl
 
 
 def _read_blocks(
-    server: WebServerDriver, source: SiteSource, main_file: Path, reader: CertificateFileReader
+    server: WebServerDriver, files: ConfigFiles, source: SiteSource, main_file: Path, reader: CertificateFileReader
 ) -> Sequence[SiteBlock]:
-    files = ConfigFiles()
     if source.web_server == HAPROXY:
         paths = find_service_config_paths(main_file)
         binds = read_haproxy_sites(files, paths)

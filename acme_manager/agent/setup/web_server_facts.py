@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from functools import cached_property
 from pathlib import Path
@@ -25,13 +26,16 @@ from acme_manager.agent.setup.sites.switching import SiteSwitch, SwitchOptions, 
 from acme_manager.agent.setup.transaction.comparison import read_configured_leaves
 from acme_manager.agent.setup.web_servers.change import (
     ConfigFileEdit,
+    PlannedConfigFiles,
     WebServerConfigChange,
     WebServerDriver,
     WebServerRefused,
 )
 from acme_manager.agent.setup.web_servers.detection import WEB_SERVERS
 from acme_manager.agent.setup.web_servers.key_types import NewCertificate
+from acme_manager.agent.setup.web_servers.readings import ConfigReadings
 from acme_manager.agent.setup.web_servers.routing import NameOutcome
+from acme_manager.agent.web_config.files import ConfigFiles
 from acme_manager.agent.web_config.model import WebConfigBroken, WebConfigUnreadable
 from acme_manager.common.errors import Conflict
 from acme_manager.common.tls_probe.leaf import LeafCertificate
@@ -42,6 +46,7 @@ class WebServerFacts:
 
     def __init__(self, places: AgentInstallation) -> None:
         self._places = places
+        self._readings = defaultdict[str, ConfigReadings](ConfigReadings)  # by program
 
     @cached_property
     def installed(self) -> Mapping[str, WebServerDriver]:
@@ -52,6 +57,10 @@ class WebServerFacts:
     def on_port_80(self) -> WebServerDriver | None:
         """The web server that listens on port 80."""
         return find_http_web_server()
+
+    def get_files(self, server: WebServerDriver) -> ConfigFiles:
+        """Return a web server's files, whose readings all plans of this observation share."""
+        return PlannedConfigFiles(readings=self._readings[server.program])
 
     def has_route(self, server: WebServerDriver) -> bool:
         """Return True if a web server has a route to the relay."""
@@ -73,7 +82,8 @@ class WebServerFacts:
         keep: Collection[str] = (),
     ) -> WebServerConfigChange:
         """Return the edits that would change the routes of some names, as `plan_routes` describes them."""
-        return plan_routes(server, add=add, remove=remove, keep=keep, earlier_edits=earlier_edits)
+        readings = self._readings[server.program]
+        return plan_routes(server, add=add, remove=remove, keep=keep, earlier_edits=earlier_edits, readings=readings)
 
     def predict_switch(
         self,
@@ -84,7 +94,8 @@ class WebServerFacts:
         earlier: Sequence[SiteSwitch],
     ) -> SiteSwitch:
         """Return the edits that would give a web server's sites a certificate, after the `earlier` switches."""
-        return plan_site_switch(server, enrollment, entry, self._places, options, earlier)
+        readings = self._readings[server.program] if server else None
+        return plan_site_switch(server, enrollment, entry, self._places, options, earlier, readings)
 
     def read_sites_to_restore(
         self, name: str, records: Sequence[ChangeRecord], retired_files: Collection[Path]

@@ -48,6 +48,8 @@ def normalize_pasted_csr(text: str) -> str:
     The text may be in base64. The BEGIN and END lines may be missing, as in a base64-encoded DER file. Line breaks may
     be escaped as in JSON.
     """
+    if not text:
+        return text
     lines = text
     with suppress(ValueError):  # not base64-encoded text
         file = base64.b64decode("".join(text.split()), validate=True)

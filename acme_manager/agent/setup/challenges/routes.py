@@ -31,6 +31,7 @@ from acme_manager.agent.setup.web_servers.change import (
 from acme_manager.agent.setup.web_servers.detection import WEB_SERVERS, get_web_server_name
 from acme_manager.agent.setup.web_servers.key_types import NewCertificate
 from acme_manager.agent.setup.web_servers.processes import list_listening_addresses, require_main_file_in_use
+from acme_manager.agent.setup.web_servers.readings import ConfigReadings
 from acme_manager.agent.web_config.model import HTTP_PORT, WebConfigUnreadable
 from acme_manager.common.net.http01 import ACME_CHALLENGE_PATH
 
@@ -72,6 +73,7 @@ def plan_routes(
     remove: Collection[str] = (),
     keep: Collection[str] = (),
     earlier_edits: Sequence[ConfigFileEdit] = (),
+    readings: ConfigReadings | None = None,
 ) -> WebServerConfigChange:
     """Return the change that adds the route to the sites of some names, and removes the route from others.
 
@@ -96,7 +98,7 @@ def plan_routes(
             if name in marked_names:
                 raise WebServerRefused(f"{name} would lose its challenge route, because {reason}")
         no_certificate = NewCertificate(names=sorted(add), paths=[os.devnull])
-        outcomes = server.predict_outcomes(change.edits, no_certificate, earlier_edits)
+        outcomes = server.predict_outcomes(change.edits, no_certificate, earlier_edits, readings)
     except (WebServerRefused, WebConfigUnreadable) as error:
         if remove:
             raise

@@ -319,10 +319,14 @@ class AgentInstallation:
         """Return the agent's configuration, which is empty on a new host. Raises ConfigInvalid."""
         if not self.config.exists():
             return AgentConfig()
-        return load_agent_settings(self.config, os.environ, pull=pull_only)
+        try:
+            content = self.config.read_bytes()
+        except OSError:  # the loader explains the error
+            return load_agent_settings(self.config, os.environ, pull=pull_only)
+        return _load_config_once(self.config, content, pull_only=pull_only)
 
     def load_common_section(self) -> CommonSection:
-        """Return the section `common`, without validating an unchanged file again. Raises ConfigInvalid."""
+        """Return the section `common`, which has its defaults on a new host. Raises ConfigInvalid."""
         return self._load_common_settings() or CommonSection()
 
     def has_request_entries(self) -> bool:
@@ -341,7 +345,7 @@ class AgentInstallation:
 
     def _load_common_settings(self) -> CommonSection | None:
         """Return the `common` section of the agent's configuration, or None if there is no configuration yet."""
-        return _load_common_section(self, self.config.read_bytes()) if self.config.exists() else None
+        return self.load_config(pull_only=True).common if self.config.exists() else None
 
 
 def _split_service_flags(variables: Mapping[str, str]) -> Sequence[tuple[str, list[str]]]:
@@ -354,10 +358,10 @@ def _split_service_flags(variables: Mapping[str, str]) -> Sequence[tuple[str, li
     return flags
 
 
-@lru_cache(maxsize=1)
-def _load_common_section(places: AgentInstallation, _content: bytes) -> CommonSection:
-    """Load the section once for each content of the file, because a plan needs it often for each certificate."""
-    return places.load_config(pull_only=True).common
+@lru_cache(maxsize=2)
+def _load_config_once(path: Path, _content: bytes, *, pull_only: bool) -> AgentConfig:
+    """Load the file once for each content, because a plan needs the configuration often for each certificate."""
+    return load_agent_settings(path, os.environ, pull=pull_only)
 
 
 def _add_entries(text: str, entries: Sequence[Mapping[str, Any]], replaced_hooks: Collection[str]) -> str:

@@ -62,7 +62,6 @@ class SiteSwitch(msgspec.Struct, frozen=True, kw_only=True):
 
     `settings` are those of the agent's entry, without the `hook` and the `check`, which need the changed sites.
     `displaced_files` are the agent's files that the web server no longer serves. `notes` are shown with the change.
-    The next plan for the web server continues with the `readings`.
     """
 
     entry: EnrolledEntry
@@ -75,7 +74,6 @@ class SiteSwitch(msgspec.Struct, frozen=True, kw_only=True):
     check: str = ""
     displaced_files: Sequence[Path] = ()
     notes: Sequence[str] = ()
-    readings: ConfigReadings = msgspec.field(default_factory=ConfigReadings)
 
     @property
     def reloads_web_server(self) -> bool:
@@ -103,10 +101,11 @@ def plan_site_switch(
     places: AgentInstallation,
     options: SwitchOptions,
     earlier: Sequence[SiteSwitch],
+    readings: ConfigReadings | None = None,
 ) -> SiteSwitch:
     """Plan the changes to the web server's files as they are now. Raises AcmeManagerError if the setup can't proceed.
 
-    The plan builds on the `earlier` plans, which are applied together with it.
+    The plan builds on the `earlier` plans, which are applied together with it, and on the `readings` of the files.
     """
     earlier_on_server = [plan for plan in earlier if plan.server is server]
     facts = server.kind if server else NGINX
@@ -125,8 +124,8 @@ def plan_site_switch(
         earlier=[plan.certificate for plan in earlier_on_server],
         dropped_names=options.dropped_names,
     )
-    readings = earlier_on_server[-1].readings if earlier_on_server else ConfigReadings()
-    plan = SiteSwitch(entry=enrolled, certificate=new, server=server, settings=entry, readings=readings)
+    readings = readings or ConfigReadings()
+    plan = SiteSwitch(entry=enrolled, certificate=new, server=server, settings=entry)
     if server is None:
         return plan
     if options.keeps_site_files:

@@ -25,11 +25,7 @@ from acme_manager.agent.setup.sync.model import SyncNotice, SyncOptions
 from acme_manager.agent.setup.transaction.apply import WebServerTransaction
 from acme_manager.agent.setup.transaction.interruption import Interrupted, defer_interruption
 from acme_manager.agent.setup.web_servers import apache, nginx
-from acme_manager.agent.setup.web_servers.change import (
-    PlannedConfigFiles,
-    WebServerConfigChange,
-    WebServerDriver,
-)
+from acme_manager.agent.setup.web_servers.change import WebServerConfigChange, WebServerDriver
 from acme_manager.agent.setup.web_servers.detection import get_web_server_name
 from acme_manager.agent.setup.web_servers.key_types import NewCertificate
 from acme_manager.agent.setup.web_servers.processes import require_main_file_in_use
@@ -95,7 +91,8 @@ def plan_redirect_step(facts: HostFacts, host: HostEnroller, options: SyncOption
 def _plan_step(server: WebServerDriver, facts: HostFacts, host: HostEnroller, options: SyncOptions) -> RedirectStep:
     server.require_safe_programs()
     no_certificate = NewCertificate(names=(), paths=[os.devnull], managed_folder=facts.places.get_certificate_dir())
-    planner = RedirectPlanner(_CONTEXT_READERS[get_web_server_name(server)](PlannedConfigFiles()), no_certificate)
+    context = _CONTEXT_READERS[get_web_server_name(server)](facts.web_servers.get_files(server))
+    planner = RedirectPlanner(context, no_certificate)
     notices = list(_describe_names_without_port_80(planner, options))
     missing = list(planner.list_missing_redirects()) if options.redirects_to_https else []
     missing = [item for item in missing if _is_selected([*item.site.names, *item.names], options)]

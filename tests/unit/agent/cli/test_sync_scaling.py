@@ -1,4 +1,4 @@
-"""The work of `sync` for each site must not grow with the number of new sites. The test counts calls."""
+"""The work of `sync` for each site must not grow with the number of new sites. The tests count calls."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from acme_manager.agent.setup.installation.agent_files import AgentInstallation
+from acme_manager.agent.setup.installation import agent_files
 from acme_manager.agent.setup.web_servers import nginx
 from acme_manager.agent.web_config.files import ConfigFiles
 from tests.unit.agent.cli.syncing_host import SyncingHost
@@ -37,11 +37,19 @@ def count_calls(root, capsys, site_count: int) -> Counter[str]:
         count(ConfigFiles, "read_text", lambda _files, path: path == unchanged)
         count(ConfigFiles, "list_folder", lambda _files, path, *_: path == folder)
         count(nginx, "is_catch_all", lambda block: block.path == unchanged)
-        count(AgentInstallation, "load_config", lambda _places: True)
+        count(agent_files, "load_agent_settings", lambda *_: True)
         assert [item["state"] for item in host.sync()["certificates"]] == ["done"] * site_count
-    assert all(calls.values())
     return calls
 
 
 def test_further_new_sites_cause_no_further_reading_of_the_configuration(tmp_path, capsys):
-    assert count_calls(tmp_path / "few", capsys, 2) == count_calls(tmp_path / "many", capsys, 6)
+    calls = count_calls(tmp_path / "few", capsys, 2)
+    assert all(calls.values())
+    assert calls == count_calls(tmp_path / "many", capsys, 6)
+    assert calls["load_agent_settings"] <= 3
+
+
+def test_plans_for_an_unchanged_host_share_their_readings(tmp_path, capsys):
+    calls = count_calls(tmp_path, capsys, 0)
+    assert calls["load_agent_settings"] <= 1
+    assert calls["list_folder"] <= 4  # for the plans, the routes, and two checks of the files' owners
