@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
+from typing import TYPE_CHECKING
 
-from acme_manager.agent.cli.setup_flags import SetupFlags
 from acme_manager.agent.flags import AgentFlags
 from acme_manager.agent.setup.apply.model import HostResult, Unlock
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
@@ -18,6 +18,9 @@ from acme_manager.common.cli.prompts import SettingPrompter, parse_yes_or_no
 from acme_manager.common.errors import Conflict, make_flag_error
 from acme_manager.domain.access.invitation_code import InvitationCode
 
+
+if TYPE_CHECKING:
+    from acme_manager.agent.cli.setup_flags import SetupFlags
 EXIT_NOT_SERVED = 3
 RETRY_COMMAND = "sudo acme-manager-client setup --retry"
 NO_SERVICE_NOTICE = (

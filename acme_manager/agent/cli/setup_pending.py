@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import TYPE_CHECKING
 
 from acme_manager.agent.cli.setup_dialogue import EXIT_NOT_SERVED, NOTHING_CHANGED, RETRY_COMMAND, confirm, print_lines
-from acme_manager.agent.cli.setup_flags import SetupFlags
 from acme_manager.agent.setup.apply.confirmation import (
     confirm_pending_changes,
     describe_discarding,
@@ -19,6 +19,9 @@ from acme_manager.agent.setup.journal.store import Journal
 from acme_manager.common.cli.prompts import SettingPrompter
 from acme_manager.common.errors import Conflict
 
+
+if TYPE_CHECKING:
+    from acme_manager.agent.cli.setup_flags import SetupFlags
 PENDING_ADVICE = (
     f"To finish, fix the cause, and run `{RETRY_COMMAND}`. If the server is gone or will never confirm, run "
     "`sudo acme-manager-client setup --discard-pending`."

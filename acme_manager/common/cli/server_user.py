@@ -14,13 +14,15 @@ import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import BinaryIO, cast
+from typing import TYPE_CHECKING, BinaryIO, cast
 
 import structlog
 
-from acme_manager.common.config.model import Config
 from acme_manager.common.util.files import get_user_name
 
+
+if TYPE_CHECKING:
+    from acme_manager.common.config.model import Config
 _log = structlog.get_logger(__name__)
 _ROOT_ID = 0
 STANDARD_STREAM = Path("-")

@@ -14,7 +14,6 @@ import attrs
 
 from acme_manager.agent.files.layout import get_certificate_paths
 from acme_manager.agent.setup.apply.model import Confirmation, HostResult, Output, ServerSession, Unlock
-from acme_manager.agent.setup.apply.runner import apply_plan
 from acme_manager.agent.setup.desired.model import DesiredState
 from acme_manager.agent.setup.desired.sync import (
     build_state_with_certificates,
@@ -26,7 +25,6 @@ from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.host_request_client import HostRequestClient
 from acme_manager.agent.setup.journal.requests import HostRequest
 from acme_manager.agent.setup.journal.store import Journal
-from acme_manager.agent.setup.obtain.runner import obtain_and_deploy
 from acme_manager.agent.setup.plan.planner import HostPlan, plan_host
 from acme_manager.agent.setup.sync.candidates import CandidateBuilder
 from acme_manager.agent.setup.sync.links import LinkedSite
@@ -172,11 +170,15 @@ class HostSync:
     def _apply(
         self, facts: HostFacts, plan: HostPlan, output: Output, session: ServerSession | None = None
     ) -> HostResult:
+        from acme_manager.agent.setup.apply.runner import apply_plan  # noqa: PLC0415 most commands have no work
+
         run = apply_plan(facts, plan, output, session)
         self._result.agent_problems = run.agent_problems
         return run
 
     def _deploy(self, facts: HostFacts, plan: HostPlan, session: SyncSession, output: Output) -> None:
+        from acme_manager.agent.setup.obtain.runner import obtain_and_deploy  # noqa: PLC0415 see `_apply`
+
         run = obtain_and_deploy(facts, plan, session.list_wanted(), session, output)
         self._result.agent_problems = run.deployed.agent_problems
         results = session.report(run)

@@ -81,3 +81,10 @@ def test_agent_starts_without_the_models_of_the_server() -> None:
         "domain.private_ca.builtin",
     )
     assert [name for name in server_modules if f"acme_manager.{name}" in modules] == []
+
+
+def test_sync_starts_without_the_code_that_only_changes_need() -> None:
+    command = [sys.executable, "-c", "import sys, acme_manager.agent.cli.sync; print(*sys.modules)"]
+    modules = subprocess.run(command, capture_output=True, text=True, timeout=120, check=True).stdout.split()
+    unneeded = ("common.config.model", "agent.cli.setup_flags", "agent.setup.apply.runner", "agent.setup.obtain.runner")
+    assert [name for name in unneeded if f"acme_manager.{name}" in modules] == []
