@@ -141,14 +141,13 @@ async def _sync_further_sites(lab: Lab, server: _WebServer, site_count: int) -> 
         measurement = await _measure(machine, f"{SYNC} --yes")
         say(f"  sync {number + 1} for the new sites: {measurement}")
         cpu_seconds += measurement.cpu_seconds
-        await _reset_rate_limit(lab, site_count)
     observe(lab, machine, *names).read_serials()
     say(f"  {len(names)} new sites have taken {cpu_seconds:.1f} s of CPU")
     return cpu_seconds
 
 
 async def _reset_rate_limit(lab: Lab, site_count: int) -> None:
-    """Restart the server of a large host, which would otherwise wait minutes for further name verifications."""
+    """Restart the server of a large host, whose next command without changes would otherwise verify fewer names."""
     if site_count > MAX_PROPOSED_CERTIFICATES:
         await lab.server.program.stop()
         with lab.server.program.place.here():
@@ -159,6 +158,7 @@ async def _compare(lab: Lab, server: _WebServer, site_count: int, rounds: int) -
     """Run the contenders in alternating order."""
     measurements = defaultdict[tuple[str, str], list[_Measurement]](list)
     for number in range(rounds):
+        await _reset_rate_limit(lab, site_count)
         for contender in sorted(lab.machines, reverse=bool(number % 2)):
             machine = lab.machines[contender]
             name = _build_name(machine, f"new{number}")
@@ -172,7 +172,6 @@ async def _compare(lab: Lab, server: _WebServer, site_count: int, rounds: int) -
                 measurements[task, contender].append(measurement)
                 say(f"  round {number + 1}  {contender:<8} {task:<14} {measurement}")
             observe(lab, machine, name).read_serials()
-        await _reset_rate_limit(lab, site_count)
     say(f"\nmedian (minimum - maximum), at a load average of {os.getloadavg()[0]:.1f}")
     for task, target in _TARGET_RATIOS.items():
         ours = [measurement.seconds for measurement in measurements[task, "agent"]]

@@ -125,6 +125,10 @@ class ServerUnavailable(AcmeManagerError):
     """No server gave a usable response; retrying later may help."""
 
 
+class TooManyRequests(ServerUnavailable):
+    """A rate limit has refused a request that changes state."""
+
+
 class OrderFailed(ServerUnavailable):
     """The server's order failed, and the CA may have counted it towards its rate limits."""
 

@@ -28,6 +28,7 @@ from acme_manager.agent.server.errors import (
     OrderFailed,
     ServerRejectedRequest,
     ServerUnavailable,
+    TooManyRequests,
     build_key_refused_error,
     describe_connection_error,
     describe_unexpected_response,
@@ -199,6 +200,8 @@ class FailoverClient:
             if response.status_code in _RETRYABLE_STATUSES:
                 if parse_problem_document(response).get("type") in _IN_PROGRESS_PROBLEMS:
                     raise OrderInProgress(f"{method} {path}: {extract_error_message(response)}")
+                if response.status_code == httpx.codes.TOO_MANY_REQUESTS:
+                    raise TooManyRequests(f"{method} {path}: {extract_error_message(response)}")
                 is_order_failure = response.status_code == httpx.codes.INTERNAL_SERVER_ERROR
                 error_class = OrderFailed if is_order_failure else ServerUnavailable
                 raise error_class(f"{method} {path}: {extract_error_message(response)}")

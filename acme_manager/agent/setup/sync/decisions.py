@@ -33,6 +33,10 @@ class NameChecks:
     results: Mapping[str, NameResult] = attrs.field(factory=dict)
     unrouted_names: Collection[str] = ()
 
+    def merge(self, other: NameChecks) -> NameChecks:
+        """Return these checks together with the checks of further names."""
+        return NameChecks({**self.results, **other.results}, {*self.unrouted_names, *other.unrouted_names})
+
     def get_result(self, name: str) -> NameResult:
         """Return a name's result. Without a route, the server can't tell this host from another machine."""
         return _NOT_CHECKED if name in self.unrouted_names else self.results.get(name, _NOT_CHECKED)

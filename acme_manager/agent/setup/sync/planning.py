@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 
 import attrs
@@ -23,6 +24,7 @@ from acme_manager.agent.setup.sites.switching import is_web_server_stopped
 from acme_manager.agent.setup.sync.candidates import CandidateBuilder, build_sync_proposal
 from acme_manager.agent.setup.sync.decisions import NameChecks, TaskReview
 from acme_manager.agent.setup.sync.model import SyncAction, SyncNotice, SyncOptions, SyncPlan, SyncTask
+from acme_manager.agent.setup.sync.name_checks import check_task_names
 from acme_manager.agent.setup.sync.open_requests import list_requested_names
 from acme_manager.agent.setup.sync.tasks import (
     describe_unchanged_names,
@@ -51,7 +53,8 @@ def plan_sync(facts: HostFacts, host: HostEnroller, candidates: CandidateBuilder
         tasks = list_tasks(comparison, trio.run(host.fetch_installed_enrollments), options)
         names = [name for task in tasks if not task.is_unused for name in task.names]
         hidden_names = _select_hidden_names(comparison, names)
-        checks = _check_names(facts, host, names, {hidden.name for hidden in hidden_names})
+        check_names = partial(_check_names, facts, host, hidden_names={hidden.name for hidden in hidden_names})
+        checks, check_notices = check_task_names(tasks, check_names)
     requested_names = _select_requested_names(tasks, options, list_requested_names(facts.host_requests))
     reviews = [
         TaskReview(task, checks, attrs.evolve(options, always_proposes=not requested_names.isdisjoint(task.names)))
@@ -85,6 +88,7 @@ def plan_sync(facts: HostFacts, host: HostEnroller, candidates: CandidateBuilder
         notices=[
             *notices,
             *stopped_server_notices,
+            *check_notices,
             *_describe_hidden_names(hidden_names),
             *describe_unchanged_sites(comparison, options),
             *describe_unchanged_names(comparison, options, mentioned_names),
