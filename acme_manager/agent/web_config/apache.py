@@ -119,8 +119,10 @@ def read_apache_sites(files: ConfigFiles, main_file: Path, **options: Any) -> Se
     tls_blocks = {id(site.block) for site in tls_sites}
     plain_blocks = (block for block in directives if block.name == "virtualhost" and id(block) not in tls_blocks)
     plain = [(block, list_server_names(block)) for block in plain_blocks]
+    pid_files = list_arguments(directives, "pidfile")
     return ServerSites(
         main_file=server_root / main_file,
+        pid_file=server_root / pid_files[-1] if pid_files else None,
         tls=tls_sites,
         plain=plain,
         references=references,

@@ -1,7 +1,8 @@
-"""On a real nginx with many sites, a transaction leaves out only the sites that its reload can't affect."""
+"""On a real nginx or Apache with many sites, a transaction leaves out only the sites that its reload can't affect."""
 
 from __future__ import annotations
 
+import os
 import time
 
 import pytest
@@ -12,7 +13,7 @@ from acme_manager.agent.setup.transaction import comparison
 from acme_manager.agent.setup.transaction.apply import ChangeRolledBack, WebServerTransaction
 from acme_manager.agent.setup.transaction.interruption import defer_interruption
 from acme_manager.agent.setup.transaction.scope import SAMPLED_NAMES_PER_ADDRESS, select_outcomes_to_compare
-from acme_manager.agent.setup.web_servers import change, nginx
+from acme_manager.agent.setup.web_servers import change
 from acme_manager.agent.setup.web_servers.change import ConfigFileEdit
 from acme_manager.agent.setup.web_servers.routing import UNKNOWN_NAME
 from acme_manager.domain.certificates.client_validation import TrustStore
@@ -29,8 +30,11 @@ ALL_NAMES = {UNKNOWN_NAME, NAME, NEIGHBOR_NAME, *OTHER_NAMES}
 class Host:
     """An nginx with a file for each site, and with a file that all sites include. A reload is a restart."""
 
+    kind = "nginx"
+
     def __init__(self, folder, monkeypatch):
-        self.server = WebServer("nginx", folder, monkeypatch)
+        self.server = WebServer(self.kind, folder, monkeypatch)
+        self.driver = self.server.module.WEB_SERVER
         self.program = None
         self.sites = folder / "sites"
         self.shared_file = folder / "shared.conf"
@@ -44,10 +48,13 @@ class Host:
             (self.sites / name).write_text(self._format_site(name))
         (self.sites / NAME).write_text(self._format_site(NAME) + self._format_site(NEIGHBOR_NAME))
         self.server.configure_sites([])
-        self.server.config.write_text(self.server.config.read_text().replace("http {", "http {\ninclude sites/*;"))
+        self.server.config.write_text(self._include_sites(self.server.config.read_text()))
         monkeypatch.setattr(change.WebServerDriver, "test_and_reload", lambda *_: self.reload())
         monkeypatch.setattr(comparison, "RETRY_DELAYS_SECONDS", [0])
         monkeypatch.setattr(comparison, "RELOAD_TIMEOUT_SECONDS", 1)
+
+    def _include_sites(self, text):
+        return text.replace("http {", "http {\ninclude sites/*;")
 
     def _format_site(self, name):
         return (
@@ -67,23 +74,46 @@ class Host:
         trio.run(self.program.ready, listens)
 
     def list_compared_names(self, *further_edits):
-        plan = nginx.WEB_SERVER.plan_change(self.new)
+        plan = self.driver.plan_change(self.new)
         plan = replace(plan, edits=[*plan.edits, *further_edits])
-        return {outcome.name for outcome in select_outcomes_to_compare(nginx.WEB_SERVER, plan, [self.new.file])}
+        return {outcome.name for outcome in select_outcomes_to_compare(self.driver, plan, [self.new.file])}
 
     def install(self, old_lines="", new_lines=""):
         """Install the certificate, with an editor that also replaces some lines."""
-        plan = nginx.WEB_SERVER.plan_change(self.new)
+        plan = self.driver.plan_change(self.new)
         edits = [replace(edit, after=edit.after.replace(old_lines, new_lines)) for edit in plan.edits]
         with defer_interruption() as interruption:
             return WebServerTransaction(
-                server=nginx.WEB_SERVER,
+                server=self.driver,
                 change=replace(plan, edits=edits),
                 trust=TrustStore(()),
                 interruption=interruption,
                 new_files=[self.new.file],
                 compares_all_sites=False,
             ).run()
+
+
+class ApacheHost(Host):
+    """An Apache with a file for each site."""
+
+    kind = "apache2"
+
+    def _include_sites(self, text):
+        return f"{text}Include {self.sites}/*\n"
+
+    def _format_site(self, name):
+        return (
+            f"<VirtualHost {self.server.address}>\nServerName {name}\nSSLEngine on\n"
+            f"SSLCertificateFile {self.old_file}\n</VirtualHost>\n"
+        )
+
+
+@pytest.fixture
+def apache_host(tmp_path, monkeypatch):
+    host = ApacheHost(tmp_path, monkeypatch)
+    host.reload()
+    yield host
+    host.program.kill()
 
 
 @pytest.fixture
@@ -137,3 +167,14 @@ def test_loss_from_an_edit_that_was_not_loaded_yet_is_noticed(host):
 def test_sample_shows_a_loss_for_the_whole_address(host):
     with pytest.raises(ChangeRolledBack, match=OTHER_NAMES[0]):
         host.install(" ssl;", " ssl proxy_protocol;")
+
+
+def test_apache_gets_a_sample_unless_an_edit_may_be_unloaded_or_an_edited_site_has_a_pattern(apache_host):
+    host = apache_host
+    assert host.list_compared_names() == {UNKNOWN_NAME, NAME, NEIGHBOR_NAME, *OTHER_NAMES[:SAMPLED_NAMES_PER_ADDRESS]}
+    os.utime(host.server.folder / "pid", (0, 0))  # as if only the workers were newer than the files
+    assert host.list_compared_names() == ALL_NAMES
+    site = host.sites / NAME
+    site.write_text(site.read_text().replace(NEIGHBOR_NAME, f"{NEIGHBOR_NAME}\nServerAlias *.workshop.test"))
+    host.reload()
+    assert host.list_compared_names() > ALL_NAMES

@@ -7,12 +7,13 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Sequence
 from pathlib import Path
 
-from acme_manager.agent.setup.web_servers import nginx
 from acme_manager.agent.setup.web_servers.change import ConfigFileEdit, WebServerConfigChange, WebServerDriver
 from acme_manager.agent.setup.web_servers.processes import find_loaded_sites
 from acme_manager.agent.setup.web_servers.redirect_files import is_redirect_file
 from acme_manager.agent.setup.web_servers.routing import UNKNOWN_NAME, Address, NameOutcome
+from acme_manager.agent.web_config.apache import is_name_pattern
 from acme_manager.agent.web_config.model import ServerSites
+from acme_manager.domain.hosts.service_snippets import APACHE, NGINX
 
 SAMPLED_NAMES_PER_ADDRESS = 8  # of the other sites; they show an effect on the whole address, as of a `listen` option
 
@@ -23,14 +24,17 @@ def select_outcomes_to_compare(
     """Return the outcomes that a change inside some sites can affect, and a sample of the others; if in doubt, all.
 
     A name that gets one of the `new_files` is affected also without an edit, because the file's content is new.
-    Only in nginx does a site with the exact name always precede the patterns of an edited site.
+    In Apache, the pattern of an edited site may precede a site with the exact name, and a module affects all sites.
     """
     changes_default = any(outcome.name == UNKNOWN_NAME and _is_changing(outcome) for outcome in change.outcomes)
-    if server.kind is not nginx.WEB_SERVER.kind or changes_default:
+    if server.kind not in (NGINX, APACHE) or changes_default or change.modules:
         return change.outcomes
     sites = find_loaded_sites(server)
     edited_names = _list_edited_names(sites, change.edits) if sites else None
     if edited_names is None:
+        return change.outcomes
+    changing_names = [outcome.name for outcome in change.outcomes if _is_changing(outcome)]
+    if server.kind is APACHE and any(map(is_name_pattern, [*edited_names, *changing_names])):
         return change.outcomes
     selected = []
     sample_sizes = Counter[Address]()

@@ -16,6 +16,7 @@ from acme_manager.agent.setup.web_servers.change import WebServerDriver
 from acme_manager.agent.verification.web_servers import WebServerConfig, WebServerConfigCache
 from acme_manager.agent.web_config.model import ServerSites, WebConfigUnreadable
 from acme_manager.common.util.clock import SystemClock
+from acme_manager.domain.hosts.service_snippets import APACHE
 
 _RUNNING_CONFIGS = WebServerConfigCache()  # a command plans several times
 
@@ -59,6 +60,8 @@ def find_loaded_sites(server: WebServerDriver) -> ServerSites | None:
     if len(set(configs.values())) != 1:
         return None
     (config,) = set(configs.values())
+    if server.kind is APACHE and not _is_pid_file_newer(config):
+        return None
     return None if _has_changed_since_reload(config, configs) else config.server_sites
 
 
@@ -82,6 +85,19 @@ def _has_changed_since_reload(config: WebServerConfig, listeners: Collection[Tcp
     change_time = max(map(_read_change_time, config.files.accessed_paths))
     reload_time = SystemClock().now().timestamp() - max(map(measure_seconds_since_reload, listeners))
     return change_time >= reload_time
+
+
+def _is_pid_file_newer(config: WebServerConfig) -> bool:
+    """Return True if Apache has written its PID file, as at each reload, after the last change to its configuration.
+
+    The age of the workers is not enough, because Apache also replaces workers without a reload.
+    """
+    pid_file = config.server_sites.pid_file if config.server_sites else None
+    try:
+        reload_time = pid_file.stat().st_mtime if pid_file else 0.0
+    except OSError:
+        return False
+    return max(map(_read_change_time, config.files.accessed_paths)) < reload_time
 
 
 def _find_listeners(programs: Collection[str]) -> Sequence[TcpListener]:
