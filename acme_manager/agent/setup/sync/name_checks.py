@@ -14,7 +14,6 @@ from acme_manager.domain.text.name_lists import format_truncated_name_list
 CheckNames = Callable[[Sequence[str]], NameChecks]
 
 
-
 def check_task_names(tasks: Sequence[SyncTask], check_names: CheckNames) -> tuple[NameChecks, Sequence[SyncNotice]]:
     """Return the checks for a plan, and a notice about the names that the rate limit has kept from their check.
 

@@ -6,6 +6,7 @@ from collections import Counter
 
 import pytest
 
+from acme_manager.agent.setup.enrollment.enroller import HostEnroller
 from acme_manager.agent.setup.installation import agent_files
 from acme_manager.agent.setup.web_servers import nginx
 from acme_manager.agent.web_config.files import ConfigFiles
@@ -53,3 +54,17 @@ def test_plans_for_an_unchanged_host_share_their_readings(tmp_path, capsys):
     calls = count_calls(tmp_path, capsys, 0)
     assert calls["load_agent_settings"] <= 1
     assert calls["list_folder"] <= 4  # for the plans, the routes, and two checks of the files' owners
+
+
+def test_last_agent_run_learns_which_certificates_have_changed(tmp_path, monkeypatch, capsys):
+    host = SyncingHost(tmp_path, monkeypatch, capsys, "a.test")
+    runs = []
+
+    def run_agent_once(enroller, *_):
+        runs.append(enroller.changed_identities)
+        return host._run_agent()
+
+    monkeypatch.setattr(HostEnroller, "run_agent_once", run_agent_once)
+    host.add_site("new.test")
+    host.sync()
+    assert runs == [None, ["le/new.test"]]

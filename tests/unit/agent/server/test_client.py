@@ -15,7 +15,7 @@ from trio.testing import MockClock
 from acme_manager.agent.config.model import CommonSection
 from acme_manager.agent.server.client import ServerClient
 from acme_manager.agent.server.connection import PreferredServerSelector, ServerConnectionSettings
-from acme_manager.agent.server.errors import ServerRejectedRequest, ServerUnavailable
+from acme_manager.agent.server.errors import ServerRejectedRequest, ServerUnavailable, TooManyRequests
 from acme_manager.agent.state.model import CertificateStateEntry
 from acme_manager.common.errors import OrderInProgress
 from acme_manager.domain.certificates.certificate import Certificate
@@ -131,6 +131,12 @@ async def test_order_in_progress_is_distinguished_from_a_failure(status: int, ki
     async with manager(servers) as api:
         with pytest.raises(OrderInProgress, match="still working"):
             await api.create_certificate({"domain": "a"})
+
+
+async def test_rate_limit_is_distinguished_from_an_outage() -> None:
+    async with manager(Servers(httpx.Response(429, json={"detail": "too many names"}))) as api:
+        with pytest.raises(TooManyRequests, match="too many names"):
+            await api.send_sync_request("/verification", {}, dict)
 
 
 async def test_update_does_not_leave_the_revocation_to_the_server() -> None:

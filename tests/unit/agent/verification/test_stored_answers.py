@@ -64,7 +64,9 @@ class WebHost:
 @pytest.fixture
 async def web(host: Host, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> WebHost:
     web = WebHost(host, tmp_path / "sites.conf")
-    monkeypatch.setattr(web_servers, "_READER_BY_PROGRAM", {"nginx": lambda files, _: read_nginx_sites(files, web.file)})
+    monkeypatch.setattr(
+        web_servers, "_READER_BY_PROGRAM", {"nginx": lambda files, _: read_nginx_sites(files, web.file)}
+    )
     monkeypatch.setattr(web_servers, "find_main_process", lambda _: (tmp_path, 0))
     monkeypatch.setattr(services, "find_tcp_listeners", web.list_listeners)
     monkeypatch.setattr(sampling, "fetch_served_certificate", web.handshake)
