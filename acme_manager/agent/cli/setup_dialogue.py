@@ -18,7 +18,6 @@ from acme_manager.common.cli.prompts import SettingPrompter, parse_yes_or_no
 from acme_manager.common.errors import Conflict, make_flag_error
 from acme_manager.domain.access.invitation_code import InvitationCode
 
-
 if TYPE_CHECKING:
     from acme_manager.agent.cli.setup_flags import SetupFlags
 EXIT_NOT_SERVED = 3

@@ -19,7 +19,6 @@ from acme_manager.agent.setup.journal.store import Journal
 from acme_manager.common.cli.prompts import SettingPrompter
 from acme_manager.common.errors import Conflict
 
-
 if TYPE_CHECKING:
     from acme_manager.agent.cli.setup_flags import SetupFlags
 PENDING_ADVICE = (

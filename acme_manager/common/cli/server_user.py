@@ -20,7 +20,6 @@ import structlog
 
 from acme_manager.common.util.files import get_user_name
 
-
 if TYPE_CHECKING:
     from acme_manager.common.config.model import Config
 _log = structlog.get_logger(__name__)
