@@ -375,8 +375,7 @@ async def run_node(context: NodeContext, stopping: trio.Event, on_started: Calla
         _register_rollout_tasks(deps, services.health.checker, storage, embedded)
         register_clock_monitor(deps, storage.estimate_server_time, services.renewal.scheduler.wakeup.notify)
         services.features.private_cas.register_background_tasks(storage.get_pki_engine)
-        probe_forwarding = partial(services.health.isolation.run_forwarding_probe, forwarder.check_leader_reachable)
-        tasks.add_dependency_monitor(_HEALTH_CHECK_INTERVAL_SECONDS, "forwarding", probe_forwarding)
+        _register_forwarding_monitor(deps, services, forwarder)
         _register_storage_monitors(deps, ring, services.audit, storage, embedded)
 
         await _register_reconfiguration(
@@ -484,6 +483,19 @@ async def _hand_over_before_stop(
                     await embedded.hand_over()
                 await ring.hand_over_leadership()
     await trio.sleep_until(serve_until)
+
+
+def _register_forwarding_monitor(deps: NodeDeps, services: Services, forwarder: LeaderForwarder) -> None:
+    """Probe the leader regularly, and after each election: a failure to reach a former leader must raise no alert."""
+    probe = partial(services.health.isolation.run_forwarding_probe, forwarder.check_leader_reachable)
+    wakeup = deps.tasks.add_dependency_monitor(_HEALTH_CHECK_INTERVAL_SECONDS, "forwarding", probe)
+
+    async def probe_each_new_leader() -> None:
+        while True:
+            await deps.ring.wait_for_leader_change()
+            wakeup.notify()
+
+    deps.tasks.on_every_node.add_loops(probe_each_new_leader)
 
 
 def _register_storage_monitors(

@@ -478,8 +478,8 @@ class BackgroundTasks:
 
     def add_dependency_monitor(
         self, period: float, name: str, *probes: HealthProbe, after_state_loaded: bool = False
-    ) -> None:
-        """Add a worker that probes dependencies of this node, for `/ready` and a metric."""
+    ) -> WakeupEvent:
+        """Add a worker that probes dependencies of this node, for `/ready` and a metric. Return its wakeup."""
 
         async def run_probes() -> None:
             for probe in probes:
@@ -489,6 +489,7 @@ class BackgroundTasks:
         self.recheck_triggers.append(wakeup)
         worker = self.on_every_node.make_periodic_loop(period, name, run_probes, wakeup)
         self.on_every_node.add_loops(self.delay_until_state_loaded(worker) if after_state_loaded else worker)
+        return wakeup
 
     def delay_until_state_loaded(self, loop: Loop) -> Loop:
         """Return a loop that starts once storage may be used. Any earlier, the loop would only report errors."""
