@@ -8,11 +8,11 @@ records the keys that tokens have downloaded under these releases, and then puts
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator
-from datetime import datetime
+from datetime import datetime, timedelta
 
 import msgspec
 
-from acme_manager.common.errors import NameNotAllowed
+from acme_manager.common.errors import NameNotAllowed, Unavailable
 from acme_manager.common.storage import keys
 from acme_manager.domain.access.restrictions import has_issuer_grant
 from acme_manager.domain.access.token import Scope, Token
@@ -22,11 +22,15 @@ from acme_manager.domain.refs import ObjectKind
 from acme_manager.domain.relations import HISTORY, STANDALONE
 from acme_manager.domain.versions.model import CaKind
 from acme_manager.server.services.access.tokens.installs import find_bound_certificate
+from acme_manager.server.services.backup.review_record import RESTORE_REVIEWS, REVIEW_KEY
 from acme_manager.server.services.collections.declaration import Declaration, Retention, ShareValues
 from acme_manager.server.services.collections.layouts import GrowingShards, RecordPerKey
 from acme_manager.server.services.issuers.ca_identity import parse_ca_id
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 from acme_manager.server.services.runtime.identities import Identities
+
+# A review that was left open before the upgrade must not stop deployments.
+_MAX_TIME_AFTER_RESTORE = timedelta(hours=1)
 
 
 class KeptKeyRight(msgspec.Struct, frozen=True, kw_only=True):
@@ -79,11 +83,20 @@ class RestrictedKeys:
         self._identities = Identities(deps)
         self.kept_rights = deps.collections.open(KEPT_KEY_RIGHTS)
         self.start = deps.collections.open(KEY_RULE_START)
+        self._restore_reviews = deps.collections.open(RESTORE_REVIEWS)
 
     @property
     def _is_in_effect(self) -> bool:
         """Whether the earlier downloads are recorded. If that is unknown, keys are protected."""
         return self.start.table.get("") is not None or (self.start.is_supported and not self.start.is_complete)
+
+    @property
+    def _is_suspended_by_restore(self) -> bool:
+        """Whether a restore may have removed the rule's start. A download would then count as an earlier download."""
+        review = self._restore_reviews.table.get(REVIEW_KEY)
+        if review is None or self._is_in_effect:
+            return False
+        return self._deps.clock.now() - review.restored_at < _MAX_TIME_AFTER_RESTORE
 
     def is_protected(self, certificate: Certificate) -> bool:
         """Return True if the server has a certificate's key, and a restricted issuer has signed the version."""
@@ -114,7 +127,16 @@ class RestrictedKeys:
         )
 
     def require_access(self, token: Token, certificate: Certificate) -> None:
-        """Raise NameNotAllowed if a token may not have a certificate's key."""
+        """Raise NameNotAllowed if a token may not have a certificate's key, and Unavailable while that is unknown."""
+        if (
+            self._is_suspended_by_restore
+            and self.is_protected(certificate)
+            and not self.has_explicit_right(token, certificate)
+        ):
+            raise Unavailable(
+                "after the restore, the server has yet to find out which tokens may get the private key of "
+                f"{certificate.key}: try again"
+            )
         refusal = self.explain_refusal(token, certificate)
         if refusal:
             raise NameNotAllowed(refusal, certificate.actual_issuer)

@@ -23,6 +23,7 @@ from acme_manager.domain.access.origin import CredentialOrigin
 from acme_manager.domain.access.team import Team
 from acme_manager.domain.alerts.runbook import get_runbook_entry
 from acme_manager.domain.cluster import formats
+from acme_manager.server.services.backup.review_record import RESTORE_REVIEWS, REVIEW_KEY, RestoreReview
 from acme_manager.server.services.runtime.background_tasks import WorkerGroup
 from tests.fakes.ca import MemoryCa
 from tests.unit.server.api.audit.helpers import audited
@@ -275,6 +276,20 @@ async def test_rollback_of_storage_to_before_the_upgrade_releases_no_key():
         base.ring.storage.rolled_back = True
         await base.collections.reconcile(after_rollback=True)
         assert not await site.gets_key(idle)
+
+
+@pytest.mark.parametrize("is_recent", [True, False])
+async def test_no_key_is_released_between_a_restore_and_the_start_of_the_rule(is_recent):
+    async with open_site() as site:
+        polling = await site.token("polling")
+        granted = await site.token("granted", issuers=("test",))
+        restored_at = site.clock.at - timedelta(days=0 if is_recent else 1)
+        reviews = site.api.harness.base.collections.open(RESTORE_REVIEWS)
+        await reviews.edit(REVIEW_KEY, lambda _: RestoreReview(restored_at=restored_at))
+        assert await site.gets_key(granted)
+        assert await site.gets_key(polling) is not is_recent
+        await site.upgrade()
+        assert await site.gets_key(polling) is not is_recent
 
 
 async def test_upgrade_that_fails_at_any_storage_call_stops_no_download_and_can_be_repeated():
