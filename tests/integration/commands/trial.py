@@ -157,6 +157,9 @@ class Trial:
             await self._expect(find_new_faults)
         elif exit_code == _REFUSED:  # the command may first have continued or reverted a killed command
             await self._expect(find_new_faults if self._is_interrupted else find_changes)
+        elif exit_code == _MANUAL_STEP and self._is_interrupted and "--stop-old-client" in command:
+            # The command leaves the renewals of the files that a killed undo has restored, and reloads no web server.
+            await self._expect(find_new_faults)
         else:
             await self._check_finished_command()
         return exit_code, output
