@@ -71,7 +71,7 @@ _MANUAL_PATH = "/ui/manual"  # needs no state, and is needed most while the stor
 _CERTIFICATES_PATH = "/api/v1/certificate/"
 _OWNER_SCOPED_PATHS = (_CERTIFICATES_PATH, "/api/v1/events")  # a token reads only its owner's data here
 _CRL_UPLOAD_PATH = re.compile(r"/api/v1/issuers/[^/]+/revocations/restore")
-_BODY_DRAIN_TIMEOUT_SECONDS = 5.0  # for a client to send the rest of a refused request
+_BODY_DRAIN_TIMEOUT_SECONDS = 5.0  # for a client to send the rest of a request whose body is not needed
 _AsgiSend = Callable[[dict[str, Any]], Awaitable[None]]
 
 
@@ -308,17 +308,19 @@ def _get_certificate_reader_token_id(request: ApiRequest) -> str:
 
 
 async def _can_reuse_connection(request: ApiRequest, response: Response) -> bool:
-    """Return whether the connection can carry another request, after draining the body of a refused request.
+    """Return whether the connection can carry another request, after draining a body that no handler has read.
 
     The client may still be sending that body. Unless the body is read, the server would have to close the connection
     while the client sends its next request.
     """
     if "Transfer-Encoding" in request.headers and "Content-Length" in request.headers:
         return False  # the two may disagree about where the request ends (RFC 9112 section 6.1)
-    if response.status_code < 400 or request.method in {"GET", "HEAD"}:
+    if request.method in {"GET", "HEAD"}:
         return True
     with trio.move_on_after(_BODY_DRAIN_TIMEOUT_SECONDS), suppress(HTTPException):
-        request.refused_body = await request.read_body_bytes(cache=False)
+        body = await request.read_body_bytes(cache=False)
+        if response.status_code >= 400:
+            request.refused_body = body
         return True
     return False
 

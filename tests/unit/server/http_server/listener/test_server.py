@@ -68,6 +68,18 @@ async def test_connection_survives_rejection_before_body() -> None:
     assert b"connection: close" not in received.lower()
 
 
+async def test_connection_survives_success_before_an_unneeded_body() -> None:
+    async with open_server() as server, await server.connect() as stream:
+        authorization = server.api.token(machine="agent")["Authorization"]
+        head = "POST /api/v1/sync/challenge HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\n"
+        head += f"Authorization: {authorization}\r\n\r\n"
+        await stream.send_all(head.encode())
+        await trio.sleep(0.2)  # the handler finishes meanwhile
+        await stream.send_all(b"{}" + HEALTH.replace(b"\r\n\r\n", b"\r\nConnection: close\r\n\r\n"))
+        received = await closed_by_server(stream)
+    assert received.count(b"HTTP/1.1 200") == 2
+
+
 async def test_request_with_ambiguous_length_closes_connection() -> None:
     head = b"GET /health HTTP/1.1\r\nHost: x\r\nContent-Length: 4\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n"
     async with open_server() as server, await server.connect() as stream:
