@@ -128,7 +128,9 @@ class RedirectingHost(Host):
     def plan_later_step(self, https=None, **options):
         """Plan the last step of `sync`. `https` is the server's result for port 443 of each name."""
         places = Mock(get_certificate_dir=lambda: self.file.parent)
-        facts = Mock(places=places, web_servers=Mock(on_port_80=self.driver))
+        facts = Mock(
+            places=places, web_servers=Mock(on_port_80=self.driver, get_files=WebServerFacts(places).get_files)
+        )
         with patch.object(
             sync_redirects, "check_https_port", lambda _, names: dict.fromkeys(names if https else (), https)
         ):

@@ -174,7 +174,7 @@ async def test_overview_lists_failures_upcoming_renewals_and_running_orders() ->
     assert [entry.certificate.domain for entry in overview.problems] == ["gone.example", "fine.example"]
     assert [entry.certificate.domain for entry in overview.following] == ["late.example", "next.example"]
     (running,) = overview.running
-    assert (running.certificate, running.attempt.steps[0][0]) == (late, "ordered")
+    assert (running.certificate.id, running.attempt.steps[0][0]) == (late.id, "ordered")
     assert later.running == []
     assert [work.id for work in later.requests] == [CertificateId("alice", name="called")]
     assert (len(later.problems), later.problem_count) == (1, 3)
