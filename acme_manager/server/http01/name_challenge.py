@@ -19,7 +19,7 @@ class Responder(enum.Enum):
 
     HOST = enum.auto()
     OTHER = enum.auto()  # another machine, or a site without the challenge route
-    REDIRECT = enum.auto()  # to another name, which proves nothing, whoever answers there
+    REDIRECT = enum.auto()  # to another name, so the answer proves nothing about this name
     UNKNOWN = enum.auto()  # no response, an error page, or a redirect that a CA can't follow
     CLOSED = enum.auto()  # the address has accepted no connection
     NOT_ROUTABLE = enum.auto()  # an IPv6 address, on a server without IPv6

@@ -25,7 +25,7 @@ def authorize_new_id(viewer: Viewer, current: Certificate, params: CertificatePa
     """Raise AccessDenied unless the viewer may give a certificate the ID in `params` with an edit.
 
     Only administrators choose names. But the primary domain of a certificate without a name can't change without
-    its ID, so whoever may edit that certificate may have it named after the new domain.
+    its ID, so a caller who may edit that certificate may have it named after the new domain.
     """
     if viewer.admin:
         return

@@ -1,4 +1,4 @@
-"""Gives every revocation the same life, whoever asks for it.
+"""Handles every revocation in the same way, regardless of the requester.
 
 1. `open` stores the request, together with a copy of the version, before the CA is asked.
 2. `ask_ca` sends the request. After a failure or a lost response, `run_once` asks again, on any later leader too.
@@ -163,7 +163,7 @@ class PendingRevocations:
         *,
         key_compromised: bool = False,
     ) -> RevocationRequest:
-        """Return a request on behalf of whoever the current task acts for."""
+        """Return a request on behalf of the actor of the current task."""
         return RevocationRequest(
             at=to_unix_milliseconds(self.deps.clock.now()),
             origin=get_current_origin(),
