@@ -16,10 +16,11 @@ from typing import Literal
 import msgspec
 
 from acme_manager.domain.acme_server.client_guides import AcmeClientGuide, load_acme_client_guides
-from acme_manager.domain.alerts.advice import AdviceStep, format_advice
+from acme_manager.domain.alerts.advice import AdviceStep, Steps, format_advice
 from acme_manager.domain.alerts.runbook import RunbookEntry, load_runbook_entries, load_runbook_sections
 from scripts.support.markdown_pages import ROOT
 
+_FILE_CONDITIONS = {"issuer": "config.yml defines the issuer", "dns_credentials": "a file defines the credentials"}
 _COMMENT_COLUMNS = 120
 _PAGE_COLUMNS = 130
 _UNBREAKABLE = re.compile(r"`[^`]+`|\[[^]]+\]")
@@ -72,7 +73,7 @@ def alert_rules() -> str:
 
 def _render_rule_yaml(rule: AlertRule) -> str:
     entry = load_runbook_entries()[rule.runbook]
-    description = f"{rule.description} {entry.with_files(None).advice}"
+    description = f"{rule.description} {entry.advice}"
     lines = [
         *(f"# {line}" for line in textwrap.wrap(rule.comment, _COMMENT_COLUMNS)),
         f"- alert: {rule.alert}",
@@ -103,7 +104,13 @@ def render_runbooks_page() -> str:
 
 def _render_entry_paragraphs(key: str, entry: RunbookEntry, alerts: Sequence[str]) -> Iterator[str]:
     yield f"### {entry.heading or entry.title}"
-    yield _wrap_paragraph(" ".join(map(_render_step, entry.with_files(None).alert_steps)))
+    yield _wrap_paragraph(_render_steps(entry.alert_steps))
+    other_advice = [f"{case.when}: {_render_steps(case.steps)}" for case in entry.cases.values()]
+    if entry.more_steps:
+        other_advice.append(_render_steps(entry.more_steps))
+    edited_kinds = dict.fromkeys(step.edits for step in entry.steps + entry.more_steps if step.edits)
+    other_advice += [f"If {_FILE_CONDITIONS[kind]}, make the change in that file instead." for kind in edited_kinds]
+    yield from map(_wrap_paragraph, other_advice)
     facts = []
     if entry.heading:
         facts.append(f'Shown as: "{entry.title}"')
@@ -113,6 +120,10 @@ def _render_entry_paragraphs(key: str, entry: RunbookEntry, alerts: Sequence[str
     if entry.see:
         facts.append(f"See also: {entry.see}")
     yield "\n".join(_wrap_paragraph(f"- {fact}", indent="  ") for fact in facts)
+
+
+def _render_steps(steps: Steps) -> str:
+    return " ".join(map(_render_step, steps))
 
 
 def _render_step(step: AdviceStep) -> str:

@@ -20,12 +20,22 @@ from acme_manager.domain.alerts.silence import compute_subject_digest
 from acme_manager.domain.alerts.text import AlertText, build_runbook_text
 from acme_manager.domain.alerts.visibility import Reader, can_fix, can_see
 from acme_manager.domain.health.health import rate_outage
+from acme_manager.domain.refs import ObjectKind
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.text.sentences import format_as_sentence
 
 MAX_LISTED_CONSEQUENCES = 10
 _MAX_LISTED_REASONS = 10
 _HIDDEN_CAUSE_NOTE = "An administrator can see the cause, and fix it."
+_PLACEHOLDER_BY_KIND = {
+    ObjectKind.BULK_OPERATION: "ID",
+    ObjectKind.CERTIFICATE: "CERTIFICATE",
+    ObjectKind.DNS_CREDENTIALS: "CREDENTIALS",
+    ObjectKind.HOST: "HOST",
+    ObjectKind.ISSUER: "ISSUER",
+    ObjectKind.TEAM: "TEAM",
+    ObjectKind.TOKEN: "TOKEN",
+}
 
 
 @dataclass(frozen=True, kw_only=True, eq=False, repr=False)
@@ -80,6 +90,7 @@ class ActiveAlert:
             text = describe(self.roots, self.reader)
         except Exception as error:  # noqa: BLE001 one rule's text must not hide all alerts
             text = _describe_after_error(self.roots, self.reader, error)
+        text = text.with_arguments(_collect_arguments(self.roots))
         key = text.alert_key or self.roots[0].group_key
         escalations = [text.repeated_at, *(problem.escalated_at for problem in self.problems)]
         owners = {problem.subject.owner for problem in self.roots}
@@ -130,7 +141,12 @@ def describe_from_runbook(problems: Sequence[Problem], reader: Reader) -> AlertT
         columns = zip(*(problem.names for problem in problems), strict=False)
         names = [format_truncated_name_list(dict.fromkeys(column)) for column in columns]
         text = build_runbook_text(
-            first.code, *names, reason=reason, for_owner=not reader.is_admin, defining_files=first.defining_files
+            first.code,
+            *names,
+            reason=reason,
+            case=first.case,
+            for_owner=not reader.is_admin,
+            defining_files=first.defining_files,
         )
     detail = _merge_texts([problem.detail for problem in problems])
     if detail or first.steps:
@@ -143,6 +159,24 @@ def describe_from_runbook(problems: Sequence[Problem], reader: Reader) -> AlertT
         page=fix.page,
         action=fix.action,
     )
+
+
+def _collect_arguments(problems: Sequence[Problem]) -> dict[str, str]:
+    """Return the values for the placeholders in an alert's commands: those on which all problems agree."""
+    arguments = _list_arguments(problems[0])
+    for problem in problems[1:]:
+        if not arguments:
+            break
+        arguments &= _list_arguments(problem)
+    return dict(arguments)
+
+
+def _list_arguments(problem: Problem) -> set[tuple[str, str]]:
+    arguments = dict(problem.arguments)
+    ref = problem.subject.ref
+    if ref is not None and ref.kind in _PLACEHOLDER_BY_KIND:
+        arguments.setdefault(_PLACEHOLDER_BY_KIND[ref.kind], ref.name)
+    return set(arguments.items())
 
 
 def _merge_texts(texts: Sequence[str]) -> str:
@@ -166,5 +200,5 @@ def _describe_after_error(problems: Sequence[Problem], reader: Reader, error: Ex
         f"Affected: {names}." if names else "",
         f"Details are missing because of an internal error ({type(error).__name__}). Please report this as a bug.",
     ]
-    steps = select_steps(first.code, is_admin=reader.is_admin, defining_files=first.defining_files)
+    steps = select_steps(first.code, is_admin=reader.is_admin, case=first.case, defining_files=first.defining_files)
     return AlertText(title=title, runbook_key=first.code).with_advice(" ".join(filter(None, sentences)), steps)

@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import re
+import shlex
+from collections.abc import Mapping
 from functools import lru_cache
 from typing import Literal
 
 import msgspec
 from msgspec.structs import replace
+
+_PLACEHOLDER = re.compile(r"(?<![^\s=:])[A-Z_]{2,}(?![^\s=:])")
 
 
 class AdviceStep(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -35,6 +40,16 @@ def build_text_steps(text: str) -> Steps:
 def fill_argument(steps: Steps, placeholder: str, value: str) -> Steps:
     """Return the steps with a value in place of a placeholder in their commands."""
     return tuple(replace(step, command=step.command.replace(placeholder, value)) for step in steps)
+
+
+def fill_arguments(steps: Steps, arguments: Mapping[str, str]) -> Steps:
+    """Return the steps with quoted values in place of those placeholders in their commands that have a value."""
+
+    def fill(placeholder: re.Match[str]) -> str:
+        value = arguments.get(placeholder[0])
+        return shlex.quote(value) if value else placeholder[0]
+
+    return tuple(replace(step, command=_PLACEHOLDER.sub(fill, step.command)) for step in steps)
 
 
 @lru_cache(maxsize=512)  # thousands of certificates can share one text

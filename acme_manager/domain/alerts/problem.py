@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import enum
 import math
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from datetime import datetime
 from typing import TypeVar
 
@@ -112,6 +112,8 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
 
     names: tuple[str, ...] = ()  # for the placeholders in the runbook entry's title
     reason: str = ""  # precedes the runbook entry's advice
+    case: str = ""  # selects the advice of one of the runbook entry's cases
+    arguments: Mapping[str, str] = {}  # by placeholder in the commands; the subject's name is filled in anyway
     defining_files: DefiningFiles = NO_FILES  # for the steps that edit an issuer or DNS credentials
     title: str = ""  # replaces the runbook entry's title
     detail: str = ""  # replaces the reason and the advice

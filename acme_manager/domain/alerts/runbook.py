@@ -21,7 +21,6 @@ from acme_manager.domain.alerts.advice import AdviceStep, Steps, build_text_step
 MANUAL_PAGE = "manual/operations/alert-runbooks.html"
 """The address of the troubleshooting page, relative to `/ui/`."""
 _NAME_PLACEHOLDER = "…"
-_FILE_CONDITIONS = {"issuer": "config.yml defines the issuer", "dns_credentials": "a file defines the credentials"}
 
 
 class DefiningFiles(msgspec.Struct, frozen=True, kw_only=True):
@@ -34,12 +33,30 @@ class DefiningFiles(msgspec.Struct, frozen=True, kw_only=True):
 NO_FILES = DefiningFiles()
 
 
+class RunbookCase(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The advice for a situation that the server can recognize."""
+
+    when: str  # the situation, as the start of a sentence on the troubleshooting page
+    _advice: str | Steps = msgspec.field(name="advice")
+
+    @property
+    def steps(self) -> Steps:
+        """The advice in this situation."""
+        return _convert_to_steps(self._advice)
+
+
 class RunbookEntry(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The advice for one kind of alert or failure."""
+    """The advice for one kind of alert or failure.
+
+    An alert has one step: the advice of the case that applies, or else the entry's own advice. Only the troubleshooting
+    page shows all cases, and the other possibilities in `more`.
+    """
 
     title: str  # of the alert, with placeholders for names
     _advice: str | Steps = msgspec.field(name="advice")
     _user_advice: str | Steps = msgspec.field(name="user_advice", default="")
+    _more: str | Steps = msgspec.field(name="more", default="")
+    cases: Mapping[str, RunbookCase] = {}
     summary: str = ""  # the first sentence of an alert whose reason is a raw error
     argument: str = ""  # a word in the advice's commands, which an alert replaces with the first name in its title
     includes_retry: bool = False  # the advice says when to repeat a failed request
@@ -57,6 +74,11 @@ class RunbookEntry(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     def user_steps(self) -> Steps:
         """The advice for users who can't fix the cause themselves."""
         return _convert_to_steps(self._user_advice)
+
+    @property
+    def more_steps(self) -> Steps:
+        """The other possibilities, for the troubleshooting page."""
+        return _convert_to_steps(self._more)
 
     @property
     def alert_steps(self) -> Steps:
@@ -99,14 +121,15 @@ class RunbookEntry(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
         """The number of names in the title."""
         return self.title.count(_NAME_PLACEHOLDER)
 
-    def with_files(self, defining_files: DefiningFiles | None) -> RunbookEntry:
-        """Return the entry whose advice fits where the object is defined. None means that the object is unknown."""
+    def with_case(self, case: str) -> RunbookEntry:
+        """Return the entry with the advice of a case. An entry without that case keeps its own advice."""
+        return replace(self, _advice=self.cases[case].steps) if case in self.cases else self
+
+    def with_files(self, defining_files: DefiningFiles) -> RunbookEntry:
+        """Return the entry whose advice fits where the object is defined."""
         kind = next((step.edits for step in self.steps if step.edits), None)
         if kind is None:
             return self
-        if defining_files is None:
-            note = AdviceStep(f"If {_FILE_CONDITIONS[kind]}, make the change in that file instead.")
-            return replace(self, _advice=(*self.steps, note))
         file = defining_files.issuer if kind == "issuer" else defining_files.dns_credentials
         if not file:
             return self
@@ -145,8 +168,11 @@ def load_runbook_sections() -> Sequence[RunbookSection]:
 
 
 def _adapt_commands(entry: RunbookEntry) -> RunbookEntry:
-    steps = tuple(replace(step, command=adapt_server_command(step.command)) for step in entry.steps)
-    return replace(entry, _advice=steps)
+    def adapt(steps: Steps) -> Steps:
+        return tuple(replace(step, command=adapt_server_command(step.command)) for step in steps)
+
+    cases = {name: replace(case, _advice=adapt(case.steps)) for name, case in entry.cases.items()}
+    return replace(entry, _advice=adapt(entry.steps), cases=cases)
 
 
 @cache
@@ -173,7 +199,7 @@ def get_runbook_entry(key: str) -> RunbookEntry:
 
 
 def select_steps(
-    key: str, *, is_admin: bool, specific_steps: Steps = (), defining_files: DefiningFiles = NO_FILES
+    key: str, *, is_admin: bool, specific_steps: Steps = (), case: str = "", defining_files: DefiningFiles = NO_FILES
 ) -> Steps:
     """Return what one reader should do about a problem with this runbook key, which may be empty or unknown.
 
@@ -184,7 +210,7 @@ def select_steps(
         return specific_steps
     if entry.user_steps and not is_admin:
         return entry.user_steps
-    return specific_steps or entry.with_files(defining_files).alert_steps
+    return specific_steps or entry.with_case(case).with_files(defining_files).alert_steps
 
 
 def build_runbook_link(key: str) -> str:

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from datetime import datetime
 
 import msgspec
 from msgspec.structs import replace
 
-from acme_manager.domain.alerts.advice import AdviceStep, Steps, fill_argument, format_advice
+from acme_manager.domain.alerts.advice import AdviceStep, Steps, fill_argument, fill_arguments, format_advice
 from acme_manager.domain.alerts.runbook import NO_FILES, DefiningFiles, get_runbook_entry, select_steps
 from acme_manager.domain.text.sentences import append_error, format_as_sentence
 
@@ -39,6 +40,15 @@ class AlertText(msgspec.Struct, frozen=True, kw_only=True):
         detail = f"{reason} {format_advice(steps)}".strip()
         return replace(self, detail=detail, reason=reason, steps=steps)
 
+    def with_arguments(self, arguments: Mapping[str, str]) -> AlertText:
+        """Return the text with values in place of the placeholders in its commands, such as `CERTIFICATE`."""
+        steps = fill_arguments(self.steps, arguments)
+        detail, fixes = self.detail, self.fixes
+        for template, step in zip(self.steps, steps, strict=True):
+            detail = detail.replace(f"`{template.command}`", f"`{step.command}`")
+            fixes = fixes.replace(f"`{template.command}`", f"`{step.command}`")
+        return replace(self, steps=steps, detail=detail, fixes=fixes)
+
     def with_fixes(self, effect: str, lines: str, further_steps: Steps = ()) -> AlertText:
         """Return the text with one line for each failing place instead of the runbook's general advice."""
         fixes = f"{lines}\n{format_advice(further_steps)}".strip()
@@ -51,19 +61,20 @@ def build_runbook_text(
     *names: str,
     reason: str = "",
     page: str = "",
+    case: str = "",
     for_owner: bool = False,
     defining_files: DefiningFiles = NO_FILES,
 ) -> AlertText:
     """Return the title and the advice of a runbook entry.
 
-    `names` go into the title, and `reason` precedes the advice. With `for_owner`, the entry's advice for users is used,
-    if it has any.
+    `names` go into the title, and `reason` precedes the advice. `case` selects the advice of one of the entry's
+    cases. With `for_owner`, the entry's advice for users is used, if it has any.
     """
     entry = get_runbook_entry(runbook_key)
     cause = format_as_sentence(reason)
     if cause and entry.summary:
         cause = append_error(entry.summary, cause)
-    steps = select_steps(runbook_key, is_admin=not for_owner, defining_files=defining_files)
+    steps = select_steps(runbook_key, is_admin=not for_owner, case=case, defining_files=defining_files)
     if entry.argument and names:
         steps = fill_argument(steps, entry.argument, names[0])
     return AlertText(title=entry.format_title(*names), runbook_key=runbook_key, page=page).with_advice(cause, steps)

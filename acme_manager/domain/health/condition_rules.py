@@ -31,7 +31,7 @@ from acme_manager.domain.health.condition import (
 from acme_manager.domain.health.served_elsewhere import SERVED_ELSEWHERE_KEY, rate_as_unused
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus, get_deployment_steps
 from acme_manager.domain.hosts.sites import SYNC_COMMAND
-from acme_manager.domain.orders.validation_advice import omit_removal_of_only_name
+from acme_manager.domain.orders.validation_advice import choose_removal_case
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.text.sentences import append_error
 from acme_manager.domain.times import format_utc_time
@@ -203,9 +203,8 @@ def _check_renewal_failing(inputs: ConditionInputs, now: datetime) -> Certificat
     steps = load_runbook_entries()["renewal needed"].steps
     runbook_key = _choose_runbook_key(renewal.runbook_key, renewal.cause)
     if runbook_key:
-        steps = load_runbook_entries()[runbook_key].with_files(inputs.defining_files).steps
-    if inputs.has_single_name:
-        steps = omit_removal_of_only_name(steps)
+        case = choose_removal_case(has_other_names=not inputs.has_single_name, is_synced=False)
+        steps = load_runbook_entries()[runbook_key].with_case(case).with_files(inputs.defining_files).steps
     summary = "The renewal could not be attempted" if not renewal.failures else "The renewal is failing"
     rate_limit_note = f"The renewal is waiting for a CA rate limit: {renewal.waits_for}. " if renewal.waits_for else ""
     return CertificateCondition(

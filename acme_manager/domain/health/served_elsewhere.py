@@ -8,7 +8,6 @@ from acme_manager.domain.alerts.runbook import get_runbook_entry
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.health.condition import CertificateCondition, ConditionCode, ConditionRemedy
 from acme_manager.domain.health.condition_traits import CONDITION_TRAITS
-from acme_manager.domain.orders.validation_advice import omit_removal_steps
 
 SERVED_ELSEWHERE_KEY = "served elsewhere"
 _SENTENCE = "The certificate is probably unused: visitors of all its names get another valid certificate."
@@ -18,10 +17,7 @@ _CODES_OF_EXPIRY = frozenset(
 
 
 def rate_as_unused(condition: CertificateCondition) -> CertificateCondition:
-    """Return a warning without an outage in place of a problem that only leads to the certificate's expiry.
-
-    The problem's own advice follows, because a CDN or proxy may still forward to a host with the certificate.
-    """
+    """Return a warning without an outage in place of a problem that only leads to the certificate's expiry."""
     leads_to_expiry = condition.code in _CODES_OF_EXPIRY or CONDITION_TRAITS[condition.code].stops_renewals
     if not (leads_to_expiry and condition.severity.needs_attention):
         return condition
@@ -30,7 +26,7 @@ def rate_as_unused(condition: CertificateCondition) -> CertificateCondition:
         severity=Severity.WARN,
         sentence=f"{_SENTENCE} {condition.sentence}",
         remedy=ConditionRemedy.HOSTS,
-        steps=(*get_runbook_entry(SERVED_ELSEWHERE_KEY).steps, *omit_removal_steps(condition.steps)),
+        steps=get_runbook_entry(SERVED_ELSEWHERE_KEY).steps,
         runbook_key=SERVED_ELSEWHERE_KEY,
         outage_at=None,
         may_be_unused=True,

@@ -701,13 +701,11 @@ _PROBLEM_STATUSES = {*_OUTDATED_STATUSES, HostDeploymentStatus.NOT_SERVED}
 
 
 def get_deployment_steps(statuses: Collection[HostDeploymentStatus]) -> Steps:
-    """Return the runbook advice for hosts with these deployment statuses."""
-    return tuple(
-        step
-        for status in HostDeploymentStatus
-        if status.needs_attention and status in statuses
-        for step in load_runbook_entries()[status].steps
-    )
+    """Return the runbook advice for the first of these deployment statuses that needs attention."""
+    for status in HostDeploymentStatus:
+        if status.needs_attention and status in statuses:
+            return load_runbook_entries()[status].steps
+    return ()
 
 
 def sanitize_report_text(text: str) -> str:

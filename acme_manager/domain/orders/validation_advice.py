@@ -3,20 +3,18 @@
 from __future__ import annotations
 
 import enum
-import shlex
+import re
 from collections.abc import Collection, Sequence
 
 from msgspec.structs import replace
 
-from acme_manager.domain.alerts.advice import Steps, fill_argument, format_advice
+from acme_manager.domain.alerts.advice import Steps, fill_argument, fill_arguments, format_advice
 from acme_manager.domain.alerts.runbook import get_runbook_entry
 from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.domain.hosts.sites import SYNC_COMMAND
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 
 _REMOVE_NAME_OPTION = "--remove-domain NAME"
-_DELETE_COMMAND = "acme-manager certificate delete CERTIFICATE"
-_PRUNE_COMMAND = f"{SYNC_COMMAND} --prune"
+_NAME_PLACEHOLDER = re.compile(r"\bthe name\b(?!'| server)")
 _HOST_PLACEHOLDER = "the host that answers"
 _CLOSED_HOST_PLACEHOLDER = "the host to which the name points"
 _HOLDER_PLACEHOLDER = "each enrolled host with the certificate"
@@ -60,30 +58,24 @@ def build_validation_steps(
 
     `holders` are the hosts on which `sync` manages the certificate. The removal of a name starts on those hosts.
     """
-    unfitting_command = _REMOVE_NAME_OPTION if has_only_names(certificate, names) else _DELETE_COMMAND
-    steps = _omit_commands(get_runbook_entry(runbook_key).steps, unfitting_command)
+    case = choose_removal_case(has_other_names=not has_only_names(certificate, names), is_synced=bool(holders))
+    steps = get_runbook_entry(runbook_key).with_case(case).steps
     steps = fill_argument(steps, _REMOVE_NAME_OPTION, " ".join(f"--remove-domain {name}" for name in names))
-    steps = fill_argument(steps, "CERTIFICATE", shlex.quote(certificate.key))
-    if not holders:
-        steps = tuple(step for step in steps if _HOLDER_PLACEHOLDER not in step.text)
+    steps = fill_arguments(steps, {"CERTIFICATE": certificate.key, "NAMES": ",".join(names)})
     steps = _fill_hosts(steps, _HOLDER_PLACEHOLDER, holders)
     steps = _fill_hosts(steps, _CLOSED_HOST_PLACEHOLDER, hosts)
-    return _fill_hosts(steps, _HOST_PLACEHOLDER, hosts)
+    steps = _fill_hosts(steps, _HOST_PLACEHOLDER, hosts)
+    if not names:
+        return steps
+    name_list = format_truncated_name_list(names)
+    return tuple(replace(step, text=_NAME_PLACEHOLDER.sub(lambda _: name_list, step.text)) for step in steps)
 
 
-def omit_removal_of_only_name(steps: Steps) -> Steps:
-    """Return the advice for a certificate with one name: if the advice offers a deletion, only the deletion works."""
-    offers_deletion = any(step.command == _DELETE_COMMAND for step in steps)
-    return _omit_commands(steps, _REMOVE_NAME_OPTION) if offers_deletion else steps
-
-
-def omit_removal_steps(steps: Steps) -> Steps:
-    """Return the advice without the steps that give up a name or the certificate."""
-    return _omit_commands(steps, _PRUNE_COMMAND, _REMOVE_NAME_OPTION, _DELETE_COMMAND)
-
-
-def _omit_commands(steps: Steps, *commands: str) -> Steps:
-    return tuple(step for step in steps if not any(command in step.command for command in commands))
+def choose_removal_case(*, has_other_names: bool, is_synced: bool) -> str:
+    """Return the runbook case that says how to give up a name of an existing certificate."""
+    if is_synced:
+        return "synced"
+    return "shared" if has_other_names else "only name"
 
 
 def _fill_hosts(steps: Steps, placeholder: str, hosts: Sequence[str]) -> Steps:

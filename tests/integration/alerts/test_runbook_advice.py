@@ -49,7 +49,7 @@ class Operator:
         The caller has caused the fault, so a periodic check of the node may already have raised the alert.
         """
         files = DefiningFiles(issuer=str(self.site.node.folder / "config.yml"))
-        runbook = get_runbook_entry(alert_key).with_files(files)
+        runbook = get_runbook_entry(alert_key).with_case("external").with_files(files)
 
         async def alert_by_interface() -> Mapping[str, bool]:
             home = (await self.client.get("/ui/", headers={"Accept": "application/json"})).json()
@@ -160,7 +160,7 @@ async def test_runbook_advice_resolves_vault_ca_and_configuration_alerts(tmp_pat
         with case("Vault is sealed"):
             await site.bao.seal()
             async with operator.expect_alert("storage") as runbook:
-                assert runbook.combined_advice in (await client.get("/problems/storage-unavailable")).text
+                assert get_runbook_entry("storage").advice in (await client.get("/problems/storage-unavailable")).text
                 assert (await operator.run(runbook.advice))[0] == 0
 
         with case("a setting that needs a restart"):
@@ -177,7 +177,7 @@ async def refuse_login_and_follow_the_advice(operator):
     valid = yaml.safe_load((site.node.folder / "config.yml").read_text())["storage"]["vault"]["secret_id"]
     await site.bao.api("POST", f"{ROLE}/secret-id/destroy", {"secret_id": valid})
     await end_logins(site)
-    runbook = get_runbook_entry("login refused")
+    runbook = get_runbook_entry("login refused").with_case("external")
 
     async def storage_alert() -> str:
         home = (await client.get("/ui/", headers={"Accept": "application/json"})).json()

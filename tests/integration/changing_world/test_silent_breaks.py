@@ -73,6 +73,7 @@ async def test_silently_broken_renewals_are_announced_with_advice_that_works(tmp
                     if alert is not about_move:  # two fixes run `sync` on web1
                         nursery.start_soon(follow_advice, sites, alert)
             await follow_advice(sites, about_move)
+            await run_on(server.machine, f"acme-manager certificate renew {' '.join(BROKEN_NAMES)} --dry-run")
             assert list_alerts(sites) == []
             texts = [notification.title + notification.text for notification in inbox.notifications]
             assert not [text for text in texts if SILENT_NAME in text or ROUTER_NAME in text]
@@ -132,22 +133,19 @@ def find_unannounced_names(inbox: Inbox) -> Iterator[str]:
 
 
 async def follow_advice(sites: PublicSites, alert: Mapping[str, Any]) -> None:
-    """Take the first advice that the alert gives. Then test the renewal, as the alert also says."""
-    fix, *other_steps = alert["steps"]
+    """Take the alert's step."""
+    fix = alert["steps"][0]
     if fix.get("command", "").startswith("sudo "):
         (host_name,) = (name for name in sites.hosts if re.search(rf"\b{name}\b", fix["text"]))
         host = sites.hosts[host_name]
-        is_removal = "remove the name or its site from the web server" in fix["text"]
+        is_removal = f"remove {MOVED_NAME} from" in fix["text"]
         if is_removal:
             site_file = f"/etc/nginx/sites-available/{SHOP_NAME}"
             await run_on(host, f"sed -i 's/ {MOVED_NAME}//' {site_file}; systemctl reload nginx")
         command = f"timeout --foreground {SETTLE_TIMEOUT_SECONDS} {fix['command'].removeprefix('sudo ')}"
         await trio.to_thread.run_sync(host.run_on_terminal, command, "y" if is_removal else "")
-        if is_removal:
-            await remove_remaining_name(sites, other_steps[0])
-    elif fix["text"].startswith("From outside your network, check whether port"):
-        pattern = r"If the port is closed, open port (\d+) on (\w+): make the web server listen on that port"
-        port, host_name = search(pattern, other_steps[0]["text"])
+    elif fix["text"].startswith("Open port"):
+        port, host_name = search(r"Open port (\d+) on (\w+): make the web server listen on that port", fix["text"])
         await trio.to_thread.run_sync(sites.move_http_listeners, host_name, OTHER_HTTP_PORT, int(port))
     elif "AAAA record" in fix["text"]:
         name, address = search(r"result for (\S+): .*; (\S+) does not forward the request", alert["cause"])
@@ -155,16 +153,6 @@ async def follow_advice(sites: PublicSites, alert: Mapping[str, Any]) -> None:
     else:
         name, value = search(r"Remove the record: (\S+)\. CAA (.*)\.$", fix["text"])
         await sites.dns.remove(ZONE, name, "CAA", value)
-    (retest,) = (step["command"] for step in other_steps if step.get("command", "").endswith("--dry-run"))
-    await run_on(sites.server.machine, retest)
-
-
-async def remove_remaining_name(sites: PublicSites, step: Mapping[str, str]) -> None:
-    """Take the step for a name that `sync` has kept, as it does if it is in any doubt."""
-    assert step["text"].startswith("If the certificate still has a name")
-    (certificate,) = (entry for entry in sites.server.get("/certificates") if SHOP_NAME in entry["names"])
-    if MOVED_NAME in certificate["names"]:
-        await trio.to_thread.run_sync(sites.server.machine.run_on_terminal, step["command"], "y")
 
 
 def search(pattern: str, text: str) -> tuple[str, ...]:

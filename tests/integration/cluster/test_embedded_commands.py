@@ -84,7 +84,7 @@ async def follow_advice_after_foreign_snapshot(cluster: Embedded, tmp_path: Path
     await cluster.until_whole()
     await until_written(first)
     await cluster.command(first, "storage", "restore-snapshot", snapshot)
-    await eventually(lambda: advises(first, "Switching the whole cluster to this node's storage"))
+    await eventually(lambda: advises(first, "Give the node the same release"))
     async with first.anonymous(**AS_ADMINISTRATOR) as client:
         (await client.post("/api/v1/operations/accept-storage", timeout=WAIT_TIMEOUT_SECONDS)).raise_for_status()
     await eventually(lambda: shows(first, token))

@@ -21,7 +21,7 @@ groups:
           severity: warning
         annotations:
           summary: "Certificate {{ $labels.domain }} expires in < 7 days"
-          description: "The certificate for {{ $labels.domain }} (issuer {{ $labels.issuer }}, owner {{ $labels.owner }}) expires in {{ $value | humanize }} days, and its renewal is due. See the cause and the fix on the certificate's page in the web UI. In the API, see `renewal` in GET /api/v1/certificate/metadata."
+          description: "The certificate for {{ $labels.domain }} (issuer {{ $labels.issuer }}, owner {{ $labels.owner }}) expires in {{ $value | humanize }} days, and its renewal is due. See the cause and the fix on the certificate's page in the web UI."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#a-certificate-was-not-renewed-in-time'
 
       # The time between renewal date and expiry is reserved for retries. The metric is the used share of that time.
@@ -33,7 +33,7 @@ groups:
           severity: warning
         annotations:
           summary: "Renewal of certificate {{ $labels.domain }} is overdue"
-          description: "The certificate for {{ $labels.domain }} (issuer {{ $labels.issuer }}, owner {{ $labels.owner }}) has not been renewed, and {{ $value | humanizePercentage }} of the time between its renewal date and its expiry has passed. See the cause and the fix on the certificate's page in the web UI. In the API, see `renewal` in GET /api/v1/certificate/metadata."
+          description: "The certificate for {{ $labels.domain }} (issuer {{ $labels.issuer }}, owner {{ $labels.owner }}) has not been renewed, and {{ $value | humanizePercentage }} of the time between its renewal date and its expiry has passed. See the cause and the fix on the certificate's page in the web UI."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#a-certificate-was-not-renewed-in-time'
 
       # The server can't renew these: nobody would fetch the result, and the key is on the client's host.
@@ -45,7 +45,7 @@ groups:
           severity: warning
         annotations:
           summary: "An ACME client has not renewed the certificate {{ $labels.domain }}"
-          description: "The ACME client {{ $labels.client }} (owner {{ $labels.owner }}) should have renewed this certificate by now. Check the ACME client's log on its host. If the client renews after a fixed number of days, as OPNsense and older versions of acme.sh do, shorten that interval. If the certificate is no longer needed, delete it."
+          description: "The ACME client {{ $labels.client }} (owner {{ $labels.owner }}) should have renewed this certificate by now. Check the ACME client's log on its host."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#an-acme-client-has-not-renewed-its-certificate'
 
       - alert: CertificateRenewalCritical
@@ -56,7 +56,7 @@ groups:
           severity: critical
         annotations:
           summary: "Certificate {{ $labels.domain }} is about to expire without having been renewed"
-          description: "The certificate for {{ $labels.domain }} (issuer {{ $labels.issuer }}, owner {{ $labels.owner }}) has not been renewed, and {{ $value | humanizePercentage }} of the time between its renewal date and its expiry has passed. See the cause and the fix on the certificate's page in the web UI. In the API, see `renewal` in GET /api/v1/certificate/metadata."
+          description: "The certificate for {{ $labels.domain }} (issuer {{ $labels.issuer }}, owner {{ $labels.owner }}) has not been renewed, and {{ $value | humanizePercentage }} of the time between its renewal date and its expiry has passed. See the cause and the fix on the certificate's page in the web UI."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#a-certificate-was-not-renewed-in-time'
 
       - alert: CertificateExpired
@@ -67,7 +67,7 @@ groups:
           severity: critical
         annotations:
           summary: "Certificate {{ $labels.domain }} has expired"
-          description: "The certificate for {{ $labels.domain }} (issuer {{ $labels.issuer }}, owner {{ $labels.owner }}) expired at {{ $labels.expires }}. See the cause and the fix on the certificate's page in the web UI. In the API, see `renewal` in GET /api/v1/certificate/metadata."
+          description: "The certificate for {{ $labels.domain }} (issuer {{ $labels.issuer }}, owner {{ $labels.owner }}) expired at {{ $labels.expires }}. See the cause and the fix on the certificate's page in the web UI."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#a-certificate-was-not-renewed-in-time'
 
       # Covers every cause: a certificate, a CA, storage, a token, or a host that is offline.
@@ -93,7 +93,7 @@ groups:
           severity: warning
         annotations:
           summary: "Renewals at issuer {{ $labels.issuer }} are failing (cause: {{ $labels.cause }})"
-          description: "{{ $value }} certificates from issuer {{ $labels.issuer }} have failed to renew at least twice in a row. See the cause and the fix on the certificate's page in the web UI. In the API, see `renewal` in GET /api/v1/certificate/metadata."
+          description: "{{ $value }} certificates from issuer {{ $labels.issuer }} have failed to renew at least twice in a row. See the cause and the fix on the certificate's page in the web UI."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#a-certificate-was-not-renewed-in-time'
 
       # Agents fetch new certificates within seconds if they are notified, otherwise within one interval.
@@ -108,7 +108,7 @@ groups:
           severity: warning
         annotations:
           summary: "Certificate {{ $labels.domain }} is not deployed on all of its hosts"
-          description: "{{ $value }} hosts still have an old certificate for {{ $labels.domain }} (issuer {{ $labels.issuer }}, owner {{ $labels.owner }}), or do not serve the installed certificate. See the affected hosts on the Hosts page. See the details and the fix on a host: `acme-manager-client status`."
+          description: "{{ $value }} hosts still have an old certificate for {{ $labels.domain }} (issuer {{ $labels.issuer }}, owner {{ $labels.owner }}), or do not serve the installed certificate. See the affected hosts on the Hosts page."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#a-certificate-is-not-deployed-on-all-of-its-hosts'
 
       # From the hosts' last reports, so this rule also fires when an agent has stopped.
@@ -123,7 +123,7 @@ groups:
           severity: critical
         annotations:
           summary: "The CRL of {{ $labels.issuer }} on {{ $labels.host }} is about to expire"
-          description: "The CRL expires in {{ $value | humanizeDuration }}. Services that use this CRL will then reject all client certificates. Check the agent on the host: `acme-manager-client status`. If the agent has stopped, start the agent: `systemctl start acme-manager-client`. If the CRL of an offline root is expiring, create a new CRL from the root's existing database, copy the file to the server, and import it: `acme-manager-server storage ca-import root.crl`. If the host no longer exists, remove the host with \"Remove\u2026\" on the Hosts page."
+          description: "The CRL expires in {{ $value | humanizeDuration }}. Services that use this CRL will then reject all client certificates. Check the agent on the host: `acme-manager-client status`."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#a-crl-on-a-host-is-about-to-expire'
 
       # From the agents' own metrics, so this rule also fires when all servers are down.
@@ -136,7 +136,7 @@ groups:
           severity: critical
         annotations:
           summary: "The CRL of {{ $labels.issuer }} on {{ $labels.instance }} is about to expire"
-          description: "The CRL expires in {{ $value | humanizeDuration }}. Services that use this CRL will then reject all client certificates. Check the agent on the host: `acme-manager-client status`. If the agent has stopped, start the agent: `systemctl start acme-manager-client`. If the CRL of an offline root is expiring, create a new CRL from the root's existing database, copy the file to the server, and import it: `acme-manager-server storage ca-import root.crl`. If the host no longer exists, remove the host with \"Remove\u2026\" on the Hosts page."
+          description: "The CRL expires in {{ $value | humanizeDuration }}. Services that use this CRL will then reject all client certificates. Check the agent on the host: `acme-manager-client status`."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#a-crl-on-a-host-is-about-to-expire'
 
       - alert: PrivateKeyDisclosed
@@ -147,7 +147,7 @@ groups:
           severity: warning
         annotations:
           summary: "The private key of {{ $labels.domain }} was exposed"
-          description: "The key was reported as compromised, or was pasted into a certificate request, where anyone who may list the certificates of {{ $labels.owner }} could read it. Renew the certificate in the web UI. The server generates a new key to replace the one that was pasted into a request or reported as compromised. If you supplied the CSR, generate a new key and send a new CSR instead. Then revoke the unexpired earlier versions (certificates with the old key) on the certificate's page."
+          description: "The key was reported as compromised, or was pasted into a certificate request, where anyone who may list the certificates of {{ $labels.owner }} could read it. Renew the certificate in the web UI. Then revoke the unexpired earlier versions (certificates with the old key) on the certificate's page."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#a-private-key-may-be-compromised'
 
       # Detected from the CRLs of CAs that don't support ACME Renewal Information (ARI).
@@ -159,7 +159,7 @@ groups:
           severity: warning
         annotations:
           summary: "Issuer {{ $labels.issuer }} has revoked certificates"
-          description: "The CA's CRL lists certificates that this server manages. The certificates are renewed automatically. To list them, search the leader's log for `certificate revoked by its CA`. Ask the CA for the reason. If a private key was compromised, replace that key wherever it is used."
+          description: "The CA's CRL lists certificates that this server manages. The certificates are renewed automatically. Ask the CA for the reason."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#a-ca-has-revoked-certificates'
 
       # Certificates that a CA has refused to revoke don't count: often it no longer knows them.
@@ -171,7 +171,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $value }} certificates have not been revoked yet"
-          description: "The revocations were requested, but the CA has not responded for hours. Treat the version as valid, and check that the CA is reachable. The server repeats the revocation at least every ten minutes, also after a restart. If the revocation can't wait, revoke the version directly at the CA."
+          description: "The revocations were requested, but the CA has not responded for hours. Treat the version as valid, and check that the CA is reachable. The server repeats the revocation at least every ten minutes, also after a restart."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#revocations-are-waiting-for-the-ca'
 
   - name: acme-manager-cluster
@@ -198,7 +198,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $value }} ACME Manager nodes claim to be the leader"
-          description: "More than one node has reported the leader role for two minutes. Compare the member lists at `/ring` on both nodes. If the nodes belong to different clusters, Prometheus is mixing their metrics: give each cluster its own Prometheus job. Otherwise, check the clocks and the `storage` settings of both nodes. Meanwhile, only one of the two nodes can write to storage."
+          description: "More than one node has reported the leader role for two minutes. Compare the member lists at `/ring` on both nodes."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#two-nodes-claim-to-be-the-leader'
 
       - alert: LeaderUnreachable
@@ -209,7 +209,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} can't reach the leader"
-          description: "Write requests to this node fail, and the node may be unable to vote in the next leader election. Check that all nodes have the same `common.ring_keys` and unique names. Open port 7946 (TCP and UDP) and the API port between all nodes. Each node must trust the TLS certificates of the other nodes. If `--server.tls-client-ca-file` is set, that file must contain their CA."
+          description: "Write requests to this node fail, and the node may be unable to vote in the next leader election. Check that all nodes have the same `common.ring_keys` and unique names. Open port 7946 (TCP and UDP) and the API port between all nodes. Each node must trust the TLS certificates of the other nodes."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#this-node-cant-reach-the-leader'
 
       - alert: QuorumLost
@@ -221,7 +221,7 @@ groups:
           severity: critical
         annotations:
           summary: "Only {{ $value }} ACME Manager nodes are up, which is not a majority"
-          description: "The cluster has lost its quorum: certificates can be read, but not issued or renewed. Start the nodes that `/ring` shows as missing: `systemctl start acme-manager`. If those nodes are permanently lost and no leader is elected, restart one surviving node with `--ring.force-new-cluster`. Omit the flag on later starts. Never use the flag while the missing nodes still run: two leaders would place orders."
+          description: "The cluster has lost its quorum: certificates can be read, but not issued or renewed. Start the nodes that `/ring` shows as missing: `systemctl start acme-manager`."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#quorum-lost-a-majority-of-the-nodes-is-unreachable'
 
       - alert: QuorumAtRisk
@@ -234,7 +234,7 @@ groups:
           severity: warning
         annotations:
           summary: "ACME Manager loses its quorum if one more node fails"
-          description: "At least one node is down, and {{ $value }} are up. Without a quorum, renewals stop until a remaining node becomes the leader. Start the node: `systemctl start acme-manager`. If the service exits immediately, find the cause: `systemctl status acme-manager`. If it is running, check `/ready` on that node. If the node is permanently lost, remove it on the Cluster page. The removal needs a leader. Until then, the node still counts towards the quorum."
+          description: "At least one node is down, and {{ $value }} are up. Without a quorum, renewals stop until a remaining node becomes the leader. Start the node: `systemctl start acme-manager`."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#a-node-is-down'
 
       - alert: StorageRefused
@@ -245,7 +245,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $labels.instance }} can't use its storage"
-          description: "The node's storage is not the cluster's storage, or holds data of a newer version. /ready on the node shows which. If the stored data is from a newer release of ACME Manager, upgrade the node. If the node points to the wrong Vault, correct `storage` in its config.yml and restart only that node. If storage has lost all its data, restore a backup. If the node's embedded storage belongs to another cluster, stop the node, and reset its storage: `acme-manager-server storage reset`. Then start the node again. The reset moves this node's data aside, and the node rejoins the cluster empty. Switching the whole cluster to this node's storage instead loses the data that is missing from that storage. Before you switch, list that data: `acme-manager cluster accept-storage --dry-run`."
+          description: "The node's storage is not the cluster's storage, or holds data of a newer version. /ready on the node shows which. Give the node the same release, and the same `storage` settings in config.yml, as the other nodes. Then restart only that node."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#a-node-cant-use-the-clusters-storage'
 
       - alert: StorageWentBack
@@ -269,7 +269,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ if gt $value 1e9 }}No backup of ACME Manager has succeeded yet{{ else }}The last backup of ACME Manager is {{ $value | humanizeDuration }} old{{ end }}"
-          description: "The scheduled backup is overdue. See the last backups and their errors on the Backups page. If a job makes the backups, look for the cause on the job's host: `journalctl -u acme-manager-backup`. If you have turned the backup job off, remove the job under Backups in the web UI."
+          description: "The scheduled backup is overdue. See the last backups and their errors on the Backups page."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#there-is-no-recent-backup'
 
       # A failed notification is retried, first after 30 seconds, and later every hour.
@@ -295,7 +295,7 @@ groups:
           severity: critical
         annotations:
           summary: "ACME Manager instance {{ $labels.instance }} is down"
-          description: "Prometheus has not been able to scrape this node for 5 minutes. Start the node: `systemctl start acme-manager`. If the service exits immediately, find the cause: `systemctl status acme-manager`. If it is running, check `/ready` on that node. If the node is permanently lost, remove it on the Cluster page. The removal needs a leader. Until then, the node still counts towards the quorum."
+          description: "Prometheus has not been able to scrape this node for 5 minutes. Start the node: `systemctl start acme-manager`."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#a-node-is-down'
 
       - alert: NodeNotLoaded
@@ -306,7 +306,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} has not loaded the certificates and tokens yet"
-          description: "The node responds with 503 until a leader has read all data from storage. See /ready on the node, and the leader's log. With an external Vault or OpenBao, check that it is running and reachable, and unseal it if it is sealed: `vault operator unseal`. With embedded storage, see what is wrong: `acme-manager-server storage status`."
+          description: "The node responds with 503 until a leader has read all data from storage. See /ready on the node, and the leader's log. Check that storage is running, reachable and unsealed."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#storage-is-unavailable'
 
       # Leases and renewal dates depend on the clock. This compares the node's time with the time of the scrape.
@@ -332,7 +332,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} stalls repeatedly"
-          description: "The node's event loop was blocked for more than a second {{ $value | humanize }} times in 10 minutes. During a stall, the node answers no requests and may lose leadership. Check the CPU load and swap usage of the machine, and any CPU limit of its container. Give the node more CPU time. If the machine is not busy, search the log for `code is blocking the event loop`, and report that line as a bug."
+          description: "The node's event loop was blocked for more than a second {{ $value | humanize }} times in 10 minutes. During a stall, the node answers no requests and may lose leadership. Give the node more CPU time."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#a-node-is-overloaded'
 
       - alert: AuditLogNotStored
@@ -343,7 +343,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} can't store the audit log"
-          description: "Audit entries are buffered on the node (on disk if common.rootpath_certificate is set). Beyond 1,000 entries, they are only written to the node's log. With an external Vault or OpenBao, check that it is running and reachable, and unseal it if it is sealed: `vault operator unseal`. With embedded storage, see what is wrong: `acme-manager-server storage status`."
+          description: "Audit entries are buffered on the node (on disk if common.rootpath_certificate is set). Beyond 1,000 entries, they are only written to the node's log. Check that storage is running, reachable and unsealed."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#storage-is-unavailable'
 
       - alert: PlainHttpRefused
@@ -354,7 +354,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} refuses to send private keys over plain HTTP"
-          description: "{{ $value }} clients can't get their private keys or a backup. The Overview page lists these clients. If a load balancer or a proxy terminates TLS, make the proxy send the header `X-Forwarded-Proto: https`. If a VPN or a service mesh encrypts this traffic, set `tls.allow_plain_http: true` in config.yml on all nodes. Otherwise, enable TLS, and then switch the clients to https://: `acme-manager-server init --tls`. The alert ends when the node serves each of these clients, or 25 hours after the last refusal."
+          description: "{{ $value }} clients can't get their private keys or a backup. The Overview page lists these clients. Enable TLS, and then switch the clients to https://: `acme-manager-server init --tls`. If a load balancer or a proxy already terminates TLS, make the proxy send the header `X-Forwarded-Proto: https` instead."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#the-api-does-not-use-tls'
 
   - name: acme-manager-dependencies
@@ -382,7 +382,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} logs errors or repeated warnings"
-          description: "The messages come from {{ $labels.caller }}, and no other alert covers them. The Cluster page shows their text. The node has logged an error or a repeated warning. Read the details on that node: `journalctl -u acme-manager -p warning`. Fix the cause. Then reload the service to clear this alert: `systemctl reload acme-manager`."
+          description: "The messages come from {{ $labels.caller }}, and no other alert covers them. The Cluster page shows their text. The node has logged an error or a repeated warning. Fix the cause that the log on that node shows: `journalctl -u acme-manager -p warning`. Then reload the service to clear this alert: `systemctl reload acme-manager`."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#a-node-logs-errors-or-repeated-warnings'
 
       - alert: IssuerUnhealthy
@@ -393,7 +393,7 @@ groups:
           severity: warning
         annotations:
           summary: "Issuer {{ $labels.issuer }} health check failing"
-          description: "For 10 minutes, at least one node has been unable to use this CA. See the error on the Issuers page. See the fix for that error on the Overview page."
+          description: "For 10 minutes, at least one node has been unable to use this CA. See the error and its fix on the Overview page."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#the-health-check-of-an-issuer-fails'
 
       - alert: ProfileWithdrawn
@@ -404,7 +404,7 @@ groups:
           severity: warning
         annotations:
           summary: "Issuer {{ $labels.issuer }} no longer offers a profile that {{ $value }} certificates use"
-          description: "These certificates can't be renewed. Some certificates request a certificate profile that the CA no longer offers. Choose a profile that the CA still offers. If the profile is the issuer's `default_profile`, change that setting. Otherwise, edit the affected certificates."
+          description: "These certificates can't be renewed. Some certificates request a certificate profile that the CA no longer offers. Choose a profile that the CA still offers."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#the-ca-no-longer-offers-a-certificate-profile'
 
       # The renewal windows of ordinary renewals don't move.
@@ -427,7 +427,7 @@ groups:
           severity: warning
         annotations:
           summary: "Issuer {{ $labels.issuer }} sends certificates that clients reject"
-          description: "Clients can't verify at least one certificate that was issued in the last day. The server's log shows what is wrong with the chain. Ask the CA to send a complete chain, then renew the affected certificates. If the chain is complete and this server only lacks the root certificate, add the root to the issuer's `ca_bundle`. Clients must trust that root too."
+          description: "Clients can't verify at least one certificate that was issued in the last day. The server's log shows what is wrong with the chain. Ask the CA to send a complete chain, then renew the affected certificates."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#a-ca-sends-a-certificate-chain-that-clients-reject'
 
       # Short waits are normal. After this long, there is more to renew than the CA allows.
@@ -439,7 +439,7 @@ groups:
           severity: warning
         annotations:
           summary: "Renewals at issuer {{ $labels.issuer }} are delayed by its rate limits"
-          description: "{{ $value }} certificates are due for renewal, but are held back to stay within the CA's rate limits. Spread the orders over a longer time, configure a `fallback` CA for the issuer, or ask the CA for higher rate limits. If the limit counts failed authorizations, fix the validation first."
+          description: "{{ $value }} certificates are due for renewal, but are held back to stay within the CA's rate limits. Give the issuer a fallback CA on the Issuers page."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#a-cas-rate-limit-is-exhausted'
 
       - alert: IssuerPaused
@@ -450,7 +450,7 @@ groups:
           severity: warning
         annotations:
           summary: "Issuer {{ $labels.issuer }} has asked this server to pause its orders"
-          description: "The CA responded with rateLimited or Retry-After. Orders resume at {{ $value | humanizeTimestamp }}. For details, call GET /api/v1/issuers. Spread the orders over a longer time, configure a `fallback` CA for the issuer, or ask the CA for higher rate limits. If the limit counts failed authorizations, fix the validation first."
+          description: "The CA responded with rateLimited or Retry-After. Orders resume at {{ $value | humanizeTimestamp }}. For details, call GET /api/v1/issuers. Give the issuer a fallback CA on the Issuers page."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#a-cas-rate-limit-is-exhausted'
 
       - alert: VaultFailing
@@ -465,7 +465,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $labels.instance }} can't use Vault"
-          description: "Storage operations or logins have failed for 10 minutes, so renewals are on hold. /ready on the node shows the cause. With an external Vault or OpenBao, check that it is running and reachable, and unseal it if it is sealed: `vault operator unseal`. With embedded storage, see what is wrong: `acme-manager-server storage status`."
+          description: "Storage operations or logins have failed for 10 minutes, so renewals are on hold. /ready on the node shows the cause. Check that storage is running, reachable and unsealed."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#storage-is-unavailable'
 
       - alert: ConfigError

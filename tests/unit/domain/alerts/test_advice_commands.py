@@ -65,7 +65,9 @@ def is_accepted(command: str) -> bool:
 
 
 def list_runbook_steps() -> list[AdviceStep]:
-    return [step for entry in load_runbook_entries().values() for step in entry.alert_steps + entry.user_steps]
+    entries = load_runbook_entries().values()
+    steps = [step for entry in entries for step in entry.alert_steps + entry.user_steps + entry.more_steps]
+    return steps + [step for entry in entries for case in entry.cases.values() for step in case.steps]
 
 
 def render_text(node: ast.AST) -> str:

@@ -157,9 +157,9 @@ def test_entry_is_found_with_any_name_in_its_key():
 
 
 def test_advice_for_a_missing_chain_has_steps_for_outdated_agents():
-    advice = get_runbook_entry("missing chain").advice
-    assert ".fullchain.pem" in advice
-    assert "acme-manager certificate update CERTIFICATE --bundle" in advice
+    entry = get_runbook_entry("missing chain")
+    assert ".fullchain.pem" in entry.advice
+    assert "acme-manager certificate update CERTIFICATE --bundle" in [step.command for step in entry.more_steps]
 
 
 def test_unknown_key_has_no_link():

@@ -9,12 +9,12 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from msgspec.structs import replace
 
-from acme_manager.domain.alerts.active_alert import summarize_problem
-from acme_manager.domain.alerts.advice import format_advice
+from acme_manager.domain.alerts.active_alert import ActiveAlert, summarize_problem
+from acme_manager.domain.alerts.advice import AdviceStep, format_advice
 from acme_manager.domain.alerts.explanation import explain_alert, explain_condition
 from acme_manager.domain.alerts.problem import Problem
 from acme_manager.domain.alerts.runbook import load_runbook_entries, select_steps
-from acme_manager.domain.alerts.visibility import Reader
+from acme_manager.domain.alerts.visibility import Reader, Subject
 from acme_manager.domain.health.condition import (
     BlockingSetting,
     CertificateCondition,
@@ -26,8 +26,10 @@ from acme_manager.domain.health.condition import (
 )
 from acme_manager.domain.health.condition_rules import evaluate_condition, evaluate_failed_request
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus
+from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.renewal.plan import AriRenewalWindow, RenewalPlan, RenewalState, ValidityPeriod
 from acme_manager.server.http_server.responses.problem_kinds import ALL_PROBLEM_KINDS
+from tests.support.advice import is_one_step
 
 SETTING_NAME = re.compile(r"`|\w_\w|(?<!\S)--?[a-z]")
 REFERRAL = re.compile(r"\b(an|your) administrator|for administrators", re.IGNORECASE)
@@ -82,7 +84,52 @@ def test_condition_has_the_steps_of_the_entry_that_it_links_to(conditions):
     for condition in conditions:
         assert condition.advice == format_advice(condition.steps)
         if condition.runbook_key:
-            assert set(load_runbook_entries()[condition.runbook_key].steps) <= set(condition.steps), condition
+            entry = load_runbook_entries()[condition.runbook_key]
+            choices = [entry.steps, *(case.steps for case in entry.cases.values())]
+            assert any(set(steps) <= set(condition.steps) for steps in choices), condition
+
+
+@pytest.mark.parametrize(
+    "steps",
+    [
+        (AdviceStep("If the name has moved, remove the name. If the record is wrong, correct the record."),),
+        (AdviceStep("Add the issuer."), AdviceStep("Alternatively, move the certificate.")),
+        (AdviceStep("With an external Vault, unseal Vault."), AdviceStep("With embedded storage, read the log.")),
+        tuple(AdviceStep("Run", command=command) for command in ("first", "second", "third")),
+    ],
+)
+def test_list_of_possibilities_is_not_one_step(steps):
+    assert not is_one_step(steps)
+
+
+def test_every_entry_and_case_has_one_step():
+    advice = []
+    for key, entry in load_runbook_entries().items():
+        advice += [(key, entry.user_steps), *((key, entry.with_case(case).alert_steps) for case in ("", *entry.cases))]
+    assert [key for key, steps in advice if not is_one_step(steps)] == []
+
+
+def test_every_condition_has_one_step(conditions):
+    assert {condition.advice for condition in conditions if not is_one_step(condition.steps)} == set()
+
+
+def test_alert_has_the_advice_of_its_case_and_no_other_possibility():
+    for key, entry in load_runbook_entries().items():
+        for case in ("", *entry.cases):
+            alert = summarize_problem(Problem(key=key, code=key, case=case), Reader())
+            assert alert.steps == entry.with_case(case).alert_steps
+            assert not set(alert.steps) & set(entry.more_steps), key
+
+
+def test_command_has_the_values_on_which_the_problems_of_an_alert_agree():
+    def build_problem(fallback: str) -> Problem:
+        subject = Subject(ref=Ref(kind=ObjectKind.ISSUER, name="my ca"))
+        return Problem(key=fallback, code="rate_limit", subject=subject, arguments={"FALLBACK": fallback})
+
+    alert = summarize_problem(build_problem("zerossl"), Reader())
+    assert alert.steps[0].command == "acme-manager issuer update 'my ca' --fallback zerossl"
+    group = ActiveAlert(roots=[build_problem("zerossl"), build_problem("google")], reader=Reader(), at=ISSUED)
+    assert group.summary.steps[0].command == "acme-manager issuer update 'my ca' --fallback FALLBACK"
 
 
 @pytest.mark.parametrize("custody", ["is_renewed_manually", "host_key"])

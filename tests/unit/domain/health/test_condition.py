@@ -306,7 +306,7 @@ def test_condition_sentence_describes_state(changes: dict[str, Any], now: dateti
 
 
 def test_disclosed_host_key_advice_suggests_revocation_only_if_not_revoked() -> None:
-    for revoked, advice in ((False, "and choose to revoke the previous"), (True, "submit the new CSR with")):
+    for revoked, advice in ((False, "Replace the key"), (True, "submit the new CSR with")):
         assert (
             advice in evaluate_condition(replace(HEALTHY, disclosed=True, host_key=True, revoked=revoked), EARLY).advice
         )
@@ -430,11 +430,13 @@ def test_expired_import_has_no_renewal_deadline_in_the_past():
 
 
 @pytest.mark.parametrize(
-    "changes", [{"has_single_name": True}, {"endpoint_evidence": EndpointEvidence.SERVED_ELSEWHERE}]
+    ("changes", "command"),
+    [
+        ({"has_single_name": True}, "acme-manager certificate delete CERTIFICATE"),
+        ({"endpoint_evidence": EndpointEvidence.SERVED_ELSEWHERE}, "sudo acme-manager-client sync"),
+    ],
 )
-def test_advice_for_a_certificate_whose_names_have_all_moved_starts_on_the_host_and_deletes_once(changes) -> None:
+def test_advice_for_a_certificate_whose_names_have_all_moved_removes_no_single_name(changes, command) -> None:
     renewal = replace(DNS, cause="challenge", runbook_key="name moved")
     condition = evaluate_condition(replace(HEALTHY, renewal=renewal, **changes), DUE)
-    assert condition.steps[0].command.startswith("sudo acme-manager-client sync")
-    assert "--remove-domain" not in condition.advice
-    assert sum("certificate delete" in step.command for step in condition.steps) == 1
+    assert [step.command for step in condition.steps] == [command]

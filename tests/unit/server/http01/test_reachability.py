@@ -190,7 +190,7 @@ async def test_link_local_address_is_not_probed(network):
 async def test_port_is_closed_only_if_no_address_accepts_a_connection(network):
     result = await check(IPV4, SECOND_IPV4)
     assert (result.ok, result.closed_addresses) == (None, (IPV4, SECOND_IPV4))
-    assert "CNAME delegation" in result.remedy
+    assert "port 80 is open" in result.remedy
     serve(network, TO_PORT_443)
     result = await check(IPV4, SECOND_IPV4)
     assert (result.ok, result.fault, result.closed_addresses) == (None, Http01Fault.REDIRECTED, ())

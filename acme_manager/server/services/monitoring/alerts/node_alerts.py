@@ -23,7 +23,7 @@ from acme_manager.server.services.state.tables import NodeAttribute
 _log = structlog.get_logger(__name__)
 
 _MIN_LASTING_SECONDS = 60.0  # a published alert is up to 30 seconds old, and a restart causes short-lived alerts
-_TEXT_FIELDS = frozenset({"names", "reason", "title", "detail", "steps"})
+_TEXT_FIELDS = frozenset({"names", "reason", "title", "detail", "steps", "case", "arguments"})
 
 
 def validate_local_problem(problem: Problem) -> None:

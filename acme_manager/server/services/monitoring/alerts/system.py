@@ -159,6 +159,7 @@ def _find_unavailable_storage(context: SystemAlertContext) -> Iterator[Problem]:
         yield Problem(
             key="storage",
             code=runbook_key,
+            case=_get_storage_case(context),
             subject=_ISSUANCE,
             blocks=(_WITHOUT_STORAGE,),
             severity=Severity.BAD,
@@ -166,6 +167,11 @@ def _find_unavailable_storage(context: SystemAlertContext) -> Iterator[Problem]:
             reason=detail,
             needs_person=False,
         )
+
+
+def _get_storage_case(context: SystemAlertContext) -> str:
+    """Return the runbook case for advice that depends on the kind of storage."""
+    return "external" if context.settings.config.embedded is None else "embedded"
 
 
 def find_storage_rollback(context: SystemAlertContext) -> Iterator[Problem]:
@@ -194,7 +200,12 @@ def find_issuer_problems(context: SystemAlertContext) -> Iterator[Problem]:
             reason = append_error(summary, format_as_sentence(finding.error))
             outage = Blockage(issuer=name, explains=Symptoms(causes=ISSUER_ALERT_CAUSES), stops_crls=True)
             yield problem(
-                key=ISSUER_ALERT_PREFIX + name, code=code, reason=reason, since=finding.since, blocks=(outage,)
+                key=ISSUER_ALERT_PREFIX + name,
+                code=code,
+                case=_get_storage_case(context),
+                reason=reason,
+                since=finding.since,
+                blocks=(outage,),
             )
         if finding.warning:
             blocks = tuple(_iter_warning_blockages(name, finding))
@@ -357,7 +368,7 @@ def _find_failing_dependencies(context: SystemAlertContext) -> Iterator[Problem]
         yield Problem(key="leader elsewhere", code="forwarding", subject=_CLUSTER, reason=detail, fix=Fix("cluster"))
     for part, error in context.dependencies.latest_results().items():
         if error and error != _storage_error_caused_by_down_nodes(context):
-            yield build_dependency_problem(part, error)
+            yield replace(build_dependency_problem(part, error), case=_get_storage_case(context))
 
 
 def build_dependency_problem(part: str, error: str = "") -> Problem:

@@ -80,9 +80,7 @@ async def test_node_with_mismatched_storage_is_ready_only_without_better_node(le
     cluster = Follower(leader)
     cluster.storage.error = WrongStorage("the storage of this node, A, is not the cluster's, B")
     assert (await check_cluster_readiness(cluster) is None) is ready
-    assert describe_cluster_health(cluster)["ring"].startswith(
-        f"read-only: {cluster.storage.error}. If the stored data is"
-    )
+    assert describe_cluster_health(cluster)["ring"].startswith(f"read-only: {cluster.storage.error}. Give the node")
 
 
 async def test_missing_leader_is_reported_with_reason() -> None:

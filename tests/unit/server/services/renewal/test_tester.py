@@ -46,7 +46,7 @@ KEY = f"alice/test/{DOMAIN}"
 HOST = "192.0.2.1"
 SECOND_HOST = "192.0.2.2"
 STRANGER = "198.51.100.1"
-PRUNE_ON_HOST = f"from the web server of web1. Then run on that host {SYNC_COMMAND} --prune"
+PRUNE_ON_HOST = f"from the web server's configuration, and run {SYNC_COMMAND} --prune"
 HOUR = timedelta(hours=1)
 DAY = timedelta(days=1)
 WORKS = RequestOutcome(end=RequestEnd.ANSWERED, address="", url="", body=str(ChallengeNotFound(PROBE_TOKEN)).encode())
@@ -179,7 +179,7 @@ async def test_advice_depends_on_who_answers(world, records, answer, runbook_key
     (alert,) = await world.wait_for_alerts()
     assert get_runbook_entry(runbook_key).title in alert.detail
     assert first_advice in f"{alert.steps[0].text} {alert.steps[0].command}"
-    assert (alert.by is None) == ("delete the certificate" in alert.detail) == (len(records) == 2)
+    assert (alert.by is None) == (len(records) == 2)
     assert not alert.action
 
 
@@ -329,9 +329,9 @@ async def test_failed_renewal_is_retried_once_when_its_failed_test_passes(world,
 async def test_advice_of_a_failed_renewal_names_the_certificate_after_the_test_has_passed(world):
     await world.wait(70 * DAY)
     world.host.report([SHOP])
-    world.record_failed_validation(world.host.certificate, Http01Fault.HOST_LOST_ROUTE.value)
+    world.record_failed_validation(world.host.certificate, Http01Fault.NO_ADDRESS.value)
     for command in ("status", f"certificate show {KEY}"):
-        assert f"acme-manager host add {KEY}" in await world.host.run_cli(command)
+        assert f"acme-manager certificate update {KEY}" in await world.host.run_cli(command)
 
 
 async def test_failed_order_says_who_has_answered(world):
@@ -419,7 +419,7 @@ async def test_closed_port_at_one_of_two_reached_addresses_alerts_until_the_addr
     for _ in range(2):
         (alert,) = await world.wait_for_alerts()
         assert f"{SECOND_HOST} no longer accepts" in alert.detail
-        assert "open port 80 on web1" in alert.steps[1].text
+        assert "Open port 80 on web1" in alert.steps[0].text
     assert "is closed on the host web1" in await world.fail_renewal("connection")
 
     world.dns.records_of[f"{WWW} A"] = [HOST]
@@ -439,13 +439,6 @@ async def test_closed_ipv6_or_never_reached_address_passes_beside_a_working_addr
     assert world.result.outcome == "passed"
 
 
-async def test_wrong_answer_at_a_formerly_working_address_names_a_proxy_as_a_cause(world):
-    await world.wait(HOUR)
-    world.answers[HOST] = NO_ROUTE
-    (alert,) = await world.wait_for_alerts()
-    assert "If a proxy or CDN is in front of web1" in alert.detail
-
-
 async def test_closed_port_alerts_with_the_host_and_a_manual_test_agrees(world):
     world.dns.records_of[f"{WWW} AAAA"] = ["2001:db8::1"]
     world.answers["2001:db8::1"] = CLOSED  # has never worked
@@ -453,9 +446,7 @@ async def test_closed_port_alerts_with_the_host_and_a_manual_test_agrees(world):
     world.answers[HOST] = CLOSED
     (alert,) = await world.wait_for_alerts()
     assert get_runbook_entry("host port closed").title in alert.detail
-    assert alert.steps[0].text.startswith("From outside your network, check whether port 80 on web1 is open.")
-    assert "allow this server to connect" in alert.steps[0].text
-    assert "open port 80 on web1" in alert.steps[1].text
+    assert "Open port 80 on web1" in alert.steps[0].text
     output = await world.host.run_cli(f"certificate renew {KEY} --dry-run")
     assert "A check failed" in output
     assert "port 80 on web1" in output
@@ -588,9 +579,7 @@ async def test_certificates_of_one_host_share_an_alert_and_the_answer_of_the_ca(
     assert alert.reason.count(get_runbook_entry("host without route").title) == 1
 
     world.answers[HOST] = WORKS
-    (retest,) = (step.command for step in alert.steps if step.command.endswith("--dry-run"))
-    assert retest in alert.detail
-    await world.host.run_cli(retest.removeprefix("acme-manager "))
+    await world.wait(HOUR)
     assert await world.list_alerts() == []
 
 

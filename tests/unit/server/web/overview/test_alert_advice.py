@@ -232,10 +232,10 @@ class AdminView:
         """Assert that the overview shows an alert and its remedy before the block, which fixes the cause, but not
         after.
         """
-        runbook_entry = get_runbook_entry(runbook_key)
+        runbook_entry = get_runbook_entry(runbook_key).with_case("external")
         (home,) = (await self.admin.json()).json["troubles"]
         assert home["title"] == runbook_entry.format_title(*names)
-        assert home["detail"].endswith(runbook_entry.with_files(FILES).alert_advice)
+        assert all(step.text in home["detail"] for step in runbook_entry.alert_steps)
         assert (await self.admin.get()).root.all("a", href=build_runbook_link(runbook_key))
         yield
         assert (await self.admin.json()).json["troubles"] == []

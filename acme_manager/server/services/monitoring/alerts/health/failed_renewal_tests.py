@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from datetime import datetime
@@ -12,7 +11,7 @@ import msgspec
 from msgspec.structs import replace
 
 from acme_manager.domain.alerts.active_alert import describe_from_runbook
-from acme_manager.domain.alerts.advice import Steps, build_text_steps, fill_argument
+from acme_manager.domain.alerts.advice import Steps, build_text_steps
 from acme_manager.domain.alerts.facts import ProblemFacts
 from acme_manager.domain.alerts.problem import Fix, Problem, select_facts
 from acme_manager.domain.alerts.runbook import find_runbook_entry, get_runbook_entry
@@ -43,7 +42,6 @@ from acme_manager.server.services.renewal.plans import RenewalPlanner
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
 _RUNBOOK_KEY = "renewal test"
-_MAX_RETESTED_CERTIFICATES = 50  # in one command, which must fit into a notification
 
 
 class PredictedFailure(msgspec.Struct, ProblemFacts, frozen=True):
@@ -123,7 +121,7 @@ class FailedRenewalTests:
         return next((failure for failure in failures if find_runbook_entry(failure.runbook_key)), None)
 
     def build_fix_steps(self, certificate: Certificate, failure: FailedCheck) -> Steps:
-        """Return a failure's advice, without the step that repeats the test."""
+        """Return the step that fixes a failure."""
         return _build_fix_steps(certificate, failure, list_syncing_holders(self.reports, certificate))
 
 
@@ -146,7 +144,8 @@ def _build_problem(
         outage_at=outage_at,
         names=(format_certificate_title(certificate), _format_cause_title(failure)),
         reason=_format_reason([facts]),
-        steps=_build_fix_steps(certificate, failure, holders) + _build_retest_steps([certificate.key]),
+        steps=_build_fix_steps(certificate, failure, holders)
+        + build_text_steps(get_runbook_entry(_RUNBOOK_KEY).clears),
         describe=_describe,
         fix=_choose_fix(certificate, failure, holders),
         facts=facts,
@@ -197,24 +196,9 @@ def _build_fix_steps(certificate: Certificate, failure: FailedCheck, holders: Se
     return build_text_steps(format_as_sentence(failure.remedy))
 
 
-def _build_retest_steps(certificate_keys: Sequence[str]) -> Steps:
-    retest, *other_steps = get_runbook_entry(_RUNBOOK_KEY).alert_steps[1:]  # the first step stands for the fix
-    if len(certificate_keys) > 1:  # a button tests only one certificate
-        retest = replace(retest, text="Then test the renewals", action="")
-    steps = (retest, *other_steps)
-    if len(certificate_keys) > _MAX_RETESTED_CERTIFICATES:
-        steps += build_text_steps("The server tests the other certificates again within an hour.")
-    return fill_argument(steps, "CERTIFICATE", shlex.join(certificate_keys[:_MAX_RETESTED_CERTIFICATES]))
-
-
 def _describe(problems: Sequence[Problem], reader: Reader) -> AlertText:
-    """Return the text of a group, whose advice retests all certificates, because the alert ends only then."""
     reason = _format_reason(select_facts(problems, PredictedFailure))
-    first, *others = (replace(problem, reason=reason) for problem in problems)
-    keys = [problem.subject.ref.name for problem in problems if problem.subject.ref]
-    single_retest = _build_retest_steps(keys[:1])
-    fix_steps = tuple(step for step in first.steps if step not in single_retest)
-    return describe_from_runbook([replace(first, steps=fix_steps + _build_retest_steps(keys)), *others], reader)
+    return describe_from_runbook([replace(problem, reason=reason) for problem in problems], reader)
 
 
 def _choose_fix(certificate: Certificate, failure: FailedCheck, holders: Sequence[str]) -> Fix:

@@ -98,8 +98,6 @@ def _add_host_advice(problem: Problem, case: CertificateCase, failed_tests: Fail
     if failure is None or condition.runbook_key not in {CHALLENGE, failure.runbook_key}:
         return problem
     steps = failed_tests.build_fix_steps(case.about, failure)
-    if condition.runbook_key == CHALLENGE:  # the CA may have met another fault
-        steps += condition.steps
     return replace(
         problem,
         facts=replace(case, condition=replace(condition, steps=steps)),

@@ -344,7 +344,8 @@ def _describe_deleted_certificate(code: str, group: _HostGroup) -> AlertText:
     deployment = _get_deleted_deployment(host, group.details)
     reason = f"Affected hosts: {_format_names(group)}" if group.count > 1 else ""
     page = _build_group_url(group, deployment.title)
-    text = build_runbook_text(code, host.name, deployment.title, reason=reason, page=page)
+    case = "without sync" if host.sites is None else ""
+    text = build_runbook_text(code, host.name, deployment.title, reason=reason, page=page, case=case)
     if deployment.revoked:
         return text
     names = list_site_names(deployment.installed)

@@ -75,7 +75,7 @@ async def test_checks_outlast_the_host_and_a_restart():
         assert await restarted.list_alerts() == ["endpoint_rejected"]
         assert await restarted.get_level() == "outage"
         (alert,) = await monitor.list_notified_alerts("alice")
-        assert "acme-manager endpoint remove" in alert.detail
+        assert alert.runbook_key == "endpoint_rejected"
 
 
 @pytest.mark.exhaustive

@@ -7,7 +7,6 @@ from datetime import timedelta
 import pytest
 
 from acme_manager.domain.alerts.severity import Severity
-from acme_manager.domain.hosts.sites import SYNC_COMMAND
 from tests.unit.server.access.credential_model import bearer_headers
 from tests.unit.server.services.features.endpoints.monitoring import SHOP, issue_chain
 from tests.unit.server.services.features.endpoints.shop import (
@@ -152,7 +151,6 @@ async def test_certificate_that_a_restore_has_lost_is_a_predicted_outage():
         await shop.report(f"{WWW}:443", **lost)
         (alert,) = await shop.monitor.list_notified_alerts()
         assert alert.by == expiry
-        assert f"`{SYNC_COMMAND}`" in alert.detail
         assert f"`acme-manager host add --domain {WWW}`" in alert.detail
         await shop.services.access.restore_reviews.record_rollback([], [])
         assert "'Restore'" not in str(await shop.monitor.send("GET", "alerts"))

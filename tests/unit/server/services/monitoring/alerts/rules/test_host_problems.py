@@ -185,7 +185,7 @@ async def test_two_hosts_with_one_acme_account_are_no_problem(shelf: CatalogueSe
         (
             "",
             ServedCertificateProbe(serial="1"),
-            "Reload the service that uses the certificate. If the site uses a copy",
+            "Reload the service that uses the certificate.",
         ),
         # It may also serve an even older one.
         (
