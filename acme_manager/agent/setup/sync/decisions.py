@@ -13,6 +13,7 @@ from acme_manager.domain.hosts.sync import ExaminedCertificate, ExaminedRemoval,
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 
 _NOT_CHECKED = NameResult(status=NameStatus.NOT_CHECKED)
+_UNREADY_STATUSES = (NameStatus.MISSING, NameStatus.ELSEWHERE, NameStatus.UNREACHABLE, NameStatus.NOT_ALLOWED)
 _MOVED_SITE_ADVICE = (
     "If the site has moved, remove the site (in HAProxy, also its `crt` in `bind`). Then run this command again."
 )
@@ -49,6 +50,12 @@ class NameChecks:
         """Return the names that certainly don't point to this host."""
         return self.select(names, NameStatus.MISSING, NameStatus.ELSEWHERE)
 
+    def is_waiting(self, task: SyncTask) -> bool:
+        """Return True if DNS or the owner's limits keep the host's permission from covering any part of an order."""
+        unready = self.select(task.added_names, *_UNREADY_STATUSES)
+        has_ready_change = task.dropped_names or len(unready) < len(task.added_names)
+        return not has_ready_change or bool(self.list_departed(task.kept_names))
+
     def describe(self, name: str) -> str:
         """Return what the server has observed for a name."""
         result = self.get_result(name)
@@ -81,6 +88,11 @@ class TaskReview:
         task = self.task
         has_unrouted_name = any(name in self._checks.unrouted_names for name in task.names)
         return task.needs_order or has_unrouted_name or bool(self._checks.list_departed(task.names))
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether the task's names are not ready for an order."""
+        return self._checks.is_waiting(self.task)
 
     @property
     def may_drop_names(self) -> bool:

@@ -38,13 +38,13 @@ def check_task_names(tasks: Sequence[SyncTask], check_names: CheckNames) -> tupl
 
 
 def _check_orders(orders: Sequence[SyncTask], check_names: CheckNames) -> NameChecks:
-    """Check the orders that fit into one plan. An order whose new names are all forbidden takes no place."""
+    """Check the orders that fit into one plan. An order whose names are not ready takes no place."""
     checks = NameChecks()
     taken_places = 0
     for start in range(0, len(orders), MAX_PROPOSED_CERTIFICATES):
         batch = orders[start : start + MAX_PROPOSED_CERTIFICATES]
         checks = checks.merge(check_names(_list_names(batch)))
-        taken_places += sum(1 for task in batch if task.dropped_names or _has_allowed_name(task, checks))
+        taken_places += sum(1 for task in batch if not checks.is_waiting(task))
         if taken_places >= MAX_PROPOSED_CERTIFICATES:
             break
     return checks
@@ -57,10 +57,6 @@ def _describe_unchecked_names(names: Sequence[str]) -> SyncNotice:
         "later, or with some of the names."
     )
     return SyncNotice(subjects=(), message=message)
-
-
-def _has_allowed_name(task: SyncTask, checks: NameChecks) -> bool:
-    return any(checks.get_result(name).status is not NameStatus.NOT_ALLOWED for name in task.added_names)
 
 
 def _list_names(tasks: Iterable[SyncTask]) -> Sequence[str]:

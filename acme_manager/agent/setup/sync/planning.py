@@ -26,6 +26,7 @@ from acme_manager.agent.setup.sync.decisions import NameChecks, TaskReview
 from acme_manager.agent.setup.sync.model import SyncAction, SyncNotice, SyncOptions, SyncPlan, SyncTask
 from acme_manager.agent.setup.sync.name_checks import check_task_names
 from acme_manager.agent.setup.sync.open_requests import list_requested_names
+from acme_manager.agent.setup.sync.plan_limits import RequestCapacity, split_into_requests
 from acme_manager.agent.setup.sync.tasks import (
     describe_unchanged_names,
     describe_unchanged_sites,
@@ -39,8 +40,7 @@ from acme_manager.agent.verification.name_lookup import select_names_at_addresse
 from acme_manager.agent.web_config.files import ConfigFiles
 from acme_manager.common.errors import AcmeManagerError, Conflict
 from acme_manager.common.installation.host_commands import HostCommandFailed
-from acme_manager.domain.hosts.migration import MAX_PROPOSED_CERTIFICATES, MAX_PROPOSED_NAMES
-from acme_manager.domain.hosts.sync import NameStatus, SyncExamination, SyncExaminationParams
+from acme_manager.domain.hosts.sync import ExaminedCertificate, NameStatus, SyncExamination, SyncExaminationParams
 
 _STATUSES_WITHOUT_ROUTE = (NameStatus.ELSEWHERE, NameStatus.SHARED, NameStatus.UNREACHABLE)
 
@@ -62,17 +62,11 @@ def plan_sync(facts: HostFacts, host: HostEnroller, candidates: CandidateBuilder
     ]
     for review in reviews:
         review.remove_forbidden_names()
+    changes = [review for review in reviews if review.needs_examination and not review.task.is_unused]
+    examination = _review_changes(facts, host, candidates, changes, options)
     removals = [review for review in reviews if review.task.is_unused]
-    changes = _select_within_limits([item for item in reviews if item.needs_examination and not item.task.is_unused])
-    examination = _examine(host, candidates, changes, removals)
-    for number, review in enumerate(changes):
-        examined = examination.certificates[str(number)]
-        if review.may_drop_names:
-            other_holders = (*examined.other_holders, *_list_other_local_users(facts, review.task.identity))
-            examined = replace(examined, other_holders=other_holders)
-        review.apply_examination(examined)
-        if options.keeps_site_files:
-            _require_route_in_site_files(facts, review)
+    if removals:
+        examination = _examine(host, candidates, (), removals)
     for review in removals:
         removal = examination.removals.get(review.task.installed.uid) if review.task.installed else None
         review.apply_removal(removal, _list_other_local_users(facts, review.task.identity) if options.may_drop else ())
@@ -209,24 +203,46 @@ def _check_names(
     return NameChecks(checks.results, unrouted)
 
 
-def _select_within_limits(reviews: Sequence[TaskReview]) -> Sequence[TaskReview]:
-    """Return as many reviews as one request can have, the orders first. The other orders wait for the next command."""
-    selected = list[TaskReview]()
-    name_count = 0
-    for review in sorted(reviews, key=lambda review: not review.task.needs_order):
-        name_count += len(review.task.names)
-        if len(selected) < MAX_PROPOSED_CERTIFICATES and name_count <= MAX_PROPOSED_NAMES:
-            selected.append(review)
-        elif review.task.needs_order:
-            review.cancel_order("does not fit into this plan. Run this command again.")
-    return selected
+def _review_changes(
+    facts: HostFacts,
+    host: HostEnroller,
+    candidates: CandidateBuilder,
+    reviews: Sequence[TaskReview],
+    options: SyncOptions,
+) -> SyncExamination:
+    """Decide the reviews until the plan is full, and return the last examination. Further orders wait.
+
+    Only a task that the examination leaves with work takes a place in the plan.
+    """
+    examination = SyncExamination(owner="", issuer="")
+    capacity = RequestCapacity()
+    for group in split_into_requests(reviews):
+        if any(capacity.fits(review.task) for review in group):
+            examination = _examine(host, candidates, group, ())
+        for number, review in enumerate(group):
+            if capacity.fits(review.task):
+                _apply_examination(facts, review, examination.certificates[str(number)], options)
+                if review.task.needs_order or review.task.unrouted_names:
+                    capacity.add(review.task)
+            elif review.task.needs_order:
+                review.cancel_order("does not fit into this plan. Run this command again.")
+    return examination
+
+
+def _apply_examination(
+    facts: HostFacts, review: TaskReview, examined: ExaminedCertificate, options: SyncOptions
+) -> None:
+    if review.may_drop_names:
+        other_holders = (*examined.other_holders, *_list_other_local_users(facts, review.task.identity))
+        examined = replace(examined, other_holders=other_holders)
+    review.apply_examination(examined)
+    if options.keeps_site_files:
+        _require_route_in_site_files(facts, review)
 
 
 def _examine(
     host: HostEnroller, candidates: CandidateBuilder, changes: Sequence[TaskReview], removals: Sequence[TaskReview]
 ) -> SyncExamination:
-    if not (changes or removals):
-        return SyncExamination(owner="", issuer="")
     proposal = build_sync_proposal({str(number): candidates.build(item.task) for number, item in enumerate(changes)})
     removed_uids = tuple(review.task.installed.uid for review in removals if review.task.installed)
     params = SyncExaminationParams(proposal=proposal, removed_uids=removed_uids)

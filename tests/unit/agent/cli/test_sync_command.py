@@ -7,6 +7,7 @@ import pytest
 from acme_manager.agent.cli.service_flags import ServiceRemoveFlags
 from acme_manager.agent.cli.service_remove import remove_service
 from acme_manager.agent.setup.journal.store import Journal
+from acme_manager.agent.setup.sync import plan_limits
 from acme_manager.common.errors import Conflict
 from acme_manager.domain.hosts.migration import MigrationState
 from acme_manager.domain.hosts.sync import NameStatus
@@ -156,3 +157,19 @@ def test_rejected_configuration_is_an_error(host, has_new_site):
     with pytest.raises(Conflict, match='nginx rejects its configuration: unknown directive "srver"'):
         host.sync()
     assert (host.read_files(), host.requests) == (files, {})
+
+
+@pytest.mark.parametrize("status", [NameStatus.MISSING, NameStatus.ELSEWHERE, NameStatus.UNREACHABLE])
+def test_waiting_sites_take_no_place_in_a_full_plan(host, monkeypatch, status):
+    monkeypatch.setattr(plan_limits, "MAX_PROPOSED_CERTIFICATES", 2)
+    waiting = ["b.test", "c.test", "d.test"]
+    host.statuses = dict.fromkeys(waiting, status)
+    for name in (*waiting, "e.test", "f.test", "g.test"):
+        host.add_site(name)
+    for _ in range(3):
+        host.sync()
+    assert host.list_ordered_names() == ["e.test", "f.test", "g.test"]
+    assert max(len(request.ordered) for request in host.requests.values()) == 2
+    result = host.sync()
+    assert [notice["subjects"] for notice in result["notices"]] == [[name] for name in waiting]
+    assert (result["changed"], "does not fit" in host.output) == (False, False)

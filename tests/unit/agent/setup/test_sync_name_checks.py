@@ -43,8 +43,9 @@ def test_each_command_for_many_new_sites_verifies_only_its_own_orders():
         assert (list(checks.results), notices) == (NAMES[installed_count:][:MAX_PROPOSED_CERTIFICATES], ())
 
 
-def test_forbidden_names_keep_no_later_order_from_its_check():
-    server = Server(statuses={NAMES[0]: NameStatus.NOT_ALLOWED})
+@pytest.mark.parametrize("status", [NameStatus.NOT_ALLOWED, NameStatus.MISSING, NameStatus.ELSEWHERE])
+def test_names_that_are_not_ready_keep_no_later_order_from_its_check(status):
+    server = Server(statuses={NAMES[0]: status})
     checks, _ = check_task_names(list_tasks(0), server.check)
     assert NAMES[MAX_PROPOSED_CERTIFICATES] in checks.results
 
