@@ -411,7 +411,7 @@ class _VirtualHostEditor(msgspec.Struct, frozen=True):
         elif edit.site_names != site.names:
             yield block.path, Replacement(block.body_start, body_end, self._set_names(body, block, edit.site_names))
         new_body = self._set_names(new_body, block, names)  # also drops a port, which Apache would use in redirects
-        placer = CopyPlacer(self.files, self.global_directives, self.sites, self.new)
+        placer = CopyPlacer(self.files, self.global_directives, self.sites)
         yield block.path, placer.place(f"{start_tag}{new_body}{tag_indentation}</VirtualHost>\n", edit, names)
 
     def _format_file_lines(self, edit: SiteEdit) -> str:

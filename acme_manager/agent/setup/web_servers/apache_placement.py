@@ -14,7 +14,6 @@ from acme_manager.agent.setup.web_servers.apache_early_includes import (
     strip_early_loading,
 )
 from acme_manager.agent.setup.web_servers.change import Replacement, WebServerRefused
-from acme_manager.agent.setup.web_servers.key_types import NewCertificate
 from acme_manager.agent.setup.web_servers.sites import EditableSite, SiteEdit, group_by_address
 from acme_manager.agent.web_config.apache import is_name_pattern, parse_apache_config
 from acme_manager.agent.web_config.files import ConfigFiles
@@ -31,7 +30,6 @@ class CopyPlacer:
     files: ConfigFiles
     directives: Sequence[Directive]
     sites: Sequence[EditableSite]
-    new: NewCertificate
 
     def place(self, copy: str, edit: SiteEdit, names: Sequence[str]) -> Replacement:
         """Return the insertion of a copy with these names into its source's file. Raises WebServerRefused.
@@ -44,11 +42,7 @@ class CopyPlacer:
         addresses = {*source.tls_addresses, *((host, HTTPS_PORT) for host in edit.https_hosts)}
         neighbors = [site for site in self.sites if not addresses.isdisjoint(site.tls_addresses)]
         defaults = [group[0] for address, group in group_by_address(neighbors).items() if address in addresses]
-        predecessors = [
-            site
-            for site in neighbors
-            if _hides_any_name(names, site.names) or (site in defaults and self._must_stay_default(site, path))
-        ]
+        predecessors = [site for site in neighbors if site in defaults or _hides_any_name(names, site.names)]
         in_same_file = [site for site in predecessors if site.block.path == path and not site.obstacle]
         anchor = max([source, *in_same_file], key=self.sites.index)
         for site in neighbors:
@@ -59,6 +53,7 @@ class CopyPlacer:
                         f"a wildcard of the site in {site.block.path} would hide the HTTPS site for {names[0]}: "
                         f"have Apache load the site in {path} first, such as by renaming that file"
                     )
+                self._require_earlier_defaults(defaults, site, names[0])
                 self._require_same_variables(copy, source, site)
                 return Replacement(site.block.start, site.block.start, f"{copy}\n")
         self._require_same_variables(copy, source, anchor)
@@ -74,16 +69,15 @@ class CopyPlacer:
         lines = f"{format_early_includes(later_files)}\n{copy}"
         return Replacement(anchor.block.end, anchor.block.end, lines if ends_line else f"\n{lines}")
 
-    def _must_stay_default(self, site: EditableSite, copy_file: Path) -> bool:
-        """Return False only for a site in another file that has the agent's certificate for just its own names.
-
-        Such a site is the default by accident, and all other names get a certificate error there.
-        """
-        certificates = [self.new.read_certificate(file) for file in site.certificate_files]
-        is_accidental = not site.is_catch_all and all(
-            certificate.managed and set(certificate.names) <= set(site.names) for certificate in certificates
-        )
-        return site.block.path == copy_file or not is_accidental
+    def _require_earlier_defaults(self, defaults: Sequence[EditableSite], wildcard: EditableSite, name: str) -> None:
+        """Raise WebServerRefused if a copy directly before a site with a wildcard would become a default site."""
+        for default in defaults:
+            if self.sites.index(default) >= self.sites.index(wildcard):
+                raise WebServerRefused(
+                    f"the HTTPS site for {name} must precede a wildcard in {wildcard.block.path}, where it would "
+                    f"replace the default site in {default.block.path}: move the wildcard's `ServerAlias` into a "
+                    "separate <VirtualHost> that follows the default site"
+                )
 
     def _may_load_later(self, site: EditableSite, anchor: EditableSite) -> bool:
         """Return True if a site follows the anchor, or would follow once the site that loads it early is disabled."""

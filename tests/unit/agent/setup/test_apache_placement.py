@@ -105,3 +105,28 @@ def test_site_is_refused_if_a_wildcard_in_an_earlier_file_would_hide_it(host: Ap
     host.write(all=wildcard, blog=plain_site("blog.a.test"))
     with pytest.raises(WebServerRefused, match=r"all\.conf would hide"):
         host.plan("blog.a.test")
+
+
+def test_default_site_with_the_agents_certificate_stays_the_default(host: ApacheHost) -> None:
+    (host.sites / "ssl.conf").unlink()
+    host.write(**{name: plain_site(f"{name}.test") for name in ("alpha", "blog", "wiki")})
+    original = host.read()
+    records = [host.install(f"{name}.test") for name in ("wiki", "blog", "alpha")]
+    assert host.list_https_files()[0] == "wiki"
+    host.undo(records[0])
+    assert set(host.list_https_files()) == {"alpha", "blog"}
+    host.undo(records[1])
+    host.undo(records[2])
+    assert host.read() == original
+
+
+def test_site_is_refused_until_the_wildcard_that_would_hide_it_leaves_the_default_site(host: ApacheHost) -> None:
+    tls_lines = host.tls_lines("a.test")
+    blog = plain_site("blog.a.test")
+    host.write(all=plain_site("a.test", "ServerAlias *.a.test", *tls_lines, address="*:443") + blog)
+    with pytest.raises(WebServerRefused, match="would replace the default site"):
+        host.plan("blog.a.test")
+    default = plain_site("a.test", *tls_lines, address="*:443")
+    host.write(all=default + plain_site("any.a.test", "ServerAlias *.a.test", *tls_lines, address="*:443") + blog)
+    host.install("blog.a.test")
+    assert host.read()["all"].startswith(default)
