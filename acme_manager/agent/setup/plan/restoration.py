@@ -21,7 +21,6 @@ from acme_manager.agent.web_config.model import HTTPS_PORT
 from acme_manager.common.errors import Conflict
 from acme_manager.common.tls_probe.judge import CertificateJudge
 from acme_manager.domain.certificates.verdict import REJECTION_CODES, VerdictCode
-from acme_manager.domain.hosts.service_snippets import HAPROXY
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
@@ -61,7 +60,7 @@ def plan_restoration(facts: HostFacts, desired: DesiredState, retired_files: Col
             final = plan_site_restoration(sites, originals, _list_names_without_https(https_outcomes))
             if final.edits != restoration.edits:
                 change = facts.web_servers.predict_restoration(server, final.edits)
-            changes[name] = _mark_lost_certificates(change, records) if server.kind is HAPROXY else change
+            changes[name] = _mark_lost_certificates(change, records)
     if not changes:
         return Restoration()
     outcomes = [outcome for change in changes.values() for outcome in change.outcomes]
@@ -74,10 +73,10 @@ def plan_restoration(facts: HostFacts, desired: DesiredState, retired_files: Col
 
 
 def _mark_lost_certificates(change: WebServerConfigChange, records: Sequence[ChangeRecord]) -> WebServerConfigChange:
-    """Mark the names that lose HTTPS in HAProxy, because the restored commands gave them their first certificate.
+    """Mark the names that lose HTTPS, because the restored commands gave them their first certificate.
 
-    A name has no TLS site to lose there, and falls back to the default certificate of its `bind`. So does a name whose
-    original certificate was deleted from a folder, and only the records tell the two cases apart.
+    Such a name falls back to a certificate for other names: its site's original, or the default of HAProxy's `bind`. So
+    does a name whose original certificate was deleted or reissued, and only the records tell the two cases apart.
     """
     names = {name for record in records for name in record.metadata.newly_covered_names}
     outcomes = [

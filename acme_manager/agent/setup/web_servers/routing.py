@@ -56,7 +56,7 @@ class NameOutcome(msgspec.Struct, frozen=True, kw_only=True):
     is_new_address: bool = False
     gains_site: bool = False  # the name's site on port 80 gets this address
     loses_site: bool = False
-    loses_certificate: bool = False  # the name's site stays without a certificate, so the default site's is sent
+    loses_certificate: bool = False  # the name's site stays without a certificate for the name
     changes_redirect: bool = False  # the name gains or loses the agent's redirect to HTTPS
 
     @property
