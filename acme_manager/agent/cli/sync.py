@@ -18,7 +18,13 @@ from acme_manager.agent.cli.setup_dialogue import (
 )
 from acme_manager.agent.cli.setup_pending import PENDING_ADVICE, require_finished_changes, waiting_for_person
 from acme_manager.agent.cli.sync_flags import SyncFlags
-from acme_manager.agent.cli.sync_output import convert_to_json, describe_notices, describe_results, describe_sync_plan
+from acme_manager.agent.cli.sync_output import (
+    convert_to_json,
+    describe_notices,
+    describe_results,
+    describe_sync_plan,
+    predict_results,
+)
 from acme_manager.agent.setup.apply.model import Unlock
 from acme_manager.agent.setup.enrollment.enroller import HostEnroller
 from acme_manager.agent.setup.facts import HostFacts
@@ -27,7 +33,7 @@ from acme_manager.agent.setup.installation.agent_service import require_root_age
 from acme_manager.agent.setup.left_out import list_left_out_names
 from acme_manager.agent.setup.site_observation import compare_host_sites, record_site_history
 from acme_manager.agent.setup.sync.links import list_linked_sites, plan_site_links, write_site_links
-from acme_manager.agent.setup.sync.model import SyncOptions, TaskResult, TaskState
+from acme_manager.agent.setup.sync.model import SyncOptions, TaskState
 from acme_manager.agent.setup.sync.open_requests import close_interrupted_requests
 from acme_manager.agent.setup.sync.planning import require_accepted_configurations
 from acme_manager.agent.setup.sync.runner import HostSync, SyncResult
@@ -79,11 +85,12 @@ def _sync_host(host: HostEnroller, flags: SyncFlags, options: SyncOptions, unloc
     sync = HostSync(host, options)
     plan = sync.plan
     print_lines(sync.redirects.describe())
-    print_lines(describe_sync_plan(plan, sync.list_host_plans()))
+    host_plans = list(sync.list_host_plans())
+    print_lines(describe_sync_plan(plan, host_plans))
     print_lines(describe_notices(plan.notices))
     result = SyncResult(notices=list(plan.notices))
     if sync.has_work and flags.dry_run:
-        result.results = [TaskResult(task=task, state=TaskState.PLANNED) for task in plan.tasks]
+        result.results = predict_results(plan, host_plans)
         result.has_changed = True
     elif sync.has_work:
         prompter = SettingPrompter()

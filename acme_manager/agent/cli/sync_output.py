@@ -22,24 +22,42 @@ _RESULT_WORDS = {
 _STATE_WORDS = {TaskState.SKIPPED: "left out", TaskState.WAITING: "waiting", TaskState.FAILED: "failed"}
 
 
-def describe_sync_plan(plan: SyncPlan, host_plans: Iterable[HostPlan]) -> Iterator[str]:
+def predict_results(plan: SyncPlan, host_plans: Iterable[HostPlan]) -> list[TaskResult]:
+    """Return each task as planned, or as failed if the host's plan refuses its certificate."""
+    refusals = {
+        tuple(item.binding.enrollment.names): str(item.refusal)
+        for host_plan in host_plans
+        for item in host_plan.bindings.items
+        if item.refusal
+    }
+    results = []
+    for task in plan.tasks:
+        refusal = "" if task.is_unused else refusals.get(tuple(task.names), "")
+        results.append(TaskResult(task=task, state=TaskState.FAILED if refusal else TaskState.PLANNED, detail=refusal))
+    return results
+
+
+def describe_sync_plan(plan: SyncPlan, host_plans: Sequence[HostPlan]) -> Iterator[str]:
     """Yield the edits of files, and then a summary, so that the summary is next to the question."""
     for host_plan in host_plans:
         yield from describe_plan(host_plan)
-        for item in host_plan.bindings.items:
-            if item.refusal:
-                yield f"\nWarning: {item.binding.enrollment.title} will fail: {item.refusal}"
     if not plan.tasks:
         return
     yield "\nPlan:"
-    for task in plan.tasks:
+    feasible_tasks = []
+    for result in predict_results(plan, host_plans):
+        task = result.task
+        if result.state is TaskState.FAILED:
+            yield f"  ! {task.title}: will fail, and nothing is ordered\n{indent(result.detail, '    ')}"
+            continue
+        feasible_tasks.append(task)
         yield f"  {_describe_task(task, plan.issuer)}"
         yield from (f"    {note}" for note in task.notes)
         if task.confirmation_reason:
             yield f"    A person has to confirm on the server, because {task.confirmation_reason.rstrip('.')}."
     if plan.uses_port_80:
         yield PORT_80_NOTE
-    elif any(task.action is SyncAction.ORDER and task.needs_route for task in plan.tasks):
+    elif any(task.action is SyncAction.ORDER and task.needs_route for task in feasible_tasks):
         yield f"A site without the challenge route gets a route to the agent's relay at {RELAY_UPSTREAM}."
 
 

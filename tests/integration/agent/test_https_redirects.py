@@ -157,7 +157,7 @@ async def test_redirect_keeps_the_url_and_spares_challenges_and_proxies(kind, is
     host = RedirectingHost(kind, tmp_path, monkeypatch)
     host.change_routes(add=[NEW] if is_route_first else [])
     change = host.plan(NEW)
-    assert f"HTTP requests for {NEW} will be redirected" in change.warnings[0]
+    assert change.redirected_names == [NEW]
     host.apply(change)
     assert not host.plan(NEW).edits
     host.change_routes(add=[NEW])
@@ -398,7 +398,7 @@ def test_site_whose_other_files_lead_back_to_http_gets_no_redirect(
     change = host.plan(NEW)
     assert host.file in change.served_files
     assert bool(INCLUDE_LINE.search(change.edits[0].after)) is not may_loop
-    assert (f"a rule in {tmp_path / file} redirects to HTTP," in change.warnings[0]) is may_loop
+    assert (f"a rule in {tmp_path / file} redirects to HTTP," in "".join(change.warnings)) is may_loop
 
 
 MARKED_REDIRECT = """    # BEGIN acme-manager redirect to HTTPS

@@ -11,6 +11,7 @@ from acme_manager.agent.setup.inventory.model import ClientCertificate
 from acme_manager.agent.setup.journal.changes import PUBLIC_RELAY
 from acme_manager.agent.setup.journal.requests import HostRequest
 from acme_manager.agent.setup.sites.name_results import list_name_results
+from acme_manager.agent.setup.web_servers.redirects import describe_added_redirect
 from acme_manager.domain.hosts.migration import SwitchOutcome, SwitchResult
 
 
@@ -77,6 +78,8 @@ def _describe_sites(item: BindingResult) -> Iterator[str]:
         return
     for switch in item.plan.switches:
         yield from (str(result).strip() for result in list_name_results(switch, item.confirmed) if not result.reason)
+        if switch.change.redirected_names:
+            yield describe_added_redirect(switch.change.redirected_names)
         yield from switch.change.warnings
     for name in candidate.names:
         if name not in item.binding.enrollment.names:

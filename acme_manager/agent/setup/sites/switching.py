@@ -31,7 +31,7 @@ from acme_manager.agent.setup.web_servers.key_types import (
 from acme_manager.agent.setup.web_servers.option_copies import add_option_copies
 from acme_manager.agent.setup.web_servers.processes import require_main_file_in_use
 from acme_manager.agent.setup.web_servers.readings import ConfigReadings
-from acme_manager.agent.setup.web_servers.redirects import describe_missing_redirect
+from acme_manager.agent.setup.web_servers.redirects import describe_missing_redirect, describe_planned_redirect
 from acme_manager.agent.setup.web_servers.routing import REPLACE_ADVICE
 from acme_manager.agent.verification.web_servers import WEB_SERVER_PROGRAMS
 from acme_manager.agent.web_config.model import WebConfigUnreadable
@@ -146,6 +146,8 @@ def plan_site_switch(
         *change.warnings,
         *format_key_algorithm_notes(change.previous, new.algorithm, change.list_files_beside(new.file)),
     ]
+    if change.redirected_names:
+        notes.append(describe_planned_redirect(change.redirected_names))
     if options.redirects_to_https and enrollment.staging and any(outcome.gains_site for outcome in change.outcomes):
         notes.append(describe_missing_redirect(new.names, "browsers reject the certificates of a staging CA"))
     if is_superseded_hook(enrolled.hook, server):

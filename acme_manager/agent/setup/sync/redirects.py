@@ -29,7 +29,12 @@ from acme_manager.agent.setup.web_servers.change import WebServerConfigChange, W
 from acme_manager.agent.setup.web_servers.detection import get_web_server_name
 from acme_manager.agent.setup.web_servers.key_types import NewCertificate
 from acme_manager.agent.setup.web_servers.processes import require_main_file_in_use
-from acme_manager.agent.setup.web_servers.redirects import MissingRedirect, RedirectPlanner
+from acme_manager.agent.setup.web_servers.redirects import (
+    MissingRedirect,
+    RedirectPlanner,
+    describe_added_redirect,
+    describe_planned_redirect,
+)
 from acme_manager.agent.web_config.model import WebConfigUnreadable
 from acme_manager.common.errors import AcmeManagerError
 from acme_manager.domain.hosts.sites import SYNC_COMMAND
@@ -61,7 +66,7 @@ class RedirectStep:
         """Yield the lines for the plan."""
         yield from describe_edits(self.change.edits)
         if self.names:
-            yield f"\nHTTP requests for {format_truncated_name_list(self.names)} will be redirected to HTTPS."
+            yield f"\n{describe_planned_redirect(self.names)}"
         if self.narrowed_sites:
             sites = format_truncated_name_list(self.narrowed_sites)
             yield f"\nThe redirect to HTTPS in the site of {sites} will cover only names that have a certificate."
@@ -69,7 +74,7 @@ class RedirectStep:
     def describe_result(self) -> Iterator[str]:
         """Yield the lines for the applied change."""
         if self.names:
-            yield f"\nHTTP requests for {format_truncated_name_list(self.names)} are redirected to HTTPS."
+            yield f"\n{describe_added_redirect(self.names)}"
         if self.narrowed_sites:
             sites = format_truncated_name_list(self.narrowed_sites)
             yield f"\nThe redirect to HTTPS in the site of {sites} covers only names that have a certificate."

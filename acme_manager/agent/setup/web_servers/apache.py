@@ -239,7 +239,13 @@ def _plan_edits(files: ConfigFiles, new: NewCertificate) -> WebServerConfigChang
     if "rewrite" in modules:
         warnings.append(REWRITE_MODULE_WARNING.format(purpose="the redirect to HTTPS"))
     file_edits = _guard_included_files(files, build_file_edits(files, replacements))
-    return msgspec.structs.replace(change, edits=[*file_edits, *redirect_edits], modules=modules, warnings=warnings)
+    return msgspec.structs.replace(
+        change,
+        edits=[*file_edits, *redirect_edits],
+        modules=modules,
+        redirected_names=planner.list_redirected_names() if redirects else (),
+        warnings=warnings,
+    )
 
 
 def _guard_included_files(files: ConfigFiles, edits: Sequence[ConfigFileEdit]) -> Sequence[ConfigFileEdit]:

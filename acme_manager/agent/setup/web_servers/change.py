@@ -171,6 +171,7 @@ class WebServerConfigChange(msgspec.Struct, frozen=True, kw_only=True):
     outcomes: Sequence[NameOutcome] = ()
     left_out: Mapping[str, str] = {}  # why the user has to configure a name, by name
     needs_manual_route: Collection[str] = ()  # the names in `left_out` that only lack the lines of a challenge route
+    redirected_names: Sequence[str] = ()  # that the edits redirect to HTTPS
     warnings: Sequence[str] = ()
 
     @property

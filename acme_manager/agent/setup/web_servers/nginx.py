@@ -265,7 +265,12 @@ def _plan_edits(files: ConfigFiles, new: NewCertificate) -> WebServerConfigChang
         *build_file_edits(files, replacements),
         *context.redirect_files.plan_file_edits(planner.redirects.values()),
     ]
-    return msgspec.structs.replace(change, edits=file_edits, warnings=[*change.warnings, *planner.notes])
+    return msgspec.structs.replace(
+        change,
+        edits=file_edits,
+        redirected_names=planner.list_redirected_names(),
+        warnings=[*change.warnings, *planner.notes],
+    )
 
 
 def read_redirect_context(files: ConfigFiles) -> RedirectContext:

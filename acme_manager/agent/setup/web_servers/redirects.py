@@ -66,10 +66,20 @@ def describe_missing_redirect(names: Sequence[str], reason: str) -> str:
     return f"Warning: no redirect to HTTPS is added for {format_truncated_name_list(names)}, because {reason}."
 
 
+def describe_planned_redirect(names: Sequence[str]) -> str:
+    """Return the sentence of a plan that redirects these names."""
+    return f"HTTP requests for {format_truncated_name_list(names)} will be redirected to HTTPS."
+
+
+def describe_added_redirect(names: Sequence[str]) -> str:
+    """Return the sentence of a result that has redirected these names."""
+    return f"HTTP requests for {format_truncated_name_list(names)} are redirected to HTTPS."
+
+
 class RedirectPlanner:
     """Plans the redirects of one configuration, which the `edits` are about to give the certificate `new`.
 
-    `redirects` has the new state of each site that changes, and `notes` has the sentences for the plan.
+    `redirects` has the new state of each site that changes, and `notes` explains each missing redirect.
     """
 
     def __init__(self, context: RedirectContext, new: NewCertificate, edits: Sequence[SiteEdit] = ()) -> None:
@@ -162,6 +172,16 @@ class RedirectPlanner:
         closed = self._new.names_with_closed_https_port
         blocked = [name for name in waiting if name in closed or name in present.blocked_names]
         self._set_redirect(site, attrs.evolve(present, names=names, waiting_names=waiting, blocked_names=blocked))
+
+    def list_redirected_names(self) -> Sequence[str]:
+        """Return the names that the planned redirects add."""
+        names = (
+            name
+            for site, redirect in self.redirects.items()
+            for name in redirect.names
+            if name not in site.redirect.names
+        )
+        return list(dict.fromkeys(names))
 
     def plan_own_edits(self) -> Sequence[ConfigFileEdit]:
         """Return the edits for the planned redirects in a configuration whose sites get no other edit."""
@@ -267,10 +287,11 @@ class RedirectPlanner:
         without_listener = [name for name in names if self._explain_missing_listener(site, name)]
         closed = self._new.names_with_closed_https_port
         ready = [name for name in names if name not in without_listener and name not in closed]
-        for group, condition in ((ready, ""), (without_listener, " once the site has port 443 at all its addresses")):
-            if group:
-                listed = format_truncated_name_list(group)
-                self.notes.append(f"HTTP requests for {listed} will be redirected to HTTPS{condition}.")
+        if without_listener:
+            self.notes.append(
+                f"HTTP requests for {format_truncated_name_list(without_listener)} are not redirected to HTTPS until "
+                "the site has port 443 at all its addresses."
+            )
         self.add(site, ready, [name for name in names if name not in ready])
 
     def _explain_missing_listener(self, site: EditableSite, name: str) -> str:

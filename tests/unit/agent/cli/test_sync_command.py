@@ -8,6 +8,7 @@ from acme_manager.agent.cli.service_flags import ServiceRemoveFlags
 from acme_manager.agent.cli.service_remove import remove_service
 from acme_manager.agent.setup.journal.store import Journal
 from acme_manager.agent.setup.sync import plan_limits
+from acme_manager.agent.setup.web_servers.change import WebServerDriver, WebServerRefused
 from acme_manager.common.errors import Conflict
 from acme_manager.domain.hosts.migration import MigrationState
 from acme_manager.domain.hosts.sync import NameStatus
@@ -185,3 +186,26 @@ def test_undo_of_an_added_name_needs_no_force(host, has_agents_certificate):
     assert list_states(host.sync()) == {"b.test": "done"}
     assert (host.setup("--undo", "--yes"), host.read_files()) == (0, files), host.output
     assert has_agents_certificate or "HTTPS will no longer work for www.b.test." in host.output
+
+
+def test_result_reports_the_redirect_that_the_plan_has_announced(host):
+    host.add_site("new.test")
+    (item,) = host.sync()["certificates"]
+    assert "new.test will be redirected" in host.output.partition("Plan:")[0]
+    assert ("new.test are redirected" in item["detail"], "will be" in item["detail"]) == (True, False)
+
+
+def test_plan_promises_no_order_for_a_site_that_is_refused(host, monkeypatch):
+    def plan_change(driver, new, *arguments, plan=WebServerDriver.plan_change):
+        if "refused.test" in new.names:
+            raise WebServerRefused("the line is full")
+        return plan(driver, new, *arguments)
+
+    monkeypatch.setattr(WebServerDriver, "plan_change", plan_change)
+    host.add_site("refused.test")
+    host.add_site("new.test")
+    assert list_states(host.sync(dry_run=True)) == {"refused.test": "failed", "new.test": "planned"}
+    assert list_states(host.sync()) == {"refused.test": "failed", "new.test": "done"}
+    plan = host.output.partition("Plan:")[2].partition("Ordering")[0]
+    assert ("! refused.test" in plan, "the line is full" in plan, plan.count("order a certificate")) == (True, True, 1)
+    assert host.list_ordered_names() == ["new.test"]
