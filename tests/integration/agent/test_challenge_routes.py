@@ -164,6 +164,31 @@ async def test_apache_route_leaves_disabled_rewrite_rules_disabled(settings, ser
             assert await get("http", PLAIN, OTHER_CHALLENGE) == (200, "other client")
 
 
+@pytest.mark.parametrize(
+    ("settings", "other_status"),
+    [
+        ("Alias /.well-known/ FOLDER/.well-known/", 200),
+        ("AliasMatch ^/.well-known/acme-challenge/(.*) FOLDER/.well-known/acme-challenge/$1", 200),
+        ("Alias /.well-known/ FOLDER/.well-known/\nRewriteEngine off\nRewriteRule ^ /disabled [R]", 200),
+        ("Alias /.well-known/ FOLDER/.well-known/\n<Location />\nRequire all denied\n</Location>", 403),
+        ("AliasMatch ^/ FOLDER/page", None),
+        ("RewriteEngine on\nRewriteRule ^ FOLDER/page [L]", None),
+    ],
+    ids=["alias", "pattern", "disabled rules", "denied", "fallback page", "front controller"],
+)
+async def test_apache_serves_a_token_behind_an_alias_without_a_redirect(settings, other_status, tmp_path, monkeypatch):
+    config = CONFIGS["apache2"].replace("DocumentRoot FOLDER", f"ErrorLog FOLDER/site.log\n{settings}")
+    host = Host("apache2", tmp_path, monkeypatch, config)
+    (tmp_path / "page").write_text("page")
+    host.change_routes(add=[PLAIN])
+    async with host.running():
+        assert await get("http", PLAIN, CHALLENGE, max_requests=1) == (200, "relayed")
+        assert ":error]" not in (tmp_path / "site.log").read_text()
+        if other_status:
+            status, body = await get("http", PLAIN, OTHER_CHALLENGE, max_requests=1)
+            assert (status, body == "other client") == (other_status, other_status == 200)
+
+
 @pytest.mark.parametrize("missing_module", ["rewrite", "proxy_http"])
 def test_enabling_mod_rewrite_is_announced(missing_module, tmp_path, monkeypatch):
     host = Host("apache2", tmp_path, monkeypatch)

@@ -6,8 +6,10 @@ section is merged last, and so lifts the site's access rules, but only for reque
 The rewrite engine is switched on only for challenge requests. At the top of a site, `RewriteEngine on` would activate
 the site's disabled rules, including those in `.htaccess` files.
 
-Apache can't hand a proxied request back to the site. A token that is a file in the site's document root therefore skips
-the relay, and any other token of another ACME client needs the relay's redirect.
+Apache can't hand a proxied request back to the site. A token that is a file in the site's document root, or behind an
+`Alias`, therefore skips the relay, and any other token of another ACME client needs the relay's redirect. A subrequest
+looks up the `Alias`, without rewrite rules, and without access rules, which would log each challenge as an error. The
+file must have the token's name, or a site's fallback page would take every challenge.
 
 certbot's own listener rejects a request with the marker. A rule that removed the marker at the top of the site would
 skip either the site's rewrite rules or its `Alias` and `ProxyPass`. The marker is therefore removed only after the site
@@ -50,12 +52,21 @@ _RULES = f"""\
 <IfModule mod_proxy_http.c>
     RewriteCond %{{QUERY_STRING}} =""
     RewriteCond {_WEBROOT_FILE} !-f
-    RewriteRule ^{CHALLENGE_PATTERN}$ {_RELAY_URL}$1 [P]
+    RewriteCond "$1 %{{LA-U:REQUEST_FILENAME}}" "^([^ ]+) (/.*/\\1)$"
+    RewriteCond %2 -f
+    RewriteRule ^{CHALLENGE_PATTERN}$ - [END,NS]
+    RewriteCond %{{QUERY_STRING}} =""
+    RewriteCond {_WEBROOT_FILE} !-f
+    RewriteRule ^{CHALLENGE_PATTERN}$ {_RELAY_URL}$1 [P,NS]
     <If "%{{REQUEST_FILENAME}} -strmatch 'proxy:{_RELAY_URL}*'">
         RewriteEngine off
         Require all granted
         ProxyErrorOverride off
     </If>
+    <ElseIf "{_IS_CHALLENGE} && %{{IS_SUBREQ}} == 'true'">
+        RewriteEngine off
+        Require all granted
+    </ElseIf>
     <ElseIf "{_IS_CHALLENGE} && -z %{{QUERY_STRING}} && ! -f '{_WEBROOT_FILE}'">
         RewriteEngine on
     </ElseIf>
