@@ -8,6 +8,7 @@ from itertools import pairwise, product
 from hypothesis import given
 from hypothesis import strategies as st
 
+from acme_manager.domain.health.assessment import assess_certificate
 from acme_manager.domain.health.condition import (
     CONDITION_CODES,
     SEVERITIES,
@@ -19,7 +20,7 @@ from acme_manager.domain.health.condition import (
     IssuanceAttempt,
     SettingsBlocker,
 )
-from acme_manager.domain.health.condition_rules import evaluate_condition
+from acme_manager.domain.health.places import CertificatePlaces
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 from acme_manager.domain.renewal.plan import RenewalPlan, RenewalState, ValidityPeriod
 from acme_manager.server.services.monitoring.catalogue.views import build_timeline
@@ -27,6 +28,8 @@ from tests.property.strategies import instants
 
 _moments = st.floats(-0.2, 1.3)
 _rarely = st.sampled_from((False, False, False, False, False, True))  # or the worst would hide all others
+_hosts = st.dictionaries(st.sampled_from(HostDeploymentStatus), st.just(("web-1",)))
+_places = st.builds(CertificatePlaces, hosts=_hosts)
 
 
 @st.composite
@@ -58,38 +61,47 @@ def facts(draw: st.DrawFn) -> tuple[ConditionInputs, datetime]:
         blocker=SettingsBlocker(draw(st.sampled_from(BlockingSetting)), "of a setting") if draw(_rarely) else None,
         hold_reason="operation 1" if draw(_rarely) else "",
         **{name: draw(_rarely) for name in ("has_acme_client", "revoked", "disclosed", "host_key")},
-        hosts=draw(st.dictionaries(st.sampled_from(HostDeploymentStatus), st.just(("web-1",)))),
         attempt=IssuanceAttempt(outcome=outcome, started_at=moment()) if draw(_rarely) else None,
     )
     return inputs, moment()
 
 
-@given(facts(), st.floats(0, 1, exclude_max=True))
+@given(facts(), _places, st.floats(0, 1, exclude_max=True))
 def test_a_condition_stays_the_same_until_the_instant_that_it_names(
-    inputs_and_time: tuple[ConditionInputs, datetime], share: float
+    inputs_and_time: tuple[ConditionInputs, datetime], places: CertificatePlaces, share: float
 ) -> None:
     all_known, now = inputs_and_time[0], inputs_and_time[1] - timedelta(days=800)
-    condition: CertificateCondition | None = evaluate_condition(all_known, now)
+    condition: CertificateCondition | None = assess_certificate(all_known, places, now).summarize()
     while condition is not None:  # from before it was issued until nothing changes any more
         end = condition.until or now + timedelta(days=4000)
         assert end > now
         last_instant = end - timedelta(microseconds=1)
         for at in (now + (last_instant - now) * share, last_instant):
-            assert evaluate_condition(all_known, at) == condition
-        now, condition = end, evaluate_condition(all_known, end) if condition.until else None
+            assert assess_certificate(all_known, places, at).summarize() == condition
+        now, condition = end, assess_certificate(all_known, places, end).summarize() if condition.until else None
 
 
-@given(facts())
-def test_unhealthy_condition_has_explanation_and_advice(inputs_and_time: tuple[ConditionInputs, datetime]) -> None:
-    condition = evaluate_condition(*inputs_and_time)
+@given(facts(), _places)
+def test_hosts_never_change_the_own_condition_of_a_certificate(
+    inputs_and_time: tuple[ConditionInputs, datetime], places: CertificatePlaces
+) -> None:
+    inputs, now = inputs_and_time
+    without_hosts = assess_certificate(inputs, CertificatePlaces(), now)
+    assert assess_certificate(inputs, places, now).condition == without_hosts.condition
+
+
+@given(facts(), _places)
+def test_unhealthy_condition_has_explanation_and_advice(
+    inputs_and_time: tuple[ConditionInputs, datetime], places: CertificatePlaces
+) -> None:
+    inputs, now = inputs_and_time
+    condition = assess_certificate(inputs, places, now).summarize()
     assert condition.sentence
     assert condition.advice or condition.remedy is ConditionRemedy.NONE
     assert (condition.code is ConditionCode.EXPIRED) == (
         inputs_and_time[0].validity is not None and inputs_and_time[0].validity.end <= inputs_and_time[1]
     )
-    assert condition.code is not ConditionCode.FINE or (
-        inputs_and_time[0].is_deployment_verified and not condition.severity.needs_attention
-    )
+    assert condition.code is not ConditionCode.FINE or (places.is_verified and not condition.severity.needs_attention)
 
 
 def test_urgency_is_a_total_order_with_severity_first() -> None:

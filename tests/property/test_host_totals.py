@@ -26,10 +26,11 @@ from acme_manager.domain.times import format_go_time, format_rfc3339, to_unix_mi
 from acme_manager.server.services.hosts.status.crl_samples import HostCrlSamples
 from acme_manager.server.services.hosts.status.crls import list_most_urgent_crls
 from acme_manager.server.services.hosts.status.evaluator import HostState
+from acme_manager.server.services.hosts.status.faults import HostFaultKind, list_host_faults
 from acme_manager.server.services.hosts.status.outages import HostOutagePredictor
-from acme_manager.server.services.hosts.status.problems import HostProblemKind, iter_host_problems
 from acme_manager.server.services.hosts.status.queries import HostQuery
 from acme_manager.server.services.hosts.status.refusal import find_refusal
+from acme_manager.server.services.hosts.status.summary import summarize_host
 from tests.fakes.single_node import SingleNode
 from tests.unit.server.services.harness import NOW, make_host_registry, settings_with
 from tests.unit.server.services.monitoring.alerts.host_alerts import compute_host_alerts, list_hosts_needing_attention
@@ -167,19 +168,23 @@ async def check_viewer(fleet: Fleet, access: CertificateAccessFilter) -> None:
     expected = [host for report in reports if (host := evaluator.evaluate_host(report, access))]
     hosts = await setup.list_hosts(access)
     assert {host.alert_key: host for host in hosts} == {host.alert_key: host for host in expected}
-    assert [host.severity.rank for host in hosts] == sorted(host.severity.rank for host in expected)
+    assert [summarize_host(host).severity.rank for host in hosts] == sorted(
+        summarize_host(host).severity.rank for host in expected
+    )
 
     totals = await setup.hosts.count_hosts(access)
-    assert +Counter(totals.by_state) == Counter(host.state for host in expected)
+    assert +Counter(totals.by_state) == Counter(summarize_host(host).state for host in expected)
     assert totals.by_owner == Counter(host.owner for host in expected)
     assert totals.removable_by_owner == Counter(
-        host.owner for host in expected if host.state is HostState.OFFLINE and host.can_dismiss
+        host.owner for host in expected if summarize_host(host).state is HostState.OFFLINE and host.can_dismiss
     )
     query = HostQuery(q="b.example", status=HostState.ATTENTION, owner="alice", certificate="alice/le/a.example")
     assert (await setup.hosts.query_hosts(access, query)).hosts == [
         host
         for host in hosts
-        if host.state is HostState.ATTENTION and host.owner == "alice" and len(host.certificates) == len(DOMAINS)
+        if summarize_host(host).state is HostState.ATTENTION
+        and host.owner == "alice"
+        and len(host.certificates) == len(DOMAINS)
     ]
 
     now = setup.clock.at.timestamp()
@@ -205,7 +210,10 @@ async def check_viewer(fleet: Fleet, access: CertificateAccessFilter) -> None:
     assert min(earliest, default=None) == min(forecast.obstacles.values(), default=None)
     assert [at for at in earliest if at > now] == sorted(at for at in forecast.obstacles.values() if at > now)[:1]
     assert {key: index.find_outage_time(key, now) for key in forecast.obstacles} == forecast.obstacles
-    problems = sorted((facts for host in hosts for facts in iter_host_problems(host)), key=lambda facts: facts.rank)
+    problems = sorted(
+        (facts for host in hosts for facts in list_host_faults(host) if facts.raises_alert),
+        key=lambda facts: facts.rank,
+    )
     expected_groups = {}
     for facts in problems:
         expected_groups.setdefault((facts.kind, facts.details), {})[facts.host.alert_key] = facts.host
@@ -214,7 +222,7 @@ async def check_viewer(fleet: Fleet, access: CertificateAccessFilter) -> None:
     rows = index.by_state.get(None)
     ranked = sorted((facts.rank, row.urgency, facts.details, facts.kind) for row in rows for facts in row.problems)
     keys = dict.fromkeys((kind, details) for _, _, details, kind in ranked)
-    most_urgent = [key for kind in HostProblemKind for key in [key for key in keys if key[0] is kind][:2]]
+    most_urgent = [key for kind in HostFaultKind for key in [key for key in keys if key[0] is kind][:2]]
     assert [key for key, _ in index.list_problem_groups(2)] == most_urgent
 
 
@@ -228,7 +236,7 @@ async def check_certificates(setup: CatalogueSetup) -> None:
         assert setup.reports.sender_ids == fresh.sender_ids
         for current in setup.state.certificates.records():
             totals, expected = setup.reports.get_deployment_totals(current), fresh.get_deployment_totals(current)
-            for name in ("hosts_by_status", "counts", "earliest_predecessor_expiry", "never_delivered"):
+            for name in ("places", "counts"):
                 assert getattr(totals, name) == getattr(expected, name)
             assert set(setup.reports.get_tlsa_ports(current.id)) == set(fresh.get_tlsa_ports(current.id))
             page = await setup.hosts.query_deployments(current.id, offset=1, limit=3)
@@ -299,16 +307,16 @@ def test_cached_facts_and_deadlines_follow_the_certificate_and_the_configuration
     with open_catalogue(original) as setup:
         evaluator = setup.evaluator
         facts = evaluator.get_facts(original.key)
-        rollout = evaluator.get_rollout(facts)
-        assert evaluator.get_rollout(evaluator.get_facts(original.key)) is rollout
+        rollout = evaluator.get_schedule(facts)
+        assert evaluator.get_schedule(evaluator.get_facts(original.key)) is rollout
 
         setup.settings.apply_config(settings_with(CommonConfig(cert_days_renewal="1-2"), LE, OTHER).config)
-        assert evaluator.get_rollout(facts).transition_times != rollout.transition_times
+        assert evaluator.get_schedule(facts).transition_times != rollout.transition_times
 
         setup.keep(certificate(age=0.5))
         renewed = evaluator.get_facts(original.key)
         assert renewed.validity != facts.validity
-        assert evaluator.get_rollout(renewed).conditions.validity == renewed.validity
+        assert evaluator.get_schedule(renewed).rollout.validity == renewed.validity
 
         setup.state.certificates.entries.remove(original.key)
         assert evaluator.get_facts(original.key) is None

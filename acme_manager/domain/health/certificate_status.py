@@ -1,7 +1,6 @@
 """The status of a certificate itself, and the status of its deployment.
 
-A condition (condition.py) is only the most urgent problem of the two. Filters, CSV and JSON have both.
-People see one status instead: see status.py.
+Filters, CSV and JSON have both. People see one status instead: see status.py.
 """
 
 from __future__ import annotations
@@ -11,17 +10,15 @@ from collections.abc import Mapping
 from datetime import datetime
 
 import msgspec
-from msgspec.structs import replace
 
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.health.condition import (
-    HOST_CONDITION_CODES,
     CertificateCondition,
     ConditionCode,
-    ConditionInputs,
 )
-from acme_manager.domain.health.condition_rules import evaluate_condition
 from acme_manager.domain.health.condition_traits import get_condition_label
+from acme_manager.domain.health.faults import JudgedPlaces
+from acme_manager.domain.health.places import FaultCode
 from acme_manager.domain.health.status_labels import (
     DEPLOYED_LABEL,
     DEPLOYING_LABEL,
@@ -33,8 +30,6 @@ from acme_manager.domain.health.status_labels import (
     REVOKED_ON_HOST_LABEL,
 )
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus
-
-_VALID_CODES = frozenset({ConditionCode.ARRIVING, ConditionCode.ISSUED, ConditionCode.UNSEEN, ConditionCode.FINE})
 
 
 class CertificateStatus(msgspec.Struct, frozen=True, gc=False):
@@ -88,47 +83,41 @@ class DeploymentSummary(msgspec.Struct, frozen=True, gc=False):
         return DEPLOYMENT_BADGES[self.state][1]
 
 
-def evaluate_certificate_status(
-    condition: CertificateCondition, inputs: ConditionInputs, now: datetime, revocation_gap: str = ""
-) -> CertificateStatus:
-    """Return a certificate's own status. `condition` is the result of `evaluate_condition` for these inputs.
-
-    `revocation_gap` says why a revocation by the CA would go unnoticed.
-    """
-    if condition.code in HOST_CONDITION_CODES:  # which can hide a less urgent problem of the certificate
-        condition = evaluate_condition(replace(inputs, hosts={}, predecessor_end=None, never_delivered=()), now)
-    if condition.code in _VALID_CODES and revocation_gap:
+def describe_own_condition(condition: CertificateCondition, revocation_gap: str = "") -> CertificateStatus:
+    """Return a certificate's own status. `revocation_gap` says why a revocation by the CA would go unnoticed."""
+    if condition.code is not ConditionCode.FINE:
+        return CertificateStatus(condition.severity, get_condition_label(condition.code), condition.sentence)
+    if revocation_gap:
         return CertificateStatus(Severity.QUIET, REVOCATION_UNKNOWN_LABEL, revocation_gap)
-    if condition.code in _VALID_CODES:
-        return CertificateStatus(Severity.GOOD, "Valid")
-    return CertificateStatus(condition.severity, get_condition_label(condition.code), condition.sentence)
+    return CertificateStatus(Severity.GOOD, "Valid")
 
 
-def summarize_deployment(inputs: ConditionInputs, now: datetime) -> DeploymentSummary:
+def summarize_deployment(judged: JudgedPlaces, now: datetime) -> DeploymentSummary:
     """Return the deployment status of a certificate, whatever its own status is."""
-    current_hosts = inputs.hosts.get(HostDeploymentStatus.CURRENT, ())
+    places = judged.places
+    current_hosts = places.hosts.get(HostDeploymentStatus.CURRENT, ())
     verified_hosts = len(current_hosts)
-    if inputs.hosts_without_chain:
-        verified_hosts -= len(set(inputs.hosts_without_chain).intersection(current_hosts))
-    total_hosts = sum(map(len, inputs.hosts.values()))
-    return DeploymentSummary(evaluate_deployment_state(inputs, now), verified_hosts, total_hosts)
+    if FaultCode.MISSING_CHAIN in judged.faults:
+        verified_hosts -= len(set(places.hosts_by_fault[FaultCode.MISSING_CHAIN]).intersection(current_hosts))
+    return DeploymentSummary(evaluate_deployment_state(judged, now), verified_hosts, places.host_count)
 
 
-def evaluate_deployment_state(inputs: ConditionInputs, now: datetime) -> DeploymentState:
+def evaluate_deployment_state(judged: JudgedPlaces, now: datetime) -> DeploymentState:
     """Return the worst deployment status among a certificate's online hosts."""
-    if not inputs.hosts:
+    hosts = judged.places.hosts
+    faults = judged.faults
+    validity = judged.rollout.validity
+    if not hosts:
         return DeploymentState.NOT_REPORTED
-    if inputs.validity is not None and inputs.validity.end <= now:
+    if validity is not None and validity.end <= now:
         return DeploymentState.EXPIRED
-    if inputs.hosts_with_revoked:
+    if FaultCode.REVOKED in faults:
         return DeploymentState.REVOKED
-    overdue = [status for status in inputs.hosts if inputs.is_deployment_overdue(status, now)]
-    outdated_count = sum(len(inputs.hosts[status]) for status in overdue if status.is_outdated)
-    if outdated_count > len(inputs.never_delivered):
-        has_expired = not inputs.hosts_with_untrusted and inputs.compute_outdated_host_severity(now) is Severity.BAD
+    if FaultCode.OUTDATED in faults:
+        has_expired = FaultCode.UNTRUSTED not in faults and faults[FaultCode.OUTDATED].severity is Severity.BAD
         return DeploymentState.EXPIRED if has_expired else DeploymentState.OUTDATED
-    if overdue or inputs.hosts_without_chain:
+    if judged.overdue_statuses or FaultCode.MISSING_CHAIN in faults:
         return DeploymentState.NOT_DEPLOYED
-    if HostDeploymentStatus.ARRIVING in inputs.hosts or HostDeploymentStatus.NOT_INSTALLED in inputs.hosts:
+    if HostDeploymentStatus.ARRIVING in hosts or HostDeploymentStatus.NOT_INSTALLED in hosts:
         return DeploymentState.DEPLOYING
-    return DeploymentState.DEPLOYED if inputs.is_deployment_verified else DeploymentState.UNVERIFIED
+    return DeploymentState.DEPLOYED if judged.places.is_verified else DeploymentState.UNVERIFIED

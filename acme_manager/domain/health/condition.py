@@ -1,12 +1,12 @@
 """The condition of a certificate: a code, a message, a remedy, and the inputs from which they are computed.
 
-The rules are in condition_rules.py.
+A condition describes only the certificate. The rules are in condition_rules.py, and faults.py judges the places.
 """
 
 from __future__ import annotations
 
 import enum
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from datetime import UTC, datetime, timedelta
 from itertools import product
 from typing import Any
@@ -17,9 +17,7 @@ from acme_manager.domain.alerts.advised import AdvisedRecord
 from acme_manager.domain.alerts.runbook import NO_FILES, DefiningFiles
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.certificate import Certificate, certificate_from_json
-from acme_manager.domain.deployments.assumed import ClientActivity, DownloadStatus
-from acme_manager.domain.endpoints.state import EndpointEvidence
-from acme_manager.domain.hosts.host_report import HostDeploymentStatus
+from acme_manager.domain.deployments.assumed import ClientActivity
 from acme_manager.domain.renewal.plan import (
     EMPTY_RENEWAL_STATE,
     RenewalPlan,
@@ -29,7 +27,7 @@ from acme_manager.domain.renewal.plan import (
 )
 from acme_manager.domain.renewal.thresholds import PAUSE_WARNING
 
-# Allows time for an order, and for hosts that check only periodically; see ConditionInputs.grace.
+# Allows time for an order, and for hosts that check only periodically; see `compute_grace_period`.
 _MAX_GRACE_PERIOD = timedelta(hours=1)
 FAILED_REQUEST_RETENTION = timedelta(days=3)  # how long a failed request is shown
 MAX_ATTEMPT_DURATION = timedelta(hours=1)
@@ -100,7 +98,10 @@ def _parse_iso_time_as_utc(text: str) -> datetime:
 
 
 class ConditionCode(enum.StrEnum):
-    """The machine-readable condition of a certificate, most urgent first."""
+    """The machine-readable condition of a certificate, most urgent first.
+
+    The codes that are about places come only from `CertificateAssessment.summarize`, never from a rule.
+    """
 
     EXPIRED = "expired"
     REVOKED = "revoked"  # by its CA or a holder of the private key, or because the key is compromised
@@ -125,7 +126,7 @@ class ConditionCode(enum.StrEnum):
     ARRIVING = "arriving"  # recently issued, and being deployed to its hosts
     ISSUED = "issued"  # recently issued, and no host has reported it
     UNSEEN = "unseen"  # the deployment has not been verified recently
-    FINE = "fine"  # the deployment has been verified
+    FINE = "fine"  # the certificate has no problem; in a summary, its deployment has been verified too
 
 
 class ConditionRemedy(enum.StrEnum):
@@ -157,7 +158,6 @@ class SettingsBlocker(msgspec.Struct, frozen=True, gc=False):
 
 
 CONDITION_CODES = tuple(ConditionCode)
-HOST_CONDITION_CODES = frozenset({ConditionCode.NOT_SERVED, ConditionCode.OLD_SERVED, ConditionCode.NOT_INSTALLED})
 SEVERITIES = tuple(Severity)
 _URGENCY_RANKS = {pair: rank for rank, pair in enumerate(product(SEVERITIES, CONDITION_CODES))}
 
@@ -167,7 +167,9 @@ def compute_urgency_rank(severity: Severity, code: ConditionCode) -> int:
     return _URGENCY_RANKS[severity, code]
 
 
-_EVIDENCE_WITHOUT_DEPLOYMENT = frozenset({EndpointEvidence.NONE, EndpointEvidence.SERVED_ELSEWHERE})
+def compute_grace_period(validity: ValidityPeriod | None) -> timedelta:
+    """Return how long a renewal or deployment may take before it is reported: an hour, or 1/20 of a short lifetime."""
+    return _MAX_GRACE_PERIOD if validity is None else min(_MAX_GRACE_PERIOD, validity.length / 20)
 
 
 class CertificateCondition(AdvisedRecord, frozen=True, kw_only=True, gc=False):
@@ -219,27 +221,10 @@ class ConditionInputs(msgspec.Struct, frozen=True, kw_only=True):
     awaits_key_replacement: bool = False  # a bulk operation replaces the private key because of a compromise
     disclosed: bool = False  # the private key was reported as compromised, or pasted into a request
     host_key: bool = False  # the host generated the key, not the server
-    hosts: Mapping[HostDeploymentStatus, Sequence[str]] = {}  # host names by deployment status
-    predecessor_end: datetime | None = None  # the earliest expiry of the predecessors that hosts serve
-    hosts_with_revoked: Sequence[str] = ()  # the outdated hosts whose version is revoked
-    hosts_with_untrusted: Sequence[str] = ()  # the outdated hosts whose version has a chain that clients reject
-    hosts_with_leaked_key: Sequence[str] = ()  # the outdated hosts whose version has a compromised key
-    hosts_without_chain: Sequence[str] = ()  # the hosts that don't send the intermediate
-    hosts_with_uncovered_names: Sequence[str] = ()  # the hosts that serve the certificate for a name that it lacks
-    uncovered_names: Sequence[str] = ()  # such names on the first of these hosts
-    hosts_with_removed_names: Sequence[str] = ()  # the hosts with a site whose name the certificate no longer has
-    removed_names: Sequence[str] = ()  # the names of such sites on the first of these hosts
-    never_delivered: Collection[str] = ()  # destinations whose first delivery failed: they have no predecessor
-    hosts_with_removed_site: Sequence[str] = ()  # the hosts that have the certificate only for a site that is gone
-    endpoint_evidence: EndpointEvidence = EndpointEvidence.NONE
-    downloads: Sequence[DownloadStatus] = ()
+    is_observed: bool = False  # a host or a monitored endpoint has the certificate, or should have it
+    is_served_elsewhere: bool = False  # visitors of every name get another valid certificate, and nothing shows a use
     client_activity: ClientActivity | None = None  # set once an ACME client should renew
     attempt: IssuanceAttempt | None = None  # the latest attempt, unless it succeeded
-
-    @property
-    def grace(self) -> timedelta:
-        """How long a renewal or deployment may take before it is reported: an hour, or 1/20 of a short lifetime."""
-        return _MAX_GRACE_PERIOD if self.validity is None else min(_MAX_GRACE_PERIOD, self.validity.length / 20)
 
     @property
     def window_end(self) -> datetime | None:
@@ -255,7 +240,7 @@ class ConditionInputs(msgspec.Struct, frozen=True, kw_only=True):
             return None
         if self.has_acme_client and self.validity is not None:
             return compute_acme_client_overdue_time(self.validity, self.plan)
-        return max(self.plan.end, self.plan.due + self.grace)
+        return max(self.plan.end, self.plan.due + compute_grace_period(self.validity))
 
     @property
     def pause_warning_at(self) -> datetime | None:
@@ -263,44 +248,6 @@ class ConditionInputs(msgspec.Struct, frozen=True, kw_only=True):
         if not self.is_paused or self.validity is None:
             return None
         return self.validity.end - PAUSE_WARNING.compute_lead_time(self.validity.length)
-
-    @property
-    def deployment_deadline(self) -> datetime | None:
-        """When hosts should have installed the certificate. The grace period ends if a served predecessor expires."""
-        if self.validity is None:
-            return None
-        grace_end = self.validity.start + self.grace
-        return grace_end if self.predecessor_end is None else min(grace_end, self.predecessor_end)
-
-    @property
-    def predecessor_expires_at(self) -> datetime | None:
-        """The expiry of the previous certificate, as reported by hosts or else estimated.
-
-        The estimate assumes that the previous certificate was renewed at the start of a similar renewal window.
-        """
-        if self.predecessor_end is not None:
-            return self.predecessor_end
-        if self.validity is None or self.plan is None:
-            return None
-        return self.validity.start + (
-            self.validity.end - min(max(self.plan.start, self.validity.start), self.validity.end)
-        )
-
-    @property
-    def is_deployment_verified(self) -> bool:
-        """Whether the certificate was recently verified wherever it should be served."""
-        return self.is_seen_deployed and self.endpoint_evidence is not EndpointEvidence.NOT_CHECKED
-
-    @property
-    def is_seen_deployed(self) -> bool:
-        """Whether handshakes have found the current version, and no host is outstanding."""
-        has_evidence = self.endpoint_evidence is EndpointEvidence.VERIFIED or HostDeploymentStatus.CURRENT in self.hosts
-        return has_evidence and not any(use.is_unconfirmed for use in self.hosts)
-
-    @property
-    def is_observed(self) -> bool:
-        """Whether a host or a monitored endpoint has the certificate, or should have it."""
-        return bool(self.hosts) or self.endpoint_evidence not in _EVIDENCE_WITHOUT_DEPLOYMENT
 
     @property
     def has_evidence_of_use(self) -> bool:
@@ -312,40 +259,13 @@ class ConditionInputs(msgspec.Struct, frozen=True, kw_only=True):
         """Whether a working ACME client has stopped renewing the certificate. Clients never announce a removal."""
         return self.client_activity is ClientActivity.MOVED_ON and not self.has_evidence_of_use
 
-    @property
-    def is_served_elsewhere(self) -> bool:
-        """Whether visitors of every name get another valid certificate, and no client or download shows a use."""
-        has_other_users = self.has_acme_client or bool(self.downloads)
-        return self.endpoint_evidence is EndpointEvidence.SERVED_ELSEWHERE and not has_other_users
-
-    def is_past_deployment_deadline(self, now: datetime) -> bool:
-        """Return True if the hosts have had enough time to install the certificate. A revocation leaves no time."""
-        deadline = self.deployment_deadline
-        is_urgent = bool(self.hosts_with_revoked or self.hosts_with_untrusted or self.hosts_with_leaked_key)
-        return deadline is None or now >= deadline or is_urgent
-
-    def is_deployment_overdue(self, status: HostDeploymentStatus, now: datetime) -> bool:
-        """Return True if a host with this status is overdue. Only a pending installation gets a grace period."""
-        return status.needs_attention and (
-            status is not HostDeploymentStatus.NOT_INSTALLED or self.is_past_deployment_deadline(now)
-        )
-
-    def compute_outdated_host_severity(self, now: datetime) -> Severity:
-        """Return the severity of a host that still has the previous certificate."""
-        if self.hosts_with_revoked or self.hosts_with_untrusted:
-            return Severity.BAD
-        expires_at = self.predecessor_expires_at
-        return Severity.BAD if expires_at is not None and now >= expires_at else Severity.WARN
-
     def has_attempt_in_progress(self, now: datetime) -> bool:
         """Return whether an attempt is in progress."""
         return self.attempt is not None and self.attempt.is_in_progress(now)
 
     def iter_transition_times(self) -> Iterator[datetime | None]:
         """Yield every time at which the condition can change although the inputs don't."""
-        yield from (self.window_end, self.overdue_at, self.deployment_deadline, self.predecessor_expires_at)
-        for download in self.downloads:
-            yield download.until
+        yield from (self.window_end, self.overdue_at)
         if self.validity is not None:
             yield from (self.validity.end, self.pause_warning_at)
         if self.plan is not None:

@@ -6,7 +6,7 @@ lifetimes of 6 days and of 398.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Sequence
 from datetime import datetime
 
 from msgspec.structs import replace
@@ -16,7 +16,6 @@ from acme_manager.domain.alerts.advice import AdviceStep, Steps, build_text_step
 from acme_manager.domain.alerts.runbook import NO_FILES, DefiningFiles, load_runbook_entries
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.deployments.assumed import ClientActivity
-from acme_manager.domain.endpoints.state import EndpointEvidence
 from acme_manager.domain.health.condition import (
     FAILED_REQUEST_RETENTION,
     REQUEST_REASON,
@@ -29,20 +28,15 @@ from acme_manager.domain.health.condition import (
     IssuanceAttempt,
 )
 from acme_manager.domain.health.served_elsewhere import SERVED_ELSEWHERE_KEY, rate_as_unused
-from acme_manager.domain.hosts.host_report import HostDeploymentStatus, get_deployment_steps
-from acme_manager.domain.hosts.sites import SYNC_COMMAND
 from acme_manager.domain.orders.validation_advice import choose_removal_case
-from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.text.sentences import append_error
 from acme_manager.domain.times import format_utc_time
 
 URGENT_REPLACEMENT_CODES = frozenset({ConditionCode.REVOKED, ConditionCode.KEY_DISCLOSED})
 """The problems that a failing renewal must not hide."""
-
-
-def evaluate_condition(inputs: ConditionInputs, now: datetime) -> CertificateCondition:
-    """Return the most urgent condition that applies."""
-    return select_condition(list_conditions(inputs, now), inputs, now)
+_MINOR_CODES = frozenset(
+    {ConditionCode.REQUEST_FAILED, ConditionCode.HELD, ConditionCode.DUE, ConditionCode.UNKNOWN, ConditionCode.FINE}
+)
 
 
 def list_conditions(inputs: ConditionInputs, now: datetime) -> list[CertificateCondition]:
@@ -52,6 +46,13 @@ def list_conditions(inputs: ConditionInputs, now: datetime) -> list[CertificateC
     if inputs.is_served_elsewhere and not any(map(_is_unsafe, conditions)):
         return list(map(rate_as_unused, conditions))
     return conditions
+
+
+def is_minor(condition: CertificateCondition) -> bool:
+    """Return True for a condition that is less urgent than a failed deployment."""
+    if condition.code is ConditionCode.PAUSED:
+        return not condition.severity.needs_attention
+    return condition.code in _MINOR_CODES
 
 
 def _is_unsafe(condition: CertificateCondition) -> bool:
@@ -152,13 +153,7 @@ def describe_expiry(inputs: ConditionInputs) -> str:
 
 
 def _build_expired_condition(underlying: CertificateCondition, inputs: ConditionInputs) -> CertificateCondition:
-    is_unexplained = underlying.code in {
-        ConditionCode.LATE,
-        ConditionCode.ARRIVING,
-        ConditionCode.ISSUED,
-        ConditionCode.UNSEEN,
-        ConditionCode.FINE,
-    }
+    is_unexplained = underlying.code in {ConditionCode.LATE, ConditionCode.FINE}
     if underlying.runbook_key == SERVED_ELSEWHERE_KEY:
         sentence = f"{describe_expiry(inputs)} {underlying.sentence}"
         return replace(underlying, code=ConditionCode.EXPIRED, sentence=sentence)
@@ -425,60 +420,6 @@ def _check_renewal_overdue(inputs: ConditionInputs, now: datetime) -> Certificat
     )
 
 
-def _check_deployment_overdue(inputs: ConditionInputs, now: datetime) -> CertificateCondition | None:
-    overdue = {status: names for status, names in inputs.hosts.items() if inputs.is_deployment_overdue(status, now)}
-    if not overdue:
-        return None
-    outdated_hosts = _format_host_names(
-        [names for status, names in overdue.items() if status.is_outdated], excluded=set(inputs.never_delivered)
-    )
-    mismatched_hosts = inputs.hosts_with_removed_names if HostDeploymentStatus.NOT_SERVED in overdue else ()
-    unserved_hosts = _format_host_names(
-        [overdue.get(HostDeploymentStatus.NOT_SERVED, ()), inputs.never_delivered], excluded=set(mismatched_hosts)
-    )
-    revoked_hosts = _format_host_names([inputs.hosts_with_revoked])
-    untrusted_hosts = _format_host_names([inputs.hosts_with_untrusted])
-    leaked_key_hosts = _format_host_names([inputs.hosts_with_leaked_key])
-    expiry_note = ""
-    if inputs.predecessor_end is not None and inputs.predecessor_end <= now:
-        expiry_note = f"The outdated certificate expired on {format_utc_time(inputs.predecessor_end)}."
-    sentences = (
-        f"An older or different certificate is served by {outdated_hosts}." if outdated_hosts else "",
-        expiry_note,
-        f"The certificate on {revoked_hosts} is revoked." if revoked_hosts else "",
-        f"The certificate on {untrusted_hosts} has no valid path to a trusted root." if untrusted_hosts else "",
-        f"The key on {leaked_key_hosts} was reported as compromised." if leaked_key_hosts else "",
-        _describe_removed_names(inputs) if mismatched_hosts else "",
-        f"The certificate is not served by {unserved_hosts}." if unserved_hosts else "",
-    )
-    if HostDeploymentStatus.OLD_SERVED in overdue:
-        code = ConditionCode.OLD_SERVED
-    elif outdated_hosts:
-        code = ConditionCode.NOT_INSTALLED
-    else:
-        code = ConditionCode.NOT_SERVED
-    return CertificateCondition(
-        code=code,
-        severity=inputs.compute_outdated_host_severity(now),
-        sentence=" ".join(filter(None, sentences)),
-        remedy=ConditionRemedy.HOSTS,
-        steps=get_deployment_steps(overdue),
-        runbook_key=next(status.value for status in HostDeploymentStatus if status in overdue),
-    )
-
-
-def _describe_removed_names(inputs: ConditionInputs) -> str:
-    hosts = _format_host_names([inputs.hosts_with_removed_names])
-    names = format_truncated_name_list(inputs.removed_names)
-    return f"The certificate no longer covers {names}, so a site on {hosts} has a hostname mismatch."
-
-
-def _format_host_names(groups: Sequence[Collection[str]], excluded: Collection[str] = ()) -> str:
-    """Return the first names in the groups, without reading thousands. `excluded` names must be in the groups."""
-    names = (name for group in groups for name in group if name not in excluded)
-    return format_truncated_name_list(names, sum(map(len, groups)) - len(excluded))
-
-
 def _check_request_failed(inputs: ConditionInputs, now: datetime) -> CertificateCondition | None:
     # A due renewal is retried automatically.
     due = inputs.plan is not None and inputs.plan.due <= now and not inputs.has_acme_client
@@ -552,84 +493,14 @@ def _check_expiry_unknown(inputs: ConditionInputs, _now: datetime) -> Certificat
     return _advise_replacement(condition, inputs)
 
 
-def _check_deployment_in_progress(inputs: ConditionInputs, now: datetime) -> CertificateCondition | None:
-    if HostDeploymentStatus.ARRIVING in inputs.hosts:
-        destinations = _format_host_names([inputs.hosts[HostDeploymentStatus.ARRIVING]])
-        sentence = f"The certificate was delivered to {destinations}, and should be applied there later."
-        return CertificateCondition(code=ConditionCode.ARRIVING, severity=Severity.BUSY, sentence=sentence)
-    if inputs.is_deployment_verified or inputs.deployment_deadline is None or inputs.is_past_deployment_deadline(now):
-        return None
-    if not inputs.hosts:
-        return CertificateCondition(
-            code=ConditionCode.ISSUED,
-            severity=Severity.QUIET,
-            sentence="The certificate is new, and no host has reported installing it yet.",
-        )
-    if set(inputs.hosts) == {HostDeploymentStatus.UNSEEN}:  # such as disconnected hosts, where nothing is in progress
-        return None
-    if inputs.is_seen_deployed:  # only the check of an endpoint is missing
-        return None
-    if set(inputs.hosts) == {HostDeploymentStatus.INSTALLED}:
-        sentence = "The certificate is installed on its hosts, but no agent has seen a service use it yet."
-        return CertificateCondition(code=ConditionCode.ARRIVING, severity=Severity.BUSY, sentence=sentence)
-    pending_hosts = [names for status, names in inputs.hosts.items() if status.needs_attention]
-    hosts = _format_host_names(pending_hosts) or "its hosts"
-    sentence = (
-        f"The certificate is being deployed to {hosts}. This should finish by "
-        f"{format_utc_time(inputs.deployment_deadline)}."
-    )
-    return CertificateCondition(code=ConditionCode.ARRIVING, severity=Severity.BUSY, sentence=sentence)
-
-
-def _check_sites_removed(inputs: ConditionInputs, _now: datetime) -> CertificateCondition | None:
-    if not inputs.hosts_with_removed_site or len(inputs.hosts_with_removed_site) < sum(map(len, inputs.hosts.values())):
-        return None
-    hosts = _format_host_names([inputs.hosts_with_removed_site])
-    return CertificateCondition(
-        code=ConditionCode.UNSEEN,
-        severity=Severity.QUIET,
-        sentence=f"The certificate is still installed on {hosts}, but its site was removed.",
-        steps=(AdviceStep("Retire the certificate on the host", command=SYNC_COMMAND),),
-    )
-
-
-def _build_healthy_condition(inputs: ConditionInputs, _now: datetime) -> CertificateCondition:
-    renewal_note = (
-        "An ACME client renews this certificate." if inputs.has_acme_client else "It will be renewed automatically."
-    )
+def _build_valid_condition(inputs: ConditionInputs, _now: datetime) -> CertificateCondition:
     if inputs.is_renewed_manually:
-        renewal_note = "It was imported, so a reminder to renew it is sent."
-    if inputs.is_deployment_verified:
-        deployment = "The certificate is deployed."
-        if inputs.hosts_without_chain:
-            deployment = "The certificate is deployed, but is served without a valid intermediate CA certificate."
-        return CertificateCondition(
-            code=ConditionCode.FINE, severity=Severity.GOOD, sentence=f"{deployment} {renewal_note}"
-        )
-    if inputs.endpoint_evidence in _ENDPOINT_GAPS:
-        gap, advice = _ENDPOINT_GAPS[inputs.endpoint_evidence]
-        return CertificateCondition(
-            code=ConditionCode.UNSEEN,
-            severity=Severity.QUIET,
-            sentence=f"{gap} {renewal_note}",
-            steps=build_text_steps(advice),
-        )
-    if inputs.has_acme_client:  # agents report only the certificates that they manage
-        return CertificateCondition(code=ConditionCode.UNSEEN, severity=Severity.QUIET, sentence=renewal_note)
-    if inputs.downloads and not inputs.is_observed:
-        return CertificateCondition(
-            code=ConditionCode.UNSEEN,
-            severity=Severity.QUIET,
-            sentence=f"The certificate was downloaded, and no handshake confirms that it is served. {renewal_note}",
-            steps=build_text_steps("To verify the deployment, monitor the address that serves the certificate."),
-        )
-    sentence = f"No agent currently confirms that the certificate is being served. {renewal_note}"
-    return CertificateCondition(
-        code=ConditionCode.UNSEEN,
-        severity=Severity.QUIET,
-        sentence=sentence,
-        steps=build_text_steps(_VERIFY_DEPLOYMENT_ADVICE),
-    )
+        sentence = "It was imported, so a reminder to renew it is sent."
+    elif inputs.has_acme_client:
+        sentence = "An ACME client renews this certificate."
+    else:
+        sentence = "It will be renewed automatically."
+    return CertificateCondition(code=ConditionCode.FINE, severity=Severity.GOOD, sentence=sentence)
 
 
 _RULES: tuple[Callable[[ConditionInputs, datetime], CertificateCondition | None], ...] = (
@@ -645,15 +516,12 @@ _RULES: tuple[Callable[[ConditionInputs, datetime], CertificateCondition | None]
     _check_expiring_while_paused,
     _check_renewal_waiting,
     _check_renewal_overdue,
-    _check_deployment_overdue,
     _check_request_failed,
     _check_renewal_on_hold,
     _check_renewal_due,
     _check_expiry_unknown,
     _check_renewal_paused,
-    _check_sites_removed,
-    _check_deployment_in_progress,
-    _build_healthy_condition,
+    _build_valid_condition,
 )
 
 _REMEDY_BY_CAUSE = {
@@ -669,21 +537,6 @@ _FIX_BY_BLOCKING_SETTING = {
     BlockingSetting.CHALLENGE: (ConditionRemedy.CHANGE, "unrenewable challenge"),
     BlockingSetting.DNS_CREDENTIALS: (ConditionRemedy.DNS, "unrenewable credentials"),
 }
-_ENDPOINT_GAPS = {
-    EndpointEvidence.INSUFFICIENT: ("A monitored endpoint does not confirm the current version.", ""),
-    EndpointEvidence.NOT_CHECKED: (
-        "A monitored endpoint of the certificate has not been checked completely.",
-        "Look at the last check of each endpoint that is not verified.",
-    ),
-    EndpointEvidence.NAMES_MISSING: (
-        "Only some names of the certificate have a monitored endpoint.",
-        "Monitor all names of the certificate, and at least one host below each wildcard.",
-    ),
-}
-_VERIFY_DEPLOYMENT_ADVICE = (
-    "To verify the deployment, run an agent on the host. If the certificate is served on another address, set 'check' "
-    "in the agent's configuration to that address."
-)
 UNRENEWABLE_SENTENCE = "The certificate can't be renewed with the current settings."
 EXPIRED_SENTENCE = "The certificate has expired."
 _UNUSED_SENTENCE = (

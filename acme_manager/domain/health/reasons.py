@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import enum
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 from datetime import UTC, datetime, timedelta
 from typing import NamedTuple
 
@@ -16,24 +16,26 @@ from acme_manager.domain.alerts.runbook import get_runbook_entry
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.deployments.assumed import CopyState, DownloadStatus
 from acme_manager.domain.endpoints.state import EndpointProblemCode
-from acme_manager.domain.health.certificate_status import summarize_deployment
+from acme_manager.domain.health.assessment import CertificateAssessment
+from acme_manager.domain.health.certificate_status import DEPLOYMENT_BADGES, evaluate_deployment_state
 from acme_manager.domain.health.condition import (
-    HOST_CONDITION_CODES,
     CertificateCondition,
     ConditionCode,
-    ConditionInputs,
 )
-from acme_manager.domain.health.condition_rules import describe_expiry
+from acme_manager.domain.health.condition_rules import describe_expiry, is_minor
 from acme_manager.domain.health.condition_traits import CONDITION_TRAITS, get_condition_label
+from acme_manager.domain.health.faults import JudgedPlaces
 from acme_manager.domain.health.health import HealthReason
+from acme_manager.domain.health.place_conditions import describe_failed_deployments, describe_fault
+from acme_manager.domain.health.places import FaultCode
 from acme_manager.domain.health.status_labels import (
+    CHAIN_NOT_SERVED_LABEL,
     KEY_EXPOSED_ON_HOST_LABEL,
     NAME_NOT_COVERED_LABEL,
     UNTRUSTED_ON_HOST_LABEL,
 )
 from acme_manager.domain.renewal.thresholds import EXPIRY_WARNING, PURCHASE_WARNING
 from acme_manager.domain.text.comma_lists import split_comma_list
-from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import SECONDS_PER_DAY
 
 # A certificate that lasts longer than the usual three months of ACME may be purchased.
@@ -63,7 +65,7 @@ REASON_LABELS: Mapping[str, str] = {
     ReasonCode.RENEWAL_BLOCKED.value: "Renewal blocked",
     ReasonCode.RENEWAL_TEST_FAILED.value: "Renewal would fail",
     ReasonCode.HOST_NOT_UPDATED.value: "Host not updated",
-    ReasonCode.CHAIN_NOT_SERVED.value: "Chain not served",
+    ReasonCode.CHAIN_NOT_SERVED.value: CHAIN_NOT_SERVED_LABEL,
     ReasonCode.NAME_NOT_COVERED.value: NAME_NOT_COVERED_LABEL,
     ReasonCode.COPY_OUTDATED.value: CopyState.OUTDATED.value,
     ReasonCode.DANE_MISMATCH.value: "DANE mismatch",
@@ -78,6 +80,11 @@ REASON_LABELS: Mapping[str, str] = {
     EndpointProblemCode.KEY_COMPROMISED.value: "Key exposed at endpoint",
     EndpointProblemCode.UNREACHABLE.value: "Endpoint unreachable",
     EndpointProblemCode.NOT_CHECKED.value: "Endpoint not checked",
+}
+# The reason code and the runbook entry of the faults that are an outage with any version of a certificate.
+_SERVICE_FAULT_REASONS = {
+    FaultCode.MISSING_CHAIN: (ReasonCode.CHAIN_NOT_SERVED, "missing chain"),
+    FaultCode.UNCOVERED_NAMES: (ReasonCode.NAME_NOT_COVERED, "uncovered names"),
 }
 
 
@@ -98,49 +105,62 @@ class RenewalObstacle(NamedTuple):
     stops_only_downloads: bool = False  # a client's token expires, and the server still renews the certificate
 
 
-def list_certificate_reasons(
-    inputs: ConditionInputs, conditions: Sequence[CertificateCondition], host_outage: HealthReason | None, now: datetime
-) -> list[HealthReason]:
-    """Return the reasons that follow from all `conditions` of a certificate, and the first outage on its hosts."""
+def list_certificate_reasons(assessment: CertificateAssessment, host_outage: HealthReason | None) -> list[HealthReason]:
+    """Return the reasons that follow from a certificate's conditions, its faults, and the first outage on its hosts."""
+    inputs = assessment.inputs
+    conditions = assessment.conditions
+    deployment = assessment.deployment
     expires_at = None if inputs.validity is None else inputs.validity.end
-    reasons = []
     outage_at = None if conditions[0].may_be_unused or inputs.is_served_elsewhere else expires_at
-    if expires_at is not None and expires_at <= now:
+    reasons = []
+    if expires_at is not None and expires_at <= assessment.at:
         reasons.append(HealthReason(code=ConditionCode.EXPIRED, message=describe_expiry(inputs), outage_at=outage_at))
-    for condition in conditions:
-        if not _affects_clients(condition, conditions):
-            continue
-        lasts_until_expiry = CONDITION_TRAITS[condition.code].stops_renewals or condition.code is ConditionCode.LATE
-        reason = HealthReason(
-            code=condition.code,
-            message=condition.sentence,
-            steps=condition.steps,
-            runbook_key=condition.runbook_key,
-            outage_at=outage_at if lasts_until_expiry else condition.outage_at,
-            is_outage=condition.is_outage,
-            label=_get_deployment_label(inputs, now) if condition.code in HOST_CONDITION_CODES else "",
-            is_critical=condition.severity is Severity.BAD,
-        )
-        if host_outage is not None and _describes_host(condition, inputs, host_outage.host):
-            reason = replace(
-                reason,
-                outage_at=host_outage.outage_at,
-                is_outage=host_outage.is_outage or reason.is_outage,
-                host=host_outage.host,
-                alert_key=host_outage.alert_key,
-                is_from_agent=host_outage.is_from_agent,
-            )
-            host_outage = None
-        reasons.append(reason)
-    if inputs.hosts_without_chain:
-        reasons.append(_build_missing_chain_reason(inputs.hosts_without_chain))
-    if inputs.hosts_with_uncovered_names:
-        reasons.append(_build_uncovered_names_reason(inputs.hosts_with_uncovered_names, inputs.uncovered_names))
-    if inputs.downloads:
-        reminded = (download for download in inputs.downloads if download.reminded_since)
+    problems = [condition for condition in conditions if _affects_clients(condition, conditions)]
+    reasons += [_build_condition_reason(problem, outage_at) for problem in problems if not is_minor(problem)]
+    failure = _build_failed_deployment_reason(deployment, assessment.at)
+    if failure is not None and host_outage is not None and deployment.places.has_failed_deployment(host_outage.host):
+        failure = _add_host_outage(failure, host_outage)
+        host_outage = None
+    if failure is not None:
+        reasons.append(failure)
+    reasons += [_build_condition_reason(problem, outage_at) for problem in problems if is_minor(problem)]
+    reasons += _iter_service_fault_reasons(deployment)
+    if deployment.places.downloads:
+        reminded = (download for download in deployment.places.downloads if download.reminded_since)
         worst_first = sorted(reminded, key=lambda download: list(CopyState).index(download.state))
         reasons += dict.fromkeys(map(_build_download_reason, worst_first))
     return reasons if host_outage is None else [*reasons, host_outage]
+
+
+def _build_condition_reason(condition: CertificateCondition, outage_at_expiry: datetime | None) -> HealthReason:
+    lasts_until_expiry = CONDITION_TRAITS[condition.code].stops_renewals or condition.code is ConditionCode.LATE
+    return HealthReason(
+        code=condition.code,
+        message=condition.sentence,
+        steps=condition.steps,
+        runbook_key=condition.runbook_key,
+        outage_at=outage_at_expiry if lasts_until_expiry else condition.outage_at,
+        is_outage=condition.is_outage,
+        is_critical=condition.severity is Severity.BAD,
+    )
+
+
+def _build_failed_deployment_reason(deployment: JudgedPlaces, now: datetime) -> HealthReason | None:
+    condition = describe_failed_deployments(deployment, now)
+    if condition is None:
+        return None
+    return replace(_build_condition_reason(condition, None), label=_get_deployment_label(deployment, now))
+
+
+def _add_host_outage(reason: HealthReason, host_outage: HealthReason) -> HealthReason:
+    return replace(
+        reason,
+        outage_at=host_outage.outage_at,
+        is_outage=host_outage.is_outage,
+        host=host_outage.host,
+        alert_key=host_outage.alert_key,
+        is_from_agent=host_outage.is_from_agent,
+    )
 
 
 def _build_download_reason(download: DownloadStatus) -> HealthReason:
@@ -154,39 +174,30 @@ def _build_download_reason(download: DownloadStatus) -> HealthReason:
     )
 
 
-def _get_deployment_label(inputs: ConditionInputs, now: datetime) -> str:
+def _get_deployment_label(deployment: JudgedPlaces, now: datetime) -> str:
     """Return the label that the worst host of a certificate has."""
-    if inputs.hosts_with_untrusted and not inputs.hosts_with_revoked:
+    faults = deployment.faults
+    if FaultCode.UNTRUSTED in faults and FaultCode.REVOKED not in faults:
         return UNTRUSTED_ON_HOST_LABEL
-    if inputs.hosts_with_leaked_key and not inputs.hosts_with_revoked:
+    if FaultCode.LEAKED_KEY in faults and FaultCode.REVOKED not in faults:
         return KEY_EXPOSED_ON_HOST_LABEL
-    return summarize_deployment(inputs, now).label
+    _, label = DEPLOYMENT_BADGES[evaluate_deployment_state(deployment, now)]
+    return label
 
 
-def _build_missing_chain_reason(hosts: Sequence[str]) -> HealthReason:
-    names = format_truncated_name_list(hosts, len(hosts))
-    return HealthReason(
-        code=ReasonCode.CHAIN_NOT_SERVED,
-        message=f"The certificate is served without its intermediate CA certificate by {names}.",
-        steps=get_runbook_entry("missing chain").steps,
-        runbook_key="missing chain",
-        is_outage=True,
-        host=hosts[0],
-    )
-
-
-def _build_uncovered_names_reason(hosts: Sequence[str], names: Sequence[str]) -> HealthReason:
-    return HealthReason(
-        code=ReasonCode.NAME_NOT_COVERED,
-        message=(
-            f"The certificate does not cover {format_truncated_name_list(names)}, so a site on "
-            f"{format_truncated_name_list(hosts, len(hosts))} has a hostname mismatch."
-        ),
-        steps=get_runbook_entry("uncovered names").steps,
-        runbook_key="uncovered names",
-        is_outage=True,
-        host=hosts[0],
-    )
+def _iter_service_fault_reasons(deployment: JudgedPlaces) -> Iterator[HealthReason]:
+    for fault in deployment.faults.values():
+        if fault.is_failed_deployment:
+            continue
+        code, runbook_key = _SERVICE_FAULT_REASONS[fault.code]
+        yield HealthReason(
+            code=code,
+            message=describe_fault(fault),
+            steps=get_runbook_entry(runbook_key).steps,
+            runbook_key=runbook_key,
+            is_outage=True,
+            host=fault.places[0],
+        )
 
 
 def _affects_clients(condition: CertificateCondition, conditions: Iterable[CertificateCondition]) -> bool:
@@ -195,12 +206,6 @@ def _affects_clients(condition: CertificateCondition, conditions: Iterable[Certi
         return False
     return condition.code is not ConditionCode.LATE or not any(
         CONDITION_TRAITS[other.code].stops_renewals for other in conditions
-    )
-
-
-def _describes_host(condition: CertificateCondition, inputs: ConditionInputs, host: str) -> bool:
-    return condition.code in HOST_CONDITION_CODES and any(
-        host in names for status, names in inputs.hosts.items() if status.needs_attention
     )
 
 

@@ -8,13 +8,13 @@ from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.deployments.assumed import CopyState, DownloadStatus
 from acme_manager.domain.endpoints.state import EndpointEvidence
 from acme_manager.domain.health.condition import (
-    HOST_CONDITION_CODES,
     CertificateCondition,
     ConditionCode,
     ConditionInputs,
 )
 from acme_manager.domain.health.condition_traits import get_condition_label
 from acme_manager.domain.health.health import Health, HealthLevel, HealthReason
+from acme_manager.domain.health.places import CertificatePlaces
 from acme_manager.domain.health.reasons import REASON_LABELS, ReasonCode
 from acme_manager.domain.health.status_labels import DEPLOYING_LABEL, ISSUED_TO_CLIENT_LABEL, NOT_VERIFIED_LABEL
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus
@@ -57,22 +57,22 @@ def describe_certificate(health: Health, condition: CertificateCondition, unveri
     return Status(health.level.severity, label, get_condition_label(condition.code), condition.sentence)
 
 
-def choose_unverified_label(inputs: ConditionInputs, condition: CertificateCondition) -> str:
+def choose_unverified_label(inputs: ConditionInputs, places: CertificatePlaces, condition: CertificateCondition) -> str:
     """Return what is known about a certificate that has no problem, but is not verified everywhere."""
-    if inputs.hosts.keys() == {HostDeploymentStatus.INSTALLED}:
+    if places.hosts.keys() == {HostDeploymentStatus.INSTALLED}:
         return "Installed"
     if condition.code is ConditionCode.ARRIVING:
         return DEPLOYING_LABEL
-    if inputs.endpoint_evidence is EndpointEvidence.INSUFFICIENT:
-        is_deployed_automatically = inputs.hosts or inputs.has_acme_client
+    if places.endpoint_evidence is EndpointEvidence.INSUFFICIENT:
+        is_deployed_automatically = places.hosts or inputs.has_acme_client
         return DEPLOYING_LABEL if is_deployed_automatically else NOT_VERIFIED_LABEL
-    if inputs.endpoint_evidence is EndpointEvidence.NAMES_MISSING:
+    if places.endpoint_evidence is EndpointEvidence.NAMES_MISSING:
         return "Partly monitored"
-    if inputs.is_observed:
+    if places.is_observed:
         return NOT_VERIFIED_LABEL
     if inputs.has_acme_client:
         return ISSUED_TO_CLIENT_LABEL
-    if inputs.downloads:
+    if places.downloads:
         return CopyState.CURRENT.value
     may_have_been_deployed = inputs.was_renewed or inputs.is_renewed_manually
     return "No known deployment" if may_have_been_deployed else "Not deployed yet"
@@ -85,8 +85,8 @@ def describe_download(download: DownloadStatus) -> Status:
 
 
 def describe_client_copy(condition: CertificateCondition) -> Status:
-    """Return the status of an ACME client's copy, which is the current version of its certificate."""
-    if condition.severity.needs_attention and condition.code not in HOST_CONDITION_CODES:
+    """Return the status of an ACME client's copy, from the own condition of its certificate."""
+    if condition.severity.needs_attention:
         return Status(condition.severity, get_condition_label(condition.code))
     return Status(Severity.QUIET, ISSUED_TO_CLIENT_LABEL)
 

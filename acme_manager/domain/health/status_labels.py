@@ -15,6 +15,7 @@ OUTDATED_ON_HOST_LABEL = "Outdated on host"
 EXPIRED_ON_HOST_LABEL = "Expired on host"
 REVOKED_ON_HOST_LABEL = "Revoked on host"
 UNTRUSTED_ON_HOST_LABEL = "Untrusted on host"
+CHAIN_NOT_SERVED_LABEL = "Chain not served"
 NAME_NOT_COVERED_LABEL = "Name not covered"
 KEY_EXPOSED_ON_HOST_LABEL = "Key exposed on host"
 

@@ -30,7 +30,7 @@ from acme_manager.server.actions.access.approvals import to_approval_participant
 from acme_manager.server.actions.access.permissions import Viewer
 from acme_manager.server.http_server.requests.request import current_request, current_services
 from acme_manager.server.services.features.bulk_operations.progress import BulkOperationProgress
-from acme_manager.server.services.hosts.status.problems import HostFacts
+from acme_manager.server.services.hosts.status.faults import HostFault
 from acme_manager.server.services.limits.ca_budgets import IssuerBudget, report_issuer_budgets
 from acme_manager.server.services.monitoring.alerts.fixes.certificate_fix import is_dismissible
 from acme_manager.server.services.monitoring.alerts.grouping import (
@@ -314,7 +314,7 @@ def is_outage_confirmed(alert: ActiveAlert, forecast: OutageForecast) -> bool:
     group = get_certificate_group(alert.roots)
     if group is not None:
         return any(_is_outage_of_deployed_certificate(case.id.key, forecast) for case in group.cases)
-    return isinstance(alert.roots[0].facts, HostFacts) or alert.summary.worse is not None
+    return isinstance(alert.roots[0].facts, HostFault) or alert.summary.worse is not None
 
 
 def is_about_certificates(alert: ActiveAlert) -> bool:

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.alerts.silence import Silence, compute_subject_digest
-from acme_manager.server.services.hosts.status.problems import HostFacts, HostProblemKind
+from acme_manager.server.services.hosts.status.faults import HostFault, HostFaultKind
 from acme_manager.server.services.monitoring.alerts.alerts import AlertCollector
 from acme_manager.server.services.monitoring.alerts.compatibility import build_host_problem_key
 from acme_manager.server.services.monitoring.alerts.problem_list import ProblemList
@@ -49,7 +49,7 @@ async def _map_former_digests(problems: ProblemList) -> Mapping[str, str]:
     current_digests = {}
     async for problem in CooperativeIterator(problems.problems):
         facts = problem.facts
-        if isinstance(facts, HostFacts) and facts.kind is HostProblemKind.MANUAL_STEPS:
+        if isinstance(facts, HostFault) and facts.kind is HostFaultKind.MANUAL_STEPS:
             messages = tuple(facts.host.manual_step_messages[: len(facts.details)])
             former_key = build_host_problem_key(replace(facts, details=messages))
             if former_key != problem.key:

@@ -103,7 +103,7 @@ def _describe_place(place: Place, entry: CatalogueEntry) -> Status:
     """Return the status of a place. A monitored copy has its endpoint's status, unless only the copy has a problem."""
     statuses = []
     if place.deployment.kind is PlaceKind.ACME_CLIENT:
-        statuses.append(describe_client_copy(entry.condition))
+        statuses.append(describe_client_copy(entry.own_condition))
     if place.endpoint is not None:
         statuses.append(_describe_endpoint(place.endpoint, entry.certificate))
     if place.download is not None:

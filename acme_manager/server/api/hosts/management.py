@@ -71,7 +71,7 @@ from acme_manager.server.services.access.install_commands import OpenInstallComm
 from acme_manager.server.services.hosts.status.evaluator import HostState, HostStatus
 from acme_manager.server.services.hosts.status.queries import HostQuery
 from acme_manager.server.services.hosts.status.sites import HostSite
-from acme_manager.server.services.hosts.status.summary import describe_host
+from acme_manager.server.services.hosts.status.summary import summarize_host
 
 routes = Blueprint("hosts", __name__, url_prefix="/api/v1/hosts")
 enrollment_routes = Blueprint("enrollments", __name__, url_prefix="/api/v1/enrollments")
@@ -597,12 +597,13 @@ def _convert_site(site: HostSite) -> HostSiteResponse:
 
 def _convert_host(host: HostStatus, newest_agent_version: str, nested_limit: int | None = None) -> HostResponse:
     sync = find_host_permission(host.owner, host.name)
+    summary = summarize_host(host)
     return HostResponse(
         owner=host.owner,
         name=host.name,
-        status=host.state,
-        display_status=build_display_status(describe_host(host)),
-        severity=SEVERITY_LEVELS[host.severity],
+        status=summary.state,
+        display_status=build_display_status(summary.status),
+        severity=SEVERITY_LEVELS[summary.severity],
         remedy=host.next_step,
         steps=host.next_steps,
         agent_version=host.version,

@@ -10,7 +10,7 @@ from acme_manager.server.actions.access.permissions import Viewer
 from acme_manager.server.actions.hosts.management import can_change_hosts
 from acme_manager.server.http_server.requests.request import current_services
 from acme_manager.server.services.hosts.status.evaluator import HostStatus
-from acme_manager.server.services.hosts.status.summary import describe_host, list_host_problem_statuses
+from acme_manager.server.services.hosts.status.summary import summarize_host
 
 
 class HostRow(msgspec.Struct, frozen=True, kw_only=True):
@@ -27,7 +27,7 @@ class HostRow(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def other_problems(self) -> list[Status]:
         """The problems besides the worst one, which is the status."""
-        return list_host_problem_statuses(self.host)[1:]
+        return summarize_host(self.host).badges[1:]
 
     @property
     def can_remove(self) -> bool:
@@ -41,7 +41,7 @@ def build_host_row(viewer: Viewer, host: HostStatus, newest_agent_version: str) 
     can_revoke = viewer.can_manage_tokens(host.owner)
     return HostRow(
         host=host,
-        status=describe_host(host),
+        status=summarize_host(host).status,
         has_outdated_agent=is_older_version(host.version, newest_agent_version),
         machine_count=_count_enrolled_machines(host) if can_revoke else 0,
         can_redeploy=can_change and host.lacks_delivery,

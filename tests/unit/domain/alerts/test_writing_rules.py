@@ -24,12 +24,13 @@ from acme_manager.domain.health.condition import (
     IssuanceAttempt,
     SettingsBlocker,
 )
-from acme_manager.domain.health.condition_rules import evaluate_condition, evaluate_failed_request
+from acme_manager.domain.health.condition_rules import evaluate_failed_request
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.renewal.plan import AriRenewalWindow, RenewalPlan, RenewalState, ValidityPeriod
 from acme_manager.server.http_server.responses.problem_kinds import ALL_PROBLEM_KINDS
 from tests.support.advice import is_one_step
+from tests.unit.domain.health.assessments import evaluate_condition, summarize
 
 SETTING_NAME = re.compile(r"`|\w_\w|(?<!\S)--?[a-z]")
 REFERRAL = re.compile(r"\b(an|your) administrator|for administrators", re.IGNORECASE)
@@ -58,8 +59,6 @@ def iter_inputs() -> Iterator[ConditionInputs]:
             yield replace(base, **{custody: True, flag: True})
     for setting in BlockingSetting:
         yield replace(base, blocker=SettingsBlocker(setting, RAW_ERROR))
-    for status in HostDeploymentStatus:
-        yield replace(base, hosts={status: ("web",)})
     for cause in (*load_runbook_entries(), "from a later release"):
         yield replace(base, renewal=RenewalState(failures=1, error=RAW_ERROR, cause=cause))
         yield replace(base, attempt=IssuanceAttempt(outcome="failed", started_at=ISSUED, error=RAW_ERROR, cause=cause))
@@ -69,6 +68,8 @@ def iter_inputs() -> Iterator[ConditionInputs]:
 def conditions() -> list[CertificateCondition]:
     times = (ISSUED, ISSUED + DAY, PLAN.due, PLAN.end, VALIDITY.end)
     results = [evaluate_condition(inputs, now) for inputs in iter_inputs() for now in times]
+    for hosts in ({}, *({status: ("web",)} for status in HostDeploymentStatus)):
+        results += [summarize({"validity": VALIDITY, "plan": PLAN, "hosts": hosts}, now) for now in times]
     results.append(evaluate_failed_request(IssuanceAttempt(outcome="removed", started_at=ISSUED), ISSUED))
     assert {condition.code for condition in results} == set(ConditionCode)
     return results

@@ -14,16 +14,18 @@ from acme_manager.domain.health.condition import (
     FAILED_REQUEST_RETENTION,
     BlockingSetting,
     ConditionCode,
-    ConditionInputs,
     ConditionRemedy,
     IssuanceAttempt,
     SettingsBlocker,
     attempt_from_json,
+    compute_grace_period,
 )
-from acme_manager.domain.health.condition_rules import evaluate_condition, evaluate_failed_request
+from acme_manager.domain.health.condition_rules import evaluate_failed_request
+from acme_manager.domain.health.places import FaultCode
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 from acme_manager.domain.renewal.plan import RenewalPlan, RenewalState, ValidityPeriod, compute_acme_client_overdue_time
 from acme_manager.server.services.monitoring.catalogue.views import build_timeline
+from tests.unit.domain.health.assessments import summarize
 
 DAY = timedelta(days=1)
 HOUR = timedelta(hours=1)
@@ -38,7 +40,7 @@ DNS = RenewalState(failures=2, error="no such name", cause="dns", cure="time", r
 DNS_TEXT = "A DNS record could not be created, removed or looked up. Error: no such name"
 WAITS = RenewalState(waits_for="50 certificates per 7d")
 DEPLOYED_HOSTS = {HostDeploymentStatus.CURRENT: ("web-1",)}
-HEALTHY = ConditionInputs(validity=VALIDITY, plan=PLAN, issuer="le", hosts=DEPLOYED_HOSTS)
+HEALTHY = {"validity": VALIDITY, "plan": PLAN, "issuer": "le", "hosts": DEPLOYED_HOSTS}
 
 
 def attempt(outcome: str, began: datetime, **facts: Any) -> IssuanceAttempt:
@@ -246,7 +248,7 @@ def attempt(outcome: str, began: datetime, **facts: Any) -> IssuanceAttempt:
 def test_most_urgent_condition_wins(
     changes: dict[str, Any], now: datetime, code: ConditionCode, severity: Severity, remedy: ConditionRemedy
 ) -> None:
-    condition = evaluate_condition(replace(HEALTHY, **changes), now)
+    condition = summarize(dict(HEALTHY, **changes), now)
     assert (condition.code, condition.severity, condition.remedy) == (code, severity, remedy)
     assert bool(condition.advice) == (remedy is not ConditionRemedy.NONE or code is ConditionCode.UNSEEN)
 
@@ -261,7 +263,7 @@ def test_most_urgent_condition_wins(
             "No agent currently confirms that the certificate is being served. It will be renewed automatically.",
         ),
         (
-            {"hosts_without_chain": ["web1"]},
+            {"hosts_by_fault": {FaultCode.MISSING_CHAIN: ["web1"]}},
             EARLY,
             "The certificate is deployed, but is served without a valid intermediate CA certificate. "
             "It will be renewed automatically.",
@@ -302,28 +304,24 @@ def test_most_urgent_condition_wins(
     ],
 )
 def test_condition_sentence_describes_state(changes: dict[str, Any], now: datetime, sentence: str) -> None:
-    assert evaluate_condition(replace(HEALTHY, **changes), now).sentence == sentence
+    assert summarize(dict(HEALTHY, **changes), now).sentence == sentence
 
 
 def test_disclosed_host_key_advice_suggests_revocation_only_if_not_revoked() -> None:
     for revoked, advice in ((False, "Replace the key"), (True, "submit the new CSR with")):
-        assert (
-            advice in evaluate_condition(replace(HEALTHY, disclosed=True, host_key=True, revoked=revoked), EARLY).advice
-        )
+        assert advice in summarize(dict(HEALTHY, disclosed=True, host_key=True, revoked=revoked), EARLY).advice
 
 
 def test_deployment_grace_is_an_hour_or_a_twentieth_of_lifetime() -> None:
     for hours, minutes in ((24, 60), (10, 30)):
-        assert ConditionInputs(validity=ValidityPeriod(ISSUED, ISSUED + hours * HOUR)).grace == timedelta(
-            minutes=minutes
-        )
+        assert compute_grace_period(ValidityPeriod(ISSUED, ISSUED + hours * HOUR)) == timedelta(minutes=minutes)
 
 
 def test_failing_renewal_has_advice_and_retry_time() -> None:
-    condition = evaluate_condition(replace(HEALTHY, renewal=DNS), DUE)
+    condition = summarize(dict(HEALTHY, renewal=DNS), DUE)
     runbook = load_runbook_entries()
     assert condition.advice == runbook["dns"].advice
-    account = evaluate_condition(replace(HEALTHY, renewal=replace(DNS, cause="account")), DUE)
+    account = summarize(dict(HEALTHY, renewal=replace(DNS, cause="account")), DUE)
     assert account.advice == runbook["account"].advice
     assert (condition.cause, condition.cure, condition.failures, condition.next_try) == ("dns", "time", 2, WINDOW_END)
 
@@ -340,15 +338,15 @@ def test_expired_condition_states_expiry_then_cause() -> None:
         (
             {"renewal": WAITS},
             ConditionRemedy.NONE,
-            f"The certificate has expired. {evaluate_condition(replace(HEALTHY, renewal=WAITS), WINDOW_END).sentence}",
+            f"The certificate has expired. {summarize(dict(HEALTHY, renewal=WAITS), WINDOW_END).sentence}",
         ),
     ):
-        condition = evaluate_condition(replace(HEALTHY, **changes), VALIDITY.end)
+        condition = summarize(dict(HEALTHY, **changes), VALIDITY.end)
         assert (condition.sentence, condition.remedy) == (sentence, remedy)
 
 
 def test_condition_stays_failing_during_retry() -> None:
-    condition = evaluate_condition(replace(HEALTHY, renewal=DNS, attempt=attempt("running", DUE)), DUE)
+    condition = summarize(dict(HEALTHY, renewal=DNS, attempt=attempt("running", DUE)), DUE)
     assert condition.code is ConditionCode.FAILING
     assert condition.under_way
 
@@ -357,15 +355,10 @@ def test_severity_follows_renewal_window_rather_than_days_left() -> None:
     """A certificate with two days left is fine while its window is yet to come, and one with fifty days may be late."""
     short = ValidityPeriod(ISSUED, ISSUED + 6 * DAY)
     plan = replace(PLAN, start=ISSUED + 4 * DAY, due=ISSUED + 4.5 * DAY, end=ISSUED + 5 * DAY)
-    assert (
-        evaluate_condition(
-            ConditionInputs(validity=short, plan=plan, hosts=DEPLOYED_HOSTS), ISSUED + 3.9 * DAY
-        ).severity
-        is Severity.GOOD
-    )
+    assert summarize(dict(HEALTHY, validity=short, plan=plan), ISSUED + 3.9 * DAY).severity is Severity.GOOD
     long = ValidityPeriod(ISSUED, ISSUED + 398 * DAY)
     plan = replace(PLAN, start=ISSUED + 300 * DAY, due=ISSUED + 310 * DAY, end=ISSUED + 340 * DAY)
-    assert evaluate_condition(ConditionInputs(validity=long, plan=plan), ISSUED + 348 * DAY).severity is Severity.BAD
+    assert summarize({"validity": long, "plan": plan}, ISSUED + 348 * DAY).severity is Severity.BAD
 
 
 def test_failed_request_is_reported_temporarily_and_interruption_is_named() -> None:
@@ -377,7 +370,7 @@ def test_failed_request_is_reported_temporarily_and_interruption_is_named() -> N
         "the CA refuses it",
     )
     assert evaluate_failed_request(failed, EARLY + FAILED_REQUEST_RETENTION) is None
-    assert evaluate_condition(replace(HEALTHY, attempt=failed), EARLY).until == EARLY + FAILED_REQUEST_RETENTION
+    assert summarize(dict(HEALTHY, attempt=failed), EARLY).until == EARLY + FAILED_REQUEST_RETENTION
     cut_off = evaluate_failed_request(attempt("running", EARLY), EARLY + DAY)
     assert cut_off is not None
     assert "interrupted" in cut_off.sentence
@@ -424,9 +417,9 @@ def test_a_timeline_places_everything_between_issuance_and_expiry() -> None:
 
 
 def test_expired_import_has_no_renewal_deadline_in_the_past():
-    imported = replace(HEALTHY, is_renewed_manually=True)
-    assert "renewed manually by" in evaluate_condition(imported, DUE).sentence
-    assert evaluate_condition(imported, VALIDITY.end).sentence.endswith("must be renewed manually now.")
+    imported = dict(HEALTHY, is_renewed_manually=True)
+    assert "renewed manually by" in summarize(imported, DUE).sentence
+    assert summarize(imported, VALIDITY.end).sentence.endswith("must be renewed manually now.")
 
 
 @pytest.mark.parametrize(
@@ -438,5 +431,5 @@ def test_expired_import_has_no_renewal_deadline_in_the_past():
 )
 def test_advice_for_a_certificate_whose_names_have_all_moved_removes_no_single_name(changes, command) -> None:
     renewal = replace(DNS, cause="challenge", runbook_key="name moved")
-    condition = evaluate_condition(replace(HEALTHY, renewal=renewal, **changes), DUE)
+    condition = summarize(dict(HEALTHY, renewal=renewal, **changes), DUE)
     assert [step.command for step in condition.steps] == [command]

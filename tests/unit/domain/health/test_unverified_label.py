@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+from datetime import UTC, datetime
+
 import pytest
 
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.endpoints.state import EndpointEvidence
-from acme_manager.domain.health.condition import CertificateCondition, ConditionCode, ConditionInputs
+from acme_manager.domain.health.condition import CertificateCondition, ConditionCode
 from acme_manager.domain.health.status import choose_unverified_label
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus
+from tests.unit.domain.health.assessments import assess
 
 
 @pytest.mark.parametrize(
@@ -21,6 +24,8 @@ from acme_manager.domain.hosts.host_report import HostDeploymentStatus
     ],
 )
 def test_manually_installed_certificate_is_never_deploying(facts, label):
-    inputs = ConditionInputs(validity=None, endpoint_evidence=EndpointEvidence.INSUFFICIENT, **facts)
+    assessment = assess(
+        dict(facts, validity=None, endpoint_evidence=EndpointEvidence.INSUFFICIENT), datetime(2026, 9, 1, tzinfo=UTC)
+    )
     condition = CertificateCondition(code=ConditionCode.UNSEEN, severity=Severity.QUIET, sentence="")
-    assert choose_unverified_label(inputs, condition) == label
+    assert choose_unverified_label(assessment.inputs, assessment.deployment.places, condition) == label

@@ -8,6 +8,7 @@ from datetime import datetime
 import msgspec
 
 from acme_manager.common.util.sorted_groups import SortedGroups
+from acme_manager.domain.health.places import CertificatePlaces, FaultCode
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 
 
@@ -19,14 +20,8 @@ class CountedDeployment(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     is_unknown: bool = False  # offline, without a failed verification
     is_outdated: bool = False  # has an old certificate installed
     is_not_served: bool = False  # was checked, and does not serve what it should
-    is_never_delivered: bool = False  # a destination whose first delivery has failed
     is_site_removed: bool = False  # the files are still installed, until `sync` removes them
-    has_revoked_version: bool = False  # has installed or serves an earlier version that is revoked
-    has_untrusted_version: bool = False  # the same for an earlier version whose chain clients reject
-    has_leaked_version: bool = False  # the same for an earlier version whose key is compromised
-    lacks_chain: bool = False  # serves the certificate without its intermediate
-    uncovered_names: tuple[str, ...] = ()  # see `HostReportRegistry.list_uncovered_names`
-    removed_names: tuple[str, ...] = ()  # the host's sites whose names the certificate no longer has
+    faults: Mapping[FaultCode, Sequence[str]] = {}  # with the affected names; see `CertificatePlaces.hosts_by_fault`
     predecessor_expiry: datetime | None = None  # of the old certificate that the host serves
 
 
@@ -41,19 +36,16 @@ def _place_by_status(deployment: CountedDeployment) -> Mapping[HostDeploymentSta
     return {deployment.status: deployment.host}
 
 
+def _place_by_fault(deployment: CountedDeployment) -> Mapping[FaultCode, str]:
+    return dict.fromkeys(deployment.faults, deployment.host)
+
+
 def _place_by_problem(deployment: CountedDeployment) -> Mapping[str, object]:
     problems = {
         "unknown": deployment.is_unknown,
         "outdated": deployment.is_outdated,
         "not served": deployment.is_not_served,
         "site removed": deployment.is_site_removed,
-        "revoked": deployment.has_revoked_version,
-        "untrusted": deployment.has_untrusted_version,
-        "leaked": deployment.has_leaked_version,
-        "no chain": deployment.lacks_chain,
-        "uncovered names": bool(deployment.uncovered_names),
-        "removed names": bool(deployment.removed_names),
-        "never delivered": deployment.is_never_delivered,
     }
     places: dict[str, object] = {problem: deployment.host for problem, applies in problems.items() if applies}
     if deployment.predecessor_expiry is not None:
@@ -67,6 +59,7 @@ class DeploymentTotals:
     def __init__(self) -> None:
         self._deployments: dict[str, CountedDeployment] = {}
         self._by_status = SortedGroups(_place_by_status)
+        self._by_fault = SortedGroups(_place_by_fault)
         self._by_problem = SortedGroups(_place_by_problem)
 
     def update_host(self, host_key: str, deployment: CountedDeployment | None) -> None:
@@ -76,6 +69,7 @@ class DeploymentTotals:
             self._deployments[host_key] = deployment
         if deployment != old:
             self._by_status.replace(old, deployment)
+            self._by_fault.replace(old, deployment)
             self._by_problem.replace(old, deployment)
 
     @property
@@ -100,59 +94,13 @@ class DeploymentTotals:
         )
 
     @property
-    def earliest_predecessor_expiry(self) -> datetime | None:
-        """The earliest reported expiry of the old certificates that hosts serve."""
-        deployments = self._by_problem.get("predecessor")
-        return deployments[0].predecessor_expiry if deployments else None
-
-    @property
-    def hosts_with_revoked(self) -> Sequence[str]:
-        """The sorted names of the hosts that still have a revoked earlier version."""
-        return self._by_problem.sort_keys.get("revoked", ())
-
-    @property
-    def hosts_with_untrusted(self) -> Sequence[str]:
-        """The sorted names of the hosts that still have an earlier version whose chain clients reject."""
-        return self._by_problem.sort_keys.get("untrusted", ())
-
-    @property
-    def hosts_with_leaked_key(self) -> Sequence[str]:
-        """The sorted names of the hosts that still have an earlier version whose key is compromised."""
-        return self._by_problem.sort_keys.get("leaked", ())
-
-    @property
-    def hosts_without_chain(self) -> Sequence[str]:
-        """The sorted names of the hosts that serve the certificate without its intermediate."""
-        return self._by_problem.sort_keys.get("no chain", ())
-
-    @property
-    def hosts_with_uncovered_names(self) -> Sequence[str]:
-        """The sorted names of the hosts that serve the certificate for a name that the certificate does not cover."""
-        return self._by_problem.sort_keys.get("uncovered names", ())
-
-    @property
-    def uncovered_names(self) -> Sequence[str]:
-        """The uncovered names that the first of `hosts_with_uncovered_names` reports."""
-        deployments = self._by_problem.get("uncovered names")
-        return deployments[0].uncovered_names if deployments else ()
-
-    @property
-    def hosts_with_removed_names(self) -> Sequence[str]:
-        """The sorted names of the hosts that still have a site for a name that was removed from the certificate."""
-        return self._by_problem.sort_keys.get("removed names", ())
-
-    @property
-    def removed_names(self) -> Sequence[str]:
-        """The removed names that the first of `hosts_with_removed_names` reports."""
-        deployments = self._by_problem.get("removed names")
-        return deployments[0].removed_names if deployments else ()
-
-    @property
-    def hosts_with_removed_site(self) -> Sequence[str]:
-        """The sorted names of the hosts that have the certificate only for a site that is gone."""
-        return self._by_problem.sort_keys.get("site removed", ())
-
-    @property
-    def never_delivered(self) -> Sequence[str]:
-        """The sorted names of the destinations where the first delivery has failed."""
-        return self._by_problem.sort_keys.get("never delivered", ())
+    def places(self) -> CertificatePlaces:
+        """The hosts and destinations, as the input for the certificate's faults."""
+        outdated = self._by_problem.get("predecessor")
+        return CertificatePlaces(
+            hosts=self.hosts_by_status,
+            hosts_by_fault=self._by_fault.sort_keys,
+            names_by_fault={code: hosts[0].faults[code] for code, hosts in self._by_fault.groups.items()},
+            predecessor_end=outdated[0].predecessor_expiry if outdated else None,
+            hosts_with_removed_site=self._by_problem.sort_keys.get("site removed", ()),
+        )

@@ -36,6 +36,7 @@ from acme_manager.domain.certificates.names import collect_certificate_names
 from acme_manager.domain.certificates.serials import Serial
 from acme_manager.domain.certificates.version import is_same_version
 from acme_manager.domain.certificates.wildcards import is_name_covered
+from acme_manager.domain.health.places import FaultCode
 from acme_manager.domain.hosts.host_report import (
     MAX_PENDING_TIME,
     AgentHostReport,
@@ -392,22 +393,35 @@ class HostReportRegistry:
             return CountedDeployment(host=host.report.host, status=HostDeploymentStatus.UNSEEN, is_unknown=True)
         status = self.deployment_state(host, installed, certificate)
         is_outdated = self.is_outdated(installed, certificate)
-        failed_probe = installed.served if status is HostDeploymentStatus.NOT_SERVED and not is_outdated else None
         return CountedDeployment(
             host=host.report.host,
             status=status,
             is_outdated=is_outdated and not self._is_host_down_since_renewal(host, installed, certificate),
             is_not_served=status is not HostDeploymentStatus.ARRIVING and self.is_not_served(installed, certificate),
-            is_never_delivered=status is HostDeploymentStatus.REFUSED and installed.never_delivered,
             is_site_removed=status is HostDeploymentStatus.INSTALLED and host.report.is_site_removed(installed),
-            has_revoked_version=status.is_outdated and self.has_revoked_version(installed, certificate),
-            has_untrusted_version=status.is_outdated and self.has_untrusted_version(installed, certificate),
-            has_leaked_version=status.is_outdated and self.has_leaked_version(installed, certificate),
-            lacks_chain=installed.lacks_chain,
-            uncovered_names=self.list_uncovered_names(host, installed, certificate),
-            removed_names=tuple(failed_probe.removed_names) if failed_probe else (),
+            faults=self._find_faults(host, installed, certificate, status),
             predecessor_expiry=installed.expiry_in_use if status.is_outdated else None,
         )
+
+    def _find_faults(
+        self, host: HostReport, installed: InstalledCertificate, certificate: Certificate, status: HostDeploymentStatus
+    ) -> dict[FaultCode, Sequence[str]]:
+        """Return the faults that a deployment's status does not show, each with the names that it is limited to."""
+        applies = {
+            FaultCode.REVOKED: status.is_outdated and self.has_revoked_version(installed, certificate),
+            FaultCode.UNTRUSTED: status.is_outdated and self.has_untrusted_version(installed, certificate),
+            FaultCode.LEAKED_KEY: status.is_outdated and self.has_leaked_version(installed, certificate),
+            FaultCode.NOT_SERVED: status is HostDeploymentStatus.REFUSED and installed.never_delivered,
+            FaultCode.MISSING_CHAIN: installed.lacks_chain,
+        }
+        faults: dict[FaultCode, Sequence[str]] = {code: () for code, is_present in applies.items() if is_present}
+        uncovered_names = self.list_uncovered_names(host, installed, certificate)
+        if uncovered_names:
+            faults[FaultCode.UNCOVERED_NAMES] = uncovered_names
+        is_probe_current = status is HostDeploymentStatus.NOT_SERVED and not self.is_outdated(installed, certificate)
+        if is_probe_current and installed.served and installed.served.removed_names:
+            faults[FaultCode.NAME_REMOVED] = installed.served.removed_names
+        return faults
 
     def deployment_state(
         self, host: HostReport, installed: InstalledCertificate, certificate: Certificate

@@ -21,8 +21,9 @@ from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.domain.certificates.issued import list_current_and_previous_serials
 from acme_manager.domain.certificates.titles import format_certificate_title
-from acme_manager.domain.health.condition import ConditionInputs
+from acme_manager.domain.health.rollout import Rollout
 from acme_manager.domain.health.status_labels import (
+    CHAIN_NOT_SERVED_LABEL,
     EXPIRED_ON_HOST_LABEL,
     HOST_USE_LABELS,
     KEY_EXPOSED_ON_HOST_LABEL,
@@ -103,7 +104,7 @@ class HostDeployment(msgspec.Struct, frozen=True, kw_only=True):
         if self.untrusted and not self.revoked:
             return UNTRUSTED_ON_HOST_LABEL
         if self.use is HostDeploymentStatus.CURRENT and self.installed.lacks_chain and not self.revoked:
-            return "Chain not served"
+            return CHAIN_NOT_SERVED_LABEL
         if self.uncovered_names and self.use in _SETTLED_STATES and not self.revoked:
             return NAME_NOT_COVERED_LABEL
         return REVOKED_ON_HOST_LABEL if self.revoked else HOST_USE_LABELS[self.display_state]
@@ -112,6 +113,11 @@ class HostDeployment(msgspec.Struct, frozen=True, kw_only=True):
     def is_rejected(self) -> bool:
         """Whether the version on the host is revoked or untrusted."""
         return self.revoked or self.untrusted
+
+    @property
+    def is_served_without_chain(self) -> bool:
+        """Whether a service presents a version of the certificate without a valid intermediate."""
+        return self.installed.lacks_chain and self.use not in _MISSING_CERTIFICATE_STATES
 
     @property
     def runbook_key(self) -> str:
@@ -226,23 +232,9 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
         return [deployment for deployment in self.certificates if deployment.use.needs_attention]
 
     @property
-    def failed_verifications(self) -> Sequence[HostDeployment]:
-        """The failed probes and revoked versions. These problems outlast the agent, because services keep running."""
-        return [
-            deployment
-            for deployment in self.problem_deployments
-            if deployment.is_rejected
-            or (deployment.installed.served is not None and not deployment.installed.served.ok)
-        ]
-
-    @property
     def deployments_without_chain(self) -> Sequence[HostDeployment]:
         """The managed certificates that a service presents without a valid intermediate."""
-        return [
-            deployment
-            for deployment in self.certificates
-            if deployment.installed.lacks_chain and deployment.use not in _MISSING_CERTIFICATE_STATES
-        ]
+        return [deployment for deployment in self.certificates if deployment.is_served_without_chain]
 
     @property
     def deleted(self) -> Sequence[HostDeployment]:
@@ -271,34 +263,6 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
         return self.installs_crls or any(
             deployment.use is not HostDeploymentStatus.GONE for deployment in self.certificates
         )
-
-    @property
-    def needs_attention(self) -> bool:
-        """Whether the host has any problem."""
-        return any(
-            (
-                self.refusal,
-                self.is_offline,
-                self.disconnected_at,
-                self.unreported,
-                self.problem_deployments,
-                self.deployments_without_chain,
-                self.deployments_with_uncovered_names,
-                self.deleted,
-                self.doubled,
-                self.cloned_token_id,
-                self.unverifiable_certificates,
-                self.manual_step_messages,
-                self.expiring_crls,
-            )
-        )
-
-    @property
-    def state(self) -> HostState:
-        """The summary of the status."""
-        if self.is_offline and not self.refusal:
-            return HostState.OFFLINE
-        return HostState.ATTENTION if self.needs_attention or self.severity.needs_attention else HostState.OK
 
     @property
     def next_step(self) -> str:
@@ -356,21 +320,6 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
             and any(deployment.use.is_unconfirmed for deployment in self.certificates)
         )
 
-    @property
-    def severity(self) -> Severity:
-        """The host's severity. Of an offline host's certificates, only the failed verifications count."""
-        has_expired_crl = any(crl.expired for crl in self.crls)
-        if self.serves_expired_unmanaged or has_expired_crl or self.deployments_with_uncovered_names:
-            return Severity.BAD
-        deployments = self.failed_verifications if self.is_offline else self.certificates
-        severities = {deployment.severity for deployment in deployments}
-        is_cut_off = self.refusal or self.is_offline or self.disconnected_at or self.unreported
-        has_warning = (
-            is_cut_off or self.doubled or self.cloned_token_id or self.manual_step_messages or self.expiring_crls
-        )
-        severities.add(Severity.WARN if has_warning else Severity.GOOD)
-        return min(severities, key=operator.attrgetter("rank"))
-
 
 class CertificateFacts(msgspec.Struct, frozen=True, kw_only=True, eq=False):
     """The values of a certificate that are the same for all of its hosts."""
@@ -382,10 +331,10 @@ class CertificateFacts(msgspec.Struct, frozen=True, kw_only=True, eq=False):
     validity: ValidityPeriod | None
 
 
-class Rollout(msgspec.Struct, frozen=True, kw_only=True):
+class RolloutSchedule(msgspec.Struct, frozen=True, kw_only=True):
     """A certificate's deadlines for deployment, and the Unix times at which an outdated host's status can change."""
 
-    conditions: ConditionInputs
+    rollout: Rollout
     transition_times: Sequence[float]
 
 
@@ -405,7 +354,7 @@ class HostEvaluator:
     # The keys of the certificates whose visitors all get another valid certificate. `HostIndexes` updates the set.
     served_elsewhere: set[str] = attrs.field(factory=set, init=False)
     _facts: dict[str, CertificateFacts] = attrs.field(factory=dict, init=False)
-    _rollouts: dict[str, tuple[tuple[object, ...], Rollout]] = attrs.field(factory=dict, init=False)
+    _rollouts: dict[str, tuple[tuple[object, ...], RolloutSchedule]] = attrs.field(factory=dict, init=False)
 
     def get_facts(self, key: str) -> CertificateFacts | None:
         """Return the facts about the certificate with this key; None if the server has no such certificate."""
@@ -426,7 +375,7 @@ class HostEvaluator:
             self._facts[key] = facts
         return facts
 
-    def get_rollout(self, facts: CertificateFacts) -> Rollout:
+    def get_schedule(self, facts: CertificateFacts) -> RolloutSchedule:
         """Return the deadlines for the hosts that don't serve a certificate yet."""
         inputs = (facts, self.state.renewals.get(facts.key), self.state.directives.open, self.plans.policy)
         cached = self._rollouts.get(facts.key)
@@ -434,10 +383,10 @@ class HostEvaluator:
             if len(self._rollouts) >= _MAX_CACHED_CERTIFICATES:
                 self._rollouts.clear()
             plan = self.plans.plan_renewal_or_none(facts.certificate, self.clock.now())
-            conditions = ConditionInputs(validity=facts.validity, plan=plan)
-            deadlines = (conditions.deployment_deadline, conditions.predecessor_expires_at)
+            rollout = Rollout(validity=facts.validity, plan=plan)
+            deadlines = (rollout.deadline, rollout.predecessor_expires_at)
             times = (*iter_deployment_transition_times(facts.certificate), *(at.timestamp() for at in deadlines if at))
-            cached = (inputs, Rollout(conditions=conditions, transition_times=times))
+            cached = (inputs, RolloutSchedule(rollout=rollout, transition_times=times))
             self._rollouts[facts.key] = cached
         return cached[1]
 
@@ -563,15 +512,15 @@ class HostEvaluator:
             until = installed.pending_deadline
         elif use.needs_attention:
             until = installed.expiry_in_use if use.is_outdated else None
-            conditions = replace(self.get_rollout(facts).conditions, predecessor_end=until)
-            if conditions.is_deployment_overdue(use, now):
-                severity = conditions.compute_outdated_host_severity(now)
+            rollout = replace(self.get_schedule(facts).rollout, predecessor_end=until)
+            if rollout.is_overdue(use, now):
+                severity = rollout.rate_overdue_host(now)
             elif host.disconnected_at:  # no agent is deploying the certificate
                 use = HostDeploymentStatus.UNSEEN
             else:
                 use = HostDeploymentStatus.ARRIVING
                 severity = Severity.BUSY
-                until = conditions.deployment_deadline
+                until = rollout.deadline
         return HostDeployment(
             id=facts.id,
             title=facts.title,

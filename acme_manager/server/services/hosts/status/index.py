@@ -16,9 +16,9 @@ from acme_manager.domain.health.health import HealthLevel, HealthReason
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.server.services.hosts.status.evaluator import HostEvaluator, HostState, parse_host_alert_key
+from acme_manager.server.services.hosts.status.faults import HostFaultKind
 from acme_manager.server.services.hosts.status.health import build_certificate_outage_reason
 from acme_manager.server.services.hosts.status.outages import HostOutage, OutagePhase
-from acme_manager.server.services.hosts.status.problems import HostProblemKind
 from acme_manager.server.services.hosts.status.row import Dependency, HostRow, Input, build_host_row
 from acme_manager.server.services.runtime.transitions import TransitionSchedule
 from acme_manager.server.services.state.state import ClusterState
@@ -26,7 +26,7 @@ from acme_manager.server.services.state.state import ClusterState
 _log = structlog.get_logger(__name__)
 
 
-HostGroupKey = tuple[HostProblemKind, tuple[str, ...]]  # the kind and the details
+HostGroupKey = tuple[HostFaultKind, tuple[str, ...]]  # the kind and the details
 _RankedProblem = tuple[HostGroupKey, object]  # with the sort key of its most urgent host
 
 
@@ -206,7 +206,7 @@ class HostIndex:
 
     def list_problem_groups(self, max_per_kind: int | None) -> Sequence[tuple[HostGroupKey, Sequence[HostRow]]]:
         """Return the most urgent problems of each kind, each with all hosts that have the problem."""
-        keys = (key for kind in HostProblemKind for key, _ in self._problems_by_kind.get(kind)[:max_per_kind])
+        keys = (key for kind in HostFaultKind for key, _ in self._problems_by_kind.get(kind)[:max_per_kind])
         return [(key, tuple(self._by_problem.get(key))) for key in keys]
 
 
@@ -256,6 +256,6 @@ def _place_by_problem(row: HostRow) -> Mapping[HostGroupKey, object]:
     return {(problem.kind, problem.details): (problem.rank, row.urgency) for problem in row.problems}
 
 
-def _place_problem_by_kind(ranked: _RankedProblem) -> Mapping[HostProblemKind, object]:
+def _place_problem_by_kind(ranked: _RankedProblem) -> Mapping[HostFaultKind, object]:
     (kind, details), sort_key = ranked
     return {kind: (sort_key, details)}

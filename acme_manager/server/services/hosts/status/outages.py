@@ -13,7 +13,7 @@ from acme_manager.domain.access.filter import CertificateAccessFilter, OwnerData
 from acme_manager.domain.alerts.forecast import NEVER, PredictedOutage
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.issued import iter_previous_certificates
-from acme_manager.domain.health.condition import ConditionInputs
+from acme_manager.domain.health.rollout import Rollout
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus, InstalledCertificate
 from acme_manager.domain.times import from_unix_milliseconds, to_unix_milliseconds
 from acme_manager.server.services.hosts.reports.record import UNVERIFIED_AFTER, HostReport
@@ -118,11 +118,11 @@ class HostOutagePredictor(msgspec.Struct, frozen=True, kw_only=True):
         elif key in self.evaluator.served_elsewhere:
             return
         elif status.is_outdated or reports.is_outdated(installed, certificate):
-            conditions = self.evaluator.get_rollout(facts).conditions
+            rollout = self.evaluator.get_schedule(facts).rollout
             reported_expiry = installed.expiry_in_use
             has_expired = reported_expiry is not None and reported_expiry <= self.now
-            if has_expired or self._is_report_stale(installed) or conditions.is_past_deployment_deadline(self.now):
-                expiry = reported_expiry or _estimate_old_certificate_expiry(installed, certificate, conditions)
+            if has_expired or self._is_report_stale(installed) or rollout.is_past_deadline(self.now):
+                expiry = reported_expiry or _estimate_old_certificate_expiry(installed, certificate, rollout)
                 yield self._build_outage(expiry, certificate=key)
         elif self._is_report_stale(installed):
             yield self._build_outage(facts.validity.end, certificate=key)
@@ -170,11 +170,11 @@ class HostOutagePredictor(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def _estimate_old_certificate_expiry(
-    installed: InstalledCertificate, certificate: Certificate, conditions: ConditionInputs
+    installed: InstalledCertificate, certificate: Certificate, rollout: Rollout
 ) -> datetime:
     """Return when the older version of a certificate that a host uses expires, as far as that is known."""
     serial = (installed.served.serial_number if installed.served else "") or installed.serial_number
     for previous in iter_previous_certificates(certificate):
         if previous.serial == serial:
             return from_unix_milliseconds(previous.expires_at)
-    return conditions.predecessor_expires_at or datetime.min.replace(tzinfo=UTC)
+    return rollout.predecessor_expires_at or datetime.min.replace(tzinfo=UTC)

@@ -26,10 +26,11 @@ from acme_manager.server.services.hosts.status.evaluator import (
     get_agent_request_deadline,
     split_by_service,
 )
+from acme_manager.server.services.hosts.status.faults import HostFault
 from acme_manager.server.services.hosts.status.health import evaluate_host_problem
 from acme_manager.server.services.hosts.status.outages import HostOutage, HostOutagePredictor, OutagePhase
-from acme_manager.server.services.hosts.status.problems import HostFacts, iter_host_problems
 from acme_manager.server.services.hosts.status.refusal import iter_refusal_transition_times
+from acme_manager.server.services.hosts.status.summary import summarize_host
 from acme_manager.server.services.state.state import ClusterState
 
 OFFLINE_SEARCH_TERM = "silent"
@@ -63,7 +64,7 @@ class HostRow(msgspec.Struct, frozen=True, kw_only=True, eq=False, weakref=True)
     state: HostState
     urgency: SortKey  # problems first, and among offline hosts the longest offline
     search_text: str
-    problems: Sequence[HostFacts]
+    problems: Sequence[HostFault]  # the faults that raise alerts
     outages: Sequence[HostOutage]  # the earliest of each obstacle, the earliest first
     certificate_outages: Sequence[HostOutage]  # those of managed certificates, the earliest first
     health_problem: HealthProblem | None  # from all other outages
@@ -108,14 +109,15 @@ def build_host_row(
     other_outages = [outage for outage in outages if not evaluator.get_facts(outage.prediction.certificate)]
     health_problem = evaluate_host_problem(host, other_outages, now)
     inputs.times += [outage.prediction.at - IMMINENT_OUTAGE_PERIOD.total_seconds() for outage in other_outages]
+    summary = summarize_host(status)
     offline_since = status.reported.timestamp() if status.is_offline else 0
     row = HostRow(
         key=host.key,
         report=host,
         status=status,
-        state=status.state,
+        state=summary.state,
         urgency=(
-            status.severity.rank,
+            summary.severity.rank,
             status.is_offline,
             -len(status.problem_deployments),
             offline_since,
@@ -123,7 +125,7 @@ def build_host_row(
             status.owner,
         ),
         search_text=_build_search_text(status),
-        problems=tuple(iter_host_problems(status)),
+        problems=tuple(fault for fault in summary.faults if fault.raises_alert),
         outages=tuple(earliest_outages.values()),
         certificate_outages=certificate_outages,
         health_problem=health_problem,
@@ -174,7 +176,7 @@ class _RowInputs:
         if served is not None:
             self.dependencies.append((Input.REVOCATION, served.serial_number))
         yield installed.expiry_in_use
-        self.times += self._evaluator.get_rollout(facts).transition_times
+        self.times += self._evaluator.get_schedule(facts).transition_times
 
 
 def _build_search_text(host: HostStatus) -> str:

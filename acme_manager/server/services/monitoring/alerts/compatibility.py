@@ -16,7 +16,7 @@ from acme_manager.domain.endpoints.status import EndpointStatus
 from acme_manager.domain.health.condition import CertificateCondition, ConditionCode
 from acme_manager.domain.health.condition_rules import URGENT_REPLACEMENT_CODES
 from acme_manager.domain.health.condition_traits import CONDITION_TRAITS
-from acme_manager.server.services.hosts.status.problems import HostFacts, HostProblemKind
+from acme_manager.server.services.hosts.status.faults import HostFault, HostFaultKind
 from acme_manager.server.services.monitoring.alerts.grouping import CertificateCase, issuer_wide_cause
 
 _RENEWAL_KIND = "renewal"
@@ -34,12 +34,12 @@ SERVICE_FAULT_KEY_SUFFIXES = (" uncovered names", " undone")
 """How the notification keys of a hostname mismatch and of a missing chain end."""
 _SEPARATELY_NOTIFIED_KINDS = frozenset(
     {
-        HostProblemKind.UNCOVERED_NAMES,
-        HostProblemKind.DELETED,
-        HostProblemKind.DUPLICATED,
-        HostProblemKind.CLONED,
-        HostProblemKind.MANUAL_STEPS,
-        HostProblemKind.CRL,
+        HostFaultKind.UNCOVERED_NAMES,
+        HostFaultKind.DELETED,
+        HostFaultKind.DUPLICATED,
+        HostFaultKind.CLONED,
+        HostFaultKind.MANUAL_STEPS,
+        HostFaultKind.CRL,
     }
 )
 
@@ -83,32 +83,32 @@ def _get_problem_kind(condition: CertificateCondition) -> str:
     return _RENEWAL_KIND if CONDITION_TRAITS[condition.code].has_renewal_key else condition.code
 
 
-def build_host_problem_key(facts: HostFacts) -> str:
+def build_host_problem_key(facts: HostFault) -> str:
     """Return the key of a host's problem."""
     detail = " ".join(facts.details)
-    if facts.kind in {HostProblemKind.OUTDATED, HostProblemKind.MISSING_CHAIN, HostProblemKind.UNCOVERED_NAMES}:
+    if facts.kind in {HostFaultKind.OUTDATED, HostFaultKind.MISSING_CHAIN, HostFaultKind.UNCOVERED_NAMES}:
         detail = facts.certificate_key
-    elif facts.kind is HostProblemKind.DUPLICATED:
+    elif facts.kind is HostFaultKind.DUPLICATED:
         detail = facts.host.alert_key
-    elif facts.kind is HostProblemKind.DELETED:
+    elif facts.kind is HostFaultKind.DELETED:
         detail = f"{facts.host.alert_key} {facts.certificate_key}"
-    elif facts.kind is HostProblemKind.REFUSED:
+    elif facts.kind is HostFaultKind.REFUSED:
         detail = ""
     return f"{facts.host.alert_key} {_get_stored_kind(facts).name} {detail}"
 
 
-def _get_stored_kind(facts: HostFacts) -> HostProblemKind:
+def _get_stored_kind(facts: HostFault) -> HostFaultKind:
     """Return the kind in a problem's keys. Earlier releases reported a refused agent as disconnected or offline."""
-    if facts.kind is HostProblemKind.UNREPORTED:  # earlier releases reported the whole host as offline
-        return HostProblemKind.OFFLINE
-    if facts.kind is not HostProblemKind.REFUSED:
+    if facts.kind is HostFaultKind.UNREPORTED:  # earlier releases reported the whole host as offline
+        return HostFaultKind.OFFLINE
+    if facts.kind is not HostFaultKind.REFUSED:
         return facts.kind
-    return HostProblemKind.DISCONNECTED if facts.host.runs_as_service else HostProblemKind.OFFLINE
+    return HostFaultKind.DISCONNECTED if facts.host.runs_as_service else HostFaultKind.OFFLINE
 
 
-def get_host_notification_key(facts: HostFacts, alert_key: str) -> str:
+def get_host_notification_key(facts: HostFault, alert_key: str) -> str:
     """Return the notification key of a host's problem, given the key of the alert about this host alone."""
-    if facts.kind is HostProblemKind.MISSING_CHAIN:  # earlier releases sent this problem as a manual step
+    if facts.kind is HostFaultKind.MISSING_CHAIN:  # earlier releases sent this problem as a manual step
         return f"{facts.host.alert_key} undone"
     return alert_key if facts.kind in _SEPARATELY_NOTIFIED_KINDS else facts.host.alert_key
 
@@ -116,13 +116,13 @@ def get_host_notification_key(facts: HostFacts, alert_key: str) -> str:
 def list_notification_parts(problem: Problem) -> Sequence[str]:
     """Return the names by which the notification history recognizes a new problem of an alert."""
     facts = problem.facts
-    if not isinstance(facts, HostFacts):
+    if not isinstance(facts, HostFault):
         return [problem.key]
-    if facts.kind in {HostProblemKind.OUTDATED, HostProblemKind.UNCOVERED_NAMES}:
+    if facts.kind in {HostFaultKind.OUTDATED, HostFaultKind.UNCOVERED_NAMES}:
         return [facts.certificate_key]
-    if facts.kind is HostProblemKind.MANUAL_STEPS:  # the reason after a step's subject can change with each run
+    if facts.kind is HostFaultKind.MANUAL_STEPS:  # the reason after a step's subject can change with each run
         return [step.subject for step in facts.host.manual_steps[: len(facts.details)]]
-    if facts.kind is HostProblemKind.MISSING_CHAIN:  # the subject of the agent's manual step
+    if facts.kind is HostFaultKind.MISSING_CHAIN:  # the subject of the agent's manual step
         return [facts.certificate_key.partition("/")[2]]
     return [_get_stored_kind(facts).name]
 
@@ -135,7 +135,7 @@ def get_silence_scope_before_format_29(problem: Problem) -> tuple[str, str]:
     facts = problem.facts
     if isinstance(facts, CertificateCase):
         return "\0".join(("certificates", *facts.cause)), problem.caused_by
-    is_host_group = isinstance(facts, HostFacts) and facts.kind is not HostProblemKind.DELETED
+    is_host_group = isinstance(facts, HostFault) and facts.kind is not HostFaultKind.DELETED
     if is_host_group or isinstance(facts, EndpointStatus):
         return problem.group_key, problem.caused_by
     return problem.key, ""

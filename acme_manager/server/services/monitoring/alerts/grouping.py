@@ -15,7 +15,7 @@ from acme_manager.domain.certificates.certificate import Certificate, Certificat
 from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.certificates.names import guess_dns_zone
 from acme_manager.domain.certificates.titles import format_certificate_title
-from acme_manager.domain.health.condition import HOST_CONDITION_CODES, CertificateCondition, ConditionCode
+from acme_manager.domain.health.condition import CertificateCondition, ConditionCode
 from acme_manager.domain.health.condition_rules import UNRENEWABLE_SENTENCE, URGENT_REPLACEMENT_CODES
 from acme_manager.domain.health.served_elsewhere import SERVED_ELSEWHERE_KEY
 from acme_manager.domain.text.comma_lists import split_comma_list
@@ -157,10 +157,11 @@ class CertificateCaseGroup(msgspec.Struct, frozen=True, kw_only=True):
 def iter_cases(
     entries: Iterable[CatalogueEntry], requests: Iterable[IssuanceAttemptEntry] = ()
 ) -> Iterator[CertificateCase]:
-    """Yield the failing certificates and requests, without the certificates whose hosts need a fix."""
+    """Yield the failing certificates and requests."""
     for entry in entries:
-        if entry.condition.code not in HOST_CONDITION_CODES:
-            yield CertificateCase(id=entry.id, has_certificate=True, about=entry.certificate, condition=entry.condition)
+        condition = entry.own_condition
+        if condition.severity.needs_attention:
+            yield CertificateCase(id=entry.id, has_certificate=True, about=entry.certificate, condition=condition)
     for work in requests:
         if work.condition is not None:
             yield CertificateCase(id=work.id, has_certificate=False, about=work.about, condition=work.condition)

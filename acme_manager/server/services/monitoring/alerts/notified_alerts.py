@@ -19,7 +19,7 @@ from acme_manager.domain.alerts.visibility import OwnerFilter, Reader, can_see
 from acme_manager.domain.endpoints.status import EndpointStatus
 from acme_manager.domain.health.condition_rules import URGENT_REPLACEMENT_CODES
 from acme_manager.domain.text.name_lists import MAX_LISTED_NAMES
-from acme_manager.server.services.hosts.status.problems import HostFacts
+from acme_manager.server.services.hosts.status.faults import HostFault
 from acme_manager.server.services.monitoring.alerts.compatibility import list_notification_parts
 from acme_manager.server.services.monitoring.alerts.grouping import CertificateCase
 from acme_manager.server.services.monitoring.alerts.problem_list import ProblemList
@@ -179,10 +179,10 @@ def _list_parts(alerts: Sequence[ActiveAlert]) -> tuple[str, ...]:
     return tuple(part for problem in roots for part in list_notification_parts(problem))
 
 
-def _list_host_facts(key: str, alerts: Sequence[ActiveAlert]) -> list[HostFacts]:
+def _list_host_facts(key: str, alerts: Sequence[ActiveAlert]) -> list[HostFault]:
     """Return the problems that share a host's key. The outages of other objects have their own keys or escalations."""
     problems = (problem for alert in alerts for problem in alert.problems if problem.notification_key == key)
-    return select_facts(problems, HostFacts)
+    return select_facts(problems, HostFault)
 
 
 def _restore_visible_cause(alert: ActiveAlert) -> ActiveAlert:

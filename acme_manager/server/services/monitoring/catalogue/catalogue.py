@@ -23,8 +23,9 @@ from acme_manager.domain.alerts.runbook import NO_FILES
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId, is_server_certificate
 from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.endpoints.state import EndpointEvidence
+from acme_manager.domain.health.assessment import CertificateAssessment, assess_certificate
 from acme_manager.domain.health.certificate_status import (
-    evaluate_certificate_status,
+    describe_own_condition,
     evaluate_deployment_state,
     summarize_deployment,
 )
@@ -36,12 +37,10 @@ from acme_manager.domain.health.condition import (
     ConditionInputs,
 )
 from acme_manager.domain.health.condition_rules import (
-    evaluate_condition,
     evaluate_failed_request,
-    list_conditions,
-    select_condition,
 )
 from acme_manager.domain.health.health import HealthLevel
+from acme_manager.domain.health.places import CertificatePlaces
 from acme_manager.domain.health.reasons import FAILED_RENEWAL_CODES
 from acme_manager.domain.health.status import choose_unverified_label
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus
@@ -100,7 +99,7 @@ _log = structlog.get_logger(__name__)
 T = TypeVar("T")
 
 
-_OWN_CERTIFICATE_HOSTS: Mapping[HostDeploymentStatus, Sequence[str]] = {HostDeploymentStatus.CURRENT: ("this server",)}
+_SERVER_CERTIFICATE_PLACES = CertificatePlaces(hosts={HostDeploymentStatus.CURRENT: ("this server",)})
 _MAX_IGNORED_CLOCK_SETBACK = timedelta(minutes=1)
 _MAX_AWAITED_ROWS = 10_000  # about a second of work
 _ROWS_PER_CHECKPOINT = 25  # rows processed before other tasks may run
@@ -264,12 +263,11 @@ class CatalogueRowCache:
             self.health.add_row(row)
             self._rows.put(key, row)
             self.version += 1
-        facts = self.collect_condition_facts(certificate, now)
-        conditions = list_conditions(facts, now)
-        current_condition = select_condition(conditions, facts, now)
-        row.set_condition(current_condition, facts)
-        row.deployment = evaluate_deployment_state(facts, now)
-        row.own_reasons = self.health.collect_reasons(row, facts, conditions, now)
+        assessment = self.assess(certificate, now)
+        current_condition = assessment.summarize()
+        row.set_condition(current_condition, assessment)
+        row.deployment = evaluate_deployment_state(assessment.deployment, now)
+        row.own_reasons = self.health.collect_reasons(row, assessment)
         self.health.update_row(row, now)
         self._schedule_refresh(key, current_condition.until)
         return row
@@ -300,12 +298,24 @@ class CatalogueRowCache:
             self._rows.remove(key)
             self.version += 1
 
-    def collect_condition_facts(self, certificate: Certificate, now: datetime) -> ConditionInputs:
+    def assess(self, certificate: Certificate, now: datetime) -> CertificateAssessment:
+        """Evaluate a certificate and its places. Don't keep the result across a checkpoint."""
+        inputs = self._collect_condition_inputs(certificate, now)
+        return assess_certificate(inputs, self._collect_places(certificate, now), now)
+
+    def _collect_places(self, certificate: Certificate, now: datetime) -> CertificatePlaces:
+        places = _SERVER_CERTIFICATE_PLACES
+        if not is_server_certificate(certificate):
+            places = self.reports.get_deployment_totals(certificate).places
+        return replace(
+            places,
+            endpoint_evidence=self.health.endpoint_verifier(certificate),
+            downloads=self._downloads.list_statuses(certificate, now),
+        )
+
+    def _collect_condition_inputs(self, certificate: Certificate, now: datetime) -> ConditionInputs:
         """Return the inputs from which a certificate's condition is computed."""
         requirements = self.state.directives.get_requirements(certificate)
-        deployments = self.reports.get_deployment_totals(certificate)
-        hosts = _OWN_CERTIFICATE_HOSTS if is_server_certificate(certificate) else deployments.hosts_by_status
-        has_outdated_hosts = any(use.is_outdated for use in hosts)
         is_paused = self.plans.is_paused(certificate)
         renewal = self.state.get_renewal_state(certificate)
         blocker = None if is_paused else self.renewability.find_blocker(certificate)
@@ -333,20 +343,6 @@ class CatalogueRowCache:
             has_revoked_serial=self.state.serials.look_up(certificate).is_revoked,
             disclosed=self.state.is_key_disclosed(certificate),
             host_key=not certificate.is_key_on_server,
-            hosts=hosts,
-            predecessor_end=deployments.earliest_predecessor_expiry if has_outdated_hosts else None,
-            hosts_with_revoked=deployments.hosts_with_revoked if has_outdated_hosts else (),
-            hosts_with_leaked_key=deployments.hosts_with_leaked_key if has_outdated_hosts else (),
-            hosts_with_untrusted=deployments.hosts_with_untrusted if has_outdated_hosts else (),
-            hosts_without_chain=deployments.hosts_without_chain,
-            hosts_with_uncovered_names=deployments.hosts_with_uncovered_names,
-            uncovered_names=deployments.uncovered_names,
-            hosts_with_removed_names=deployments.hosts_with_removed_names,
-            removed_names=deployments.removed_names,
-            never_delivered=deployments.never_delivered if has_outdated_hosts else (),
-            hosts_with_removed_site=deployments.hosts_with_removed_site,
-            endpoint_evidence=self.health.endpoint_verifier(certificate),
-            downloads=self._downloads.list_statuses(certificate, now),
             client_activity=self._acme_orders.judge(certificate, now),
             attempt=attempt,
         )
@@ -513,8 +509,8 @@ class CertificateCatalogue:
         )
 
     def evaluate_condition_at(self, certificate: Certificate, time: datetime) -> CertificateCondition:
-        """Return the condition that a certificate would have if the clock showed another time."""
-        return evaluate_condition(self._rows.collect_condition_facts(certificate, time), time)
+        """Return the own condition that a certificate would have if the clock showed another time."""
+        return self._rows.assess(certificate, time).condition
 
     async def get_entry(self, certificate_id: CertificateId) -> CatalogueEntry:
         """Return one certificate's entry, without waiting for a rebuild of all rows. Raises CertificateNotFound."""
@@ -619,18 +615,19 @@ class CertificateCatalogue:
         return entry
 
     def _build_entry(self, row: CatalogueRow, now: datetime) -> CatalogueEntry:
-        facts = self._rows.collect_condition_facts(row.certificate, now)
-        condition = evaluate_condition(facts, now)
+        assessment = self._rows.assess(row.certificate, now)
+        facts = assessment.inputs
+        condition = assessment.summarize()
+        revocation_gap = self._rows.revocation_gaps.explain_for_record(row.certificate)
         return CatalogueEntry(
             key=row.key,
             certificate=row.certificate,
             condition=condition,
+            own_condition=assessment.condition,
             health=row.health,
-            own_status=evaluate_certificate_status(
-                condition, facts, now, self._rows.revocation_gaps.explain_for_record(row.certificate)
-            ),
-            deployment=summarize_deployment(facts, now),
-            unverified_label=choose_unverified_label(facts, condition),
+            own_status=describe_own_condition(assessment.condition, revocation_gap),
+            deployment=summarize_deployment(assessment.deployment, now),
+            unverified_label=choose_unverified_label(facts, assessment.deployment.places, condition),
             plan=facts.plan,
             timeline=None if facts.validity is None else build_timeline(facts.validity, facts.plan, now),
             labels=row.labels,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from datetime import datetime
 from typing import Protocol
@@ -14,7 +14,7 @@ from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.access.filter import ALL_CERTIFICATES
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.endpoints.state import EndpointEvidence
-from acme_manager.domain.health.condition import CertificateCondition, ConditionInputs
+from acme_manager.domain.health.assessment import CertificateAssessment
 from acme_manager.domain.health.health import HealthLevel, HealthReason, evaluate_health
 from acme_manager.domain.health.reasons import list_certificate_reasons
 from acme_manager.domain.health.served_elsewhere import SERVED_ELSEWHERE_KEY
@@ -101,13 +101,11 @@ class CertificateHealthIndex:
             yield self._outdated_keys.pop()
         yield from self._transitions.pop_due(now.timestamp())
 
-    def collect_reasons(
-        self, row: CatalogueRow, facts: ConditionInputs, conditions: Sequence[CertificateCondition], now: datetime
-    ) -> tuple[HealthReason, ...]:
+    def collect_reasons(self, row: CatalogueRow, assessment: CertificateAssessment) -> tuple[HealthReason, ...]:
         """Return a certificate's reasons, without the obstacles."""
-        self._hosts.set_served_elsewhere(row.key, is_served_elsewhere=facts.is_served_elsewhere)
+        self._hosts.set_served_elsewhere(row.key, is_served_elsewhere=assessment.inputs.is_served_elsewhere)
         host_outage = None if self._host_index is None else self._host_index.find_first_outage(row.key)
-        reasons = list_certificate_reasons(facts, conditions, host_outage, now)
+        reasons = list_certificate_reasons(assessment, host_outage)
         for source in self.reason_sources:
             reasons += source.list_health_reasons(row.certificate)
         return tuple(reasons)

@@ -23,13 +23,13 @@ from acme_manager.domain.certificates.certificate import Certificate, FieldUsage
 from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.certificates.key_labels import build_key_search_text
 from acme_manager.domain.certificates.names import normalize_for_search
+from acme_manager.domain.health.assessment import CertificateAssessment
 from acme_manager.domain.health.certificate_status import DeploymentState
 from acme_manager.domain.health.condition import (
     CONDITION_CODES,
     SEVERITIES,
     CertificateCondition,
     ConditionCode,
-    ConditionInputs,
     compute_urgency_rank,
 )
 from acme_manager.domain.health.health import NOT_VERIFIED, Health, HealthReason
@@ -131,13 +131,14 @@ class CatalogueRow(msgspec.Struct, kw_only=True, eq=False, gc=False):
             severity = self.health.severity
         self.urgency = compute_urgency_rank(severity, self.code)
 
-    def set_condition(self, condition: CertificateCondition, facts: ConditionInputs) -> None:
+    def set_condition(self, condition: CertificateCondition, assessment: CertificateAssessment) -> None:
         """Store the certificate's condition, and when its renewal is due and overdue."""
-        plan = facts.plan
-        late = facts.overdue_at
+        plan = assessment.inputs.plan
+        late = assessment.inputs.overdue_at
+        places = assessment.deployment.places
         self.expires_in_use = self.expires
-        if facts.predecessor_end is not None:
-            self.expires_in_use = min(self.expires, facts.predecessor_end.timestamp())
+        if places.predecessor_end is not None:
+            self.expires_in_use = min(self.expires, places.predecessor_end.timestamp())
         self.code = condition.code
         self.runbook_key = condition.runbook_key
         self.has_problem = condition.severity.needs_attention
@@ -146,7 +147,7 @@ class CatalogueRow(msgspec.Struct, kw_only=True, eq=False, gc=False):
         self.due = NEVER if plan is None else plan.due.timestamp()
         self.overdue_at = 0.0 if late is None else late.timestamp()
         self.forced = plan is not None and plan.code == "forced"
-        self.is_verified = facts.is_deployment_verified
+        self.is_verified = places.is_verified
 
 
 def iter_row_batches(rows: Sequence[CatalogueRow]) -> AsyncIterator[Sequence[CatalogueRow]]:

@@ -119,7 +119,8 @@ class CatalogueEntry(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
     key: str
     certificate: Certificate
-    condition: CertificateCondition
+    condition: CertificateCondition  # of the certificate together with its places
+    own_condition: CertificateCondition
     health: Health
     own_status: CertificateStatus = msgspec.field(name="status")  # for CSV and JSON
     deployment: DeploymentSummary

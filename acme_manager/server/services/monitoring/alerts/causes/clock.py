@@ -10,7 +10,7 @@ from acme_manager.domain.clock_skew import CLOCK_ATTRIBUTE, TOLERATED_CLOCK_SKEW
 from acme_manager.domain.endpoints.state import OVERDUE_AFTER_SECONDS, EndpointProblemCode
 from acme_manager.domain.endpoints.status import EndpointStatus
 from acme_manager.server.services.hosts.reports.record import OFFLINE_AFTER
-from acme_manager.server.services.hosts.status.problems import HostFacts, HostProblemKind
+from acme_manager.server.services.hosts.status.faults import HostFault, HostFaultKind
 from acme_manager.server.services.monitoring.alerts.grouping import CertificateCase
 from acme_manager.server.services.monitoring.alerts.node_state import NodeState
 from acme_manager.server.services.monitoring.alerts.rules.token_expiry import TokenExpiry
@@ -43,7 +43,7 @@ class ClockCauses:
         facts = problem.facts
         if isinstance(facts, CertificateCase):
             return self._is_certificate_fine_at(facts, time)
-        if isinstance(facts, HostFacts):
+        if isinstance(facts, HostFault):
             return _is_host_fine_at(facts, time)
         if isinstance(facts, EndpointStatus) and problem.code == EndpointProblemCode.NOT_CHECKED:
             return time.timestamp() < facts.state.checked_at + OVERDUE_AFTER_SECONDS
@@ -58,12 +58,12 @@ class ClockCauses:
         return not self._state.sources.catalogue.evaluate_condition_at(case.about, time).severity.needs_attention
 
 
-def _is_host_fine_at(facts: HostFacts, time: datetime) -> bool:
-    if facts.kind is HostProblemKind.CRL:
+def _is_host_fine_at(facts: HostFault, time: datetime) -> bool:
+    if facts.kind is HostFaultKind.CRL:
         return all(time < crl.warning_at for crl in facts.host.crls if crl.issuer in facts.details)
-    if facts.kind is HostProblemKind.UNREPORTED:
+    if facts.kind is HostFaultKind.UNREPORTED:
         return time < facts.host.oldest_report_at + OFFLINE_AFTER
-    return facts.kind is HostProblemKind.OFFLINE and time < facts.host.reported + OFFLINE_AFTER
+    return facts.kind is HostFaultKind.OFFLINE and time < facts.host.reported + OFFLINE_AFTER
 
 
 def _estimate_own_error(offsets: Collection[float]) -> float:

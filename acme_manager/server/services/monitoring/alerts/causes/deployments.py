@@ -17,7 +17,7 @@ from acme_manager.domain.health.condition import ConditionCode
 from acme_manager.domain.hosts.facts import ManualStep, ManualStepCode, ServiceFaultCode
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 from acme_manager.server.services.hosts.status.evaluator import HostDeployment, HostStatus
-from acme_manager.server.services.hosts.status.problems import HostFacts, HostProblemKind
+from acme_manager.server.services.hosts.status.faults import STOPPED_AGENT_KINDS, HostFault, HostFaultKind
 from acme_manager.server.services.hosts.status.refusal import RefusalReason
 from acme_manager.server.services.monitoring.alerts.causes.installation import InstallationCauses
 from acme_manager.server.services.monitoring.alerts.grouping import CertificateCase
@@ -42,7 +42,6 @@ _ENDPOINT_SYMPTOMS = {
 _OLD_VERSION_SYMPTOMS = frozenset({EndpointProblemCode.OUTDATED, EndpointProblemCode.EXPIRING})
 _NAME_MISMATCH_SYMPTOMS = frozenset({EndpointProblemCode.REJECTED, EndpointProblemCode.UNTRUSTED})
 _LOOPBACK_HOSTS = frozenset({"localhost", "127.0.0.1", "::1"})
-_STOPPED_AGENT_KINDS = frozenset({HostProblemKind.OFFLINE, HostProblemKind.DISCONNECTED, HostProblemKind.REFUSED})
 _REJECTED_CODES = frozenset({ConditionCode.EXPIRED, ConditionCode.REVOKED, ConditionCode.UNTRUSTED})
 
 
@@ -75,28 +74,28 @@ class DeploymentCauses:
         elif isinstance(facts, EndpointStatus):
             if problem.code == EndpointProblemCode.UNREACHABLE and facts.endpoint.port == HTTPS_PORT:
                 self._unreachable_sites[facts.endpoint.owner, facts.endpoint.host] = problem.key
-        elif isinstance(facts, HostFacts) and facts.kind is HostProblemKind.UNCOVERED_NAMES:
+        elif isinstance(facts, HostFault) and facts.kind is HostFaultKind.UNCOVERED_NAMES:
             for name in self._get_deployment(facts.host, facts.certificate_key).uncovered_names:
                 self._uncovered_names.setdefault((facts.certificate_key, name), problem.key)
-        elif isinstance(facts, HostFacts):
+        elif isinstance(facts, HostFault):
             self._add_host_problem(problem, facts)
 
-    def _add_host_problem(self, problem: Problem, facts: HostFacts) -> None:
-        if facts.kind in _STOPPED_AGENT_KINDS:
+    def _add_host_problem(self, problem: Problem, facts: HostFault) -> None:
+        if facts.kind in STOPPED_AGENT_KINDS:
             self._stopped_agents[facts.host.alert_key] = problem.key
             self._stopped_hosts[facts.host.owner, facts.host.name] = facts.host
-        if facts.kind in {HostProblemKind.OFFLINE, HostProblemKind.DISCONNECTED}:
+        if facts.kind in {HostFaultKind.OFFLINE, HostFaultKind.DISCONNECTED}:
             self._unreachable_agents[facts.host.owner, facts.host.name] = problem.key
-        if facts.kind is HostProblemKind.UNREPORTED:
+        if facts.kind is HostFaultKind.UNREPORTED:
             for deployment in facts.host.unreported:
                 self._unreported[facts.host.alert_key, deployment.id.key] = problem.key
-        if facts.kind is HostProblemKind.MANUAL_STEPS:
+        if facts.kind is HostFaultKind.MANUAL_STEPS:
             self._manual_steps[facts.host.alert_key] = problem.key
-        if facts.kind is HostProblemKind.MISSING_CHAIN:
+        if facts.kind is HostFaultKind.MISSING_CHAIN:
             self._missing_chains[facts.certificate_key][facts.host.name] = problem
         elif facts.certificate_key:
             self._deployments[facts.certificate_key][facts.host.name] = problem
-        if facts.kind is HostProblemKind.DELETED:
+        if facts.kind is HostFaultKind.DELETED:
             self._deletions.setdefault(facts.certificate_key, problem.key)
 
     def find_unreachable_agent(self, owner: str, host_name: str) -> str:
@@ -115,28 +114,28 @@ class DeploymentCauses:
     def _find_stopped_service(self, certificate_key: str, host_name: str) -> str:
         """Return the problem of a host whose agent gets no certificate at all from the certificate's service."""
         problem = self._deployments[certificate_key].get(host_name)
-        if problem is None or not isinstance(problem.facts, HostFacts):
+        if problem is None or not isinstance(problem.facts, HostFault):
             return ""
         served = self._get_deployment(problem.facts.host, certificate_key).installed.served
         is_stopped = served is not None and not served.shown and served.list_faults(ServiceFaultCode.OTHER)
         return problem.key if is_stopped else ""
 
-    def find_host_cause(self, facts: HostFacts) -> str:
+    def find_host_cause(self, facts: HostFault) -> str:
         """Return the cause of a host's problem."""
         host = facts.host
-        if facts.kind is HostProblemKind.REFUSED and host.refusal and host.refusal.reason is RefusalReason.EXPIRED:
+        if facts.kind is HostFaultKind.REFUSED and host.refusal and host.refusal.reason is RefusalReason.EXPIRED:
             return self._installation.find_active(TOKEN_ALERT_PREFIX + host.refusal.token_id)
-        if facts.kind is HostProblemKind.MANUAL_STEPS:  # one unexplained step keeps the problem a root
+        if facts.kind is HostFaultKind.MANUAL_STEPS:  # one unexplained step keeps the problem a root
             causes = [self._find_manual_step_cause(host, step) for step in host.manual_steps]
             return causes[0] if all(causes) else ""
-        if facts.kind is HostProblemKind.UNVERIFIABLE and host.has_broken_web_server:
+        if facts.kind is HostFaultKind.UNVERIFIABLE and host.has_broken_web_server:
             return self._manual_steps.get(host.alert_key, "")
-        if facts.kind is HostProblemKind.CRL:
+        if facts.kind is HostFaultKind.CRL:
             stopped_agent = self._stopped_agents.get(host.alert_key)
             return stopped_agent or self._installation.find_active(ISSUER_ALERT_PREFIX + facts.details[0])
-        if facts.kind is HostProblemKind.OUTDATED:
+        if facts.kind is HostFaultKind.OUTDATED:
             return self._find_deployment_cause(host, facts.certificate_key)
-        if facts.kind is HostProblemKind.MISSING_CHAIN:  # the certificate's own chain may have expired
+        if facts.kind is HostFaultKind.MISSING_CHAIN:  # the certificate's own chain may have expired
             return self._find_rejected_certificate(self._get_deployment(host, facts.certificate_key))
         return ""
 
@@ -180,7 +179,7 @@ class DeploymentCauses:
         certificate_key = endpoint.source_certificate
         for problems in (self._deployments[certificate_key], self._missing_chains[certificate_key]):
             problem = problems.get(endpoint.site_host)
-            if problem is not None and isinstance(problem.facts, HostFacts):
+            if problem is not None and isinstance(problem.facts, HostFault):
                 installed = self._get_deployment(problem.facts.host, certificate_key).installed
                 if is_explained_by_site_host(code, status, installed):
                     return problem.key
@@ -203,7 +202,7 @@ class DeploymentCauses:
         host_name = endpoint.agent if endpoint.host in _LOOPBACK_HOSTS else endpoint.host
         problems = self._deployments[certificate_key]
         problem = problems.get(host_name) or problems.get(host_name.partition(".")[0])
-        if problem is None or not isinstance(problem.facts, HostFacts):
+        if problem is None or not isinstance(problem.facts, HostFault):
             return ""
         served = self._get_deployment(problem.facts.host, certificate_key).installed.served
         return problem.key if served is not None and _is_same_serial(served.serial_number, serial) else ""

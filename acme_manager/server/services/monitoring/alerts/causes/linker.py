@@ -11,7 +11,7 @@ from acme_manager.domain.alerts.advice import build_text_steps
 from acme_manager.domain.alerts.problem import Problem
 from acme_manager.domain.endpoints.status import EndpointStatus
 from acme_manager.domain.health.condition import ConditionCode
-from acme_manager.server.services.hosts.status.problems import HostFacts
+from acme_manager.server.services.hosts.status.faults import HostFault
 from acme_manager.server.services.monitoring.alerts.causes.clock import ClockCauses
 from acme_manager.server.services.monitoring.alerts.causes.deployments import DeploymentCauses
 from acme_manager.server.services.monitoring.alerts.causes.installation import InstallationCauses
@@ -60,7 +60,7 @@ def _find_cause(
     problem: Problem, installation: InstallationCauses, orders: OrderCauses, deployments: DeploymentCauses
 ) -> str:
     facts = problem.facts
-    if isinstance(facts, HostFacts):
+    if isinstance(facts, HostFault):
         return deployments.find_host_cause(facts)
     if isinstance(facts, CertificateCase):
         return orders.find_cause(facts)

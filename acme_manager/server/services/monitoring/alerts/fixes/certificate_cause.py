@@ -46,7 +46,7 @@ async def diagnose_certificate(sources: ProblemSources, entry: CatalogueEntry, n
 async def _find_problems(sources: ProblemSources, entry: CatalogueEntry, now: datetime) -> ProblemList:
     if not (entry.health.reasons or entry.condition.severity.needs_attention):
         return ProblemList((), now)
-    cases = list(iter_cases([entry])) if entry.condition.severity.needs_attention else []
+    cases = list(iter_cases([entry]))
     owner = Reader(access=CertificateAccessFilter(entry.certificate.owner), is_admin=False)
     state = NodeState(sources=sources, reader=owner, now=now, cases=cases)
     by_rule = await run_rules(state, lambda rule: not rule.is_large)

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import shlex
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
-from itertools import groupby
 from operator import attrgetter
 
 import msgspec
@@ -34,12 +33,13 @@ from acme_manager.server.services.hosts.status.evaluator import (
     HostState,
     HostStatus,
 )
-from acme_manager.server.services.hosts.status.index import HostGroupKey, HostIndex
-from acme_manager.server.services.hosts.status.problems import (
-    HostFacts,
-    HostProblemKind,
-    iter_host_problems,
+from acme_manager.server.services.hosts.status.faults import (
+    STOPPED_AGENT_KINDS,
+    HostFault,
+    HostFaultKind,
+    list_host_faults,
 )
+from acme_manager.server.services.hosts.status.index import HostGroupKey, HostIndex
 from acme_manager.server.services.hosts.status.row import (
     DISCONNECTED_SEARCH_TERM,
     OFFLINE_SEARCH_TERM,
@@ -62,7 +62,6 @@ from acme_manager.server.services.monitoring.alerts.compatibility import (
 )
 from acme_manager.server.services.monitoring.alerts.grouping import worst_severity
 from acme_manager.server.services.monitoring.alerts.health.crl_expiry import (
-    CRL_RUNBOOK_KEY,
     build_crl_alert_key,
     describe_crl_expiry,
 )
@@ -75,15 +74,7 @@ _UNVERIFIED_SEARCH_TERM = "not verified"
 _MAX_SUMMARIZED_ALERTS_PER_KIND = 10
 _MAX_GROUPS_PER_KIND_AND_REQUEST = 100
 _MAX_CACHE_AGE = timedelta(hours=1)  # time alone moves an outage into the forecast's horizon
-_KINDS_THAT_STOP_DEPLOYMENTS = frozenset(
-    {
-        HostProblemKind.OUTDATED,
-        HostProblemKind.OFFLINE,
-        HostProblemKind.DISCONNECTED,
-        HostProblemKind.REFUSED,
-        HostProblemKind.UNREPORTED,
-    }
-)
+_KINDS_THAT_STOP_DEPLOYMENTS = STOPPED_AGENT_KINDS | {HostFaultKind.OUTDATED, HostFaultKind.UNREPORTED}
 
 
 class _HostGroup(msgspec.Struct, frozen=True):
@@ -94,20 +85,9 @@ class _HostGroup(msgspec.Struct, frozen=True):
     count: int
 
 
-class _Rating(msgspec.Struct, frozen=True):
-    """The fields of a host's `Problem` that depend on the kind of problem."""
-
-    code: str
-    severity: Severity = Severity.WARN
-    since: datetime | None = None
-    outage_at: datetime | None = None
-    escalated_at: datetime | None = None
-
-
 class _KindHandler(msgspec.Struct, frozen=True, kw_only=True):
     """The functions for one kind of problem. Never change a key: alert IDs and notifications depend on the keys."""
 
-    rate: Callable[[HostStatus, tuple[str, ...]], _Rating]  # takes the problem's `details`
     build_alert_key: Callable[[_HostGroup], str]
     describe: Callable[[str, _HostGroup], AlertText]  # takes the runbook code
 
@@ -126,7 +106,7 @@ async def find_host_problems(state: NodeState) -> Sequence[Problem]:
     problems = list[Problem]()
     async for key, row in CooperativeIterator((key, row) for key, rows in groups for row in rows):
         found = _get_cached_problems(state, index, row)[key]
-        may_recover = key[0] is HostProblemKind.OUTDATED and found[0].severity is Severity.BAD
+        may_recover = key[0] is HostFaultKind.OUTDATED and found[0].severity is Severity.BAD
         problems += _separate_recovery(state, row.status, found) if may_recover else found
     if unread_count:
         problems.append(_build_remainder(unread_count, Severity.WARN))
@@ -150,7 +130,7 @@ def _separate_recovery(state: NodeState, host: HostStatus, outdated: Sequence[Pr
             awaits_retry=True,
         )
         for problem in outdated
-        if isinstance(problem.facts, HostFacts) and problem.facts.certificate_key in keys
+        if isinstance(problem.facts, HostFault) and problem.facts.certificate_key in keys
     ]
     rest = replace(host, certificates=[deployment for deployment in host.certificates if deployment.id.key not in keys])
     has_other_outage = any(
@@ -159,7 +139,7 @@ def _separate_recovery(state: NodeState, host: HostStatus, outdated: Sequence[Pr
     )
     outage_at = outdated[0].outage_at if has_other_outage else None
     for (kind, _), others in build_problems_of_host(rest, state.reader.access, outage_at).items():
-        if kind is HostProblemKind.OUTDATED:
+        if kind is HostFaultKind.OUTDATED:
             problems += others
     return problems
 
@@ -182,33 +162,41 @@ def build_problems_of_host(
     subject = Subject(
         ref=Ref(kind=ObjectKind.HOST, name=host.name, owner=host.owner), visibility=Visibility.PUBLIC, resource=access
     )
-    problems = dict[HostGroupKey, Sequence[Problem]]()
-    for (kind, details), members in groupby(iter_host_problems(host), attrgetter("kind", "details")):
-        rating = _HANDLERS[kind].rate(host, details)
-        alert_key = _HANDLERS[kind].build_alert_key(_HostGroup(details, [host], 1))
-        group = " ".join(("hosts", kind.name, *details))
-        problems[kind, details] = [
-            Problem(
-                key=build_host_problem_key(facts),
-                code=rating.code,
-                subject=subject,
-                severity=rating.severity,
-                since=rating.since,
-                outage_at=outage_at if kind in _KINDS_THAT_STOP_DEPLOYMENTS else rating.outage_at,
-                escalated_at=rating.escalated_at,
-                group=group,
-                facts=facts,
-                describe=_describe,
-                silence_parts=facts.silence_parts,
-                notified_as=get_host_notification_key(facts, alert_key),
-            )
-            for facts in members
-        ]
-    return problems
+    groups = defaultdict[HostGroupKey, list[HostFault]](list)
+    for fault in list_host_faults(host):
+        if fault.raises_alert:
+            groups[fault.kind, fault.details].append(fault)
+    return {key: _build_problems(faults, subject, outage_at) for key, faults in groups.items()}
+
+
+def _build_problems(faults: Sequence[HostFault], subject: Subject, outage_at: datetime | None) -> Sequence[Problem]:
+    """Return the problems for the faults of one host that share an alert, and so share its level."""
+    first = faults[0]
+    alert_key = _HANDLERS[first.kind].build_alert_key(_HostGroup(first.details, [first.host], 1))
+    severity = worst_severity(fault.severity for fault in faults)
+    escalated_at = max((fault.escalated_at for fault in faults if fault.escalated_at), default=None)
+    group = " ".join(("hosts", first.kind.name, *first.details))
+    return [
+        Problem(
+            key=build_host_problem_key(facts),
+            code=first.code,
+            subject=subject,
+            severity=severity,
+            since=facts.since,
+            outage_at=outage_at if facts.kind in _KINDS_THAT_STOP_DEPLOYMENTS else facts.outage_at,
+            escalated_at=escalated_at,
+            group=group,
+            facts=facts,
+            describe=_describe,
+            silence_parts=facts.silence_parts,
+            notified_as=get_host_notification_key(facts, alert_key),
+        )
+        for facts in faults
+    ]
 
 
 def _describe(problems: Sequence[Problem], _reader: Reader) -> AlertText:
-    members = select_facts(problems, HostFacts)
+    members = select_facts(problems, HostFault)
     handler = _HANDLERS[members[0].kind]
     hosts = list({(facts.host.owner, facts.host.name): facts.host for facts in members}.values())
     group = _HostGroup(members[0].details, hosts[:MAX_LISTED_NAMES], len(hosts))
@@ -221,13 +209,13 @@ def limit_host_alerts(alerts: Iterable[ActiveAlert]) -> list[ActiveAlert]:
     listed = list[ActiveAlert]()
     omitted = list[ActiveAlert]()
     omitted_count = 0
-    counts = Counter[HostProblemKind]()
+    counts = Counter[HostFaultKind]()
     for alert in alerts:
         facts = alert.roots[0].facts
         if isinstance(facts, _Remainder):
             omitted.append(alert)
             omitted_count += facts.count
-        elif not isinstance(facts, HostFacts):
+        elif not isinstance(facts, HostFault):
             listed.append(alert)
         elif counts[facts.kind] < _MAX_SUMMARIZED_ALERTS_PER_KIND:
             counts[facts.kind] += 1
@@ -263,25 +251,6 @@ def _build_group_url(group: _HostGroup, search: str = "") -> str:
     if group.count == 1:
         return build_host_page_url(group.hosts[0].owner, group.hosts[0].name)
     return build_page_url("hosts", q=search)
-
-
-def _get_escalation_time(deployment: HostDeployment) -> datetime | None:
-    """Return a time for `escalated_at` if the host's earlier version is revoked, untrusted, leaked or expired.
-
-    The time of a revocation is not recorded. The installation time takes its place, and is the same on every leader.
-    """
-    if deployment.is_rejected or deployment.has_leaked_key:
-        return deployment.installed.installation_time
-    return deployment.until if deployment.is_expired_predecessor else None
-
-
-def _rate_outdated(host: HostStatus, _details: tuple[str, ...]) -> _Rating:
-    deployments = host.problem_deployments
-    return _Rating(
-        host.refusal.reason.value if host.refusal else deployments[0].use.value,
-        worst_severity(deployment.severity for deployment in deployments),
-        escalated_at=max(filter(None, map(_get_escalation_time, deployments)), default=None),
-    )
 
 
 def _build_outdated_key(group: _HostGroup) -> str:
@@ -332,11 +301,6 @@ def _describe_uncovered_names(code: str, group: _HostGroup) -> AlertText:
 def _get_deleted_deployment(host: HostStatus, details: tuple[str, ...]) -> HostDeployment:
     _, certificate_key = details
     return next(deployment for deployment in host.deleted if deployment.id.key == certificate_key)
-
-
-def _rate_deleted_certificate(host: HostStatus, details: tuple[str, ...]) -> _Rating:
-    deployment = _get_deleted_deployment(host, details)
-    return _Rating(deployment.runbook_key, deployment.severity, outage_at=deployment.until)
 
 
 def _describe_deleted_certificate(code: str, group: _HostGroup) -> AlertText:
@@ -398,14 +362,6 @@ def _describe_manual_steps(code: str, group: _HostGroup) -> AlertText:
     return text
 
 
-def _rate_crl(host: HostStatus, details: tuple[str, ...]) -> _Rating:
-    (issuer,) = details
-    crl = next(crl for crl in host.expiring_crls if crl.issuer == issuer)
-    if crl.expired:
-        return _Rating(CRL_RUNBOOK_KEY, Severity.BAD, outage_at=crl.expires_at, escalated_at=crl.expires_at)
-    return _Rating(CRL_RUNBOOK_KEY, outage_at=crl.expires_at)
-
-
 def _describe_crl(code: str, group: _HostGroup) -> AlertText:
     (issuer,) = group.details
     crl = next(crl for crl in group.hosts[0].expiring_crls if crl.issuer == issuer)
@@ -419,69 +375,56 @@ def _describe_unverifiable(code: str, group: _HostGroup) -> AlertText:
     return build_runbook_text(code, _format_names(group), reason=describe_unverified_reasons(group.hosts), page=page)
 
 
-_HANDLERS: Mapping[HostProblemKind, _KindHandler] = {
-    HostProblemKind.OUTDATED: _KindHandler(
-        rate=_rate_outdated,
+_HANDLERS: Mapping[HostFaultKind, _KindHandler] = {
+    HostFaultKind.OUTDATED: _KindHandler(
         build_alert_key=_build_outdated_key,
         describe=_describe_outdated,
     ),
-    HostProblemKind.MISSING_CHAIN: _KindHandler(
-        rate=lambda host, _details: _Rating("missing chain", Severity.BAD, outage_at=host.reported),
+    HostFaultKind.MISSING_CHAIN: _KindHandler(
         build_alert_key=lambda group: f"{group.hosts[0].alert_key} missing chain",
         describe=_describe_missing_chain,
     ),
-    HostProblemKind.UNCOVERED_NAMES: _KindHandler(
-        rate=lambda host, _details: _Rating("uncovered names", Severity.BAD, outage_at=host.reported),
+    HostFaultKind.UNCOVERED_NAMES: _KindHandler(
         build_alert_key=lambda group: f"{group.hosts[0].alert_key} uncovered names",
         describe=_describe_uncovered_names,
     ),
-    HostProblemKind.DELETED: _KindHandler(
-        rate=_rate_deleted_certificate,
+    HostFaultKind.DELETED: _KindHandler(
         build_alert_key=lambda group: f"{group.hosts[0].alert_key} {group.details[1]}",
         describe=_describe_deleted_certificate,
     ),
-    HostProblemKind.REFUSED: _KindHandler(
-        rate=lambda _host, details: _Rating(details[0]),
+    HostFaultKind.REFUSED: _KindHandler(
         build_alert_key=lambda group: f"refused hosts {group.details[0]}",
         describe=_describe_refused,
     ),
-    HostProblemKind.OFFLINE: _KindHandler(
-        rate=lambda host, _details: _Rating("silent", since=host.reported),
+    HostFaultKind.OFFLINE: _KindHandler(
         build_alert_key=lambda _group: "silent hosts",
         describe=_describe_offline,
     ),
-    HostProblemKind.DISCONNECTED: _KindHandler(
-        rate=lambda host, _details: _Rating("disconnected", since=host.disconnected_at),
+    HostFaultKind.DISCONNECTED: _KindHandler(
         build_alert_key=lambda _group: "disconnected hosts",
         describe=_describe_disconnected,
     ),
-    HostProblemKind.UNREPORTED: _KindHandler(
-        rate=lambda host, _details: _Rating("unreported certificates", since=host.oldest_report_at),
+    HostFaultKind.UNREPORTED: _KindHandler(
         build_alert_key=lambda _group: "hosts with unreported certificates",
         describe=_describe_unreported,
     ),
-    HostProblemKind.DUPLICATED: _KindHandler(
-        rate=lambda _host, _details: _Rating("twice"),
+    HostFaultKind.DUPLICATED: _KindHandler(
         build_alert_key=lambda group: f"{group.hosts[0].alert_key} twice",
         describe=_describe_duplicated,
     ),
-    HostProblemKind.CLONED: _KindHandler(
-        rate=lambda _host, _details: _Rating("cloned host"),
+    HostFaultKind.CLONED: _KindHandler(
         build_alert_key=lambda group: f"{group.hosts[0].alert_key} cloned",
         describe=_describe_cloned,
     ),
-    HostProblemKind.MANUAL_STEPS: _KindHandler(
-        rate=lambda host, _details: _Rating("broken web server" if host.has_broken_web_server else "undone"),
+    HostFaultKind.MANUAL_STEPS: _KindHandler(
         build_alert_key=lambda group: f"{group.hosts[0].alert_key} undone",
         describe=_describe_manual_steps,
     ),
-    HostProblemKind.CRL: _KindHandler(
-        rate=_rate_crl,
+    HostFaultKind.CRL: _KindHandler(
         build_alert_key=lambda group: build_crl_alert_key(group.hosts[0].alert_key, group.details[0]),
         describe=_describe_crl,
     ),
-    HostProblemKind.UNVERIFIABLE: _KindHandler(
-        rate=lambda _host, _details: _Rating("unseen"),
+    HostFaultKind.UNVERIFIABLE: _KindHandler(
         build_alert_key=lambda _group: "hosts that nobody sees",
         describe=_describe_unverifiable,
     ),

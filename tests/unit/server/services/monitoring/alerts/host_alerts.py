@@ -9,14 +9,16 @@ from acme_manager.domain.access.filter import ALL_CERTIFICATES
 from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.visibility import Reader
 from acme_manager.server.services.hosts.status.catalogue import HostCatalogue
-from acme_manager.server.services.hosts.status.evaluator import HostStatus
+from acme_manager.server.services.hosts.status.evaluator import HostState, HostStatus
 from acme_manager.server.services.monitoring.alerts.problem_list import ProblemList
 from acme_manager.server.services.monitoring.alerts.rules.host_alerts import build_problems_of_host, limit_host_alerts
 
 
 async def list_hosts_needing_attention(hosts: HostCatalogue) -> list[HostStatus]:
     return [
-        row.status for row in (await hosts.get_index(ALL_CERTIFICATES)).by_state.get(None) if row.status.needs_attention
+        row.status
+        for row in (await hosts.get_index(ALL_CERTIFICATES)).by_state.get(None)
+        if row.state is not HostState.OK
     ]
 
 

@@ -279,7 +279,7 @@ async def test_certificate_that_cannot_be_evaluated_is_skipped_and_reported(monk
         return list_conditions(facts, now)
 
     with open_catalogue(*MANY) as shelf:
-        monkeypatch.setattr("acme_manager.server.services.monitoring.catalogue.catalogue.list_conditions", fails)
+        monkeypatch.setattr("acme_manager.domain.health.assessment.list_conditions", fails)
         with capture_logs() as logs:
             assert "b" not in await domains(shelf)
     assert [(line["key"], line["log_level"]) for line in logs] == [(OTHERS.id.key, "error")]

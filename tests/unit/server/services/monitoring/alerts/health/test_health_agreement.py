@@ -24,7 +24,7 @@ from acme_manager.domain.hosts.legacy_reports import MISSING_CHAIN_WARNING
 from acme_manager.domain.limits.ca_rate_limits import CaRateLimits, TokenBucketLimit
 from acme_manager.domain.renewal.plan import RenewalState
 from acme_manager.domain.times import format_go_time, format_rfc3339, to_unix_milliseconds
-from acme_manager.server.services.hosts.status.problems import HostFacts
+from acme_manager.server.services.hosts.status.faults import HostFault
 from acme_manager.server.services.monitoring.alerts.grouping import CertificateCase
 from acme_manager.server.services.monitoring.catalogue import catalogue, health_index
 from tests.support.admin_cli import run_cli
@@ -237,7 +237,7 @@ async def check_problem_list(fleet: Fleet) -> None:
             affected.update(site.domain for site in fleet.sites)  # all have the same issuer
         elif isinstance(problem.facts, CertificateCase):
             affected.add(problem.facts.domain)
-        elif isinstance(problem.facts, HostFacts):
+        elif isinstance(problem.facts, HostFault):
             affected.add(problem.facts.host.name.removeprefix("host."))
     assert affected == select_problems(fleet.expect_levels()).keys()
 
@@ -486,7 +486,7 @@ async def test_queries_evaluate_nothing_again_and_a_ca_outage_evaluates_no_condi
 
     async with open_fleet() as fleet:
         await fleet.read("/metrics")
-        count_calls(catalogue, "list_conditions")
+        count_calls(catalogue, "evaluate_deployment_state")
         count_calls(health_index, "evaluate_health")
         fleet.set_ca_down(True)
         for path in ("/metrics", "/api/v1/status", "/api/v1/health"):

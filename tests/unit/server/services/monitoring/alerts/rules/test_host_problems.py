@@ -18,6 +18,7 @@ from acme_manager.domain.hosts.host_report import (
 )
 from acme_manager.domain.hosts.legacy_reports import REMOVED_NAME_ERROR
 from acme_manager.domain.times import to_unix_milliseconds
+from acme_manager.server.services.hosts.status.summary import summarize_host
 from tests.unit.server.services.monitoring.alerts.host_alerts import compute_host_alerts, list_hosts_needing_attention
 from tests.unit.server.services.monitoring.catalogue.harness import DAY, CatalogueSetup, certificate, open_catalogue
 
@@ -161,7 +162,7 @@ async def test_grace_period_of_a_renewal_ends_when_the_served_certificate_expire
         shelf.clock.at += DAY / 96
         (host,) = await list_hosts_needing_attention(shelf.hosts)
         condition = (await shelf.catalogue.get_entry(CERTIFICATES[0].id)).condition
-    assert (host.severity, condition.severity) == (Severity.BAD, Severity.BAD)
+    assert (summarize_host(host).severity, condition.severity) == (Severity.BAD, Severity.BAD)
     assert "expired on" in condition.sentence
 
 

@@ -1,0 +1,75 @@
+"""What is known about the places that have a certificate: hosts, destinations, endpoints and downloaded files."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Mapping, Sequence
+from datetime import datetime
+
+import msgspec
+
+from acme_manager.domain.deployments.assumed import DownloadStatus
+from acme_manager.domain.endpoints.state import EndpointEvidence
+from acme_manager.domain.hosts.host_report import HostDeploymentStatus
+
+_EVIDENCE_WITHOUT_DEPLOYMENT = frozenset({EndpointEvidence.NONE, EndpointEvidence.SERVED_ELSEWHERE})
+
+
+class FaultCode(enum.Enum):
+    """How a host or a destination fails to serve a certificate."""
+
+    OUTDATED = enum.auto()  # has an earlier version, and the time for the deployment is over
+    REVOKED = enum.auto()  # that earlier version is revoked
+    UNTRUSTED = enum.auto()  # clients reject the chain of that earlier version
+    LEAKED_KEY = enum.auto()  # the key of that earlier version is compromised
+    NAME_REMOVED = enum.auto()  # has a site for a name that the certificate no longer has
+    NOT_SERVED = enum.auto()  # serves no version of the certificate, or its first delivery has failed
+    MISSING_CHAIN = enum.auto()  # does not send the intermediate
+    UNCOVERED_NAMES = enum.auto()  # serves the certificate for a name that the certificate lacks
+
+
+class CertificatePlaces(msgspec.Struct, frozen=True, kw_only=True):
+    """The totals of a certificate's places. The lists of hosts are sorted views, which may have thousands of names.
+
+    - `hosts_by_fault`: the faults that the status of a host does not show. `NOT_SERVED` has the destinations whose
+      first delivery failed, and `OUTDATED` follows from `hosts` and the time.
+    - `names_by_fault`: the affected names on the first of these hosts.
+    """
+
+    hosts: Mapping[HostDeploymentStatus, Sequence[str]] = {}
+    hosts_by_fault: Mapping[FaultCode, Sequence[str]] = {}
+    names_by_fault: Mapping[FaultCode, Sequence[str]] = {}
+    predecessor_end: datetime | None = None  # the earliest expiry of the previous versions that hosts serve
+    hosts_with_removed_site: Sequence[str] = ()  # have the certificate only for a site that is gone
+    endpoint_evidence: EndpointEvidence = EndpointEvidence.NONE
+    downloads: Sequence[DownloadStatus] = ()
+
+    @property
+    def host_count(self) -> int:
+        """The number of online hosts."""
+        return sum(map(len, self.hosts.values()))
+
+    @property
+    def is_verified(self) -> bool:
+        """Whether the certificate was recently verified wherever it should be served."""
+        return self.is_seen_deployed and self.endpoint_evidence is not EndpointEvidence.NOT_CHECKED
+
+    @property
+    def is_seen_deployed(self) -> bool:
+        """Whether handshakes have found the current version, and no host is outstanding."""
+        has_evidence = self.endpoint_evidence is EndpointEvidence.VERIFIED or HostDeploymentStatus.CURRENT in self.hosts
+        return has_evidence and not any(status.is_unconfirmed for status in self.hosts)
+
+    @property
+    def is_observed(self) -> bool:
+        """Whether a host or a monitored endpoint has the certificate, or should have it."""
+        return bool(self.hosts) or self.endpoint_evidence not in _EVIDENCE_WITHOUT_DEPLOYMENT
+
+    @property
+    def have_other_certificates(self) -> bool:
+        """Whether visitors of every name get another valid certificate, and no download shows a use."""
+        return self.endpoint_evidence is EndpointEvidence.SERVED_ELSEWHERE and not self.downloads
+
+    def has_failed_deployment(self, host: str) -> bool:
+        """Return True if a host does not serve the current version."""
+        return any(host in names for status, names in self.hosts.items() if status.needs_attention)

@@ -1,0 +1,298 @@
+"""Finds the faults of a host or a destination, from which its badges, its alerts and their silences follow."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Iterator
+from datetime import datetime
+
+import msgspec
+from msgspec.structs import replace
+
+from acme_manager.domain.alerts.facts import ProblemFacts
+from acme_manager.domain.alerts.severity import Severity
+from acme_manager.domain.health.status_labels import CHAIN_NOT_SERVED_LABEL, NAME_NOT_COVERED_LABEL
+from acme_manager.domain.hosts.facts import ServiceFaultCode
+from acme_manager.domain.hosts.host_report import HostDeploymentStatus
+from acme_manager.domain.hosts.legacy_reports import identify_step
+from acme_manager.server.services.hosts.status.evaluator import HostDeployment, HostStatus
+
+_MAX_STEPS_IN_KEY = 3  # never change this number, because silences store the key
+
+
+class HostFaultKind(enum.IntEnum):
+    """The kinds of faults of hosts, in the order in which alerts of equal severity are listed."""
+
+    OUTDATED = enum.auto()
+    MISSING_CHAIN = enum.auto()
+    UNCOVERED_NAMES = enum.auto()
+    DELETED = enum.auto()
+    REFUSED = enum.auto()
+    OFFLINE = enum.auto()
+    DISCONNECTED = enum.auto()
+    UNREPORTED = enum.auto()
+    DUPLICATED = enum.auto()
+    CLONED = enum.auto()
+    MANUAL_STEPS = enum.auto()
+    CRL = enum.auto()
+    UNVERIFIABLE = enum.auto()
+    INVALID_CERTIFICATE = enum.auto()  # the installed version is expired, revoked or untrusted, and has no successor
+    UNMANAGED_EXPIRED = enum.auto()
+
+
+STOPPED_AGENT_KINDS = frozenset({HostFaultKind.REFUSED, HostFaultKind.OFFLINE, HostFaultKind.DISCONNECTED})
+
+
+class HostFault(msgspec.Struct, ProblemFacts, frozen=True, kw_only=True):
+    """A fault at a host. All faults with the same `kind` and `details` share an alert, the lowest `rank` first."""
+
+    host: HostStatus
+    kind: HostFaultKind
+    code: str = ""  # selects the runbook entry
+    severity: Severity = Severity.WARN
+    label: str  # of the badge; empty if a worse fault of the same deployment has the badge, or the fault may be over
+    deployment: HostDeployment | None = None  # None if the fault concerns the whole host
+    since: datetime | None = None
+    outage_at: datetime | None = None  # outages.py predicts the time for a fault that stops deployments
+    escalated_at: datetime | None = None
+
+    raises_alert: bool = True  # if not, a certificate or discovery has the alert, or nothing depends on the host
+    details: tuple[str, ...] = ()
+    rank: float = 0.0
+    outages: tuple[str, ...] = ()  # see `Alert.outages`; never change these names, because their digests are stored
+    silence_parts: tuple[str, ...] = ()  # the affected names and services; see `Problem.silence_parts`
+
+    @property
+    def certificate_key(self) -> str:
+        """The key of the deployment's certificate; empty if the fault concerns the whole host."""
+        return self.deployment.id.key if self.deployment else ""
+
+
+def list_host_faults(host: HostStatus) -> list[HostFault]:
+    """Return all faults of a host. Among faults of equal severity, the one to fix first comes first."""
+    faults = [*_iter_crl_faults(host), *_iter_connection_faults(host)]
+    reported = [*_iter_deployment_faults(host), *_iter_agent_faults(host)]
+    if not host.is_offline:
+        return faults + reported
+    has_failed_verification = any(map(_outlasts_agent, reported))
+    return faults + [_rate_last_report(fault, has_failed_verification=has_failed_verification) for fault in reported]
+
+
+def _outlasts_agent(fault: HostFault) -> bool:
+    """Return True for a failed probe or a revoked version, because services keep running without the agent."""
+    deployment = fault.deployment
+    if fault.kind is not HostFaultKind.OUTDATED or deployment is None:
+        return False
+    served = deployment.installed.served
+    return deployment.is_rejected or (served is not None and not served.ok)
+
+
+def _rate_last_report(fault: HostFault, *, has_failed_verification: bool) -> HostFault:
+    """Return a fault from the last report of an offline host, most of which may be outdated."""
+    if _outlasts_agent(fault):
+        return fault
+    is_lasting = fault.kind in {HostFaultKind.MISSING_CHAIN, HostFaultKind.DUPLICATED, HostFaultKind.CLONED}
+    return replace(fault, label="", raises_alert=fault.raises_alert and (is_lasting or has_failed_verification))
+
+
+def _iter_crl_faults(host: HostStatus) -> Iterator[HostFault]:
+    for crl in host.expiring_crls:
+        yield HostFault(
+            host=host,
+            kind=HostFaultKind.CRL,
+            code="host CRL",
+            severity=Severity.BAD if crl.expired else Severity.WARN,
+            label="CRL expired" if crl.expired else "CRL expires soon",
+            outage_at=crl.expires_at,
+            escalated_at=crl.expires_at if crl.expired else None,
+            details=(crl.issuer,),
+            rank=crl.expires_at.timestamp(),
+        )
+
+
+def _iter_connection_faults(host: HostStatus) -> Iterator[HostFault]:
+    """Yield the one fault that keeps renewed certificates from the host, if there is such a fault."""
+    if host.refusal:
+        yield HostFault(
+            host=host,
+            kind=HostFaultKind.REFUSED,
+            code=host.refusal.reason.value,
+            label="Refused",
+            raises_alert=host.has_managed_certificates,
+            details=(host.refusal.reason.value,),
+            rank=host.reported.timestamp(),
+        )
+    # A disconnected host keeps its alert after a week, because the end of that alert would announce a recovery.
+    elif host.disconnected_at:
+        label = "Offline" if host.is_offline else "Disconnected"
+        yield _build_silence_fault(host, HostFaultKind.DISCONNECTED, "disconnected", label, host.disconnected_at)
+    elif host.is_offline:
+        yield _build_silence_fault(host, HostFaultKind.OFFLINE, "silent", "Offline", host.reported)
+    elif host.unreported:
+        yield _build_silence_fault(
+            host, HostFaultKind.UNREPORTED, "unreported certificates", "Certificate not reported", host.oldest_report_at
+        )
+
+
+def _build_silence_fault(host: HostStatus, kind: HostFaultKind, code: str, label: str, since: datetime) -> HostFault:
+    return HostFault(
+        host=host,
+        kind=kind,
+        code=code,
+        label=label,
+        since=since,
+        raises_alert=host.has_managed_certificates,
+        rank=since.timestamp(),
+    )
+
+
+def _iter_deployment_faults(host: HostStatus) -> Iterator[HostFault]:
+    """Yield the faults of the host's certificates, in the order of the certificates."""
+    failed = host.problem_deployments
+    failure_details = _identify_failed_deployments(host)
+    worst_rank = min((deployment.severity.rank for deployment in failed), default=0)
+    keys_without_chain = tuple(deployment.id.key for deployment in host.deployments_without_chain)
+    for deployment in host.certificates:
+        if deployment.use.needs_attention:
+            yield _build_failed_deployment_fault(host, deployment, failure_details, worst_rank)
+        elif deployment.use is HostDeploymentStatus.DELETED:
+            yield _build_deletion_fault(host, deployment)
+        elif deployment.is_expired or deployment.is_rejected:
+            yield HostFault(
+                host=host,
+                kind=HostFaultKind.INVALID_CERTIFICATE,
+                severity=deployment.severity,
+                label=deployment.label,
+                deployment=deployment,
+                raises_alert=False,
+            )
+        if deployment.is_served_without_chain:
+            yield _build_missing_chain_fault(host, deployment, keys_without_chain)
+    if host.serves_expired_unmanaged:
+        yield HostFault(
+            host=host,
+            kind=HostFaultKind.UNMANAGED_EXPIRED,
+            severity=Severity.BAD,
+            label="Unmanaged certificate expired",
+            raises_alert=False,
+        )
+    yield from _iter_uncovered_name_faults(host)
+
+
+def _identify_failed_deployments(host: HostStatus) -> tuple[str, ...]:
+    failed = host.problem_deployments
+    details = tuple(f"{deployment.use} {deployment.id.key}" for deployment in failed)
+    details += tuple(f"leaked {deployment.id.key}" for deployment in failed if deployment.has_leaked_key)
+    if host.refusal:  # the advice depends on the reason
+        details += (f"token {host.refusal.reason.name.lower()}",)
+    return details
+
+
+def _build_failed_deployment_fault(
+    host: HostStatus, deployment: HostDeployment, details: tuple[str, ...], rank: int
+) -> HostFault:
+    return HostFault(
+        host=host,
+        kind=HostFaultKind.OUTDATED,
+        code=host.refusal.reason.value if host.refusal else deployment.use.value,
+        severity=deployment.severity,
+        label=deployment.label,
+        deployment=deployment,
+        escalated_at=_get_escalation_time(deployment),
+        details=details,
+        rank=rank,
+        outages=deployment.outages,
+        silence_parts=_list_failing_places(deployment),
+    )
+
+
+def _get_escalation_time(deployment: HostDeployment) -> datetime | None:
+    """Return a time for `escalated_at` if the host's earlier version is revoked, untrusted, leaked or expired.
+
+    The time of a revocation is not recorded. The installation time takes its place, and is the same on every leader.
+    """
+    if deployment.is_rejected or deployment.has_leaked_key:
+        return deployment.installed.installation_time
+    return deployment.until if deployment.is_expired_predecessor else None
+
+
+def _list_failing_places(deployment: HostDeployment) -> tuple[str, ...]:
+    """Return the names that get a wrong certificate, and the failing services if there are several services."""
+    served = deployment.installed.served
+    services = (f"service {state.service_name}" for state in deployment.services if state.use.needs_attention)
+    return (*(served.failing_sites if served else ()), *services)
+
+
+def _build_deletion_fault(host: HostStatus, deployment: HostDeployment) -> HostFault:
+    return HostFault(
+        host=host,
+        kind=HostFaultKind.DELETED,
+        code=deployment.runbook_key,
+        severity=deployment.severity,
+        label=deployment.label,
+        deployment=deployment,
+        outage_at=deployment.until,
+        details=(deployment.runbook_key, deployment.id.key),
+        rank=deployment.severity.rank,
+    )
+
+
+def _build_missing_chain_fault(host: HostStatus, deployment: HostDeployment, details: tuple[str, ...]) -> HostFault:
+    served = deployment.installed.served
+    reported = served.list_faults(ServiceFaultCode.MISSING_CHAIN) if served else ()
+    return HostFault(
+        host=host,
+        kind=HostFaultKind.MISSING_CHAIN,
+        code="missing chain",
+        severity=Severity.BAD,
+        label=CHAIN_NOT_SERVED_LABEL if deployment.label == CHAIN_NOT_SERVED_LABEL else "",
+        deployment=deployment,
+        outage_at=host.reported,
+        details=details,
+        outages=(f"{deployment.id.key} missing chain",),
+        silence_parts=tuple(f"{fault.service} {site}" for fault in reported for site in fault.sites or ("",)),
+    )
+
+
+def _iter_uncovered_name_faults(host: HostStatus) -> Iterator[HostFault]:
+    deployments = [deployment for deployment in host.certificates if deployment.uncovered_names]
+    keys = tuple(deployment.id.key for deployment in deployments)
+    for deployment in deployments:
+        yield HostFault(
+            host=host,
+            kind=HostFaultKind.UNCOVERED_NAMES,
+            code="uncovered names",
+            severity=Severity.BAD,
+            label=NAME_NOT_COVERED_LABEL,
+            deployment=deployment,
+            outage_at=host.reported,
+            details=keys,
+            outages=tuple(f"{deployment.id.key} does not cover {name}" for name in deployment.uncovered_names),
+            silence_parts=tuple(deployment.uncovered_names),
+        )
+
+
+def _iter_agent_faults(host: HostStatus) -> Iterator[HostFault]:
+    if host.manual_step_messages:  # hosts with one configuration have the same mistakes
+        yield HostFault(
+            host=host,
+            kind=HostFaultKind.MANUAL_STEPS,
+            code="broken web server" if host.has_broken_web_server else "undone",
+            label="Won't survive a restart" if host.has_broken_web_server else "Manual step needed",
+            details=tuple(sorted(map(identify_step, host.manual_steps[:_MAX_STEPS_IN_KEY]))),
+            silence_parts=tuple(map(identify_step, host.manual_steps[_MAX_STEPS_IN_KEY:])),
+        )
+    if host.doubled:
+        yield HostFault(
+            host=host,
+            kind=HostFaultKind.DUPLICATED,
+            code="twice",
+            label="Duplicate host name",
+            details=(host.alert_key,),
+        )
+    if host.cloned_token_id:
+        yield HostFault(
+            host=host, kind=HostFaultKind.CLONED, code="cloned host", label="Cloned", details=(host.cloned_token_id,)
+        )
+    if host.unverifiable_certificates:
+        yield HostFault(host=host, kind=HostFaultKind.UNVERIFIABLE, code="unseen", label="Not verifiable")
