@@ -11,7 +11,7 @@ from werkzeug.exceptions import HTTPException, MethodNotAllowed, NotFound, Reque
 
 from acme_manager.common import errors
 from acme_manager.domain.alerts.advice import Steps
-from acme_manager.domain.alerts.runbook import DefiningFiles, RunbookEntry, load_runbook_entries
+from acme_manager.domain.alerts.runbook import NO_FILES, DefiningFiles, RunbookEntry, load_runbook_entries
 from acme_manager.domain.orders.causes import classify_issuance_error
 
 _SEE_DETAIL = "`detail` gives the reason."
@@ -373,6 +373,6 @@ def get_problem_kind(error: BaseException, defining_files: DefiningFiles | None 
     if kind is PROBLEM_KINDS[errors.IssuerUnavailable]:
         runbook_key = runbook_key or "ca_unavailable"
     if runbook_key:
-        entry = load_runbook_entries()[runbook_key].with_files(defining_files)
+        entry = load_runbook_entries()[runbook_key].with_files(defining_files or NO_FILES)
         return _add_advice(kind, entry)
     return kind
