@@ -65,9 +65,13 @@ class Host:
     def reload(self):
         async def listens():
             await (await trio.open_tcp_stream("127.0.0.1", self.server.port)).aclose()
+            if not pid_file.exists():  # both programs write the file some time after they have opened their ports
+                raise ConnectionRefusedError
 
+        pid_file = self.server.folder / "pid"
         if self.program:
             self.program.kill()
+        pid_file.unlink(missing_ok=True)
         time.sleep(0.05)  # the kernel rounds a process's start time down
         self.program = Program(argv=self.server.command, folder=self.server.folder)
         self.program.start()

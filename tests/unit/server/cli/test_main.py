@@ -516,16 +516,12 @@ def test_package_runs_as_a_module(config: Path) -> None:
 def test_an_interrupt_while_the_configuration_is_read_ends_with_130(tmp_path: Path) -> None:
     fifo = tmp_path / "config.yml"
     os.mkfifo(fifo)
-    # Opening the FIFO returns when the program has opened it for reading.
-    with (
-        subprocess.Popen(
-            [sys.executable, "-m", "acme_manager", f"--config-path={fifo}"],
-            stdout=subprocess.PIPE,
-            stderr=subprocess.PIPE,
-        ) as process,
-        fifo.open("wb"),
-    ):
-        process.send_signal(signal.SIGINT)
+    command = [sys.executable, "-m", "acme_manager", f"--config-path={fifo}"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
+        # Opening the FIFO returns when the program has opened it for reading. Closing the FIFO ends that read:
+        # Python handles a signal that arrives just before a blocking read only after the read.
+        with fifo.open("wb"):
+            process.send_signal(signal.SIGINT)
         stdout, stderr = process.communicate(timeout=120)
     assert (process.returncode, stdout, stderr) == (130, b"", b"")
 
