@@ -30,6 +30,7 @@ from acme_manager.server.http_server.requests.request import (
 from acme_manager.server.http_server.tls.contexts import ServerTlsManager
 
 _HOST_AND_PORT = re.compile(r"[\w.:\[\]-]+")
+_HOST_NAME_IN_URL = re.compile(r"://(\[[^]]*\]|[^:/]*)")
 TLS_EXTENSION = "acme_manager_tls"  # key of the app extension that holds this server's TLS identity
 
 
@@ -69,9 +70,13 @@ def get_public_server_url() -> str:
     """
     request = current_request()
     scheme = "https" if is_browser_using_tls(request) else "http"
+    return current_services().settings.config.ui.external_url or f"{scheme}://{_get_requested_host(request)}"
+
+
+def _get_requested_host(request: ApiRequest) -> str:
+    """Return the host and port that the client has requested, also if another node has forwarded the request."""
     client_host = request.headers.get(CLIENT_HOST_HEADER, "") if HOP_HEADER in request.headers else ""
-    host = client_host if _HOST_AND_PORT.fullmatch(client_host) else request.host
-    return current_services().settings.config.ui.external_url or f"{scheme}://{host}"
+    return client_host if _HOST_AND_PORT.fullmatch(client_host) else request.host
 
 
 def get_shareable_server_url() -> str:
@@ -87,12 +92,25 @@ def get_shareable_server_url() -> str:
 def get_server_key_pin() -> str:
     """Return the pin of the key that this server presents at its public URL.
 
-    The pin is empty if a CA has issued the certificate, or if a proxy terminates TLS.
+    The pin is empty if the server's certificate is from a file, or if a proxy terminates TLS. If neither the request
+    nor a handshake has tried that URL, a URL with the port of a direct request counts as direct too.
     """
     request = current_request()
     tls = cast("ServerTlsManager | None", current_app.extensions.get(TLS_EXTENSION))
-    is_direct = not request.is_proxied and get_public_server_url() == f"https://{request.host}"
-    return tls.identity.pin if is_direct and tls and tls.identity else ""
+    if tls is None or tls.identity is None:
+        return ""
+    url = get_public_server_url()
+    requested_url = f"https://{_get_requested_host(request)}"
+    if url != requested_url and url in tls.observed_pins:
+        presents_own_key = tls.observed_pins[url] == tls.identity.pin
+    else:
+        presents_own_key = not request.is_proxied and _remove_host_name(url) == _remove_host_name(requested_url)
+    return tls.identity.pin if presents_own_key else ""
+
+
+def _remove_host_name(url: str) -> str:
+    """Return a URL's scheme, port and path."""
+    return _HOST_NAME_IN_URL.sub("://", url, count=1)
 
 
 def is_browser_using_tls(request: ApiRequest) -> bool:

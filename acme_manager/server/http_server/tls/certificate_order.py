@@ -14,13 +14,14 @@ import attrs
 import structlog
 import trio
 
-from acme_manager.common.config.model import Flags, TlsConfig
+from acme_manager.common.config.model import Config, Flags, TlsConfig
 from acme_manager.common.ports.cluster import Cluster
 from acme_manager.common.util.files import read_text_file, write_text_atomically
 from acme_manager.domain.certificates.certificate import API_CERTIFICATE_NAME, CertificateParams, StoredCertificate
 from acme_manager.domain.certificates.names import IdentifierType, parse_identifier
 from acme_manager.server.http_server.listener.server import is_api_reachable_from_other_hosts
 from acme_manager.server.http_server.tls.contexts import ServerTlsManager
+from acme_manager.server.http_server.tls.external_url import ExternalUrlProbe
 from acme_manager.server.services.activity.plain_http import PlainHttpMonitor
 from acme_manager.server.services.certificates.actions import CertificateService
 from acme_manager.server.services.certificates.server_certificate import ManagedServerCertificate
@@ -139,9 +140,15 @@ def register_tls_tasks(
         expiry_monitor.check_expiry,
         *(certificate.check_readiness for certificate in server_certificates),
     )
-    tasks.on_every_node.add_loops(*(certificate.run_load_loop for certificate in server_certificates))
+    url_probe = ExternalUrlProbe(tls=tls, settings=settings)
+    tasks.on_every_node.add_loops(url_probe.run, *(certificate.run_load_loop for certificate in server_certificates))
     tasks.on_leader.add_loops(*(certificate.run_order_loop for certificate in server_certificates))
-    return ConfigSubscriber(lambda _config: server_certificates[0].notify_params_changed())
+
+    def wake_tasks(_config: Config) -> None:
+        server_certificates[0].notify_params_changed()
+        url_probe.wakeup.notify()
+
+    return ConfigSubscriber(wake_tasks)
 
 
 def is_api_exposed_without_tls(settings: TlsConfig, flags: Flags) -> bool:

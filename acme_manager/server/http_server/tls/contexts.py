@@ -71,6 +71,7 @@ class ServerTlsManager(Reconfigurable):
     reload_error: str  # why the changed files are not in use
     get_peer_context: Callable[[bytes], ssl.SSLContext]  # see `create_peer_ssl_context`
     identity: ServerIdentity | None  # None: the certificate is from a file, or there is none
+    observed_pins: Mapping[str, str]  # of the key that a handshake with a URL has shown; see external_url.py
 
     def __init__(
         self,
@@ -89,6 +90,7 @@ class ServerTlsManager(Reconfigurable):
         self._settings = settings or TlsConfig()
         self._ordered_chain = ""  # from a CA, for the identity's key
         self._changed = WakeupEvent()
+        self.observed_pins = {}
         self._activate_tls_state(self._load_tls_state(self._settings))
 
     def _load_tls_state(self, settings: TlsConfig) -> _LoadedTlsState:

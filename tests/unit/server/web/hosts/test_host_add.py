@@ -18,6 +18,7 @@ from acme_manager.domain.access.filter import ALL_CERTIFICATES
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.cluster.server_identity import ServerIdentity
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
+from acme_manager.domain.hosts.service_snippets import UPGRADE_SCRIPT_PATH
 from acme_manager.server.http_server.endpoint import TLS_EXTENSION
 from acme_manager.server.http_server.tls.contexts import ServerTlsManager
 from acme_manager.server.services.access.install_commands import InstallCommandCreator
@@ -160,6 +161,28 @@ async def test_install_command_pins_server_key_without_proxy_and_requires_tls() 
         configure(api, external_url="https://outside.test")  # a second proxy may report plain HTTP
         response = await api.client.get(f"/install/{code.text}", headers={"X-Forwarded-Proto": "http"})
         assert "url=https://outside.test\npin=''\n" in await response.get_data(as_text=True)
+
+
+@pytest.mark.parametrize(
+    ("external_url", "observed_key", "has_pin"),
+    [
+        ("https://outside.test:8989", None, True),
+        ("https://outside.test", None, False),
+        ("https://outside.test:8989/acme", None, False),
+        ("https://outside.test", "own", True),  # a load balancer passes TCP through
+        ("https://outside.test:8989", "proxy", False),
+    ],
+)
+async def test_pin_follows_the_key_at_the_external_url_wherever_the_user_has_logged_in(
+    external_url, observed_key, has_pin
+):
+    async with open_api(replaced={"agent_packages": AgentPackageRepository("")}) as api:
+        tls = api.app.extensions[TLS_EXTENSION] = ServerTlsManager(Flags(), TlsConfig(secret=b"s" * 32))
+        configure(api, external_url=external_url)
+        if observed_key:
+            tls.observed_pins = {external_url: tls.identity.pin if observed_key == "own" else "sha256//other"}
+        response = await api.client.get(UPGRADE_SCRIPT_PATH, scheme="https", headers={"Host": "localhost:8989"})
+        assert (f"pin={tls.identity.pin}\n" in await response.get_data(as_text=True)) is has_pin
 
 
 @pytest.mark.exhaustive
