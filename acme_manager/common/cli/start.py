@@ -6,6 +6,7 @@ import gc
 import os
 import select
 import sys
+import warnings
 from importlib import import_module
 
 _UNUSED_DEPENDENCIES_BY_LIBRARY = {"structlog": ("rich",), "httpx": ("click",), "httpcore": ("anyio", "h2")}
@@ -39,6 +40,8 @@ def _import_and_run_program(program_name: str, module_name: str) -> int:
             exit_code = int(import_module("acme_manager.server.cli.health").main())
         else:
             gc.disable()  # garbage collection during imports would take a sixth of the agent's startup time
+            # Some CAs write common names that exceed the standard's limit, and cryptography warns at each reading.
+            warnings.filterwarnings("ignore", "Attribute's length must be", UserWarning)
             import_plainly()
             program = import_module(module_name)
             gc.freeze()

@@ -88,3 +88,17 @@ def test_sync_starts_without_the_code_that_only_changes_need() -> None:
     modules = subprocess.run(command, capture_output=True, text=True, timeout=120, check=True).stdout.split()
     unneeded = ("common.config.model", "agent.cli.setup_flags", "agent.setup.apply.runner", "agent.setup.obtain.runner")
     assert [name for name in unneeded if f"acme_manager.{name}" in modules] == []
+
+
+def test_overlong_common_name_prints_no_python_warning():
+    body = """if True:
+        import sys
+        from acme_manager.common.cli import start
+        def main():
+            from cryptography import x509
+            x509.NameAttribute(x509.NameOID.COMMON_NAME, "a" * 65, _validate=False)  # as when a certificate is read
+            return 0
+        sys.exit(start._import_and_run_program("client", "__main__"))
+    """
+    done = subprocess.run([sys.executable, "-c", body], capture_output=True, text=True, timeout=120, check=False)
+    assert (done.returncode, done.stderr) == (0, "")
