@@ -71,7 +71,10 @@ async def collect_host_status(runner: AgentRunner, names: Collection[str]) -> Ho
         }
         for name, crl in crls.items():
             warning = format_crl_expiry_warning(
-                crl, context.clock.now(), agent_stopped=_is_next_run_overdue(state, context.unix_now)
+                crl,
+                context.clock.now(),
+                context.config.trusted_issuers,
+                agent_stopped=_is_next_run_overdue(state, context.unix_now),
             )
             if warning:
                 to_do[name] = warning

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from datetime import datetime
 from functools import partial
 from pathlib import Path
@@ -79,7 +79,7 @@ class TrustFileUpdater:
         crls = await find_most_urgent_crls(common.certificate_dir)
         context.metrics.crls.set_installed_crls(crls)
         for crl in crls:
-            warning = format_crl_expiry_warning(crl, context.clock.now())
+            warning = format_crl_expiry_warning(crl, context.clock.now(), context.config.trusted_issuers)
             if warning:
                 problems.append(_build_trust_step(crl.issuer, warning))
         return problems
@@ -122,18 +122,20 @@ async def _load_installed_crls(certificate_dir: Path | None) -> Sequence[Install
     return await trio.to_thread.run_sync(_read_installed_crls, certificate_dir)
 
 
-def format_crl_expiry_warning(crl: InstalledCrl, now: datetime, *, agent_stopped: bool = False) -> str:
+def format_crl_expiry_warning(
+    crl: InstalledCrl, now: datetime, trusted_issuers: Collection[str], *, agent_stopped: bool = False
+) -> str:
     """Return a warning if the CRL expires soon or has expired; otherwise an empty string."""
     if now < crl.compute_warning_time(agent_stopped=agent_stopped):
         return ""
     expiry = describe_expiry(crl.expires_at, expired=crl.expires_at <= now)
-    return (
-        f"the CRL {expiry}, and from then on services that use it refuse all clients. "
-        "If the CRL is that of an existing or offline root, create a new CRL with the root's tool, and run "
-        "`acme-manager-server storage ca-import FILE` on the server. Otherwise, make sure that the agent runs and "
-        f"reaches the server. If no service uses {_CRL_FILE}, remove the issuer from the agent's configuration and "
-        "delete the file"
-    )
+    if crl.issuer not in trusted_issuers:
+        step = f"The agent's configuration does not have this issuer: once no service uses {_CRL_FILE}, delete the file"
+    elif agent_stopped:
+        step = "The agent has stopped: run `sudo systemctl start acme-manager-client`"
+    else:
+        step = "The server has sent no newer CRL: run `acme-manager status`, which names the cause"
+    return f"the CRL {expiry}, and from then on services that use it refuse all clients. {step}"
 
 
 async def _update_issuer_trust_files(context: RunContext, folder: Path, issuer: str) -> Sequence[str]:

@@ -106,7 +106,6 @@ async def test_crl_of_an_issuer_that_is_no_longer_configured_is_updated_and_watc
     host.clock.at += 11 * DAY
     [problem] = (await host.run()).problems
     assert "delete the file" in problem
-    assert "storage ca-import" in problem
     assert list(host.server.reports[-1]["undone"]) == [problem]
     (host.certificates / CRL).unlink()
     assert (await host.run()).exit_code == OK
