@@ -42,9 +42,11 @@ _TITLES_AND_DESCRIPTIONS = {
 
 
 class ChecklistStepResponse(msgspec.Struct, frozen=True, kw_only=True):
-    """A step. DNS credentials are `not_needed` with only private CAs, or once a certificate was issued without them.
+    """A step of the checklist.
 
-    `failing` names the saved issuer or DNS credentials whose failure keeps the step open.
+    DNS credentials are `not_needed` if each issuer is a private CA or is set to an HTTP challenge, and once a
+    certificate was issued without them. `failing` names the saved issuer or DNS credentials whose failure keeps the
+    step open.
     """
 
     step: ChecklistStep
@@ -82,8 +84,10 @@ async def build_setup_checklist() -> SetupChecklistResponse:
         for step in (ChecklistStep.HOST, ChecklistStep.NOTIFICATIONS)
     )
     failing_entries = {} if is_set_up else _find_failing_entries()
-    has_acme_issuer = any(issuer.type == ACME for issuer in services.settings.issuers.values())
-    works_without_dns = is_done[ChecklistStep.ISSUER] and (is_done[ChecklistStep.CERTIFICATE] or not has_acme_issuer)
+    may_need_dns = any(
+        issuer.type == ACME and not issuer.http_challenge for issuer in services.settings.issuers.values()
+    )
+    works_without_dns = is_done[ChecklistStep.ISSUER] and (is_done[ChecklistStep.CERTIFICATE] or not may_need_dns)
     steps = []
     for step, (title, description) in _TITLES_AND_DESCRIPTIONS.items():
         if step is ChecklistStep.BACKUP and backup_schedule == "not_needed":

@@ -41,6 +41,8 @@ from acme_manager.common.storage.vault import open_vault
 from acme_manager.common.util.files import read_text_file
 from acme_manager.domain.certificates.names import parse_identifier
 from acme_manager.domain.orders.http_challenge import STORED_BUILTIN
+from acme_manager.domain.orders.validation_advice import Http01Fault
+from acme_manager.domain.request_bodies import PreflightResult
 from acme_manager.server.cli.dns_commands import check_provider
 from acme_manager.server.cli.dry_run import DRY_RUN_SUMMARY, describe_file_write, print_config_changes
 from acme_manager.server.cli.installation.api_key import add_api_key_to_config, generate_api_key
@@ -124,7 +126,7 @@ def _create_or_update_installation(flags: InitFlags) -> int:
                 f"This command creates {places.config} and the files that hold its secrets. Press Enter to accept the "
                 "default answer shown in [brackets]."
             )
-        issuer_name, entries = writer.create_installation()
+        issuer_name, entries, challenge = writer.create_installation()
         if flags.dry_run:
             return 0
         can_start = writer.verify_installation(issuer_name, is_new=True)
@@ -132,11 +134,13 @@ def _create_or_update_installation(flags: InitFlags) -> int:
         checks_passed = can_start and writer.verify_stored_credentials(entries)
         start_answer = "yes" if flags.start else ""
         is_running = can_start and offer_to_start_service(places, dialogue, start_answer)
-        print(
-            format_next_steps(
-                places, has_issuer=not flags.no_issuer, is_running=is_running or (checks_passed and flags.serve)
-            )
+        next_steps = format_next_steps(
+            places,
+            has_issuer=not flags.no_issuer,
+            uses_http01=challenge.uses_http01,
+            is_running=is_running or (checks_passed and flags.serve),
         )
+        print(next_steps)
     elif flags.requests_changes or flags.storage or load_installed_config(places).admin_lockout_error:
         issuer_name = writer.update_installation()
         if flags.dry_run:
@@ -164,8 +168,8 @@ class ServerConfigWriter:
     questions: InitQuestionnaire
     _planned_files: dict[Path, bytes] = attrs.field(factory=dict, init=False)  # in the order of writing
 
-    def create_installation(self) -> tuple[str, IssuerSettingsRecord]:
-        """Write a new installation. Return the first issuer in `config.yml`, if any, and the entries for storage."""
+    def create_installation(self) -> tuple[str, IssuerSettingsRecord, ChallengeAnswers]:
+        """Write a new installation. Return the first issuer in `config.yml`, the stored entries and the challenge."""
         places = self.places
         questions = self.questions
         contact, acme_issuers, challenge = self._ask_first_acme_issuer()
@@ -174,7 +178,8 @@ class ServerConfigWriter:
         if not questions.flags.no_issuer:
             private_issuers = questions.ask_private_ca_issuers(storage, is_required=not acme_issuers)
         issuers, entries = self._place_issuers({**acme_issuers, **private_issuers}, challenge)
-        names = questions.ask_server_dns_names()
+        # With HTTP-01, an order for the server's name fails until an install command has added the challenge route.
+        names = questions.ask_server_dns_names() if questions.flags.names or not challenge.uses_http01 else ()
         api_key, key_hash = generate_api_key()
         common = {
             "api_keys": [{"hash": key_hash, "purpose": contact or "administrator"}],
@@ -205,7 +210,7 @@ class ServerConfigWriter:
         else:
             self._write_new_installation(entries, api_key)
             _print_restricted_issuers_notice(private_issuers)
-        return next(iter(issuers), ""), entries
+        return next(iter(issuers), ""), entries, challenge
 
     def _place_issuers(
         self, issuers: Mapping[str, Settings], challenge: ChallengeAnswers
@@ -593,17 +598,28 @@ def require_names_reach_this_server(config: Config, names: Sequence[str]) -> Non
         return
     lookup = DnsLookup(config.dns)
     identifiers = list(map(parse_identifier, names))
-    # Stored DNS credentials are known only to the running server.
-    dns_hint = "If the server has DNS credentials for all names, it uses DNS-01 instead"
     redirect_targets = RedirectTargets.from_config(lookup.list_addresses, config.common)
     probe = partial(check_http01_reachability, redirect_targets=redirect_targets)
     for result in trio.run(check_challenge_addresses, lookup, identifiers, HTTP01, None, probe):
+        step = _choose_step_for_server_name(result, names)
         if result.ok is False and issuer is not None:
             raise make_flag_error(
                 "--server-domain",
-                f"{result.detail}. Nothing was changed: {result.remedy}, or skip this check with --check=false. "
-                f"{dns_hint}, and you can skip the check",
+                f"{result.detail}. Nothing was changed: {step}. Then run this command again. "
+                "--check=false skips this check",
             )
-        print(": ".join(filter(None, (result.detail, result.remedy))))
-        if result.remedy and not result.has_external_redirect:
-            print(f"{dns_hint}.")
+        print(": ".join(filter(None, (result.detail, step))))
+        if step and not result.has_external_redirect:  # only the running server knows the stored DNS credentials
+            print("That step is not needed if the server has DNS credentials for all names.")
+
+
+def _choose_step_for_server_name(result: PreflightResult, names: Sequence[str]) -> str:
+    """Return the one step that lets the CA's requests for the server's own names reach the server."""
+    if result.runbook_key == Http01Fault.NO_ROUTE:
+        return (
+            "give that web server a site for the name, and run the install command from "
+            f"`acme-manager host add --domain {quote(','.join(names))}` on its host"
+        )
+    if result.runbook_key == Http01Fault.NO_ADDRESS:
+        return "add an A or AAAA record with this server's address"
+    return result.remedy

@@ -21,7 +21,7 @@ _NEXT_STEPS_TEMPLATE = """{begin} https://{address} in a browser, and log in wit
 
 {issuer_step}To get certificates for a web server, click "Add a host" on the Hosts page.
 That also migrates a host from certbot, acme.sh or lego. For other uses, request a certificate on the Certificates page.
-{secret}{heartbeat}
+{certificate}{secret}{heartbeat}
 This is the server's public key pin. Use it with curl -k --pinnedpubkey, or with the agent's --client.tls-pinned-key.
 
     {pin}
@@ -58,15 +58,20 @@ external monitor, such as Healthchecks or Uptime Kuma:
     {prefix}acme-manager-server init --heartbeat{flags}
 """
 _SELF_SIGNED_NOTICE = """\
-The browser will warn about the server's self-signed certificate. Accept the warning, or order a trusted certificate
-for a DNS name of this server: acme-manager-server init --server-domain=acme.example.com{flags}
-Do that before you add hosts. Otherwise, agents use this IP address, and lose contact if the address changes."""
+The browser will warn about the server's self-signed certificate. Accept the warning. If this machine has a DNS name,
+open that name instead of the IP address, because agents connect to the address at which you log in."""
+_TRUSTED_CERTIFICATE_STEP = """
+To get a trusted certificate for this server, run this command with the server's DNS name{precondition}:
+
+    acme-manager-server init --server-domain=acme.example.com{flags}
+"""
+_ROUTE_PRECONDITION = ",\nonce you have added the host that serves that name on port 80"
 _CERTIFICATE_PENDING_NOTICE = (
     "The browser will show a certificate warning until the CA has issued the server's certificate."
 )
 
 
-def format_next_steps(places: ServerInstallationPaths, *, has_issuer: bool, is_running: bool) -> str:
+def format_next_steps(places: ServerInstallationPaths, *, has_issuer: bool, uses_http01: bool, is_running: bool) -> str:
     """Return the instructions that follow the setup. They depend on whether the server is already running."""
     config = load_installed_config(places)
     tls = config.tls
@@ -81,6 +86,9 @@ def format_next_steps(places: ServerInstallationPaths, *, has_issuer: bool, is_r
             heartbeat=heartbeat,
             pin=ServerIdentity(tls.secret).pin,
         )
+    certificate_step = _TRUSTED_CERTIFICATE_STEP.format(
+        precondition=_ROUTE_PRECONDITION if uses_http01 else "", flags=places.path_flags_suffix
+    )
     return _NEXT_STEPS_TEMPLATE.format(
         begin=_RUNNING_NOTICE if is_running else _START_INSTRUCTIONS.format(start=places.format_start_command()),
         secret=_BACKUP_REMINDER.format(path=places.storage_secret_file, flags=places.path_flags_suffix)
@@ -90,8 +98,7 @@ def format_next_steps(places: ServerInstallationPaths, *, has_issuer: bool, is_r
         flags=places.path_flags_suffix,
         issuer_step="" if has_issuer else "Add an issuer first. ",
         address=join_host_port(tls.server_name or detect_local_address(), 8989),
-        warning=_CERTIFICATE_PENDING_NOTICE
-        if tls.names
-        else _SELF_SIGNED_NOTICE.format(flags=places.path_flags_suffix),
+        warning=_CERTIFICATE_PENDING_NOTICE if tls.names else _SELF_SIGNED_NOTICE,
+        certificate="" if tls.names else certificate_step,
         pin=ServerIdentity(tls.secret).pin,
     )

@@ -225,6 +225,11 @@ class ChallengeAnswers:
         """Whether the DNS provider is configured in `.env`, which only an issuer in `config.yml` can use."""
         return "dns_challenge" in self.settings and self.credentials is None
 
+    @property
+    def uses_http01(self) -> bool:
+        """Whether the CA validates names on port 80."""
+        return "http_challenge" in self.settings
+
 
 @attrs.frozen(eq=False, repr=False)
 class InitQuestionnaire:

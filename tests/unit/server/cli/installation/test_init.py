@@ -137,15 +137,15 @@ def test_secret_fields_of_forms_are_not_echoed() -> None:
 
 def test_interrupted_run_leaves_no_installation_and_no_stale_answers(run: Run) -> None:
     with patch.object(init, "write_config_file_atomically", side_effect=KeyboardInterrupt):
-        assert run(*VAULT, answers=("me@example.com", "", "", ""))[0] != 0
+        assert run(*VAULT, answers=("me@example.com", "", ""))[0] != 0
     assert not Path("config.yml").exists()
-    assert run(*VAULT, "--contact=me@example.com", "--ca=letsencrypt", "--challenge=http-01", answers=("",))[0] == 0
+    assert run(*VAULT, "--contact=me@example.com", "--ca=letsencrypt", "--challenge=http-01", answers=())[0] == 0
     assert list(content()["issuer"]) == ["letsencrypt"]
     assert not Path("initial-issuers.json").exists()
 
 
 def test_second_run_keeps_the_answers_and_references_to_them(run: Run) -> None:
-    run("--check=false", answers=("me@example.com", "", "", "", "", ""))
+    run("--check=false", answers=("me@example.com", "", "", "", ""))
     assert "To finish the setup, start the server" in run()[1]
     assert "acme-manager issuer update" in run("--challenge=ovh")[1]
     Path("config.yml").write_text(Path("config.yml").read_text().replace("\ntls:", "\ntls:\n  issuer: letsencrypt"))
@@ -314,12 +314,17 @@ def test_serve_creates_the_configuration_only_once(run: Run, monkeypatch: pytest
 
 
 def test_server_gets_a_certificate_for_its_name(run: Run) -> None:
-    answers = ("me@example.com", "", "", "-our server-", "https://ACME.example.com/ui")
-    code, output = run(*VAULT, answers=answers)
+    code, output = run(*VAULT, "--no-issuer", answers=("-our server-", "https://ACME.example.com/ui"))
     assert code == 0, output
     assert "must be domains and IP addresses" in output
     assert content()["tls"]["names"] == ["acme.example.com"]
     assert "Then open https://acme.example.com:8989" in output
+
+
+def test_with_http01_the_server_is_named_after_the_first_host(run: Run) -> None:
+    code, output = run(*VAULT, answers=("me@example.com", "", ""))
+    assert (code, "names" in content()["tls"]) == (0, False), output
+    assert output.index("Add a host") < output.index("once you have added the host") < output.index("--server-domain")
 
 
 def test_tls_can_be_switched_on_later_without_locking_anybody_out(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -349,7 +354,7 @@ def test_server_name_is_checked_for_reachability_before_the_next_steps(
     text = Path("config.yml").read_text().replace("common:", "common:\n  ring_members: [192.0.2.8, 127.0.0.1]")
     Path("config.yml").write_text(text)
     for name, words in {
-        "elsewhere": "it leads to another one. Nothing was changed: configure the web server",
+        "elsewhere": "it leads to another one. Nothing was changed: give that web server a site for the name",
         "missing": "the name has neither an A nor an AAAA record",
     }.items():
         code, output = run(f"--server-domain={name}.example.com", "--contact=you@example.com")
@@ -413,7 +418,7 @@ def test_service_is_started_and_the_login_url_is_printed(
     started = list[list[str]]()
     monkeypatch.setattr(init, "run_host_command", started.append)
     monkeypatch.setattr(ServerInstallationPaths, "has_systemd_service", True)
-    answers = ("me@example.com", "", "", "", "", "", "maybe", "")
+    answers = ("me@example.com", "", "", "", "", "maybe", "")
     code, output = run("--check=false", answers=answers)
     assert code == 0, output
     assert started == [["systemctl", "enable", "--now", "acme-manager"]]
@@ -432,7 +437,7 @@ def test_a_private_ca_takes_one_answer_or_one_command_later(run: Run) -> None:
             "--contact=me@example.com",
             "--ca=letsencrypt",
             "--challenge=http-01",
-            answers=("", "yes", ""),
+            answers=("", "yes"),
         )[0]
         == 0
     )

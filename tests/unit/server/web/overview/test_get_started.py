@@ -63,6 +63,14 @@ async def test_checklist_leads_from_the_first_issuer_to_a_verified_host() -> Non
         assert await get_next_step(admin) == ""
 
 
+async def test_issuer_that_is_set_to_http01_needs_no_dns_credentials():
+    async with open_api() as api:
+        config = api.services.settings.config
+        issuers = {name: attrs.evolve(issuer, http_challenge="kvring") for name, issuer in config.issuers.items()}
+        api.services.settings.apply_config(attrs.evolve(config, issuers=issuers))
+        assert await get_next_step(await administrator(api)) == "Request a certificate"
+
+
 async def test_dismissal_applies_to_all_administrators_and_can_be_undone() -> None:
     async with open_api() as api:
         admin = await administrator(api)
