@@ -267,7 +267,9 @@ class Scenario:
         assert await self.leader.api.services.features.private_cas.check_crl_readiness() == {}
         assert not await self.accepted_by("offline") & self.known_to_offline_host
         for crl in await find_most_urgent_crls(self.folder / "offline" / "certificates"):
-            assert format_crl_expiry_warning(crl, crl.expires_at - NOTICE), "a CRL expires without warning"
+            assert format_crl_expiry_warning(crl, crl.expires_at - NOTICE, [crl.issuer]), (
+                "a CRL expires without warning"
+            )
 
 
 @pytest.mark.parametrize(
