@@ -25,12 +25,14 @@ import structlog
 import trio
 from msgspec.structs import replace
 
+from acme_manager.agent.host.socket_diagnostics import query_listening_sockets
 from acme_manager.common.tls_probe.target import ProbeTarget
 
 _log = structlog.get_logger(__name__)
 
 CONTAINER_SEPARATOR = " in a container of "  # between the address and the program in `TcpListener.endpoint`
 _PROC = Path("/proc")
+_OWN_PROCESS = Path("/proc/self")
 _TCP_LISTEN_STATE = "0A"
 _LOOPBACK_BY_WILDCARD = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104 services may ban other sources
 _IPV6_LOOPBACK = "1".zfill(32)  # as /proc/net/if_inet6 writes ::1
@@ -232,6 +234,10 @@ def _find_network_namespaces(own_namespace: Path) -> Mapping[Path, Path]:
 
 def _read_listening_sockets(process: Path) -> Iterator[tuple[str, tuple[str, int]]]:
     """Yield the inode, address and port of each listening socket in the process's network namespace."""
+    if process == _OWN_PROCESS:
+        with suppress(OSError):
+            yield from query_listening_sockets()
+            return
     for name in ("tcp", "tcp6"):
         with suppress(OSError):
             for line in (process / "net" / name).read_text().splitlines()[1:]:

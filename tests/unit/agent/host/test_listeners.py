@@ -205,3 +205,17 @@ async def test_file_read_is_detected_under_another_path(tmp_path: Path) -> None:
         with trio.fail_after(WAIT_TIMEOUT_SECONDS):
             assert await receive.receive() == "www"
         nursery.cancel_scope.cancel()
+
+
+def test_kernel_reports_the_same_listening_sockets_as_proc(monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse() -> None:
+        raise PermissionError
+
+    with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()) as client:
+        inode = str(os.fstat(server.fileno()).st_ino)
+        queried = dict(listeners.query_listening_sockets())
+        monkeypatch.setattr(listeners, "query_listening_sockets", refuse)
+        read = dict(listeners._read_listening_sockets(Path("/proc/self")))
+        assert queried[inode] == read[inode] == server.getsockname()
+        assert str(os.fstat(client.fileno()).st_ino) not in queried
+    assert all(queried[inode] == read[inode] for inode in queried.keys() & read.keys())
