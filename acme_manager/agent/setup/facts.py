@@ -57,6 +57,7 @@ class HostFacts:
         self._tls = tls or AgentFlags()
         self._entries = EntryChooser(places)
         self._examine_stops = cache(self._read_stops)
+        self._explain_unavailable_relay = cache(lambda socket: explain_unavailable_relay(places, socket, self._tls))
 
     @cached_property
     def changes(self) -> Sequence[ChangeRecord]:
@@ -133,7 +134,7 @@ class HostFacts:
 
     def explain_unavailable_relay(self, socket: RelaySocket) -> str:
         """Return why the relay can't work on a socket; empty if the relay can."""
-        return explain_unavailable_relay(self.places, socket, self._tls)
+        return self._explain_unavailable_relay(socket)
 
     def choose_entry(self, enrollment: HostEnrollment) -> EnrolledEntry:
         """Return the existing or new entry for a certificate."""

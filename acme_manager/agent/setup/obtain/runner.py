@@ -43,7 +43,7 @@ def obtain_and_deploy(
         if not bindings:
             remove_empty_enrollment(HostFacts(host.places), session.request.id)
         facts = HostFacts(host.places, host.tls)
-        plan = plan_host(facts, attrs.evolve(preview.desired, bindings=bindings))
+        plan = plan_host(facts, attrs.evolve(preview.desired, bindings=bindings), finds_lost_routes=False)
         if plan.routes.addition:  # nobody has seen this plan
             output(plan.routes.addition.change.warnings)
         deployed = command.apply(facts, plan, ServerSession(host))

@@ -54,8 +54,11 @@ class HostPlan:
         return attrs.evolve(self, routes=routes, renewals=attrs.evolve(self.renewals, resumed_files=()))
 
 
-def plan_host(facts: HostFacts, desired: DesiredState) -> HostPlan:
-    """Return the plan that gives the host a desired state. Raises AcmeManagerError if a fact can't be read."""
+def plan_host(facts: HostFacts, desired: DesiredState, *, finds_lost_routes: bool = True) -> HostPlan:
+    """Return the plan that gives the host a desired state. Raises AcmeManagerError if a fact can't be read.
+
+    A plan that nobody sees needs no search for lost routes, because each command ends with that search.
+    """
     bindings = plan_bindings(facts, desired.bindings, keeps_site_files=desired.keeps_site_files)
     retirement = plan_retirement(facts, desired.agent_files)
     restoration = plan_restoration(facts, desired, retirement.paths)
@@ -64,7 +67,14 @@ def plan_host(facts: HostFacts, desired: DesiredState) -> HostPlan:
     renewals = plan_renewals(facts, desired, remaining)
     site_edits = merge_edits([*restoration.edits, *bindings.edits])
     routes = plan_host_routes(
-        facts, bindings, retirement, renewals, remaining, site_edits, wanted_names=desired.wanted_names
+        facts,
+        bindings,
+        retirement,
+        renewals,
+        remaining,
+        site_edits,
+        wanted_names=desired.wanted_names,
+        finds_lost_routes=finds_lost_routes,
     )
     if desired.keeps_site_files:
         routes = routes.without_site_edits()

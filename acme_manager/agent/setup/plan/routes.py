@@ -84,6 +84,7 @@ def plan_host_routes(
     site_edits: Sequence[ConfigFileEdit],
     *,
     wanted_names: Collection[str] | None,
+    finds_lost_routes: bool,
 ) -> RoutesPlan:
     """Plan the routes for the sites as `site_edits` leave them. The `remaining` changes stay in the journal."""
     recorded = list_bindings(facts.changes)
@@ -99,7 +100,8 @@ def plan_host_routes(
     needs = decide_route_needs(recorded, live, entries, new_names, wanted_names)
     plan = _plan_removals(facts, needs, {binding.route_listener for binding in recorded}, site_edits)
     routed = [binding for binding in live if binding.identity in entries and binding.routed_names]
-    plan = attrs.evolve(plan, addition=addition, missing=_plan_missing_route(facts, routed, new_names, site_edits))
+    missing = _plan_missing_route(facts, routed, new_names, site_edits) if finds_lost_routes else None
+    plan = attrs.evolve(plan, addition=addition, missing=missing)
     if addition:
         plan = attrs.evolve(plan, closed_sockets=())
     needs_port_80 = any(binding.route_listener == PUBLIC_RELAY for binding in routed)
