@@ -8,15 +8,17 @@ from __future__ import annotations
 import math
 import os
 import re
+import stat
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
+from functools import cache
 from itertools import filterfalse, islice
 from pathlib import Path
 from threading import Thread
 
 from acme_manager.agent.host.listeners import TcpListener, read_process_file
-from acme_manager.agent.web_config.client_folders import is_in_client_folder
+from acme_manager.agent.web_config.client_folders import is_acme_client_folder, is_in_client_folder
 from acme_manager.common.tls_probe.leaf import LeafCertificate
 from acme_manager.common.util.files import get_file_fingerprints
 from acme_manager.domain.discovery.pem_files import find_leaf_certificates
@@ -171,6 +173,7 @@ def _find_referenced_certificate_files() -> tuple[set[Path], set[Path]]:
     """Return the files that services name, and the files that ACME clients name in their own folders."""
     service_paths = set[Path]()
     client_paths = set[Path]()
+    is_client_folder = cache(is_acme_client_folder)  # most files have the same folders
     for config_file in _list_config_files(_CONFIG_ROOT):
         text = read_small_file_or_empty(config_file)
         if not any(extension in text for extension in _CERTIFICATE_EXTENSIONS):
@@ -178,7 +181,7 @@ def _find_referenced_certificate_files() -> tuple[set[Path], set[Path]]:
         if config_file.parent.name == "renewal" and not is_autorenew_enabled(config_file):
             continue  # these files are kept only for an undo
         paths = (Path(os.fsdecode(match)) for match in _CERTIFICATE_PATH_PATTERN.findall(_COMMENT.sub(b"", text)))
-        is_client_file = is_in_client_folder(config_file, _CONFIG_ROOT / config_file.name)
+        is_client_file = is_in_client_folder(config_file, _CONFIG_ROOT / config_file.name, is_client_folder)
         (client_paths if is_client_file else service_paths).update(filterfalse(is_system_trust_store, paths))
     return service_paths, client_paths
 
@@ -218,8 +221,9 @@ def is_ignored_config_name(name: str) -> bool:
 
 def read_small_file_or_empty(path: Path) -> bytes:
     """Return the content of a regular file; empty if the file is unreadable, or too large for a configuration."""
-    with suppress(OSError):
-        if path.is_file() and 0 < path.stat().st_size <= _MAX_CONFIG_FILE_BYTES:  # files in /proc have no size
+    with suppress(OSError, ValueError):
+        status = path.stat()
+        if stat.S_ISREG(status.st_mode) and 0 < status.st_size <= _MAX_CONFIG_FILE_BYTES:  # /proc has no sizes
             return path.read_bytes()
     return b""
 

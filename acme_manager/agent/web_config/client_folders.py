@@ -54,9 +54,11 @@ def find_client_references(sites: ServerSites, is_managed: Callable[[Path], bool
     if main_file is None or not any(is_managed_by_block.values()):
         return []
 
+    is_client_folder = cache(is_acme_client_folder)
+
     @cache  # all sites usually name the same files
     def is_client_file(path: Path) -> bool:
-        return is_in_client_folder(path, main_file)
+        return is_in_client_folder(path, main_file, is_client_folder)
 
     def is_needed(reference: FileReference) -> bool:
         block = reference.site_block
@@ -65,14 +67,17 @@ def find_client_references(sites: ServerSites, is_managed: Callable[[Path], bool
     return [reference for reference in sites.references if is_needed(reference) and is_client_file(reference.path)]
 
 
-def is_in_client_folder(path: Path, main_file: Path) -> bool:
+def is_acme_client_folder(folder: Path) -> bool:
+    """Return True if a folder has the entries of certbot, acme.sh or lego, which may use any folder. Blocks."""
+    return any(all(os.path.lexists(f"{folder}/{entry}") for entry in entries) for entries in _ENTRIES_OF_CLIENT_FOLDERS)
+
+
+def is_in_client_folder(
+    path: Path, main_file: Path, is_client_folder: Callable[[Path], bool] = is_acme_client_folder
+) -> bool:
     """Return True if a path, or the file that it links to, is in the folder of certbot, acme.sh or lego. Blocks.
 
-    A client may use any folder, so its entries decide. A folder that has the web server's `main_file` doesn't count.
+    A folder that has the web server's `main_file` doesn't count. For many paths, pass a cached `is_client_folder`.
     """
     folders = {*path.parents, *Path(os.path.realpath(path)).parents} - set(main_file.parents)
-    return any(
-        all(os.path.lexists(folder / entry) for entry in entries)
-        for folder in folders
-        for entries in _ENTRIES_OF_CLIENT_FOLDERS
-    )
+    return any(map(is_client_folder, folders))

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import os
+import stat
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager
 from fnmatch import fnmatchcase
+from functools import lru_cache
 from pathlib import Path
 from typing import TypeVar
 
@@ -18,6 +20,7 @@ _MAX_TOTAL_BYTES = 64 << 20
 _MAX_STEPS = 200_000  # file accesses and nested blocks
 _MAX_NESTING = 50
 _MAX_LINKS_PER_PATH = 40
+_MAX_SHARED_PATHS = 8192
 _HOST_ROOT = Path("/")
 
 
@@ -26,6 +29,7 @@ class ConfigFiles:
 
     def __init__(self, root: Path = _HOST_ROOT) -> None:
         self._root = root
+        self._is_host = root == _HOST_ROOT
         self._fingerprints: dict[Path, object] = {}
         self._bytes_left = _MAX_TOTAL_BYTES
         self._steps_left = _MAX_STEPS
@@ -56,12 +60,12 @@ class ConfigFiles:
         """Return a file's text, with its line endings and any bytes that are not UTF-8. Special files are empty."""
         file = self._access(path)
         try:
-            size = file.stat().st_size
-            if not (size and file.is_file()):
+            status = file.stat()
+            if not (status.st_size and stat.S_ISREG(status.st_mode)):
                 return ""
-            self.count_bytes(size)
+            self.count_bytes(status.st_size)
             with os.fdopen(os.open(file, os.O_RDONLY | os.O_NONBLOCK), "rb") as stream:
-                return stream.read(size).decode("utf-8", "surrogateescape")
+                return stream.read(status.st_size).decode("utf-8", "surrogateescape")
         except OSError as error:
             is_missing = isinstance(error, FileNotFoundError) and _is_literal(path)
             error_class = WebConfigBroken if is_missing else WebConfigUnreadable
@@ -92,18 +96,18 @@ class ConfigFiles:
             if _has_wildcard(part):
                 paths = [entry for folder in paths for entry in self.list_folder(folder, part)]
             else:
-                paths = [folder / part for folder in paths]
+                paths = [join_path(folder, part) for folder in paths]
         return [path for path in paths if self.exists(path)]
 
     def list_folder(self, folder: Path, pattern: str = "*") -> list[Path]:
         """Return the sorted entries that match a pattern, without hidden files; empty if there is no such folder."""
         try:
-            names = sorted(entry.name for entry in self._access(folder).iterdir())
+            names = sorted(os.listdir(self._access(folder)))  # noqa: PTH208 much faster
         except (FileNotFoundError, NotADirectoryError):
             return []
         except OSError as error:
             raise WebConfigUnreadable(f"{folder} can't be read: {error.strerror}") from error
-        return [folder / name for name in names if fnmatchcase(name, pattern) and not name.startswith(".")]
+        return [join_path(folder, name) for name in names if fnmatchcase(name, pattern) and not name.startswith(".")]
 
     @contextmanager
     def enter_block(self, path: Path) -> Iterator[None]:
@@ -137,7 +141,7 @@ class ConfigFiles:
 
     def _resolve(self, path: Path) -> Path:
         """Return the path on this host. The kernel would resolve a container's absolute links from the host's root."""
-        if self._root == _HOST_ROOT:
+        if self._is_host:
             return path
         resolved = Path()
         remaining = list(reversed(path.parts))
@@ -157,6 +161,12 @@ class ConfigFiles:
             if links > _MAX_LINKS_PER_PATH:
                 raise WebConfigUnreadable(f"{path} can't be read: too many levels of symbolic links")
         return self._root / resolved
+
+
+@lru_cache(_MAX_SHARED_PATHS)
+def join_path(folder: Path, name: str) -> Path:
+    """Return `folder / name`. All readings share the result, because creating and hashing a Path is slow."""
+    return folder / name
 
 
 def _is_literal(path: Path) -> bool:

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator, Sequence
-from functools import cache, lru_cache, partial
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import lru_cache, partial
 from pathlib import Path
+from typing import NamedTuple
 
 import attrs
 from msgspec.structs import replace
 
-from acme_manager.agent.web_config.files import ConfigFiles
+from acme_manager.agent.web_config.files import ConfigFiles, join_path
 from acme_manager.agent.web_config.model import (
     ANY_ADDRESS,
     ANY_IPV4_ADDRESS,
@@ -97,7 +98,7 @@ def _read_configuration(files: ConfigFiles, main_file: Path) -> tuple[Sequence[D
     """Return the directives in `http`, and the references in all files that were read."""
 
     def read() -> tuple[Sequence[Directive], Sequence[FileReference]]:
-        expander = _IncludeExpander(files, cache(main_file.parent.joinpath))
+        expander = _IncludeExpander(files, partial(join_path, main_file.parent))
         blocks = expander.expand_file(main_file, None)
         http = [directive for block in blocks if block.name == "http" for directive in block.children]
         return http, expander.references
@@ -156,35 +157,59 @@ class _IncludeExpander:
 def read_nginx_sites(files: ConfigFiles, main_file: Path) -> ServerSites:
     """Return the `server` blocks with and without HTTPS. Raises WebConfigUnreadable."""
     http, references = _read_configuration(files, main_file)
-    servers = [(block, dict(parse_listen_directives(block))) for block in http if block.name == "server"]
+    servers = [
+        files.read_once(("nginx server settings", id(block)), partial(_read_server_settings, block))
+        for block in http
+        if block.name == "server"
+    ]
     socket_options: dict[tuple[str, int], set[str]] = {}  # an option of one block applies to all blocks at the address
-    for _, listens in servers:
-        for address, options in listens.items():
+    for server in servers:
+        for address, options in server.listens.items():
             socket_options.setdefault(address, set()).update(options)
     inherited_files = list_arguments(http, "ssl_certificate")
+    folder = main_file.parent
     sites = []
     plain = []
-    for block, listens in servers:
-        tls_addresses = [address for address in listens if "ssl" in socket_options[address]]
+    for server in servers:
+        tls_addresses = [address for address in server.listens if "ssl" in socket_options[address]]
         if not tls_addresses:
-            plain.append((block, list(list_server_names(block))))
+            plain.append((server.block, server.names))
             continue
-        if "on" in list_arguments(block.children, "ssl_reject_handshake"):
+        if server.rejects_handshakes:
             continue
-        certificate_files = list_arguments(block.children, "ssl_certificate") or inherited_files
         site = Site(
-            names=frozenset(list_server_names(block)),
+            names=frozenset(server.names),
             addresses=[
                 SiteAddress(host, port, "proxy_protocol" in socket_options[host, port])
                 for host, port in tls_addresses
                 if not host.startswith("unix:")
             ],
-            certificate_files=[main_file.parent / file for file in certificate_files],
-            block=block,
-            is_default=any({"default_server", "default"} & listens[address] for address in tls_addresses),
+            certificate_files=[join_path(folder, file) for file in server.certificate_files or inherited_files],
+            block=server.block,
+            is_default=any({"default_server", "default"} & server.listens[address] for address in tls_addresses),
         )
         sites.append(site)
     return ServerSites(main_file=main_file, tls=sites, plain=plain, references=references)
+
+
+class _ServerSettings(NamedTuple):
+    """What one `server` block says itself. While these settings are kept, the `id` of the `block` is not reused."""
+
+    block: Directive
+    listens: Mapping[tuple[str, int], set[str]]
+    names: Sequence[str]
+    certificate_files: Sequence[str]
+    rejects_handshakes: bool
+
+
+def _read_server_settings(block: Directive) -> _ServerSettings:
+    return _ServerSettings(
+        block=block,
+        listens=dict(parse_listen_directives(block)),
+        names=list(list_server_names(block)),
+        certificate_files=list_arguments(block.children, "ssl_certificate"),
+        rejects_handshakes="on" in list_arguments(block.children, "ssl_reject_handshake"),
+    )
 
 
 def parse_listen_directives(server: Directive) -> Iterator[tuple[tuple[str, int], set[str]]]:

@@ -235,12 +235,12 @@ def build_program_search_path(environ: Mapping[str, str]) -> str:
 
 def get_file_fingerprints(*paths: str | Path | None) -> tuple[object, ...]:
     """Return a value that changes when any of the files changes. Skips empty paths, and follows symbolic links."""
-    return tuple(_get_file_fingerprint(Path(path)) for path in paths if path)
+    return tuple(_get_file_fingerprint(path) for path in paths if path)
 
 
-def _get_file_fingerprint(path: Path) -> object:
+def _get_file_fingerprint(path: str | Path) -> object:
     try:
-        status = path.stat()
+        status = os.stat(path)  # noqa: PTH116 creating a Path takes longer than the system call
     except OSError:  # the file is being replaced
         return None
     return status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns

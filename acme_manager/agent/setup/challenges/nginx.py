@@ -27,7 +27,7 @@ from acme_manager.agent.setup.challenges.model import (
 )
 from acme_manager.agent.setup.challenges.sites import RoutedSites, RouteFile
 from acme_manager.agent.setup.web_servers import nginx
-from acme_manager.agent.setup.web_servers.change import explain_generated_file
+from acme_manager.agent.setup.web_servers.change import PlannedConfigFiles, explain_generated_file
 from acme_manager.agent.setup.web_servers.sites import EditableSite
 from acme_manager.agent.web_config.files import ConfigFiles
 from acme_manager.agent.web_config.nginx import read_nginx_sites
@@ -83,7 +83,7 @@ def place_route(files: FilesWithoutMarkedLines, request: RouteRequest) -> RouteP
     sites = _read_sites(files)
     placement = sites.place_route(request)
     if files.edits:
-        sites.restore_lines(placement, _read_sites(ConfigFiles()), [edit.path for edit in files.edits])
+        sites.restore_lines(placement, _read_sites(PlannedConfigFiles()), [edit.path for edit in files.edits])
     placement.route_file_edits = _describe_route_file().plan_edits(
         files, placement.edited_sites, is_needed=request.needs_relay
     )

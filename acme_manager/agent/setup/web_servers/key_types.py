@@ -5,15 +5,18 @@ from __future__ import annotations
 import enum
 from collections.abc import Collection, Iterable, Sequence
 from datetime import datetime
-from functools import cached_property
+from functools import cached_property, lru_cache
 from pathlib import Path
 
 import attrs
 import msgspec
 from cryptography import x509
 
+from acme_manager.common.util.files import get_file_fingerprints
 from acme_manager.domain.certificates.keys import LeafCertificateInfo, parse_leaf_certificate
 from acme_manager.domain.certificates.wildcards import get_covering_wildcard
+
+_MAX_CACHED_FILES = 4096
 
 
 class NameMatch(enum.IntEnum):
@@ -138,21 +141,44 @@ class NewCertificate:
         if self.earlier:  # has read most files already
             return self.earlier[-1].read_certificate(file)
         managed = self.managed_folder is not None and file.is_relative_to(self.managed_folder)
-        leaf = read_leaf_certificate(file)
+        leaf = _summarize_certificate_file(file, get_file_fingerprints(file))
         if leaf is None:
             return SiteCertificate(path=file, managed=managed)
-        parsed = x509.load_pem_x509_certificate(file.read_bytes())
         max_precedence = NameMatch.WILDCARD if self.replaces_exact else NameMatch.EXACT
-        if parsed.issuer == parsed.subject and not managed:  # a placeholder, as packages create them
+        if leaf.is_self_issued and not managed:  # a placeholder, as packages create them
             max_precedence = NameMatch.NONE
         return SiteCertificate(
             path=file,
-            algorithm=leaf.encryption.partition("-")[0],
-            names=tuple(name for name in map(str, leaf.names) if name not in self.dropped_names),
+            algorithm=leaf.algorithm,
+            names=tuple(name for name in leaf.names if name not in self.dropped_names),
             expired=self.now is not None and leaf.not_after <= self.now,
             managed=managed,
             max_precedence=max_precedence,
         )
+
+
+class _LeafSummary(msgspec.Struct, frozen=True, kw_only=True):
+    """What a plan needs to know about the first certificate in a file."""
+
+    algorithm: str
+    names: tuple[str, ...]
+    not_after: datetime
+    is_self_issued: bool
+
+
+@lru_cache(_MAX_CACHED_FILES)
+def _summarize_certificate_file(file: Path, _fingerprint: object) -> _LeafSummary | None:
+    """Parse each version of a file once, because all plans of a command read all certificates."""
+    leaf = read_leaf_certificate(file)
+    if leaf is None:
+        return None
+    parsed = x509.load_pem_x509_certificate(file.read_bytes())
+    return _LeafSummary(
+        algorithm=leaf.encryption.partition("-")[0],
+        names=tuple(map(str, leaf.names)),
+        not_after=leaf.not_after,
+        is_self_issued=parsed.issuer == parsed.subject,
+    )
 
 
 def get_key_algorithm(key_type: str) -> str:

@@ -38,7 +38,7 @@ from acme_manager.agent.setup.web_servers.sites import (
 )
 from acme_manager.agent.setup.web_servers.snippets import find_editable_snippets
 from acme_manager.agent.web_config.commands import find_test_command
-from acme_manager.agent.web_config.files import ConfigFiles
+from acme_manager.agent.web_config.files import ConfigFiles, join_path
 from acme_manager.agent.web_config.model import (
     ANY_IPV4_ADDRESS,
     ANY_IPV6_ADDRESS,
@@ -109,7 +109,7 @@ def _walk_with_includes(files: ConfigFiles, folder: Path, directives: Sequence[D
         yield directive
         pending += directive.children
         if directive.name == "include":
-            for path in set(files.expand(folder / directive.words[-1])) - visited:
+            for path in set(files.expand(join_path(folder, directive.words[-1]))) - visited:
                 visited.add(path)
                 pending += parse_nginx_config(files.read_text(path), path)
 
@@ -139,6 +139,11 @@ def read_listens(block: Directive) -> Mapping[Address, set[str]]:
     return {(host, 0 if host.startswith("unix:") else port): options for (host, port), options in listens}
 
 
+def _pair_with_listens(block: Directive) -> tuple[Directive, Mapping[Address, set[str]]]:
+    """Return a block with its addresses. While the result is kept, the block's `id` is not reused."""
+    return block, read_listens(block)
+
+
 def _read_sites(files: ConfigFiles, main_file: Path) -> Sequence[EditableSite]:
     return files.read_once(("nginx editable sites", main_file), partial(_list_sites, files, main_file))
 
@@ -146,7 +151,11 @@ def _read_sites(files: ConfigFiles, main_file: Path) -> Sequence[EditableSite]:
 def _list_sites(files: ConfigFiles, main_file: Path) -> Sequence[EditableSite]:
     folder = main_file.parent
     http = read_nginx_http_context(files, main_file)
-    servers = [(block, read_listens(block)) for block in http if block.name == "server"]
+    servers = [
+        files.read_once(("nginx listens", id(block)), partial(_pair_with_listens, block))
+        for block in http
+        if block.name == "server"
+    ]
     all_tls_addresses = {address for _, listens in servers for address in listens if "ssl" in listens[address]}
     inherited_files = list_arguments(http, _CERTIFICATE_DIRECTIVE)
     dual_stack_ports = {
@@ -171,7 +180,7 @@ def _list_sites(files: ConfigFiles, main_file: Path) -> Sequence[EditableSite]:
             block=block,
             names=names,
             tls_addresses=[address for address in listens if address in all_tls_addresses],
-            certificate_files=[] if rejects_clients else [folder / path for path in paths],
+            certificate_files=[] if rejects_clients else [join_path(folder, path) for path in paths],
             default_addresses=[address for address in listens if listens[address] & _DEFAULT_SERVER_OPTIONS],
             http_addresses=http_addresses,
             proxy_addresses=[address for address in listens if "proxy_protocol" in listens[address]],

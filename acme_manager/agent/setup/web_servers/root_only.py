@@ -39,24 +39,24 @@ def require_writable_only_by_root(program: str, paths: Iterable[Path]) -> None:
             if fix:
                 raise WritableByOtherUser(
                     f"{program} was not run, because a user other than root can write {step}, and could become root "
-                    f"that way. Run `{fix} {shlex.quote(str(step))}`, and then this command again. To configure the "
+                    f"that way. Run `{fix} {shlex.quote(step)}`, and then this command again. To configure the "
                     "web server yourself instead, end the install command with `sudo sh -s -- --web-server=none`"
                 )
 
 
-def _take_step(folder: Path, name: str) -> tuple[Path | None, Path | None]:
+def _take_step(folder: str, name: str) -> tuple[str | None, Path | None]:
     """Return an entry of a folder, or None if the entry is missing, and the entry's target if the entry is a link."""
-    step = Path(os.path.normpath(folder / name))
-    if not os.path.lexists(step):
+    step = os.path.normpath(os.path.join(folder, name))  # noqa: PTH118 much faster
+    try:
+        is_link = stat.S_ISLNK(os.lstat(step).st_mode)
+    except (OSError, ValueError):
         return None, None
-    return step, step.readlink() if step.is_symlink() else None
+    return step, Path(os.readlink(step)) if is_link else None  # noqa: PTH115 much faster
 
 
-def _walk_existing_path(
-    path: Path, take_step: Callable[[Path, str], tuple[Path | None, Path | None]]
-) -> Iterator[Path]:
+def _walk_existing_path(path: Path, take_step: Callable[[str, str], tuple[str | None, Path | None]]) -> Iterator[str]:
     """Yield each folder and link on the way to a file, and the file. For a missing file, end with the last folder."""
-    current = Path("/")
+    current = "/"
     remaining = list(reversed(path.absolute().parts))
     link_count = 0
     while remaining and link_count <= _MAX_SYMBOLIC_LINKS:
@@ -72,11 +72,11 @@ def _walk_existing_path(
     yield current
 
 
-def _find_fix(path: Path, *, is_last: bool) -> str:
+def _find_fix(path: str, *, is_last: bool) -> str:
     """Return the command that takes write access away from other users; empty if no other user has write access."""
-    status = path.lstat()
+    status = os.lstat(path)
     if stat.S_ISLNK(status.st_mode):  # the owner of a link matters only in a sticky folder
-        is_replaceable = status.st_uid != _ROOT_ID and path.parent.stat().st_mode & stat.S_ISVTX
+        is_replaceable = status.st_uid != _ROOT_ID and Path(path).parent.stat().st_mode & stat.S_ISVTX
         return "chown -h root" if is_replaceable else ""
     if status.st_uid != _ROOT_ID:
         return "chown root"
@@ -89,7 +89,7 @@ def _find_fix(path: Path, *, is_last: bool) -> str:
     return ""
 
 
-def _has_other_group_users(path: Path, group_id: int) -> bool:
+def _has_other_group_users(path: str, group_id: int) -> bool:
     """Return True if a file's group permissions may apply to another user. They also limit the entries of an ACL."""
     with suppress(OSError):  # the file system has no extended attributes
         if _ACL_ATTRIBUTE in os.listxattr(path):
