@@ -8,6 +8,7 @@ from contextlib import nullcontext, redirect_stdout
 from functools import partial
 from pathlib import Path
 
+from acme_manager.agent.cli.commands import AGENT
 from acme_manager.agent.cli.setup_dialogue import (
     EXIT_NOT_SERVED,
     NOTHING_CHANGED,
@@ -37,15 +38,16 @@ from acme_manager.agent.setup.sync.model import SyncOptions, TaskState
 from acme_manager.agent.setup.sync.open_requests import close_interrupted_requests
 from acme_manager.agent.setup.sync.planning import require_accepted_configurations
 from acme_manager.agent.setup.sync.runner import HostSync, SyncResult
-from acme_manager.common.cli.commands import ParsedCommandLine
+from acme_manager.common.cli.commands import ParsedCommandLine, parse_command_line
 from acme_manager.common.cli.goflags import parse_flags_or_exit, split_arguments_and_flags
 from acme_manager.common.cli.prompts import SettingPrompter, run_and_print_errors
 from acme_manager.common.errors import Conflict
 from acme_manager.domain.certificates.names import normalize_name
 
 
-def main(invocation: ParsedCommandLine) -> int:
-    """Run the command, and return its exit code."""
+def main(invocation: ParsedCommandLine | None = None) -> int:
+    """Run the command, by default with the program's arguments, and return its exit code."""
+    invocation = invocation or parse_command_line(AGENT, sys.argv[1:])
     names, words = split_arguments_and_flags(SyncFlags, invocation.words)
     flags = parse_flags_or_exit(SyncFlags, invocation.title, words)
     options = SyncOptions(

@@ -21,7 +21,6 @@ from acme_manager.common.config import readers
 from acme_manager.common.config.schema import register_required_keys, register_section
 from acme_manager.common.config.vault import VaultConfig
 from acme_manager.common.errors import InvalidRequest
-from acme_manager.common.plugin_runner import locate_shipped_plugin
 from acme_manager.common.tls_probe.target import parse_probe_target
 from acme_manager.domain.certificates.certificate import (
     AGENT_SETTINGS,
@@ -476,6 +475,8 @@ def _parse_destination_name(value: Any) -> str:
 
 def _parse_deployment_program(value: Any) -> str:
     """Parse the absolute path of a program, or the name of a built-in program."""
+    from acme_manager.common.plugin_runner import locate_shipped_plugin  # noqa: PLC0415 most hosts have no destination
+
     if "/" in readers.read_nonempty_string(value):
         return str(readers.read_absolute_path(value))
     try:

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
 from http import HTTPStatus
+from typing import TYPE_CHECKING
 
 import attrs
 import trio
 
 from acme_manager.agent.config.model import AgentConfig, CommonSection, InstallEntry
 from acme_manager.agent.host.identity import get_reported_host_name
-from acme_manager.agent.run.runner import AgentRunner
 from acme_manager.agent.server.client import open_server_client
 from acme_manager.agent.server.connection import ServerConnectionSettings
 from acme_manager.agent.server.errors import ServerRejectedRequest, ServerUnavailable
@@ -18,9 +18,11 @@ from acme_manager.agent.state.matching import match_server_certificates
 from acme_manager.agent.state.model import EntriesByIdentity
 from acme_manager.agent.state.state_file import open_state_file
 from acme_manager.common.errors import AcmeManagerError
-from acme_manager.domain.access.token import decode_bearer_token
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.text.name_lists import format_truncated_name_list
+
+if TYPE_CHECKING:
+    from acme_manager.agent.run.runner import AgentRunner
 
 _TIMEOUT_SECONDS = 30.0
 _TRANSIENT_STATUSES = frozenset({HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.TOO_MANY_REQUESTS})
@@ -43,6 +45,8 @@ class HostAccess:
     @property
     def token_id(self) -> str:
         """The ID of the host's token; a placeholder if the token is malformed."""
+        from acme_manager.domain.access.token import decode_bearer_token  # noqa: PLC0415 imports the server's models
+
         try:
             return decode_bearer_token(self.credentials.token)[0]
         except AcmeManagerError:

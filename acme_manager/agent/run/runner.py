@@ -80,9 +80,8 @@ from acme_manager.agent.server.client import CertificateChangeEvent, ServerClien
 from acme_manager.agent.server.connection import PreferredServerSelector, ServerConnectionSettings
 from acme_manager.agent.server.credentials import (
     RenewedTokenStore,
-    add_saved_node_urls,
     apply_tls_variables,
-    build_connection_settings,
+    load_connection_settings,
     save_node_urls,
 )
 from acme_manager.agent.server.errors import ServerRejectedRequest, ServerUnavailable
@@ -195,11 +194,7 @@ class AgentRunner:
 
         Blocks. Raises ConfigInvalid.
         """
-        credentials = build_connection_settings(self.flags, self.environ)
-        folder = common.certificate_dir
-        token, *earlier_tokens = self.renewed_token.list_tokens(folder, credentials.token)
-        urls = add_saved_node_urls(folder, credentials.urls) if credentials.verifies_tls else credentials.urls
-        return attrs.evolve(credentials, token=token, fallback_tokens=tuple(earlier_tokens), urls=urls)
+        return load_connection_settings(self.flags, self.environ, common.certificate_dir, self.renewed_token)
 
     @asynccontextmanager
     async def open_server_client(self, common: CommonSection) -> AsyncIterator[ServerClient]:

@@ -102,6 +102,16 @@ def build_connection_settings(flags: AgentFlags, environ: Mapping[str, str]) -> 
     )
 
 
+def load_connection_settings(
+    flags: AgentFlags, environ: Mapping[str, str], folder: Path | None, token_store: RenewedTokenStore
+) -> ServerConnectionSettings:
+    """Return the settings with the nodes and the renewed token in the certificate folder. Raises ConfigInvalid."""
+    settings = build_connection_settings(flags, environ)
+    token, *earlier_tokens = token_store.list_tokens(folder, settings.token)
+    urls = add_saved_node_urls(folder, settings.urls) if settings.verifies_tls else settings.urls
+    return attrs.evolve(settings, token=token, fallback_tokens=tuple(earlier_tokens), urls=urls)
+
+
 def build_enrollment_connection_settings(
     urls: tuple[str, ...], flags: AgentFlags, tokens: Sequence[str], environ: Mapping[str, str]
 ) -> ServerConnectionSettings:

@@ -9,7 +9,7 @@ from cryptography import x509
 from acme_manager.common.util.clock import SystemClock
 from acme_manager.domain.certificates.client_validation import TrustStore, is_self_issued, validate_as_client
 from acme_manager.domain.certificates.keys import find_x509_extension
-from acme_manager.domain.health.reasons import MAX_USUAL_ACME_LIFETIME_SECONDS
+from acme_manager.domain.certificates.lifetime import MAX_USUAL_ACME_LIFETIME_SECONDS
 
 # The CA/Browser Forum's policies for extended, organization and individual validation.
 _IDENTITY_VALIDATION_POLICIES = frozenset({"2.23.140.1.1", "2.23.140.1.2.2", "2.23.140.1.2.3"})

@@ -13,6 +13,7 @@ from collections.abc import Collection, Mapping, Sequence
 from datetime import datetime
 from functools import partial
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import attrs
 import structlog
@@ -20,7 +21,6 @@ import trio
 from cryptography import x509
 
 from acme_manager.agent.config.model import TrustExport, trust_files_identity
-from acme_manager.agent.context import RunContext
 from acme_manager.agent.files.folders import create_folder_with_parents
 from acme_manager.agent.files.install import InstallRefused, read_text_or_empty
 from acme_manager.agent.monitoring.manual_steps import Topic, build_general_step
@@ -41,6 +41,9 @@ from acme_manager.domain.private_ca.crl_bundle import BundledCrl, parse_crl_bund
 from acme_manager.domain.private_ca.exported_trust import ExportedTrust, build_exported_trust
 from acme_manager.domain.private_ca.retired_root import RetiredRoot
 from acme_manager.domain.times import format_rfc3339
+
+if TYPE_CHECKING:
+    from acme_manager.agent.context import RunContext
 
 _log = structlog.get_logger(__name__)
 _FILE_MODE = 0o644

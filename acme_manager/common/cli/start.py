@@ -25,6 +25,8 @@ def client() -> int:
     """Run `acme-manager-client`."""
     if sys.argv[1:] == ["relay"]:  # a CA is waiting, so the rest of the agent is not imported
         return _import_and_run_program("client", "acme_manager.agent.relay.main")
+    if sys.argv[1:2] == ["sync"]:  # usually changes nothing, and then needs none of the service's code
+        return _import_and_run_program("client", "acme_manager.agent.cli.sync")
     return _import_and_run_program("client", "acme_manager.agent.cli.main")
 
 

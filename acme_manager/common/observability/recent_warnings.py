@@ -13,9 +13,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
+from functools import cached_property
+from typing import TYPE_CHECKING
 
 import msgspec
-from prometheus_client import Counter
+
+if TYPE_CHECKING:
+    from prometheus_client import Counter
 
 _MAX_REMEMBERED_WARNINGS = 50
 _MAX_TEXT_CHARS = 300
@@ -62,9 +66,15 @@ class RecentLogWarnings:
     """The recent warnings and errors of this process. Threads may log too, so methods iterate only over copies."""
 
     def __init__(self) -> None:
-        help_text = "Warnings and errors in the log that no other alert covers, by level and source"
-        self.warning_counter = Counter("acme_manager_log_warnings", help_text, ["level", "caller"], registry=None)
         self._warnings: dict[tuple[str, str], LoggedWarning] = {}
+
+    @cached_property
+    def warning_counter(self) -> Counter:
+        """The metric of the warnings."""
+        from prometheus_client import Counter  # noqa: PLC0415 most commands have neither metrics nor warnings
+
+        help_text = "Warnings and errors in the log that no other alert covers, by level and source"
+        return Counter("acme_manager_log_warnings", help_text, ["level", "caller"], registry=None)
 
     def list_newest_first(self) -> Sequence[LoggedWarning]:
         """Return the remembered warnings, newest first."""

@@ -6,11 +6,13 @@ from datetime import timedelta
 
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.renewal.plan import MAX_LIFETIME_DAYS, format_lifetime, get_validity_period
-from acme_manager.domain.times import from_unix_milliseconds
+from acme_manager.domain.times import SECONDS_PER_DAY, from_unix_milliseconds
 
 # An order takes time, and clocks differ: a certificate that is this much shorter than requested is as requested.
 LIFETIME_TOLERANCE = timedelta(hours=12)
 TOLERATED_SHARE = 0.1  # of the requested lifetime, if that is less
+# A certificate that lasts longer than the usual three months of ACME may be purchased.
+MAX_USUAL_ACME_LIFETIME_SECONDS = 93 * SECONDS_PER_DAY
 
 
 def compute_lifetime_days_to_request(requested: int, default_days: int, max_days: int) -> int:

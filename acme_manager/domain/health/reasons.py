@@ -14,6 +14,7 @@ from acme_manager.domain.alerts.advice import build_text_steps
 from acme_manager.domain.alerts.forecast import FORECAST_HORIZON_SECONDS, NEVER, CertificateRenewalCycle
 from acme_manager.domain.alerts.runbook import get_runbook_entry
 from acme_manager.domain.alerts.severity import Severity
+from acme_manager.domain.certificates.lifetime import MAX_USUAL_ACME_LIFETIME_SECONDS
 from acme_manager.domain.deployments.assumed import CopyState, DownloadStatus
 from acme_manager.domain.endpoints.state import EndpointProblemCode
 from acme_manager.domain.health.assessment import CertificateAssessment
@@ -36,10 +37,6 @@ from acme_manager.domain.health.status_labels import (
 )
 from acme_manager.domain.renewal.thresholds import EXPIRY_WARNING, PURCHASE_WARNING
 from acme_manager.domain.text.comma_lists import split_comma_list
-from acme_manager.domain.times import SECONDS_PER_DAY
-
-# A certificate that lasts longer than the usual three months of ACME may be purchased.
-MAX_USUAL_ACME_LIFETIME_SECONDS = 93 * SECONDS_PER_DAY
 
 FAILED_RENEWAL_CODES = (ConditionCode.FAILING, ConditionCode.LATE)
 

@@ -7,20 +7,21 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapp
 from contextlib import asynccontextmanager
 from functools import partial
 from http import HTTPStatus
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 import attrs
 import trio
 
 from acme_manager.agent.config.model import CommonSection
 from acme_manager.agent.flags import DEFAULT_URL, AgentFlags
-from acme_manager.agent.run.runner import AgentRunner, AgentRunResult
 from acme_manager.agent.server.client import HostEnrollment, ServerClient, open_server_client
 from acme_manager.agent.server.connection import PreferredServerSelector
 from acme_manager.agent.server.credentials import (
     RenewedTokenStore,
     add_saved_node_urls,
+    apply_tls_variables,
     build_enrollment_connection_settings,
+    load_connection_settings,
     save_node_urls,
 )
 from acme_manager.agent.server.errors import ServerRejectedRequest
@@ -34,10 +35,12 @@ from acme_manager.agent.setup.installation.agent_service import read_agent_flags
 from acme_manager.agent.state.matching import match_server_certificates
 from acme_manager.agent.state.state_file import open_state_file
 from acme_manager.common.errors import Conflict, NotAuthenticated
-from acme_manager.common.observability.metrics import create_metrics_registry
 from acme_manager.common.portable.server_url import API_PATH
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.keys import encryption_to_key_type
+
+if TYPE_CHECKING:
+    from acme_manager.agent.run.runner import AgentRunner, AgentRunResult
 
 _Response = TypeVar("_Response")
 
@@ -113,10 +116,12 @@ class HostEnroller:
 
         Raises AcmeManagerError.
         """
-        runner = self.create_agent_runner()
-        config = runner.load_config().config
+        environ = dict(os.environ)
+        flags = apply_tls_variables(read_agent_flags(self.places, environ), environ)
+        config = self.places.load_config(pull_only=flags.pull_only)
         record = (await open_state_file(config.common, read_only=True)).entries
-        async with runner.open_server_client(config.common) as server_client:
+        settings = load_connection_settings(flags, environ, config.common.certificate_dir, RenewedTokenStore())
+        async with open_server_client(settings, config.common, self.nodes.selector) as server_client:
             readable = await server_client.list_certificates()
         return {
             identity: HostEnrollment(
@@ -188,6 +193,9 @@ class HostEnroller:
 
     def create_agent_runner(self) -> AgentRunner:
         """Return a runner with the flags and variables of the agent's service."""
+        from acme_manager.agent.run.runner import AgentRunner  # noqa: PLC0415 only a change runs the agent
+        from acme_manager.common.observability.metrics import create_metrics_registry  # noqa: PLC0415
+
         environ = dict(os.environ)
         flags = read_agent_flags(self.places, environ)
         runner = AgentRunner.from_flags(flags, environ, create_metrics_registry("client"))

@@ -84,10 +84,28 @@ def test_agent_starts_without_the_models_of_the_server() -> None:
 
 
 def test_sync_starts_without_the_code_that_only_changes_need() -> None:
-    command = [sys.executable, "-c", "import sys, acme_manager.agent.cli.sync; print(*sys.modules)"]
+    body = """if True:
+        import atexit, sys
+        from acme_manager.common.cli.start import client
+        atexit.register(lambda: print(*sys.modules))
+        client()
+    """
+    command = [sys.executable, "-c", body, "sync", "--help"]
     modules = subprocess.run(command, capture_output=True, text=True, timeout=120, check=True).stdout.split()
-    unneeded = ("common.config.model", "agent.cli.setup_flags", "agent.setup.apply.runner", "agent.setup.obtain.runner")
+    unneeded = (
+        "agent.cli.main",
+        "agent.cli.setup_flags",
+        "agent.run.runner",
+        "agent.setup.apply.runner",
+        "agent.setup.obtain.runner",
+        "common.config.model",
+        "common.plugin_runner",
+        "domain.access.token",
+        "domain.health.reasons",
+    )
+    assert "acme_manager.agent.cli.sync" in modules
     assert [name for name in unneeded if f"acme_manager.{name}" in modules] == []
+    assert "prometheus_client" not in modules
 
 
 def test_overlong_common_name_prints_no_python_warning():
