@@ -33,10 +33,10 @@ from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.installation.agent_service import require_root_agent
 from acme_manager.agent.setup.left_out import list_left_out_names
 from acme_manager.agent.setup.site_observation import compare_host_sites, record_site_history
+from acme_manager.agent.setup.sync.configuration_tests import require_accepted_configurations
 from acme_manager.agent.setup.sync.links import list_linked_sites, plan_site_links, write_site_links
 from acme_manager.agent.setup.sync.model import SyncOptions, TaskState
 from acme_manager.agent.setup.sync.open_requests import close_interrupted_requests
-from acme_manager.agent.setup.sync.planning import require_accepted_configurations
 from acme_manager.agent.setup.sync.runner import HostSync, SyncResult
 from acme_manager.common.cli.commands import ParsedCommandLine, parse_command_line
 from acme_manager.common.cli.goflags import parse_flags_or_exit, split_arguments_and_flags

@@ -47,6 +47,7 @@ class WebServerFacts:
     def __init__(self, places: AgentInstallation) -> None:
         self._places = places
         self._readings = defaultdict[str, ConfigReadings](ConfigReadings)  # by program
+        self._safe_programs = set[str]()
 
     @cached_property
     def installed(self) -> Mapping[str, WebServerDriver]:
@@ -62,6 +63,12 @@ class WebServerFacts:
         """Return a web server's files, whose readings all plans of this observation share."""
         return PlannedConfigFiles(readings=self._readings[server.program])
 
+    def require_safe_to_run(self, server: WebServerDriver) -> None:
+        """Raise WritableByOtherUser unless only root can change a web server, and check once for this observation."""
+        if server.program not in self._safe_programs:
+            self._readings.setdefault(server.program, server.require_safe_to_run(()))
+            self._safe_programs.add(server.program)
+
     def has_route(self, server: WebServerDriver) -> bool:
         """Return True if a web server has a route to the relay."""
         return has_route(server)
@@ -70,7 +77,8 @@ class WebServerFacts:
         self, server: WebServerDriver, earlier_edits: Sequence[ConfigFileEdit], names: Collection[str]
     ) -> bool:
         """Return True if no edit would give the route to more of these names."""
-        return are_routes_in_place(server, names, earlier_edits)
+        self.require_safe_to_run(server)
+        return are_routes_in_place(server, names, earlier_edits, self._readings[server.program])
 
     def predict_route_change(
         self,

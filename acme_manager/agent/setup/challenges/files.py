@@ -7,15 +7,22 @@ from pathlib import Path
 
 from acme_manager.agent.setup.challenges.model import BEGIN_MARKER, END_MARKER, read_marked_names, strip_marked_lines
 from acme_manager.agent.setup.web_servers.change import ConfigFileEdit, PlannedConfigFiles, WebServerDriver
+from acme_manager.agent.setup.web_servers.readings import ConfigReadings
 from acme_manager.agent.web_config.model import WebConfigUnreadable
 from acme_manager.agent.web_config.site_roles import is_generated_file
 
 
 class FilesWithoutMarkedLines(PlannedConfigFiles):
-    """A whole configuration after some edits, and without its marked lines. Raises WebConfigUnreadable."""
+    """A whole configuration after some edits, and without its marked lines. Raises WebConfigUnreadable.
 
-    def __init__(self, server: WebServerDriver, edits: Sequence[ConfigFileEdit] = ()) -> None:
+    Only the files come from `readings`, whose parsed results have the marked lines.
+    """
+
+    def __init__(
+        self, server: WebServerDriver, edits: Sequence[ConfigFileEdit] = (), readings: ConfigReadings | None = None
+    ) -> None:
         super().__init__(edits)
+        self._complete_files = PlannedConfigFiles(edits, readings)
         self.texts_on_disk = {edit.path: edit.before for edit in edits}  # of the files that may be edited
         self._stripped_texts: dict[Path, str] = {}
         list(server.list_code_files(self))  # reads every file
@@ -30,10 +37,18 @@ class FilesWithoutMarkedLines(PlannedConfigFiles):
         """The names that have a route of release 0.5.0 now."""
         return {name for text in self.texts_on_disk.values() for name in read_marked_names(text)}
 
+    def exists(self, path: Path) -> bool:
+        """Return True if a file or folder exists, or is planned."""
+        return self._complete_files.exists(path)
+
+    def expand(self, pattern: Path) -> list[Path]:
+        """Return the sorted paths that match a shell pattern."""
+        return self._complete_files.expand(pattern)
+
     def read_text(self, path: Path) -> str:
         """Return a file's planned text. A generated file keeps its marked lines."""
         if path not in self._stripped_texts:
-            text = super().read_text(path)
+            text = self._complete_files.read_text(path)
             if not is_generated_file(text):
                 self.texts_on_disk.setdefault(path, text)
                 text = strip_marked_lines(text)

@@ -89,7 +89,7 @@ def plan_routes(
         server.require_safe_to_run(())
         if add:
             require_main_file_in_use(server)
-        files = _read_edited_files(server, earlier_edits)
+        files = _read_edited_files(server, earlier_edits, readings)
         marked_names = files.marked_names - set(remove).difference(keep)
         added = marked_names.union(add)
         request = RouteRequest(add=added, remove=remove, keep=keep, needs_relay=bool(added or keep))
@@ -107,21 +107,26 @@ def plan_routes(
 
 
 def are_routes_in_place(
-    server: WebServerDriver, names: Collection[str], earlier_edits: Sequence[ConfigFileEdit] = ()
+    server: WebServerDriver,
+    names: Collection[str],
+    earlier_edits: Sequence[ConfigFileEdit] = (),
+    readings: ConfigReadings | None = None,
 ) -> bool:
     """Return True if `plan_routes` would edit nothing to add these names. Raises AcmeManagerError.
 
-    Unlike `plan_routes`, this function reads no certificates and no processes.
+    Unlike `plan_routes`, this function reads no certificates and no processes. The caller has checked that the web
+    server is safe to run.
     """
     if get_web_server_name(server) not in _SYNTAXES:
         return True
-    server.require_safe_to_run(())
-    files = _read_edited_files(server, earlier_edits)
+    files = _read_edited_files(server, earlier_edits, readings)
     return not _write_route(server, files, RouteRequest(add=files.marked_names.union(names), needs_relay=True)).edits
 
 
-def _read_edited_files(server: WebServerDriver, edits: Sequence[ConfigFileEdit]) -> FilesWithoutMarkedLines:
-    return FilesWithoutMarkedLines(server, [replace(edit, before=edit.after) for edit in edits])
+def _read_edited_files(
+    server: WebServerDriver, edits: Sequence[ConfigFileEdit], readings: ConfigReadings | None
+) -> FilesWithoutMarkedLines:
+    return FilesWithoutMarkedLines(server, [replace(edit, before=edit.after) for edit in edits], readings)
 
 
 def edits_site_files(change: WebServerConfigChange) -> bool:

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable, Collection, Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from functools import partial
 from pathlib import Path
 
@@ -22,6 +22,7 @@ from acme_manager.agent.setup.name_verification import verify_names
 from acme_manager.agent.setup.site_observation import compare_host_sites
 from acme_manager.agent.setup.sites.switching import is_web_server_stopped
 from acme_manager.agent.setup.sync.candidates import CandidateBuilder, build_sync_proposal
+from acme_manager.agent.setup.sync.configuration_tests import ConfigurationTests
 from acme_manager.agent.setup.sync.decisions import NameChecks, TaskReview
 from acme_manager.agent.setup.sync.model import SyncAction, SyncNotice, SyncOptions, SyncPlan, SyncTask
 from acme_manager.agent.setup.sync.name_checks import check_task_names
@@ -34,26 +35,35 @@ from acme_manager.agent.setup.sync.tasks import (
     list_tasks,
     list_wanted_names,
 )
-from acme_manager.agent.site_changes.blocks import HAPROXY
 from acme_manager.agent.site_changes.model import HiddenName, SiteComparison
 from acme_manager.agent.verification.name_lookup import select_names_at_addresses
-from acme_manager.agent.web_config.files import ConfigFiles
-from acme_manager.common.errors import AcmeManagerError, Conflict
-from acme_manager.common.installation.host_commands import HostCommandFailed
 from acme_manager.domain.hosts.sync import ExaminedCertificate, NameStatus, SyncExamination, SyncExaminationParams
 
 _STATUSES_WITHOUT_ROUTE = (NameStatus.ELSEWHERE, NameStatus.SHARED, NameStatus.UNREACHABLE)
 
 
-def plan_sync(facts: HostFacts, host: HostEnroller, candidates: CandidateBuilder, options: SyncOptions) -> SyncPlan:
-    """Return the tasks that make the certificates follow the sites. Raises AcmeManagerError and OSError."""
-    comparison = compare_host_sites(facts, left_out_names=list_left_out_names(facts), named=options.site_names)
-    with ThreadPoolExecutor() as executor:  # the web server's test runs during the wait for the server
-        configuration_test = executor.submit(require_accepted_configurations, facts, comparison, options)
+def plan_sync(
+    facts: HostFacts,
+    host: HostEnroller,
+    candidates: CandidateBuilder,
+    options: SyncOptions,
+    plan_ahead: Callable[[Collection[str] | None], None] = lambda _wanted_names: None,
+) -> SyncPlan:
+    """Return the tasks that make the certificates follow the sites. Raises AcmeManagerError and OSError.
+
+    `plan_ahead` gets the plan's `wanted_names`, and may use `facts` in a thread while the server verifies the names.
+    Its errors are dropped.
+    """
+    with ThreadPoolExecutor() as executor:
+        configuration_tests = ConfigurationTests(facts, executor)
+        configuration_tests.start_for_running_servers()
+        comparison = compare_host_sites(facts, left_out_names=list_left_out_names(facts), named=options.site_names)
+        configuration_tests.start_remaining(comparison)
         tasks = list_tasks(comparison, trio.run(host.fetch_installed_enrollments), options)
         names = [name for task in tasks if not task.is_unused for name in task.names]
         hidden_names = _select_hidden_names(comparison, names)
-        check_names = partial(_check_names, facts, host, hidden_names={hidden.name for hidden in hidden_names})
+        planning_ahead = executor.submit(plan_ahead, list_wanted_names(comparison))
+        check_names = partial(_check_names, facts, host, planning_ahead, {hidden.name for hidden in hidden_names})
         checks, check_notices = check_task_names(tasks, check_names)
     requested_names = _select_requested_names(tasks, options, list_requested_names(facts.host_requests))
     reviews = [
@@ -72,7 +82,7 @@ def plan_sync(facts: HostFacts, host: HostEnroller, candidates: CandidateBuilder
         review.apply_removal(removal, _list_other_local_users(facts, review.task.identity) if options.may_drop else ())
     tasks = [review.task for review in reviews if review.task.action is not SyncAction.KEEP]
     if tasks or not options.keeps_site_files:  # or else the command may yet restore a link that a site names
-        configuration_test.result()
+        configuration_tests.require_success(comparison, options)
     tasks, stopped_server_notices = _omit_tasks_of_stopped_web_servers(facts, tasks, options)
     notices = [notice for review in reviews for notice in review.notices]
     mentioned_names = {name for notice in notices for name in notice.subjects}
@@ -104,43 +114,6 @@ def _select_requested_names(tasks: Sequence[SyncTask], options: SyncOptions, ear
         if task.needs_order and (options.always_proposes or not set(earlier).isdisjoint(task.names))
         for name in task.names
     }
-
-
-def require_accepted_configurations(facts: HostFacts, comparison: SiteComparison, options: SyncOptions) -> None:
-    """Raise Conflict if a web server rejects its configuration, whose sites then say nothing about what is served.
-
-    A stopped web server counts only if the host has no other.
-    """
-    for name in sorted(comparison.web_servers):
-        server = facts.web_servers.installed[name]
-        if len(comparison.web_servers) > 1 and not server.is_running:
-            continue
-        try:
-            server.require_safe_to_run(())
-        except AcmeManagerError:  # root must not load these files, and each edit is refused with that reason
-            continue
-        try:
-            server.test_configuration()
-        except HostCommandFailed as error:
-            _require_certificate_files(comparison, options)
-            raise Conflict(
-                f"{server.kind.name} rejects its configuration: {error}\n"
-                "Fix the configuration, and run this command again"
-            ) from None
-
-
-def _require_certificate_files(comparison: SiteComparison, options: SyncOptions) -> None:
-    """Raise Conflict if a site names a missing file, because its web server then fails every configuration test."""
-    advice = "remove its TLS lines, so that the site only listens on port 80"
-    if options.keeps_site_files:
-        advice = "render the site without TLS until its certificate exists"
-    for site in comparison.sites:
-        missing = [file for file in site.foreign_files if ConfigFiles().is_missing(file)]
-        if missing and site.web_server != HAPROXY:  # HAProxy's `crt` may name an alias
-            raise Conflict(
-                f"the web server can't load the site in {site.file}, because {missing[0]} does not exist. For a new "
-                f"site, {advice}. Then run this command again"
-            )
 
 
 def _omit_tasks_of_stopped_web_servers(
@@ -187,13 +160,18 @@ def _describe_hidden_names(hidden_names: Sequence[HiddenName]) -> Iterator[SyncN
 
 
 def _check_names(
-    facts: HostFacts, host: HostEnroller, names: Collection[str], hidden_names: Collection[str]
+    facts: HostFacts,
+    host: HostEnroller,
+    planning_ahead: Future[None],
+    hidden_names: Collection[str],
+    names: Collection[str],
 ) -> NameChecks:
     """Have the server verify names. A request on this host shows whether a failure only means a missing route."""
     checks = NameChecks(verify_names(host, names))
     doubtful = checks.select(checks.results, *_STATUSES_WITHOUT_ROUTE)
     if not doubtful:
         return checks
+    wait([planning_ahead])  # only one thread at a time may use the facts
     server = facts.web_servers.on_port_80
     change = facts.web_servers.predict_route_change(server, (), add=doubtful) if server else None
     unrouted = set(probe_routes_once(doubtful, change))

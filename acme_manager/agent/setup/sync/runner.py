@@ -31,7 +31,7 @@ from acme_manager.agent.setup.sync.links import LinkedSite
 from acme_manager.agent.setup.sync.model import SyncNotice, SyncOptions, SyncPlan, SyncTask, TaskResult, TaskState
 from acme_manager.agent.setup.sync.open_requests import OpenProposal, list_open_proposals, match_tasks
 from acme_manager.agent.setup.sync.planning import plan_sync
-from acme_manager.agent.setup.sync.redirects import apply_redirect_step, plan_redirect_step
+from acme_manager.agent.setup.sync.redirects import RedirectStep, apply_redirect_step, plan_redirect_step
 from acme_manager.agent.setup.sync.session import SyncSession, create_sync_request, number_tasks, submit_sync_request
 from acme_manager.domain.hosts.migration import MigrationState, MigrationStatus
 from acme_manager.domain.hosts.sites import SYNC_COMMAND
@@ -64,19 +64,30 @@ class HostSync:
         self._options = options
         self._facts = self._observe()
         self._candidates = CandidateBuilder(self._facts)
-        self.plan: SyncPlan = plan_sync(self._facts, host, self._candidates, options)
-        self.redirects = plan_redirect_step(self._facts, host, options)
+        self._plan_without_tasks: HostPlan | None = None
+        self.plan: SyncPlan = plan_sync(self._facts, host, self._candidates, options, self._plan_ahead)
         self.plan = attrs.evolve(self.plan, notices=[*self.plan.notices, *self.redirects.notices])
         self._group = secrets.token_hex(8)
         self._direct = self._create_session(create_sync_request(host), number_tasks(self.plan.direct_tasks))
         self._result = SyncResult(notices=list(self.plan.notices))
 
     @cached_property
+    def redirects(self) -> RedirectStep:
+        """The changes of redirects for the host as it is before the command."""
+        return plan_redirect_step(self._facts, self._host, self._options)
+
+    def _plan_ahead(self, wanted_names: Collection[str] | None) -> None:
+        """Plan what does not depend on the verification of names. A step that fails here is repeated in its turn."""
+        _ = self.redirects
+        desired = DesiredState(keeps_site_files=self._options.keeps_site_files, wanted_names=wanted_names)
+        self._plan_without_tasks = plan_host(self._facts, desired)
+
+    @cached_property
     def _direct_plan(self) -> HostPlan:
         """The first step. Without tasks, the plan has only what follows from the host's state, such as a lost route."""
         if self._direct.tasks:
             return self._plan_session(self._facts, self._direct)
-        return self._plan_host(self._facts, DesiredState())
+        return self._plan_without_tasks or self._plan_host(self._facts, DesiredState())
 
     def list_host_plans(self) -> Iterator[HostPlan]:
         """Yield the changes to the host that the steps expect, each for the host as it is now."""

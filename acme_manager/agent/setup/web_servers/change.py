@@ -312,13 +312,18 @@ class WebServerDriver(msgspec.Struct, frozen=True, kw_only=True):
         programs = map(find_executable, (self.program, *self.process_names, *self.helper_programs))
         require_writable_only_by_root(self.kind.name, [Path(program) for program in programs if program])
 
-    def require_safe_to_run(self, edits: Sequence[ConfigFileEdit]) -> None:
-        """Raise WritableByOtherUser unless only root can change the programs, and the configuration with the edits."""
+    def require_safe_to_run(self, edits: Sequence[ConfigFileEdit]) -> ConfigReadings:
+        """Raise WritableByOtherUser unless only root can change the programs, and the configuration with the edits.
+
+        Returns what the check has read.
+        """
         self.require_safe_programs()
-        files = PlannedConfigFiles(edits)
+        readings = ConfigReadings()
+        files = PlannedConfigFiles(edits, readings)
         code_files = list(self.list_code_files(files))
         paths = {*files.accessed_paths, *code_files, *(edit.path for edit in edits)}
         require_writable_only_by_root(self.kind.name, sorted(paths))
+        return readings
 
     def test_configuration(self) -> None:
         """Have the web server validate its configuration. Raises HostCommandFailed."""

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import threading
+from unittest.mock import Mock
+
 import pytest
 
 from acme_manager.agent.cli.service_flags import ServiceRemoveFlags
 from acme_manager.agent.cli.service_remove import remove_service
 from acme_manager.agent.setup.journal.store import Journal
-from acme_manager.agent.setup.sync import plan_limits
+from acme_manager.agent.setup.sync import plan_limits, planning, runner
 from acme_manager.agent.setup.web_servers.change import WebServerDriver, WebServerRefused
+from acme_manager.agent.web_config.files import ConfigFiles
 from acme_manager.common.errors import Conflict
 from acme_manager.domain.hosts.migration import MigrationState
 from acme_manager.domain.hosts.sync import NameStatus
@@ -209,3 +213,32 @@ def test_plan_promises_no_order_for_a_site_that_is_refused(host, monkeypatch):
     plan = host.output.partition("Plan:")[2].partition("Ordering")[0]
     assert ("! refused.test" in plan, "the line is full" in plan, plan.count("order a certificate")) == (True, True, 1)
     assert host.list_ordered_names() == ["new.test"]
+
+
+def test_sync_without_changes_reads_the_sites_once(host, monkeypatch):
+    read_paths = []
+    read_text = ConfigFiles.read_text
+    monkeypatch.setattr(ConfigFiles, "read_text", lambda files, path: read_paths.append(path) or read_text(files, path))
+    assert not host.sync()["changed"]
+    assert read_paths.count(host.sites) == 1
+
+
+def test_configuration_test_and_planning_run_during_the_verification(host, monkeypatch):
+    meeting = threading.Barrier(3, timeout=30)
+
+    def meet_before(function):
+        def call(*arguments, **options):
+            meeting.wait()
+            return function(*arguments, **options)
+
+        return call
+
+    for owner, name in ((planning, "verify_names"), (runner, "plan_host"), (WebServerDriver, "test_configuration")):
+        monkeypatch.setattr(owner, name, meet_before(getattr(owner, name)))
+    assert not host.sync()["changed"]
+
+
+def test_failure_of_the_planning_during_the_verification_is_an_error(host, monkeypatch):
+    monkeypatch.setattr(runner, "plan_host", Mock(side_effect=OSError("the journal can't be read")))
+    with pytest.raises(OSError, match="journal"):
+        host.sync()
