@@ -32,6 +32,7 @@ from acme_manager.agent.run.runner import AgentRunner, AgentRunResult
 from acme_manager.agent.server.client import EabCredentials
 from acme_manager.agent.server.errors import OrderFailed, ServerRejectedRequest, ServerUnavailable
 from acme_manager.agent.server.offered_trust import OfferedTrust
+from acme_manager.agent.setup.enrollment import installed as installed_enrollments
 from acme_manager.agent.state.model import AgentState, CertificateStateEntry, serialize_state_file
 from acme_manager.common.errors import OrderInProgress
 from acme_manager.common.storage import vault
@@ -352,5 +353,6 @@ def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Host:
 
     monkeypatch.setattr(runner_module, "open_server_client", open_manager)
     monkeypatch.setattr(access_release, "open_server_client", open_manager)
+    monkeypatch.setattr(installed_enrollments, "open_server_client", open_manager)
     monkeypatch.setattr(vault, "open_vault", open_vault)
     return made

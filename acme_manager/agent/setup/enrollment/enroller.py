@@ -19,12 +19,11 @@ from acme_manager.agent.server.connection import PreferredServerSelector
 from acme_manager.agent.server.credentials import (
     RenewedTokenStore,
     add_saved_node_urls,
-    apply_tls_variables,
     build_enrollment_connection_settings,
-    load_connection_settings,
     save_node_urls,
 )
 from acme_manager.agent.server.errors import ServerRejectedRequest
+from acme_manager.agent.setup.enrollment import installed
 from acme_manager.agent.setup.enrollment.requests import (
     fetch_readable_certificates,
     refresh_enrollment,
@@ -32,12 +31,9 @@ from acme_manager.agent.setup.enrollment.requests import (
 )
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.installation.agent_service import read_agent_flags
-from acme_manager.agent.state.matching import match_server_certificates
-from acme_manager.agent.state.state_file import open_state_file
 from acme_manager.common.errors import Conflict, NotAuthenticated
 from acme_manager.common.portable.server_url import API_PATH
 from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.domain.certificates.keys import encryption_to_key_type
 
 if TYPE_CHECKING:
     from acme_manager.agent.run.runner import AgentRunner, AgentRunResult
@@ -116,26 +112,7 @@ class HostEnroller:
 
         Raises AcmeManagerError.
         """
-        environ = dict(os.environ)
-        flags = apply_tls_variables(read_agent_flags(self.places, environ), environ)
-        config = self.places.load_config(pull_only=flags.pull_only)
-        record = (await open_state_file(config.common, read_only=True)).entries
-        settings = load_connection_settings(flags, environ, config.common.certificate_dir, RenewedTokenStore())
-        async with open_server_client(settings, config.common, self.nodes.selector) as server_client:
-            readable = await server_client.list_certificates()
-        return {
-            identity: HostEnrollment(
-                owner=certificate.owner,
-                names=list(map(str, certificate.identifiers)),
-                entry={"issuer": certificate.issuer, "domain": certificate.domain, "name": certificate.name},
-                token="",
-                key_type=encryption_to_key_type(certificate.encryption),
-                uid=certificate.ref.uid,
-                readable_certificates=readable,
-            )
-            for identity, certificate in match_server_certificates(config, record, readable).items()
-            if identity in config.certificates_by_identity or config.installs_all
-        }
+        return await installed.fetch_installed_enrollments(self.places, self.nodes.selector)
 
     def submit_enrollment_token(
         self, enrollment_token: str, consume: bool = False, error_message: str = ""

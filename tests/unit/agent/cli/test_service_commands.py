@@ -19,10 +19,9 @@ from acme_manager.agent.cli import main, setup_host
 from acme_manager.agent.config_file.load import load_agent_config
 from acme_manager.agent.files.formats import build_base64_csr, generate_private_key_pem
 from acme_manager.agent.files.permissions import read_file_permissions
-from acme_manager.agent.run import runner as runner_module
 from acme_manager.agent.server.errors import ServerRejectedRequest
 from acme_manager.agent.setup.apply import services as applied_services
-from acme_manager.agent.setup.enrollment import enroller as enroller_module
+from acme_manager.agent.setup.enrollment import installed
 from acme_manager.agent.setup.enrollment.enroller import HostEnroller
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.targets import local, local_owners
@@ -124,8 +123,7 @@ def fixture_machine(host: Host, monkeypatch: pytest.MonkeyPatch, capsys: pytest.
         return attrs.evolve(host.runner(config_path=str(places.config)), environ=os.environ)
 
     monkeypatch.setattr(HostEnroller, "create_agent_runner", create_runner)
-    monkeypatch.setattr(enroller_module, "read_agent_flags", lambda *_: create_runner(None).flags)
-    monkeypatch.setattr(enroller_module, "open_server_client", runner_module.open_server_client)  # the fake server
+    monkeypatch.setattr(installed, "read_agent_flags", lambda *_: create_runner(None).flags)
     enroller = HostEnroller.for_enrolled_host(places)
     assert not enroller.run_agent_once().problems
     enrollment = trio.run(enroller.fetch_installed_enrollments)["www"]
