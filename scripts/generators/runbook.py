@@ -16,7 +16,7 @@ from typing import Literal
 import msgspec
 
 from acme_manager.domain.acme_server.client_guides import AcmeClientGuide, load_acme_client_guides
-from acme_manager.domain.alerts.advice import AdviceStep, Steps, format_advice
+from acme_manager.domain.alerts.advice import Steps, add_commands, format_advice
 from acme_manager.domain.alerts.runbook import RunbookEntry, load_runbook_entries, load_runbook_sections
 from scripts.support.markdown_pages import ROOT
 
@@ -123,13 +123,7 @@ def _render_entry_paragraphs(key: str, entry: RunbookEntry, alerts: Sequence[str
 
 
 def _render_steps(steps: Steps) -> str:
-    return " ".join(map(_render_step, steps))
-
-
-def _render_step(step: AdviceStep) -> str:
-    if step.action and step.command:
-        return f"{step.text} {step.action}, or with `{step.command}`."
-    return format_advice((step,))
+    return add_commands(format_advice(steps), steps)
 
 
 def _wrap_paragraph(paragraph: str, indent: str = "") -> str:

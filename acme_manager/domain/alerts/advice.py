@@ -58,6 +58,14 @@ def format_advice(steps: Steps) -> str:
     return " ".join(map(_format_step, steps))
 
 
+def add_commands(text: str, steps: Steps) -> str:
+    """Return a text that quotes the steps, with each command after its action, for a reader outside the web UI."""
+    for step in steps:
+        if step.action and step.command:
+            text = text.replace(_format_step(step), f"{step.text} {step.action}, or with `{step.command}`.")
+    return text
+
+
 def _format_step(step: AdviceStep) -> str:
     if step.action:
         return f"{step.text} {step.action}."

@@ -35,12 +35,5 @@ def is_caused_by_issuer(condition: CertificateCondition) -> bool:
 
 def explain_alert(alert: Alert) -> AlertExplanation:
     """Split the text of an alert."""
-    cause, error = split_off_error(alert.reason if alert.steps else alert.detail)
+    cause, error = split_off_error(alert.reason or alert.detail)
     return AlertExplanation(cause, error, alert.fixes or format_advice(alert.steps), alert.steps)
-
-
-def explain_condition(condition: CertificateCondition, *, is_admin: bool) -> AlertExplanation:
-    """Split the text of a condition."""
-    cause, error = split_off_error(condition.sentence)
-    steps = condition.select_steps(is_admin=is_admin)
-    return AlertExplanation(cause, error, format_advice(steps), steps)

@@ -18,6 +18,7 @@ from acme_manager.domain.alerts.runbook import NO_FILES, DefiningFiles
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.certificate import Certificate, certificate_from_json
 from acme_manager.domain.deployments.assumed import ClientActivity
+from acme_manager.domain.orders.validation_advice import ValidationDiagnosis
 from acme_manager.domain.renewal.plan import (
     EMPTY_RENEWAL_STATE,
     RenewalPlan,
@@ -182,6 +183,7 @@ class CertificateCondition(AdvisedRecord, frozen=True, kw_only=True, gc=False):
     cause: str = ""  # of a failure (domain/orders/causes.py)
     cure: str = ""
     error: str = ""  # of the last failure, which `sentence` quotes
+    diagnosis: ValidationDiagnosis | None = None  # of the last failure
     failures: int = 0  # consecutive
     next_try: datetime | None = None
     under_way: bool = False  # an attempt is in progress
@@ -209,7 +211,7 @@ class ConditionInputs(msgspec.Struct, frozen=True, kw_only=True):
     has_acme_client: bool = False  # an ACME client renews the certificate, not the server
     is_renewed_manually: bool = False  # a person has to import the next version
     was_renewed: bool = False
-    has_single_name: bool = False  # only needed after a failure
+    diagnosis: ValidationDiagnosis | None = None  # of the renewal's failure
     renewal_note: str = ""  # for that person
     expires_with_ca: bool = False  # `validity` ends with the CA certificate, before the leaf's own expiry
     is_paused: bool = False  # a user has paused automatic renewal, and nothing overrides the pause

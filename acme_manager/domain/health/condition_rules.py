@@ -28,7 +28,8 @@ from acme_manager.domain.health.condition import (
     IssuanceAttempt,
 )
 from acme_manager.domain.health.served_elsewhere import SERVED_ELSEWHERE_KEY, rate_as_unused
-from acme_manager.domain.orders.validation_advice import choose_removal_case
+from acme_manager.domain.orders.validation_advice import describe_other_names
+from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.text.sentences import append_error
 from acme_manager.domain.times import format_utc_time
 
@@ -197,21 +198,28 @@ def _check_renewal_failing(inputs: ConditionInputs, now: datetime) -> Certificat
         return None
     steps = load_runbook_entries()["renewal needed"].steps
     runbook_key = _choose_runbook_key(renewal.runbook_key, renewal.cause)
-    if runbook_key:
-        case = choose_removal_case(has_other_names=not inputs.has_single_name, is_synced=False)
-        steps = load_runbook_entries()[runbook_key].with_case(case).with_files(inputs.defining_files).steps
-    summary = "The renewal could not be attempted" if not renewal.failures else "The renewal is failing"
+    diagnosis = inputs.diagnosis
+    if diagnosis is not None and diagnosis.steps:
+        runbook_key = diagnosis.runbook_key or runbook_key
+        steps = diagnosis.steps
+    elif runbook_key:
+        steps = load_runbook_entries()[runbook_key].with_files(inputs.defining_files).steps
+    summary = "The renewal could not be attempted." if not renewal.failures else "The renewal is failing."
+    if diagnosis is not None and diagnosis.other_names and inputs.validity is not None and now < inputs.validity.end:
+        failing_names = format_truncated_name_list(diagnosis.names)
+        summary = f"The renewal is failing for {failing_names}. {describe_other_names(diagnosis, inputs.validity.end)}"
     rate_limit_note = f"The renewal is waiting for a CA rate limit: {renewal.waits_for}. " if renewal.waits_for else ""
     return CertificateCondition(
         code=ConditionCode.FAILING,
         severity=_compute_blocked_renewal_severity(inputs, now),
-        sentence=_describe_failure(f"{rate_limit_note}{summary}.", runbook_key, inputs.issuer, renewal.error),
+        sentence=_describe_failure(f"{rate_limit_note}{summary}", runbook_key, inputs.issuer, renewal.error),
         remedy=_get_remedy_for_cause(renewal.cause),
         steps=steps,
         runbook_key=runbook_key,
         cause=renewal.cause,
         cure=renewal.cure,
         error=renewal.error,
+        diagnosis=diagnosis,
         failures=renewal.failures,
         next_try=renewal.retry_at,
     )

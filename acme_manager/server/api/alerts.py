@@ -15,7 +15,7 @@ from acme_manager.common.util.paging import SortKey
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.alerts.active_alert import MAX_LISTED_CONSEQUENCES, ActiveAlert
 from acme_manager.domain.alerts.advice import Steps
-from acme_manager.domain.alerts.explanation import explain_alert, explain_condition
+from acme_manager.domain.alerts.explanation import explain_alert
 from acme_manager.domain.alerts.forecast import OutageForecast
 from acme_manager.domain.alerts.problem import FixStep
 from acme_manager.domain.alerts.silence import Silence
@@ -246,12 +246,8 @@ async def _build_response(
     alert_id = compute_alert_id(alert)
     summary = alert.summary
     root_group = get_certificate_group(alert.roots)
-    if root_group is None:
-        explanation = explain_alert(summary)
-        detail = explanation.error or explanation.cause
-    else:
-        explanation = explain_condition(root_group.condition, is_admin=viewer.admin)
-        detail = root_group.condition.sentence
+    explanation = explain_alert(summary)
+    detail = root_group.condition.sentence if root_group else explanation.error or explanation.cause
     affected = get_certificate_group(alert.problems)
     cases = affected.cases if affected else ()
     actions = list(_iter_group_actions(viewer, alert, affected)) if affected else []

@@ -16,7 +16,7 @@ from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.alerts.active_alert import MAX_LISTED_CONSEQUENCES, ActiveAlert
 from acme_manager.domain.alerts.alert import Alert, get_page_name
-from acme_manager.domain.alerts.explanation import AlertExplanation, explain_alert, explain_condition
+from acme_manager.domain.alerts.explanation import AlertExplanation, explain_alert
 from acme_manager.domain.alerts.forecast import OutageForecast
 from acme_manager.domain.alerts.problem import Fix, FixStep, Problem
 from acme_manager.domain.alerts.severity import Severity
@@ -137,7 +137,7 @@ async def _build_row(viewer: Viewer, alert: ActiveAlert, silences: Mapping[str, 
         severity=summary.severity,
         outage_at=summary.by,
         link=summary.page,
-        explanation=explain_condition(group.condition, is_admin=viewer.admin) if group else explain_alert(summary),
+        explanation=explain_alert(summary),
         alert=summary,
         group=group,
         history=_read_failure_history(group.first.id) if group else None,

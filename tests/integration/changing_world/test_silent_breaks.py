@@ -127,8 +127,8 @@ def list_alerts(sites: PublicSites) -> list[Mapping[str, Any]]:
 
 
 def find_unannounced_names(inbox: Inbox) -> Iterator[str]:
-    for name in BROKEN_NAMES:
-        if not any(notification.mentions(f"{name} {TITLE_PART}") for notification in inbox.notifications):
+    for name in (MOVED_NAME if name == SHOP_NAME else name for name in BROKEN_NAMES):
+        if not any(notification.mentions(f"The next renewal of {name} on ") for notification in inbox.notifications):
             yield f"no notification says that the renewal of {name} would fail"
 
 
@@ -138,7 +138,7 @@ async def follow_advice(sites: PublicSites, alert: Mapping[str, Any]) -> None:
     if fix.get("command", "").startswith("sudo "):
         (host_name,) = (name for name in sites.hosts if re.search(rf"\b{name}\b", fix["text"]))
         host = sites.hosts[host_name]
-        is_removal = f"remove {MOVED_NAME} from" in fix["text"]
+        is_removal = f"remove {MOVED_NAME} from its site" in fix["text"]
         if is_removal:
             site_file = f"/etc/nginx/sites-available/{SHOP_NAME}"
             await run_on(host, f"sed -i 's/ {MOVED_NAME}//' {site_file}; systemctl reload nginx")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterable
 from contextlib import suppress
 from http import HTTPStatus
@@ -85,8 +86,8 @@ def format_certificate_command(verb: str, certificate_id: str, *options: str) ->
 
 
 def complete_certificate_command(certificate_id: str, command: str) -> str:
-    """Return the command of an advice step, with this certificate if the command acts on a certificate."""
-    match command.split():
+    """Return the command of an advice step, with this certificate's shortest ID if the command acts on it."""
+    match command.replace(shlex.quote(certificate_id), "CERTIFICATE", 1).split():
         case ["acme-manager", "certificate", verb, "CERTIFICATE", *options]:
             return format_certificate_command(verb, certificate_id, *options)
         case ["acme-manager", "host", "add", "CERTIFICATE"]:

@@ -86,8 +86,8 @@ def _format_follow_up(verb: str, certificate_id: str) -> str:
     return format_certificate_command(verb, certificate_id)
 
 
-def print_alert(alert: JsonObject) -> None:
-    """Print an alert with its fix, and the commands that follow it up."""
+def print_alert(alert: JsonObject, server_url: str) -> None:
+    """Print an alert with its fix, the commands that follow it up, and the link to its runbook."""
     print_line(f"{alert['severity'].upper()}: {alert['title']}", color_by_severity("", alert["severity"]).color)
     lines = [alert["cause"]]
     lines.append(alert.get("who_can_fix") if alert.get("who_can_fix") != alert["remedy"] else "")
@@ -112,6 +112,7 @@ def print_alert(alert: JsonObject) -> None:
             query = dict(parse_qsl(urlsplit(action["path"]).query))
             reference = CertificateRef.from_json(query | action["body"])
             lines.append(f"{action['label']}: {_format_follow_up(action['name'], reference.id)}")
+    lines.append(alert["runbook"] and f"Runbook: {server_url}/{alert['runbook'].lstrip('/')}")
     for line in filter(None, lines):
         print_line("  " + line.replace("\n", "\n  "))
 
@@ -142,7 +143,7 @@ def show_alert(session: Session, alert_id: str) -> None:
     if session.json:
         print_json(alert)
         return
-    print_alert(alert)
+    print_alert(alert, session.context.urls[0])
     print_line()
     print_fields(
         [
@@ -150,7 +151,6 @@ def show_alert(session: Session, alert_id: str) -> None:
             ("Outage", format_time_with_distance(alert["outage_at"])),
             ("Next attempt", format_time_with_distance(alert["next_attempt_at"])),
             ("Certificates", [_format_certificate(certificate["id"]) for certificate in alert["certificates"]]),
-            ("Runbook", alert["runbook"] and f"{session.context.urls[0]}/{alert['runbook'].lstrip('/')}"),
         ]
     )
 

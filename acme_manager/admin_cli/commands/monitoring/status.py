@@ -44,7 +44,7 @@ def status(session: Session) -> int:
         _print_summary(session.client.context.urls[0], summary, upgrade)
         for alert in alerts:
             print_line()
-            print_alert(alert)
+            print_alert(alert, session.client.context.urls[0])
         if alert_count > _MAX_PRINTED_ALERTS:
             print_line(f"\nRun 'acme-manager alert list' to see all {alert_count} alerts.")
     return ExitCode.SUCCESS if summary["ok"] and summary["cluster"]["writable"] else ExitCode.NEEDS_ATTENTION

@@ -112,10 +112,15 @@ class HostNameLookup:
                     yield fetch.address.partition(" via ")[0]
 
 
-def list_syncing_holders(reports: HostReportRegistry, certificate: Certificate) -> list[str]:
-    """Return the names of the hosts that have a certificate, and whose agents report sites and so have `sync`."""
-    host_reports = (host.report for host, _ in reports.hosts_with_certificate(certificate.id))
-    return [report.host for report in host_reports if report.sites is not None and not report.delivering_host]
+def collect_sites_by_host(reports: HostReportRegistry, certificate: Certificate) -> dict[str, list[ReportedSite]]:
+    """Return the hosts that have a certificate, each with the reported sites that use the certificate."""
+    return {
+        host.report.host: [
+            site for site in host.report.sites or () if f"{host.owner}/{site.certificate}" == certificate.key
+        ]
+        for host, _ in reports.hosts_with_certificate(certificate.id)
+        if not host.report.delivering_host
+    }
 
 
 def _select_sites(host: HostReport, names: Collection[str]) -> dict[str, ReportedSite]:

@@ -18,7 +18,7 @@ from acme_manager.domain.orders.validation_advice import Http01Fault, build_vali
 from acme_manager.domain.renewal.renewal_tests import TakenName, collect_reached_addresses
 from acme_manager.domain.request_bodies import PreflightResult
 from acme_manager.domain.text.name_lists import format_truncated_name_list
-from acme_manager.server.services.hosts.name_lookup import HostNameLookup, list_syncing_holders
+from acme_manager.server.services.hosts.name_lookup import HostNameLookup, collect_sites_by_host
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.server.services.issuers.health import IssuerHealthRegistry
 from acme_manager.server.services.preflight.results import RenewalTestResults
@@ -132,8 +132,8 @@ class ChallengeResponders:
             new_hosts = await self._find_new_hosts(certificate, finding)
             if new_hosts:
                 finding = replace(finding, runbook_key=Http01Fault.SITE_MOVED.value, hosts=new_hosts)
-        holders = list_syncing_holders(self.reports, certificate)
-        steps = build_validation_steps(finding.runbook_key, certificate, finding.names, finding.hosts, holders)
+        sites_by_host = collect_sites_by_host(self.reports, certificate)
+        steps = build_validation_steps(finding.runbook_key, certificate, finding.names, finding.hosts, sites_by_host)
         return replace(finding, remedy=format_remedy(steps))
 
     async def _find_new_hosts(self, certificate: Certificate, finding: PreflightResult) -> tuple[str, ...]:

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from acme_manager.domain.alerts.active_alert import ActiveAlert, summarize_problem
 from acme_manager.domain.alerts.advice import AdviceStep, format_advice
-from acme_manager.domain.alerts.explanation import explain_alert, explain_condition
+from acme_manager.domain.alerts.explanation import explain_alert
 from acme_manager.domain.alerts.problem import Problem
 from acme_manager.domain.alerts.runbook import load_runbook_entries, select_steps
 from acme_manager.domain.alerts.visibility import Reader, Subject
@@ -28,6 +28,7 @@ from acme_manager.domain.health.condition_rules import evaluate_failed_request
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.renewal.plan import AriRenewalWindow, RenewalPlan, RenewalState, ValidityPeriod
+from acme_manager.domain.text.sentences import split_off_error
 from acme_manager.server.http_server.responses.problem_kinds import ALL_PROBLEM_KINDS
 from tests.support.advice import is_one_step
 from tests.unit.domain.health.assessments import evaluate_condition, summarize
@@ -77,7 +78,7 @@ def conditions() -> list[CertificateCondition]:
 
 def test_titles_and_summaries_have_no_setting_names_or_chains_of_colons(conditions):
     texts = {text for entry in load_runbook_entries().values() for text in (entry.title, entry.summary)}
-    texts |= {explain_condition(condition, is_admin=True).cause for condition in conditions}
+    texts |= {split_off_error(condition.sentence)[0] for condition in conditions}
     assert [text for text in texts if SETTING_NAME.search(text) or text.count(": ") > 1] == []
 
 
@@ -157,7 +158,7 @@ def test_certificate_that_the_server_cannot_renew_is_never_told_to_renew(renewer
 
 
 def test_raw_error_is_kept_whole_in_the_details(conditions):
-    errors = {explain_condition(condition, is_admin=True).error for condition in conditions if condition.error}
+    errors = {split_off_error(condition.sentence)[1] for condition in conditions if condition.error}
     assert errors == {RAW_ERROR}
 
 

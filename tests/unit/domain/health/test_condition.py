@@ -422,14 +422,7 @@ def test_expired_import_has_no_renewal_deadline_in_the_past():
     assert summarize(imported, VALIDITY.end).sentence.endswith("must be renewed manually now.")
 
 
-@pytest.mark.parametrize(
-    ("changes", "command"),
-    [
-        ({"has_single_name": True}, "acme-manager certificate delete CERTIFICATE"),
-        ({"endpoint_evidence": EndpointEvidence.SERVED_ELSEWHERE}, "sudo acme-manager-client sync"),
-    ],
-)
-def test_advice_for_a_certificate_whose_names_have_all_moved_removes_no_single_name(changes, command) -> None:
+def test_advice_for_a_certificate_that_is_served_elsewhere_removes_no_single_name() -> None:
     renewal = replace(DNS, cause="challenge", runbook_key="name moved")
-    condition = summarize(dict(HEALTHY, renewal=renewal, **changes), DUE)
-    assert [step.command for step in condition.steps] == [command]
+    condition = summarize(dict(HEALTHY, renewal=renewal, endpoint_evidence=EndpointEvidence.SERVED_ELSEWHERE), DUE)
+    assert [step.command for step in condition.steps] == ["sudo acme-manager-client sync"]

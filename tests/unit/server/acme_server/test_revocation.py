@@ -229,7 +229,7 @@ class Case:
     "case",
     [
         Case(made="server", advice="Renew the certificate"),
-        Case(made="host", advice="generate a new key on the host"),
+        Case(made="host", advice="Unless an agent manages the key"),
         Case(made="client", advice="Make the ACME client order a new certificate"),
     ],
     ids=lambda case: case.made,

@@ -126,6 +126,7 @@ class OffboardedUsers:
             yield Problem(
                 key="offboarding",
                 code="offboarding",
+                arguments={"NAME": min(names)},
                 reason=reason,
                 severity=Severity.BAD,
                 fix=Fix("offboarding", "Review"),

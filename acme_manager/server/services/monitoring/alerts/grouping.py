@@ -18,6 +18,7 @@ from acme_manager.domain.certificates.titles import format_certificate_title
 from acme_manager.domain.health.condition import CertificateCondition, ConditionCode
 from acme_manager.domain.health.condition_rules import UNRENEWABLE_SENTENCE, URGENT_REPLACEMENT_CODES
 from acme_manager.domain.health.served_elsewhere import SERVED_ELSEWHERE_KEY
+from acme_manager.domain.orders.validation_advice import Http01Fault
 from acme_manager.domain.text.comma_lists import split_comma_list
 from acme_manager.domain.text.sentences import append_error
 from acme_manager.domain.times import parse_go_time
@@ -39,6 +40,8 @@ _EXTERNAL_CAUSES = frozenset(
 )
 # Causes that are fixed once for a whole zone, regardless of the issuer.
 _ZONE_CAUSES = frozenset({"unknown_zone", "dns", "caa"})
+_HTTP01_FAULTS = frozenset(Http01Fault)
+_RANDOM_VALUE = re.compile(r"(?<![\w-])[\w-]{22,}(?![\w-])")  # a challenge's token has 128 bits or more
 _NUMBER = re.compile(r"\d+")
 
 
@@ -81,11 +84,21 @@ class CertificateCase(msgspec.Struct, ProblemFacts, frozen=True, kw_only=True):
             return condition.code, self.id.key
         if condition.code in URGENT_REPLACEMENT_CODES and condition.cause:  # apart from ordinary failures
             return condition.code, condition.cause, issuer
+        if condition.diagnosis is not None and condition.diagnosis.runbook_key in _HTTP01_FAULTS:
+            return condition.cause, condition.diagnosis.runbook_key, self.id.owner, condition.advice
         if condition.cause in _ZONE_CAUSES:
             return condition.cause, guess_dns_zone(self.domain)
         names = (self.id.domain, self.about.domain, self.id.name, *split_comma_list(self.about.san))
         reason = mask_names_and_numbers(condition.error or _get_identifying_sentence(condition), names)
         return issuer_wide_cause(condition, issuer) or (condition.cause or condition.code, issuer, reason)
+
+    @property
+    def reason(self) -> tuple[str, ...]:
+        """The cause as a person counts it: one fault at one place, even if each certificate needs its own command."""
+        diagnosis = self.condition.diagnosis
+        if diagnosis is None or diagnosis.runbook_key not in _HTTP01_FAULTS:
+            return self.cause
+        return diagnosis.runbook_key, *diagnosis.hosts
 
 
 class CertificateCaseGroup(msgspec.Struct, frozen=True, kw_only=True):
@@ -188,7 +201,7 @@ def _get_identifying_sentence(condition: CertificateCondition) -> str:
 
 
 def mask_names_and_numbers(sentence: str, names: Iterable[str]) -> str:
-    """Replace names and numbers, so that sentences are equal if they differ in nothing else."""
+    """Replace names, tokens and numbers, so that sentences are equal if they differ in nothing else."""
     for name in sorted({name.strip().removeprefix("*.") for name in names} - {""}, key=len, reverse=True):
         sentence = sentence.replace(name, "…")
-    return _NUMBER.sub("#", sentence)
+    return _NUMBER.sub("#", _RANDOM_VALUE.sub("#", sentence))

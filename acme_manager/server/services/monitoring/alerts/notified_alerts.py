@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.alerts.active_alert import MAX_LISTED_CONSEQUENCES, ActiveAlert
+from acme_manager.domain.alerts.advice import add_commands
 from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.alerts.problem import Problem, select_facts
 from acme_manager.domain.alerts.silence import Silence, find_covering_silence
@@ -154,7 +155,9 @@ def _format_merged_title(alerts: Sequence[ActiveAlert]) -> str:
         return _format_title(first)
     group = get_certificate_group(problem for alert in alerts for problem in alert.roots)
     if group is not None and _format_title(first) == first.summary.title:  # else the title has an outage or a cause
-        return f"{format_group_title(group)}, for {len(alerts):,} different reasons"
+        reasons = {case.reason for alert in alerts for case in select_facts(alert.roots[:1], CertificateCase)}
+        suffix = f", for {len(reasons):,} different reasons" if len(reasons) > 1 else ""
+        return format_group_title(group) + suffix
     noun = "problem" if len(others) == 1 else "problems"
     return f"{_format_title(first)}, and {len(others):,} more {noun}"
 
@@ -205,7 +208,7 @@ def _format_title(alert: ActiveAlert) -> str:
 
 def _format_text(alert: ActiveAlert) -> str:
     alert = _restore_visible_cause(alert)
-    text = alert.summary.detail
+    text = add_commands(alert.summary.detail, alert.summary.steps)
     if alert.who_can_fix not in text:
         text = f"{text}\n\n{alert.who_can_fix}".strip()
     if not alert.consequences:

@@ -29,7 +29,7 @@ from acme_manager.domain.orders.causes import PRIVATE_CA
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.text.sentences import append_error, format_as_sentence
-from acme_manager.domain.times import format_utc_time, parse_timestamp
+from acme_manager.domain.times import format_rfc3339, format_utc_time, parse_timestamp
 from acme_manager.server.dns.solver_factory import DnsSolverFactory
 from acme_manager.server.embedded_storage.decisions import CLUSTER_COMPONENT, is_message_about_down_hosts
 from acme_manager.server.ring.seeds import parse_seed
@@ -287,6 +287,7 @@ def find_certificates_of_previous_cas(context: SystemAlertContext) -> Iterator[P
                 code="other CA",
                 subject=build_issuer_subject(name, Visibility.ADMINISTRATORS),
                 names=(subject, name),
+                arguments={"TIME": format_rfc3339(since)} if since else {},
                 reason=detail,
                 since=since,
                 fix=Fix("operations"),

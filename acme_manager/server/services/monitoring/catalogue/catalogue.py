@@ -46,7 +46,6 @@ from acme_manager.domain.health.status import choose_unverified_label
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.domain.request_bodies import RevocationReason
-from acme_manager.domain.text.comma_lists import split_comma_list
 from acme_manager.domain.times import parse_timestamp
 from acme_manager.server.services.activity.attempts import REMOVED, make_unsuccessful_attempts_table
 from acme_manager.server.services.certificate_store.revocation_gaps import RevocationGaps
@@ -58,6 +57,7 @@ from acme_manager.server.services.hosts.status.indexes import HostIndexes
 from acme_manager.server.services.monitoring.catalogue.expiry import ExpirySummary, summarize_expiry
 from acme_manager.server.services.monitoring.catalogue.health_index import (
     CertificateHealthIndex,
+    FailureDiagnoser,
     ObstacleSource,
     ReasonSource,
 )
@@ -331,7 +331,7 @@ class CatalogueRowCache:
             is_paused=is_paused,
             has_acme_client=certificate.renewer is Renewer.CLIENT,
             is_renewed_manually=certificate.renewer is Renewer.PERSON and not requirements.move_to,
-            has_single_name=bool(renewal.error) and set(split_comma_list(certificate.san)) <= {certificate.domain},
+            diagnosis=self.health.failure_diagnoser(certificate, renewal) if renewal.error else None,
             was_renewed=certificate.renewal_count > 0,
             renewal_note=certificate.renewal_note,
             expires_with_ca=certificate.expires_with_ca,
@@ -468,6 +468,10 @@ class CertificateCatalogue:
     def add_reason_source(self, source: ReasonSource) -> None:
         """Include a service's findings in the health of certificates. Call this before `watch_state`."""
         self._rows.health.reason_sources.append(source)
+
+    def set_failure_diagnoser(self, diagnoser: FailureDiagnoser) -> None:
+        """Set the function that finds the names, the cause and the fix of a renewal's failed validation."""
+        self._rows.health.failure_diagnoser = diagnoser
 
     def set_endpoint_verifier(self, verify: Callable[[Certificate], EndpointEvidence]) -> None:
         """Set the function that says what monitored endpoints show about a certificate's deployment."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import asynccontextmanager
 from datetime import timedelta
 from unittest import mock
 
@@ -13,12 +12,8 @@ from msgspec.structs import replace
 from acme_manager.common.config.model import CommonConfig
 from acme_manager.common.errors import (
     AcmeDirectoryUnavailable,
-    AcmeProblemDocument,
-    ChallengeNotFound,
     DnsFailed,
-    DomainValidationFailed,
 )
-from acme_manager.common.net.http01 import PROBE_TOKEN, RELAY_WITHOUT_SERVER
 from acme_manager.domain.alerts.runbook import get_runbook_entry
 from acme_manager.domain.hosts.facts import ServiceFault, ServiceFaultCode
 from acme_manager.domain.hosts.host_report import AgentHostReport, ServedCertificateProbe
@@ -29,105 +24,31 @@ from acme_manager.domain.notifications.state import NotificationState
 from acme_manager.domain.notifications.tracking import track_active_alerts
 from acme_manager.domain.orders.validation_advice import Http01Fault
 from acme_manager.server.dns.preflight import HostedZoneCache
-from acme_manager.server.http01.ca_request import ChallengeRequest, RequestEnd, RequestOutcome
-from acme_manager.server.http01.reachability import check_http01_reachability
+from acme_manager.server.http01.ca_request import RequestEnd
 from acme_manager.server.services.preflight.results import RENEWAL_TEST_RESULTS
-from tests.fakes.dns import MemoryLookup
-from tests.unit.server.api.harness import Api, open_api
-from tests.unit.server.services.harness import ALICE, MovableClock, certificate_params, open_harness
+from tests.unit.server.services.harness import ALICE, certificate_params, open_harness
 from tests.unit.server.services.monitoring.alerts.receivers import compute_notified_alerts
+from tests.unit.server.services.renewal.tested_world import (
+    CLOSED,
+    DAY,
+    HOST,
+    HOUR,
+    INCONCLUSIVE,
+    KEY,
+    NO_ROUTE,
+    RELAY_CUT_OFF,
+    SECOND_HOST,
+    STRANGER,
+    WORKS,
+    WWW,
+    open_world,
+)
 from tests.unit.server.web.browser import administrator
-from tests.unit.server.web.hosts.site_host import DOMAIN, SHOP, SiteHost, build_new_site, enroll_host
+from tests.unit.server.web.hosts.site_host import DOMAIN, SHOP, build_new_site, enroll_host
 
 pytestmark = pytest.mark.exhaustive
 
-WWW = f"www.{DOMAIN}"
-KEY = f"alice/test/{DOMAIN}"
-HOST = "192.0.2.1"
-SECOND_HOST = "192.0.2.2"
-STRANGER = "198.51.100.1"
-PRUNE_ON_HOST = f"from the web server's configuration, and run {SYNC_COMMAND} --prune"
-HOUR = timedelta(hours=1)
-DAY = timedelta(days=1)
-WORKS = RequestOutcome(end=RequestEnd.ANSWERED, address="", url="", body=str(ChallengeNotFound(PROBE_TOKEN)).encode())
-NO_ROUTE = attrs.evolve(WORKS, status=404, body=b"")
-RELAY_CUT_OFF = attrs.evolve(WORKS, status=502, body=RELAY_WITHOUT_SERVER)
-CLOSED = attrs.evolve(WORKS, end=RequestEnd.CLOSED, problem="connection refused")
-INCONCLUSIVE = attrs.evolve(WORKS, end=RequestEnd.NOT_SENT, problem="not checked")
-
-
-@attrs.frozen
-class World:
-    api: Api
-    clock: MovableClock
-    dns: MemoryLookup
-    answers: dict[str, RequestOutcome]  # by address
-    host: SiteHost
-
-    @property
-    def result(self):
-        return self.api.services.orders.renewal_tests.get(self.host.certificate)
-
-    async def wait(self, duration):
-        """Move the clock, and return how many certificates the worker tests."""
-        self.clock.at += duration
-        return (await self.api.services.renewal_tester.test_due_certificates())["tested"]
-
-    async def list_alerts(self):
-        alerts = await compute_notified_alerts(self.api.services.monitoring.alerts.collector, None)
-        return [alert for alert in alerts.values() if alert.runbook_key == "renewal test"]
-
-    async def wait_for_alerts(self):
-        await self.wait(DAY)
-        await self.wait(HOUR)
-        self.host.report([SHOP])
-        return await self.list_alerts()
-
-    def disconnect_host(self):
-        reports = self.api.services.hosts.reports
-        host = reports.all_reports()["alice/web1"]
-        reports.publish_report(replace(host, keeps_stream=True, disconnected_at=host.at))
-
-    async def fetch_api_alerts(self):
-        response = await self.api.client.get("/api/v1/alerts", headers={"X-API-Key": "admin"})
-        return await response.get_json()
-
-    def record_failed_validation(self, certificate, diagnosis=""):
-        """Record a failure of the automatic renewal."""
-        problem = AcmeProblemDocument(type="urn:ietf:params:acme:error:unauthorized", detail="")
-        error = DomainValidationFailed("failed", problem)
-        error.runbook_key = diagnosis
-        self.api.services.renewal.scheduler._record_failure(certificate, error)
-
-    async def fail_renewal(self, problem_type="unauthorized"):
-        async def fail_validation(step):
-            if step == "validate":
-                problem = AcmeProblemDocument(type=f"urn:ietf:params:acme:error:{problem_type}", detail="")
-                raise DomainValidationFailed("failed", problem)
-
-        with mock.patch.object(self.api.harness.ca, "_before", fail_validation):
-            return await self.host.run_cli(f"certificate renew {KEY}")
-
-
-@asynccontextmanager
-async def open_world(**options):
-    clock = MovableClock()
-    dns = MemoryLookup({f"{name} A": [HOST] for name in (DOMAIN, WWW)}, ["example.com"])
-    answers = {HOST: WORKS}
-
-    async def send_request(request):
-        return attrs.evolve(answers.get(request.address, NO_ROUTE), address=request.address)
-
-    with (
-        mock.patch("tests.unit.server.services.harness.fake_http01_probe", check_http01_reachability),
-        mock.patch.object(ChallengeRequest, "send", send_request),
-        mock.patch("acme_manager.server.http01.ca_request._find_route_error", return_value=None),
-    ):
-        async with open_api(clock=clock, lookup=dns, **options) as api:
-            await api.harness.certificates.request(ALICE, certificate_params(domain=DOMAIN, san=WWW))
-            host = await enroll_host(api, clock, "web1")
-            host.report([SHOP])
-            yield World(api, clock, dns, answers, host)
+PRUNE_ON_HOST = f"reload the web server, and run {SYNC_COMMAND} --prune"
 
 
 @pytest.fixture
@@ -166,8 +87,8 @@ async def test_repeated_failure_puts_the_certificate_at_risk_until_a_manual_test
         ({}, NO_ROUTE, "host without route", SYNC_COMMAND),
         ({}, attrs.evolve(NO_ROUTE, status=502), "relay down", "on web1 sudo systemctl"),
         ({}, RELAY_CUT_OFF, "relay without server", "from web1 to"),
-        ({f"{WWW} A": [STRANGER]}, WORKS, "name moved", PRUNE_ON_HOST),
-        ({f"{WWW} A": []}, WORKS, "no address", PRUNE_ON_HOST),
+        ({f"{WWW} A": [STRANGER]}, WORKS, "name moved", f"--remove-domain {WWW}"),
+        ({f"{WWW} A": []}, WORKS, "no address", f"--remove-domain {WWW}"),
         ({f"{WWW} A": [STRANGER], f"{DOMAIN} A": [STRANGER]}, WORKS, "name moved", PRUNE_ON_HOST),
         ({f"{WWW} AAAA": ["2001:db8::1"]}, WORKS, "stray address", "AAAA record"),
     ],
@@ -180,7 +101,7 @@ async def test_advice_depends_on_who_answers(world, records, answer, runbook_key
     assert get_runbook_entry(runbook_key).title in alert.detail
     assert first_advice in f"{alert.steps[0].text} {alert.steps[0].command}"
     assert (alert.by is None) == (len(records) == 2)
-    assert not alert.action
+    assert bool(alert.action) == ("--remove-domain" in first_advice)
 
 
 @pytest.mark.parametrize(
@@ -265,7 +186,7 @@ async def test_failure_that_is_notified_for_its_prediction_hides_no_later_failur
     world.host.report([SHOP])
     world.record_failed_validation(world.host.certificate)
     state, titles = await send_notifications(NotificationState())
-    assert f"Renewal failed: {DOMAIN}" in titles
+    assert f"Renewal failed: {WWW} on web1" in titles
 
     world.clock.at += HOUR
     for _ in range(3):
@@ -329,7 +250,7 @@ async def test_failed_renewal_is_retried_once_when_its_failed_test_passes(world,
 async def test_advice_of_a_failed_renewal_names_the_certificate_after_the_test_has_passed(world):
     await world.wait(70 * DAY)
     world.host.report([SHOP])
-    world.record_failed_validation(world.host.certificate, Http01Fault.NO_ADDRESS.value)
+    world.record_failed_validation(world.host.certificate, Http01Fault.NAME_MOVED.value)
     for command in ("status", f"certificate show {KEY}"):
         assert f"acme-manager certificate update {KEY}" in await world.host.run_cli(command)
 
@@ -652,8 +573,8 @@ async def test_two_faults_of_a_certificate_have_titles_with_their_cause_and_host
     world.dns.records_of["example.com CAA"] = ['128 future "x"']
     world.answers[HOST] = CLOSED
     assert {alert.title for alert in await world.wait_for_alerts()} == {
-        f"The next renewal of {DOMAIN} would fail: {get_runbook_entry('caa').title}",
-        f"The next renewal of {DOMAIN} would fail: A host no longer accepts connections on port 80 (web1)",
+        f"The next renewal of {DOMAIN}, {WWW} on web1 would fail: {get_runbook_entry('caa').title}",
+        f"The next renewal of {DOMAIN}, {WWW} on web1 would fail: A host no longer accepts connections on port 80",
     }
 
 

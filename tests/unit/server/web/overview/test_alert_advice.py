@@ -228,11 +228,11 @@ class AdminView:
     admin: Browser
 
     @asynccontextmanager
-    async def expect_alert(self, runbook_key: str, *names: str) -> AsyncIterator[None]:
+    async def expect_alert(self, runbook_key: str, *names: str, case: str = "external") -> AsyncIterator[None]:
         """Assert that the overview shows an alert and its remedy before the block, which fixes the cause, but not
         after.
         """
-        runbook_entry = get_runbook_entry(runbook_key).with_case("external")
+        runbook_entry = get_runbook_entry(runbook_key).with_case(case)
         (home,) = (await self.admin.json()).json["troubles"]
         assert home["title"] == runbook_entry.format_title(*names)
         assert all(step.text in home["detail"] for step in runbook_entry.alert_steps)
@@ -367,7 +367,7 @@ async def test_every_node_alert_shows_remedy_until_fixed() -> None:
             async with view.expect_alert("windows", "test"):
                 moved_window_entries(api.harness.cluster).remove("test")
             pause_new_orders(api.harness.budgets, "test", 60)
-            async with view.expect_alert("rate_limit", "test"):
+            async with view.expect_alert("rate_limit", "test", case="resets"):
                 clock.at += timedelta(minutes=2)
 
         with case("what a node does by itself"):

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+import re
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from datetime import datetime
 
@@ -11,30 +12,31 @@ import msgspec
 from msgspec.structs import replace
 
 from acme_manager.domain.alerts.active_alert import describe_from_runbook
-from acme_manager.domain.alerts.advice import Steps, build_text_steps
+from acme_manager.domain.alerts.advice import build_text_steps
 from acme_manager.domain.alerts.facts import ProblemFacts
 from acme_manager.domain.alerts.problem import Fix, Problem, select_facts
 from acme_manager.domain.alerts.runbook import find_runbook_entry, get_runbook_entry
 from acme_manager.domain.alerts.text import AlertText
 from acme_manager.domain.alerts.visibility import Reader, Subject, Visibility
 from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.domain.certificates.titles import build_certificate_page_url, format_certificate_title
+from acme_manager.domain.certificates.titles import build_certificate_page_url
 from acme_manager.domain.health.health import HealthReason, rate_outage
 from acme_manager.domain.health.reasons import ReasonCode
-from acme_manager.domain.orders.causes import CAA
+from acme_manager.domain.orders.causes import CAA, CHALLENGE
 from acme_manager.domain.orders.validation_advice import (
     CLOSED_PORT_FAULTS,
     LOST_NAME_FAULTS,
     Http01Fault,
+    ValidationDiagnosis,
     build_validation_steps,
-    has_only_names,
+    describe_other_names,
+    format_failing_names,
 )
 from acme_manager.domain.refs import ObjectKind, Ref
-from acme_manager.domain.renewal.plan import get_validity_period
-from acme_manager.domain.renewal.renewal_tests import FailedCheck
-from acme_manager.domain.text.name_lists import format_truncated_name_list
+from acme_manager.domain.renewal.plan import RenewalState, get_validity_period
+from acme_manager.domain.renewal.renewal_tests import HTTP01_CHECK, FailedCheck
 from acme_manager.domain.text.sentences import format_as_sentence
-from acme_manager.server.services.hosts.name_lookup import list_syncing_holders
+from acme_manager.server.services.hosts.name_lookup import collect_sites_by_host
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.server.services.issuers.dns_status import DnsStatusRecords
 from acme_manager.server.services.preflight.results import RenewalTestResults
@@ -42,6 +44,8 @@ from acme_manager.server.services.renewal.plans import RenewalPlanner
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
 _RUNBOOK_KEY = "renewal test"
+_UNSPECIFIC_VALIDATION_KEYS = frozenset({CHALLENGE, "CA lookup"})  # the CA's error doesn't say what to fix
+_WORD = re.compile(r"[\w*-]+(?:\.[\w-]+)*")
 
 
 class PredictedFailure(msgspec.Struct, ProblemFacts, frozen=True):
@@ -49,6 +53,8 @@ class PredictedFailure(msgspec.Struct, ProblemFacts, frozen=True):
 
     failure: FailedCheck
     due: datetime | None
+    diagnosis: ValidationDiagnosis
+    expires_at: datetime | None
 
 
 class CutOffRelay(PredictedFailure, frozen=True):
@@ -88,7 +94,7 @@ class FailedRenewalTests:
                 code=ReasonCode.RENEWAL_TEST_FAILED,
                 message=problem.reason,
                 steps=problem.steps,
-                runbook_key=_RUNBOOK_KEY,
+                runbook_key=_choose_runbook_link([problem]),
                 outage_at=problem.outage_at,
                 alert_key=problem.key,
             )
@@ -103,51 +109,103 @@ class FailedRenewalTests:
         if plan is None or self.deps.renewability.evaluate(certificate).blocker is not None:
             return []  # the certificate's status already says why there will be no renewal
         names = {name for identifier in certificate.identifiers for name in (str(identifier), identifier.base)}
-        holders = list_syncing_holders(self.reports, certificate)
-        problems: dict[str, Problem] = {}
-        for failure in result.failures:
-            has_own_alert = bool(self.dns_status.get_failures_by_zone(failure.credentials))
-            if failure.is_alerting and not has_own_alert and not names.isdisjoint(failure.names):
-                problem = _build_problem(certificate, failure, holders, plan.due, now)
-                problems.setdefault(problem.key, problem)
-        return list(problems.values())
+        failures = (
+            failure
+            for failure in result.failures
+            if failure.is_alerting and not names.isdisjoint(failure.names)
+            if not self.dns_status.get_failures_by_zone(failure.credentials)  # the credentials have their own alert
+        )
+        due = plan.due if plan.due > now else None
+        return [
+            _build_problem(
+                certificate, _build_facts(certificate, failure, due, self._diagnose(certificate, failure)), now
+            )
+            for failure in _merge_by_cause(failures)
+        ]
 
-    def find_failure_on_host(self, certificate: Certificate) -> FailedCheck | None:
-        """Return the last test's failure for which an enrolled host has the fix, even before the failure repeats."""
-        result = self.results.get(certificate)
-        if result is None or not self.results.is_enabled:
+    def diagnose_failed_renewal(self, certificate: Certificate, renewal: RenewalState) -> ValidationDiagnosis | None:
+        """Return which names have failed a renewal's validation, and why; None if that is unknown.
+
+        The last test knows best, even before its failure repeats. Without a test, the CA's error may name the name.
+        """
+        runbook_key = renewal.runbook_key or renewal.cause
+        result = self.results.get(certificate) if self.results.is_enabled else None
+        for failure in _merge_by_cause(
+            failure for failure in (result.failures if result else ()) if failure.is_credible
+        ):
+            is_specific = runbook_key in _UNSPECIFIC_VALIDATION_KEYS and failure.runbook_key in set(Http01Fault)
+            if is_specific or _get_cause(failure) == runbook_key:
+                return self._diagnose(certificate, failure)
+        if runbook_key not in _UNSPECIFIC_VALIDATION_KEYS | set(Http01Fault):
             return None
-        failures = (failure for failure in result.failures if failure.hosts and failure.is_credible)
-        return next((failure for failure in failures if find_runbook_entry(failure.runbook_key)), None)
+        names = [str(identifier) for identifier in certificate.identifiers]
+        if len(names) > 1:
+            names = list(set(names).intersection(_WORD.findall(renewal.error)))
+        if len(names) != 1:  # a second name may only be the target of a redirect
+            return None
+        return self._build_diagnosis(certificate, runbook_key, names, hosts=())
 
-    def build_fix_steps(self, certificate: Certificate, failure: FailedCheck) -> Steps:
-        """Return the step that fixes a failure."""
-        return _build_fix_steps(certificate, failure, list_syncing_holders(self.reports, certificate))
+    def _diagnose(self, certificate: Certificate, failure: FailedCheck) -> ValidationDiagnosis:
+        names = [
+            str(identifier)
+            for identifier in certificate.identifiers
+            if str(identifier) in failure.names or (failure.check != HTTP01_CHECK and identifier.base in failure.names)
+        ]
+        diagnosis = self._build_diagnosis(certificate, failure.runbook_key, names or failure.names, failure.hosts)
+        return (
+            diagnosis
+            if diagnosis.steps
+            else replace(diagnosis, steps=build_text_steps(format_as_sentence(failure.remedy)))
+        )
+
+    def _build_diagnosis(
+        self, certificate: Certificate, runbook_key: str, names: Sequence[str], hosts: Sequence[str]
+    ) -> ValidationDiagnosis:
+        sites_by_host = collect_sites_by_host(self.reports, certificate)
+        serving_hosts = [
+            host for host, sites in sites_by_host.items() if any(set(names).intersection(site.names) for site in sites)
+        ]
+        has_entry = find_runbook_entry(runbook_key) is not None  # a later release may have recorded an unknown key
+        return ValidationDiagnosis(
+            runbook_key=runbook_key if has_entry else "",
+            names=tuple(names),
+            hosts=tuple(hosts or serving_hosts or sites_by_host),
+            other_names=tuple(name for name in map(str, certificate.identifiers) if name not in names),
+            steps=build_validation_steps(runbook_key, certificate, names, hosts, sites_by_host) if has_entry else (),
+        )
 
 
-def _build_problem(
-    certificate: Certificate, failure: FailedCheck, holders: Sequence[str], due: datetime, now: datetime
-) -> Problem:
-    cause = failure.runbook_key or failure.check
-    validity = get_validity_period(certificate)
+def _get_cause(failure: FailedCheck) -> str:
+    return failure.runbook_key or failure.check
+
+
+def _merge_by_cause(failures: Iterable[FailedCheck]) -> list[FailedCheck]:
+    """Return the first failure with each cause, with the names of all failures that the same step fixes."""
+    merged: dict[str, FailedCheck] = {}
+    for failure in failures:
+        first = merged.setdefault(_get_cause(failure), failure)
+        if _identify_shared_cause(first) == _identify_shared_cause(failure) and first.remedy == failure.remedy:
+            merged[_get_cause(failure)] = replace(first, names=tuple(dict.fromkeys(first.names + failure.names)))
+    return list(merged.values())
+
+
+def _build_problem(certificate: Certificate, facts: PredictedFailure, now: datetime) -> Problem:
+    cause = _get_cause(facts.failure)
     # If all names have left, the expiry probably affects nobody. Endpoint checks notice if it does.
-    is_abandoned = failure.runbook_key in LOST_NAME_FAULTS and has_only_names(certificate, failure.names)
-    outage_at = validity.end if validity and not is_abandoned else None
-    facts = _build_facts(certificate, failure, due if due > now else None)
+    is_abandoned = cause in LOST_NAME_FAULTS and not facts.diagnosis.other_names
+    outage_at = None if is_abandoned else facts.expires_at
     ref = Ref(kind=ObjectKind.CERTIFICATE, name=certificate.key, owner=certificate.owner)
-    shared_cause = _identify_shared_cause(failure)
+    shared_cause = _identify_shared_cause(facts.failure)
     return Problem(
         key=f"{_RUNBOOK_KEY} {cause} {certificate.key}",
         code=_RUNBOOK_KEY,
         subject=Subject(ref=ref, visibility=Visibility.PUBLIC, resource=certificate),
         severity=rate_outage(outage_at, now),
         outage_at=outage_at,
-        names=(format_certificate_title(certificate), _format_cause_title(failure)),
         reason=_format_reason([facts]),
-        steps=_build_fix_steps(certificate, failure, holders)
-        + build_text_steps(get_runbook_entry(_RUNBOOK_KEY).clears),
+        steps=facts.diagnosis.steps + build_text_steps(get_runbook_entry(_RUNBOOK_KEY).clears),
         describe=_describe,
-        fix=_choose_fix(certificate, failure, holders),
+        fix=_choose_fix(certificate, facts.diagnosis),
         facts=facts,
         group=f"{_RUNBOOK_KEY} {cause} {certificate.owner} at {shared_cause}" if shared_cause else "",
     )
@@ -161,13 +219,12 @@ def _identify_shared_cause(failure: FailedCheck) -> str:
 
 
 def _format_cause_title(failure: FailedCheck) -> str:
-    entry = find_runbook_entry(failure.runbook_key or failure.check)
-    title = entry.title if entry else f"The check '{failure.check}' fails"
-    return f"{title} ({format_truncated_name_list(failure.hosts)})" if failure.hosts else title
+    entry = find_runbook_entry(_get_cause(failure))
+    return entry.title if entry else f"The check '{failure.check}' fails"
 
 
 def _format_reason(predictions: Sequence[PredictedFailure]) -> str:
-    """Return the date of the earliest renewal, the shared cause, and the test result of the first certificate."""
+    """Return the date and the effect of the earliest failure, the shared cause, and the first test result."""
     dates = [prediction.due for prediction in predictions if prediction.due]
     date = f" on {min(dates):%Y-%m-%d}" if len(dates) == len(predictions) else ""
     if len(predictions) == 1:
@@ -175,37 +232,50 @@ def _format_reason(predictions: Sequence[PredictedFailure]) -> str:
     else:
         sentences = [f"{len(predictions):,} renewals would fail, the first{date or ' now'}."]
     failure = predictions[0].failure
+    if len(predictions) == 1 and predictions[0].expires_at:
+        sentences.append(describe_other_names(predictions[0].diagnosis, predictions[0].expires_at))
     entry = find_runbook_entry(failure.runbook_key)
     if entry:
         sentences.append(f"{entry.title}.")
     sentences.append(f"Test result for {failure.detail.removesuffix('.')}.")
-    return " ".join(sentences)
+    return " ".join(filter(None, sentences))
 
 
-def _build_facts(certificate: Certificate, failure: FailedCheck, due: datetime | None) -> PredictedFailure:
+def _build_facts(
+    certificate: Certificate, failure: FailedCheck, due: datetime | None, diagnosis: ValidationDiagnosis
+) -> PredictedFailure:
+    validity = get_validity_period(certificate)
+    prediction = (failure, due, diagnosis, validity.end if validity else None)
     if failure.runbook_key in CLOSED_PORT_FAULTS:
-        return ClosedPort(failure, due, certificate.owner, certificate.key, failure.names, failure.hosts)
+        return ClosedPort(*prediction, certificate.owner, certificate.key, failure.names, failure.hosts)
     if failure.runbook_key == Http01Fault.RELAY_CUT_OFF and len(failure.hosts) == 1:
-        return CutOffRelay(failure, due, certificate.owner, failure.hosts[0])
-    return PredictedFailure(failure, due)
-
-
-def _build_fix_steps(certificate: Certificate, failure: FailedCheck, holders: Sequence[str]) -> Steps:
-    if find_runbook_entry(failure.runbook_key):  # a later release may have recorded an unknown key
-        return build_validation_steps(failure.runbook_key, certificate, failure.names, failure.hosts, holders)
-    return build_text_steps(format_as_sentence(failure.remedy))
+        return CutOffRelay(*prediction, certificate.owner, failure.hosts[0])
+    return PredictedFailure(*prediction)
 
 
 def _describe(problems: Sequence[Problem], reader: Reader) -> AlertText:
-    reason = _format_reason(select_facts(problems, PredictedFailure))
-    return describe_from_runbook([replace(problem, reason=reason) for problem in problems], reader)
+    """Return a text that names the failing names, and that links to the runbook entry of their cause."""
+    predictions = select_facts(problems, PredictedFailure)
+    first = predictions[0]
+    names = (
+        format_failing_names([prediction.diagnosis for prediction in predictions]),
+        _format_cause_title(first.failure),
+    )
+    text = describe_from_runbook([replace(problems[0], names=names, reason=_format_reason(predictions))], reader)
+    return replace(text, runbook_key=_choose_runbook_link(problems))
 
 
-def _choose_fix(certificate: Certificate, failure: FailedCheck, holders: Sequence[str]) -> Fix:
+def _choose_runbook_link(problems: Sequence[Problem]) -> str:
+    """Return the key of the entry with the other possibilities for the observed cause."""
+    return select_facts(problems[:1], PredictedFailure)[0].diagnosis.runbook_key or _RUNBOOK_KEY
+
+
+def _choose_fix(certificate: Certificate, diagnosis: ValidationDiagnosis) -> Fix:
     page = build_certificate_page_url(certificate.id)
-    if failure.runbook_key not in LOST_NAME_FAULTS or holders:  # with holders, the removal starts on those hosts
+    is_step_in_web_ui = any(step.action for step in diagnosis.steps)
+    if diagnosis.runbook_key not in LOST_NAME_FAULTS or not is_step_in_web_ui:
         return Fix(page)
-    if has_only_names(certificate, failure.names):
+    if not diagnosis.other_names:
         delete_page = build_certificate_page_url(certificate.id, "certificate-delete")
         return Fix(delete_page, "Delete certificate…", read_only_page=page)
     return Fix(

@@ -21,6 +21,7 @@ def find_blocked_fallbacks(state: NodeState) -> Iterator[Problem]:
                 code="blocked fallback",
                 subject=Subject(ref=Ref(kind=ObjectKind.ISSUER, name=name)),
                 names=(name,),
+                arguments={"FALLBACK": ",".join(issuer.fallback + issuer.blocked_fallbacks)},
                 reason=f"These fallbacks are restricted, and '{name}' is not: {', '.join(issuer.blocked_fallbacks)}",
                 defining_files=find_issuer_files(settings.config, name),
                 fix=Fix("issuers"),

@@ -4,21 +4,21 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from msgspec.structs import replace
-
 from acme_manager.common.util.concurrency import CooperativeIterator
+from acme_manager.domain.alerts.advice import AdviceStep, Steps, fill_arguments, format_advice
 from acme_manager.domain.alerts.explanation import ISSUER_ALERT_CAUSES
-from acme_manager.domain.alerts.forecast import OutageForecast
 from acme_manager.domain.alerts.problem import Fix, Problem, select_facts
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.alerts.text import AlertText
 from acme_manager.domain.alerts.visibility import Reader, Subject, Visibility
 from acme_manager.domain.certificates.custody import Renewer
+from acme_manager.domain.certificates.names import guess_dns_zone
 from acme_manager.domain.certificates.titles import build_certificate_page_url, build_page_url
 from acme_manager.domain.health.condition import CertificateCondition, ConditionCode
 from acme_manager.domain.health.condition_rules import EXPIRED_SENTENCE
 from acme_manager.domain.health.condition_traits import get_condition_label
 from acme_manager.domain.orders.causes import CHALLENGE, FailureRecovery
+from acme_manager.domain.orders.validation_advice import format_failing_names
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.server.services.monitoring.alerts.compatibility import (
@@ -27,11 +27,11 @@ from acme_manager.server.services.monitoring.alerts.compatibility import (
     list_certificate_problem_keys,
 )
 from acme_manager.server.services.monitoring.alerts.fixes.certificate_fix import CertificateFixes
+from acme_manager.server.services.monitoring.alerts.fixes.credentials_fix import list_required_credentials
 from acme_manager.server.services.monitoring.alerts.grouping import (
     CertificateCase,
     CertificateCaseGroup,
 )
-from acme_manager.server.services.monitoring.alerts.health.failed_renewal_tests import FailedRenewalTests
 from acme_manager.server.services.monitoring.alerts.node_state import NodeState
 from acme_manager.server.services.monitoring.alerts.rules.revocations import list_serials_awaiting_deletion
 
@@ -44,10 +44,9 @@ async def find_certificate_problems(state: NodeState) -> Sequence[Problem]:
     """Return a problem for each certificate and each failed request. The rule for hosts reports deployments."""
     cases = CooperativeIterator(state.cases)
     fixes = CertificateFixes(state.sources)
-    failed_tests = state.sources.failed_renewal_tests
     awaiting_deletion = await list_serials_awaiting_deletion(state)
     return [
-        _add_host_advice(_build_problem(case, fixes.choose(case), state.forecast), case, failed_tests)
+        _build_problem(case, fixes.choose(case), state)
         async for case in cases
         if case.about.serial_number not in awaiting_deletion
     ]
@@ -69,7 +68,7 @@ def find_failed_renewal_key(case: CertificateCase) -> str:
     return list_certificate_problem_keys(case)[0] if covers_test else ""
 
 
-def _build_problem(case: CertificateCase, fix: Fix, forecast: OutageForecast) -> Problem:
+def _build_problem(case: CertificateCase, fix: Fix, state: NodeState) -> Problem:
     key, *lesser_keys = list_certificate_problem_keys(case)
     ref = Ref(kind=ObjectKind.CERTIFICATE, name=case.id.key, owner=case.id.owner)
     return Problem(
@@ -77,10 +76,11 @@ def _build_problem(case: CertificateCase, fix: Fix, forecast: OutageForecast) ->
         code=case.condition.runbook_key,
         subject=Subject(ref=ref, visibility=Visibility.PUBLIC, resource=case.about),
         severity=case.condition.severity,
-        outage_at=forecast.find_first_outage_time((), [ref.name]),
+        outage_at=state.forecast.find_first_outage_time((), [ref.name]),
         escalated_at=case.expired,
         group="\0".join(("certificates", *case.cause)),
         fix=fix,
+        arguments=_collect_arguments(case, state),
         facts=case,
         describe=_describe,
         needs_person=case.has_certificate and _needs_person(case.condition),
@@ -89,20 +89,24 @@ def _build_problem(case: CertificateCase, fix: Fix, forecast: OutageForecast) ->
     )
 
 
-def _add_host_advice(problem: Problem, case: CertificateCase, failed_tests: FailedRenewalTests) -> Problem:
-    """Give a failed validation the advice of the renewal test, if that test has found the fault on an enrolled host."""
-    condition = case.condition
-    if condition.cause != CHALLENGE or not condition.next_try:
-        return problem
-    failure = failed_tests.find_failure_on_host(case.about)
-    if failure is None or condition.runbook_key not in {CHALLENGE, failure.runbook_key}:
-        return problem
-    steps = failed_tests.build_fix_steps(case.about, failure)
-    return replace(
-        problem,
-        facts=replace(case, condition=replace(condition, steps=steps)),
-        group=f"{problem.group}\0{failure.runbook_key} at {','.join(failure.hosts)}",
-    )
+def _collect_arguments(case: CertificateCase, state: NodeState) -> dict[str, str]:
+    """Return the values for the placeholders in the commands of a certificate's advice."""
+    if not any(step.command for step in case.condition.steps):
+        return {}
+    return {
+        "ISSUER": case.issuer,
+        "NAMES": ",".join(filter(None, (case.domain, case.about.san))),
+        "ZONE": guess_dns_zone(case.domain),
+        "CREDENTIALS": _find_only_credentials(case, state),
+        "ID": state.cluster_state.directives.get_requirements(case.about).held_by,
+    }
+
+
+def _find_only_credentials(case: CertificateCase, state: NodeState) -> str:
+    if case.condition.runbook_key != "credentials":
+        return ""
+    credentials = list_required_credentials(state.sources.context, case.about)
+    return credentials.pop() if len(credentials) == 1 else ""
 
 
 def _needs_person(condition: CertificateCondition) -> bool:
@@ -115,21 +119,37 @@ def _needs_person(condition: CertificateCondition) -> bool:
 
 def _describe(problems: Sequence[Problem], reader: Reader) -> AlertText:
     group = CertificateCaseGroup(cases=select_facts(problems, CertificateCase))
+    steps = _select_steps(group, reader)
     return AlertText(
         title=format_group_title(group),
-        detail=_describe_problem_group(group, reader),
+        detail=_describe_problem_group(group, steps),
+        reason=group.condition.sentence,
+        steps=steps,
         page=_build_page_url(group),
         runbook_key=group.condition.runbook_key,
         supersedes=build_reminder_key(group.first) if group.first.about.renewer is Renewer.PERSON else "",
     )
 
 
+def _select_steps(group: CertificateCaseGroup, reader: Reader) -> Steps:
+    """Return the advice. A command about one certificate is for the most urgent certificate of a group."""
+    steps = group.condition.select_steps(is_admin=reader.is_admin)
+    filled_steps = fill_arguments(steps, {"CERTIFICATE": group.first.id.key})
+    if group.count == 1 or filled_steps == steps:
+        return filled_steps
+    return (*filled_steps, AdviceStep("Do the same for the other certificates."))
+
+
 def format_group_title(group: CertificateCaseGroup) -> str:
-    """Name the certificates that are in the most urgent condition, and count the others."""
+    """Name the certificates in the most urgent condition, or their failing names, and count the other certificates."""
     condition = group.condition
     label = "Manual replacement needed" if condition.needs_replacement else get_condition_label(condition.code)
     cases = [case for case in group.cases if case.condition.code is condition.code]
-    title = f"{label}: {format_truncated_name_list((case.title for case in cases), len(cases))}"
+    diagnoses = [case.condition.diagnosis for case in cases if case.condition.diagnosis is not None]
+    if condition.code is ConditionCode.FAILING and len(diagnoses) == len(cases):
+        title = f"{label}: {format_failing_names(diagnoses)}"
+    else:
+        title = f"{label}: {format_truncated_name_list((case.title for case in cases), len(cases))}"
     if len(cases) < group.count:
         title += f" ({group.count - len(cases):,} more affected)"
     return title
@@ -142,14 +162,14 @@ def _build_page_url(group: CertificateCaseGroup) -> str:
     return build_certificate_page_url(group.first.id)
 
 
-def _describe_problem_group(group: CertificateCaseGroup, reader: Reader) -> str:
+def _describe_problem_group(group: CertificateCaseGroup, steps: Steps) -> str:
     # A notification has no page around it that says which certificate "it" is.
     expired_count = group.counts_by_code.get(ConditionCode.EXPIRED, 0)
     expired = f"{group.first.title} has expired."
     if expired_count > 1:
         expired = f"{expired_count:,} certificates have expired."
     sentence = group.condition.sentence.replace(EXPIRED_SENTENCE, expired)
-    text = f"{sentence}\n{group.condition.render_advice(is_admin=reader.is_admin)}".strip()
+    text = f"{sentence}\n{format_advice(steps)}".strip()
     if group.count == 1:
         return text
     origin = f" from {group.issuer}" if group.issuer else ""

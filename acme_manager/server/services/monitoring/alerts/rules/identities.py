@@ -25,6 +25,7 @@ def find_unrequested_identities(context: SystemAlertContext) -> Iterator[Problem
             code="identities",
             severity=Severity.BAD,
             names=(finding.key,),
+            arguments={"CERTIFICATE": finding.key},
             reason=facts,
             fix=Fix(build_certificate_page_url(CertificateId.from_key(finding.key))),
         )

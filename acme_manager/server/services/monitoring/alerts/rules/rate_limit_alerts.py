@@ -5,10 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from datetime import datetime
 
+from msgspec.structs import replace
+
 from acme_manager.domain.alerts.problem import Fix, Problem
 from acme_manager.domain.limits.ca_budget import ACCOUNT_BUCKET, RateLimitBucket
 from acme_manager.domain.limits.ca_rate_limits import RateLimitKind
 from acme_manager.domain.text.name_lists import format_truncated_name_list
+from acme_manager.server.services.issuers.defining_files import find_issuer_files
 from acme_manager.server.services.limits.ca_budgets import IssuerBudget, report_issuer_budgets
 from acme_manager.server.services.monitoring.alerts.health.renewal_blockers import RATE_LIMIT_ALERT_PREFIX
 from acme_manager.server.services.monitoring.alerts.node_state import NodeState
@@ -26,11 +29,13 @@ def find_exhausted_rate_limits(context: SystemAlertContext) -> Iterable[Problem]
         problem = Problem(
             key=RATE_LIMIT_ALERT_PREFIX + name,
             code="rate_limit",
+            case="resets" if until else "",
             subject=build_issuer_subject(name),
             names=(name,),
             reason=" ".join(reason for reason, _until in exhausted),
             until=until,
             fix=Fix("issuers"),
+            defining_files=find_issuer_files(context.settings.config, name),
             facts=budget,
             needs_person=until is None,
         )
@@ -44,7 +49,9 @@ async def find_insufficient_rate_limits(state: NodeState) -> Iterable[Problem]:
     for name in state.sources.context.settings.issuers:
         key = RATE_LIMIT_ALERT_PREFIX + name
         if key in state.forecast.obstacles:
-            problems.append(build_insufficient_limits_problem(name, state.forecast.find_first_outage_time([key])))
+            problem = build_insufficient_limits_problem(name, state.forecast.find_first_outage_time([key]))
+            files = find_issuer_files(state.sources.context.settings.config, name)
+            problems.append(replace(problem, defining_files=files))
     return problems
 
 

@@ -66,6 +66,6 @@ def _build_taken_name_problem(certificate: Certificate, taken_names: Sequence[Ta
             f"Requests for {format_truncated_name_list(names)} now arrive at {new_hosts}, but {former_host} still gets "
             f"the renewals of the certificate {format_certificate_title(certificate)}"
         ),
-        steps=build_validation_steps(_TAKEN_NAME_CODE, certificate, names, hosts=(), holders=[former_host]),
+        steps=build_validation_steps(_TAKEN_NAME_CODE, certificate, names, hosts=[former_host], sites_by_host={}),
         fix=Fix(build_certificate_page_url(certificate.id)),
     )

@@ -21,6 +21,7 @@ from acme_manager.domain.access.token import (
     parse_token_expiry,
 )
 from acme_manager.domain.alerts.active_alert import describe_from_runbook
+from acme_manager.domain.alerts.advice import fill_arguments
 from acme_manager.domain.alerts.facts import ProblemFacts
 from acme_manager.domain.alerts.problem import Fix, Problem
 from acme_manager.domain.alerts.runbook import get_runbook_entry
@@ -118,10 +119,12 @@ async def _build_problem(state: NodeState, expiry: TokenExpiry, replacement: Rep
     # Only hosts and certificates report an outage that has begun. These problems are consequences of this problem.
     outage_at = min((time for time in failure_times if time > state.now), default=None)
     has_failed = any(time <= state.now for time in failure_times)
+    is_lifetime_limited = bool(state.cluster_state.get_team(token.username).max_token_days)
+    case = "machine" if expiry.has_machines and not is_lifetime_limited else ""
     reason = HealthReason(
         code=ReasonCode.ACCESS_EXPIRES,
         message=" ".join([f"The token {date}.", *dependents]),
-        steps=get_runbook_entry(_RUNBOOK_KEY).steps,
+        steps=fill_arguments(get_runbook_entry(_RUNBOOK_KEY).with_case(case).steps, {"TOKEN": token.id}),
         runbook_key=_RUNBOOK_KEY,
         outage_at=outage_at,
         alert_key=key,
@@ -134,7 +137,7 @@ async def _build_problem(state: NodeState, expiry: TokenExpiry, replacement: Rep
         subject=Subject(ref=Ref(kind=ObjectKind.TOKEN, name=token.id, owner=token.username)),
         severity=Severity.BAD if has_failed else Severity.WARN,
         title=f"{append_owner('A token', token.username)} {date}",
-        names=(token.id,),
+        case=case,
         reason=" ".join(sentences),
         until=None if expiry.dependents else expiry.expires_at,
         outage_at=outage_at,
