@@ -164,6 +164,7 @@ def test_rejected_configuration_is_an_error(host, has_new_site):
     assert (host.read_files(), host.requests) == (files, {})
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("status", [NameStatus.MISSING, NameStatus.ELSEWHERE, NameStatus.UNREACHABLE])
 def test_waiting_sites_take_no_place_in_a_full_plan(host, monkeypatch, status):
     monkeypatch.setattr(plan_limits, "MAX_PROPOSED_CERTIFICATES", 2)
