@@ -18,13 +18,15 @@ from acme_manager.domain.renewal.plan import compute_jitter_fraction
 from acme_manager.domain.request_bodies import PreflightResult
 
 TEST_INTERVAL = timedelta(days=1)
+UNPROVEN_TEST_INTERVAL = timedelta(hours=6)  # a six-day certificate has little time left once the CA validates again
 RETEST_INTERVAL = timedelta(hours=1)  # while a failure alerts, or would alert if it repeated
 MIN_FAILURE_DURATION = timedelta(minutes=10)  # an earlier repeat may belong to the same restart or deployment
 HTTP01_CHECK = "http-01"
 _CHALLENGE_CHECK = "challenge"  # stands for the check of any challenge type if that check could not run
 _DNSSEC_CHECK = "dnssec"  # reports only failures
+_CHALLENGE_TYPES = frozenset({HTTP01_CHECK, "tls-alpn-01", "dns-01", "dns-persist-01"})
 # The checks of domain validation. What the other checks find, such as an unavailable CA, has its own alerts.
-_VALIDATION_CHECKS = frozenset({HTTP01_CHECK, "tls-alpn-01", "dns-01", "dns-persist-01", "caa", _DNSSEC_CHECK})
+_VALIDATION_CHECKS = _CHALLENGE_TYPES | {"caa", _DNSSEC_CHECK}
 _MAX_FAILURES = 5
 _MAX_TEXT_CHARACTERS = 500
 
@@ -111,6 +113,7 @@ class RenewalTestRun(msgspec.Struct, frozen=True, kw_only=True):
     """One test of a certificate with these `names`. A wildcard counts under its base name too.
 
     - `has_ca_failed`: the CA could not validate a name in the certificate's last order.
+    - `has_unproven_challenge`: the last order has succeeded only because the CA has reused an earlier validation.
     - `validated_at`: when the CA has validated the names, if the last order has succeeded with a validation.
     """
 
@@ -122,6 +125,7 @@ class RenewalTestRun(msgspec.Struct, frozen=True, kw_only=True):
     taken_names: tuple[TakenName, ...] = ()
     is_manual: bool = False
     has_ca_failed: bool = False
+    has_unproven_challenge: bool = False
     validated_at: datetime | None = None
 
     def has_validation_after(self, time: datetime) -> bool:
@@ -220,6 +224,9 @@ def _build_failure(
     was_overruled = any(failure.is_overruled for failure in earlier)
     is_overruled = not run.has_ca_failed and (run.has_validation_after(since) or was_overruled)
     has_passed = not names.isdisjoint(passed_before.get(finding.check, ()))
+    # A failure that began without evidence stays without: the CA had validated the names with the same settings.
+    was_dismissed = bool(earlier) and not any(failure.is_credible for failure in earlier)
+    is_unproven = run.has_unproven_challenge and finding.check in _CHALLENGE_TYPES and not was_dismissed
     return FailedCheck(
         check=finding.check,
         names=finding.names,
@@ -229,7 +236,7 @@ def _build_failure(
         runbook_key=finding.runbook_key,
         hosts=finding.hosts,
         credentials=finding.failed_credentials,
-        is_credible=not is_overruled and (has_passed or finding.is_own_host or run.has_ca_failed),
+        is_credible=not is_overruled and (has_passed or finding.is_own_host or run.has_ca_failed or is_unproven),
         has_repeated=run.at - since >= MIN_FAILURE_DURATION,
         is_overruled=is_overruled,
     )
@@ -263,11 +270,14 @@ def _iter_carried_failures(
         yield carried
 
 
-def compute_next_test_time(certificate_key: str, result: RenewalTestResult) -> datetime:
+def compute_next_test_time(
+    certificate_key: str, result: RenewalTestResult, *, has_unproven_challenge: bool
+) -> datetime:
     """Return when to test again. Each certificate has its own time of day, which spreads the tests."""
     if any(failure.is_credible for failure in result.failures):
         return result.tested_at + RETEST_INTERVAL
-    interval_seconds = TEST_INTERVAL.total_seconds()
+    interval = UNPROVEN_TEST_INTERVAL if has_unproven_challenge else TEST_INTERVAL
+    interval_seconds = interval.total_seconds()
     time_of_day = compute_jitter_fraction(certificate_key) * interval_seconds
     seconds_since_slot = (result.tested_at.timestamp() - time_of_day) % interval_seconds
     return result.tested_at + timedelta(seconds=interval_seconds - seconds_since_slot)

@@ -412,14 +412,7 @@ def _build_administration(
     downloads = DownloadedCopies(deps, core.activity.fetches, core.host_reports)
     deployments = DeploymentCollector(deps=deps, reports=core.host_reports, downloads=downloads, endpoints=endpoints)
     impact, host_access = _build_impact_analysis(deps, core, downloads, acme_clients, deployments)
-    preflight = build_preflight_checker(
-        deps,
-        core.activity.attempts,
-        core.limits,
-        core.certificates.authorization,
-        core.host_names,
-        core.orders.renewal_tests,
-    )
+    preflight = build_preflight_checker(deps, core.limits, core.certificates.authorization, core.host_names)
     schedule_interrupted_requests(deps, core.orders, core.certificates, core.moves, access)
 
     renewal_previewer = RenewalPreviewer(

@@ -196,7 +196,7 @@ class RenewabilityRule:
 
 
 @lru_cache(maxsize=256)
-def _get_capabilities(directory_url: str) -> CaCapabilities:
+def get_directory_capabilities(directory_url: str) -> CaCapabilities:
     """Return the known limits of a CA whose directory is in the domain of its CAA identity."""
     return get_ca_capabilities(list_name_and_parent_domains(urlsplit(directory_url).hostname or ""))
 
@@ -205,7 +205,7 @@ def _iter_issuer_refusals(certificate: Certificate, issuer: IssuerConfig) -> Ite
     """Yield the known reasons for which an ACME CA would not get or accept the order."""
     if issuer.unregister:
         yield f"the issuer '{issuer.name}' is disabled with 'unregister: true'"
-    capabilities = _get_capabilities(issuer.ca_dir_url)
+    capabilities = get_directory_capabilities(issuer.ca_dir_url)
     subject = f"the CA of the issuer '{issuer.name}'"
     own_days = certificate.days if certificate.issuer == issuer.name else 0  # a move drops an unsupported lifetime
     days = compute_lifetime_days_to_request(own_days, issuer.default_days, issuer.max_days)

@@ -13,7 +13,6 @@ import attrs
 import msgspec
 import structlog
 import trio
-from msgspec.structs import replace
 
 from acme_manager.common.config.model import AUTO
 from acme_manager.common.errors import AcmeManagerError, CertificateExists, DnsFailed, InputRejected, RateLimited
@@ -30,7 +29,6 @@ from acme_manager.domain.certificates.certificate import (
     CertificateParams,
 )
 from acme_manager.domain.certificates.names import Identifier, IdentifierType
-from acme_manager.domain.limits.ca_rate_limits import get_ca_capabilities
 from acme_manager.domain.limits.sizes import validate_field_sizes
 from acme_manager.domain.request_bodies import PreflightResult, merge_results_by_name
 from acme_manager.domain.text.name_lists import format_truncated_name_list
@@ -40,7 +38,6 @@ from acme_manager.server.dns.preflight import HostedZoneCache
 from acme_manager.server.dns.solver_factory import DnsSolverFactory
 from acme_manager.server.http01.reachability import ReachabilityCheck
 from acme_manager.server.services.access.issuance_policy import CertificateAuthorizer
-from acme_manager.server.services.activity.attempts import IssuanceAttemptLog
 from acme_manager.server.services.certificate_store.shared_names import find_shared_names
 from acme_manager.server.services.certificate_store.versions import RevokedSerials
 from acme_manager.server.services.hosts.name_lookup import AnsweringHost, HostNameLookup
@@ -69,99 +66,8 @@ from acme_manager.server.services.preflight.request import (
     check_requested_lifetime,
     collect_validation_failures,
 )
-from acme_manager.server.services.preflight.results import RenewalTestResults
 from acme_manager.server.services.preflight.validation import preparse_large_san_and_csr
-from acme_manager.server.services.runtime.background_tasks import WorkerStats
 from acme_manager.server.services.runtime.dependencies import NodeDeps
-
-_CHALLENGE_CHECK_TIMEOUT_SECONDS = 20.0  # per certificate
-_MAX_CONCURRENT_CHALLENGE_CHECKS = 4
-
-
-@attrs.define(kw_only=True, eq=False)
-class SkippedChallengeMonitor:
-    """Checks in advance the challenges of certificates whose last order reused an earlier validation.
-
-    Let's Encrypt reuses a name's validation for some days. Meanwhile, broken DNS provider credentials go unnoticed, and
-    a six-day certificate has little time left once the CA validates again. Runs on the leader, and logs each problem
-    once, unless the renewal test raises an alert for it.
-    """
-
-    deps: NodeDeps
-    attempts: IssuanceAttemptLog
-    dns: DnsSolverFactory
-    renewal_tests: RenewalTestResults
-    _logged_errors: dict[str, str] = attrs.field(factory=dict, init=False)
-
-    async def check_skipped_challenges(self) -> WorkerStats:
-        """Check the challenges that the CA skipped in each certificate's last order."""
-        reusing_issuers = await self._find_issuers_reusing_validations()
-        certificates = self.deps.state.certificates
-        candidates = [
-            certificate
-            async for certificate in certificates.iter_records_cooperatively()
-            if certificate.next_issuer in reusing_issuers and self.attempts.was_challenge_skipped(certificate.id)
-            if not self._is_left_to_renewal_test(certificate)
-        ]
-        errors = await map_concurrently(
-            self._check_challenge_and_log, candidates, max_concurrency=_MAX_CONCURRENT_CHALLENGE_CHECKS
-        )
-        self._logged_errors = {
-            certificate.id.key: error for certificate, error in zip(candidates, errors, strict=True) if error
-        }
-        return {"checked": len(candidates), "failing": len(self._logged_errors)}
-
-    def _is_left_to_renewal_test(self, certificate: Certificate) -> bool:
-        """Return False if the tests are off, or if the last test has found only failures that raise no alert."""
-        if not self.renewal_tests.is_enabled:
-            return False
-        result = self.renewal_tests.get(certificate)
-        failures = result.failures if result else ()
-        return not failures or any(failure.is_credible for failure in failures)
-
-    async def _find_issuers_reusing_validations(self) -> set[str]:
-        """Return the issuers whose CA is known to accept earlier validations for a while."""
-        used = {
-            certificate.next_issuer async for certificate in self.deps.state.certificates.iter_records_cooperatively()
-        } & set(self.deps.issuers.names())
-        facts_by_issuer = {
-            name: await self.deps.issuers.try_fetch_info(name, _CHALLENGE_CHECK_TIMEOUT_SECONDS)
-            for name in sorted(used)
-        }
-        return {
-            name
-            for name, facts in facts_by_issuer.items()
-            if facts and get_ca_capabilities(facts.caa_identities).reuses_authorizations
-        }
-
-    async def _check_challenge_and_log(self, certificate: Certificate) -> str:
-        """Return why the challenge would fail, or "" if no problem was found. Logs a problem that is new."""
-        key = certificate.id.key
-        results = []
-        with trio.move_on_after(_CHALLENGE_CHECK_TIMEOUT_SECONDS):
-            try:
-                ordered = replace(certificate, issuer=certificate.next_issuer)
-                results = await check_challenge_setup(
-                    ordered,
-                    ordered.identifiers,
-                    self.deps.issuers,
-                    self.dns,
-                    probe_http01=self.deps.probe_http01,
-                )
-            except AcmeManagerError as error:
-                _log.debug("challenge not checked", key=key, error=str(error))
-        reason = "; ".join(
-            ": ".join(filter(None, (result.detail, result.remedy))) for result in results if result.ok is False
-        )
-        if reason and self._logged_errors.get(key) != reason:
-            _log.warning(
-                "the next domain validation of this certificate will fail; the last order only succeeded because the "
-                "CA reused an earlier validation. Fix the cause shown in the reason field before the next renewal",
-                key=key,
-                reason=reason,
-            )
-        return reason
-
 
 _log = structlog.get_logger(__name__)
 

@@ -26,6 +26,7 @@ from acme_manager.domain.times import from_unix_milliseconds, parse_timestamp
 from acme_manager.server.services.activity.attempts import ISSUED, IssuanceAttemptLog
 from acme_manager.server.services.collections.declaration import Declaration, Retention, ShareValues, Writes
 from acme_manager.server.services.collections.layouts import GrowingShards
+from acme_manager.server.services.issuers.renewability import get_directory_capabilities
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
 _VALIDATION_CAUSES = frozenset({CHALLENGE, CAA, "dns"})
@@ -63,6 +64,16 @@ class RenewalTestResults:
         result = self.table.get(certificate.key)
         return result if result is not None and result.certificate_uid == certificate.ref.uid else None
 
+    def has_unproven_challenge(self, certificate: Certificate) -> bool:
+        """Return True if the last order has reused an earlier validation, which the CA accepts only for some days.
+
+        Other CAs skip the challenges of domains that a customer has validated in advance, and may never need them.
+        """
+        issuer = self._deps.settings.issuers.get(certificate.next_issuer)
+        if issuer is None or not get_directory_capabilities(issuer.ca_dir_url).reuses_authorizations:
+            return False
+        return self._attempts.was_challenge_skipped(certificate.id)
+
     def record(
         self,
         certificate: Certificate,
@@ -88,6 +99,7 @@ class RenewalTestResults:
             taken_names=tuple(taken_names),
             is_manual=is_manual,
             has_ca_failed=self._has_ca_failed(certificate),
+            has_unproven_challenge=self.has_unproven_challenge(certificate),
             validated_at=parse_timestamp(attempt.get("began")) if was_validated else None,
         )
         previous = self.get(certificate)

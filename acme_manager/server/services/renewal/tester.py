@@ -16,7 +16,7 @@ from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.hosts.host_report import AgentHostReport
 from acme_manager.domain.orders.causes import CHALLENGE
 from acme_manager.domain.renewal.plan import get_validity_period
-from acme_manager.domain.renewal.renewal_tests import TEST_INTERVAL, compute_next_test_time
+from acme_manager.domain.renewal.renewal_tests import TEST_INTERVAL, RenewalTestResult, compute_next_test_time
 from acme_manager.server.dns.preflight import HostedZoneCache
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.server.services.preflight.request import SharedAnswers
@@ -105,10 +105,7 @@ class RenewalTester:
             has_changed = certificate.key in self._keys_with_changed_sites or (
                 result is not None and self._has_failed_validation(certificate, result.tested_at, now)
             )
-            # A result from the future was recorded by a node whose clock was ahead.
-            is_current = result is not None and result.tested_at <= now < compute_next_test_time(
-                certificate.key, result
-            )
+            is_current = result is not None and self._is_current(certificate, result, now)
             if (is_current and not is_new and not has_changed) or not self._is_ready(certificate, now):
                 continue
             if has_changed or (result is not None and any(failure.is_credible for failure in result.failures)):
@@ -117,6 +114,12 @@ class RenewalTester:
                 routine.append(certificate)
         # Many failing certificates must not keep the other certificates from being tested.
         return [item for pair in zip_longest(urgent, routine) for item in pair if item is not None]
+
+    def _is_current(self, certificate: Certificate, result: RenewalTestResult, now: datetime) -> bool:
+        """Return True until the next test is due. A result from the future was recorded with a clock that was ahead."""
+        is_unproven = self.results.has_unproven_challenge(certificate)
+        next_test_at = compute_next_test_time(certificate.key, result, has_unproven_challenge=is_unproven)
+        return result.tested_at <= now < next_test_at
 
     def _has_failed_validation(self, certificate: Certificate, since: datetime, now: datetime) -> bool:
         """Return True if a renewal has failed at its challenge. The alert takes its advice from the next test."""

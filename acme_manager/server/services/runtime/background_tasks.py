@@ -56,7 +56,6 @@ WorkerStats = Mapping[str, int]
 # Worker names are metric labels, so they stay the same. These workers have a clearer name in pages and alerts.
 _WORKER_TITLES = {
     "audit upkeep": "audit log maintenance",
-    "challenges ahead": "preflight checks before renewals",
     "house CA": "private CA",
     "last backup": "backup age check",
     "left TXT records": "TXT record cleanup",
@@ -77,6 +76,7 @@ _WORKER_TITLES = {
 _REPLACED_WORKERS = {
     "pasted keys": ("host token migration", "tokens of hosts"),
     "record storage": ("limits", "sightings", "silences"),
+    "renewal tests": ("challenges ahead",),
     "revocations": ("cut-off revocations", "deletions"),
 }
 

@@ -6,7 +6,6 @@ from contextlib import asynccontextmanager
 from datetime import timedelta
 from types import SimpleNamespace
 from typing import Any
-from unittest import mock
 
 import attrs
 import pytest
@@ -17,7 +16,7 @@ from msgspec.structs import replace
 from structlog.testing import capture_logs
 
 from acme_manager.common.errors import ConfigInvalid, DnsFailed, IssuerUnavailable, ValidationError
-from acme_manager.common.ports.issuance import IssuanceStep, IssuerMetadata
+from acme_manager.common.ports.issuance import IssuerMetadata
 from acme_manager.domain.access.binding import CertificateBinding
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.certificates.certificate import Certificate
@@ -33,7 +32,7 @@ from acme_manager.server.dns.solver_factory import DnsSolverFactory
 from acme_manager.server.dns.sources.builtin import ProviderFactory
 from acme_manager.server.http01.reachability import ReachabilityResult
 from acme_manager.server.services.issuers.issuers import IssuerRegistry
-from acme_manager.server.services.preflight.check import PreflightChecker, SkippedChallengeMonitor
+from acme_manager.server.services.preflight.check import PreflightChecker
 from acme_manager.server.services.preflight.dns import check_challenge_addresses
 from tests.fakes.ca import MemoryCa
 from tests.fakes.csr import for_clients
@@ -538,52 +537,6 @@ async def test_new_name_reports_the_number_of_host_tokens_that_lack_it(preflight
         None,
         "1 of the 3 tokens that can read this certificate are not allowed all of its new names",
     )
-
-
-async def test_challenge_skipped_by_the_ca_is_tested_before_the_next_validation() -> None:
-    async with open_preflight() as setup:
-        harness = setup.harness
-        renewal_tests = harness.services.orders.renewal_tests
-        ahead = SkippedChallengeMonitor(
-            deps=setup.ready.deps,
-            attempts=harness.services.activity.attempts,
-            dns=setup.dns,
-            renewal_tests=renewal_tests,
-        )
-        for domain, provider, steps in (
-            ("www.example.com", "zoned", (IssuanceStep.ORDERED, IssuanceStep.VALIDATED)),
-            # In a zone that the provider does not serve.
-            (
-                "example.com",
-                "zoned",
-                (IssuanceStep.ORDERED, IssuanceStep.VALIDATED),
-            ),
-            ("open.example.com", "zoned", (IssuanceStep.ORDERED, IssuanceStep.PRESENTED, IssuanceStep.VALIDATED)),
-        ):
-            certificate = Certificate(owner="alice", issuer="test", domain=domain, dns_challenge=provider)
-            harness.state.certificates.put(certificate.id.key, certificate)
-            with harness.services.activity.attempts.record_attempt(certificate.id, "renewal"):
-                for step in steps:
-                    harness.progress.publish_step(certificate.id, step)
-        assert await ahead.check_skipped_challenges() == {"checked": 0, "failing": 0}  # the renewal test comes first
-        failing = harness.state.certificates.get("alice/test/example.com")
-        failure = PreflightResult(check="dns-01", ok=False, detail="failed", names=(failing.domain,))
-        renewal_tests.record(failing, [failure], is_manual=False)  # raises no alert, because the check has never passed
-        with capture_logs() as logs:
-            for _ in range(2):
-                assert await ahead.check_skipped_challenges() == {"checked": 1, "failing": 1}
-        (warning,) = [line for line in logs if line["log_level"] == "warning"]
-        assert warning["key"] == "alice/test/example.com"
-        assert "name server 192.0.2.53:53 is not authoritative" in warning["reason"]
-
-        for finding in (PreflightResult(check="dns-01", ok=True, detail="passed", names=failure.names), failure):
-            renewal_tests.record(failing, [finding], is_manual=False)
-        assert await ahead.check_skipped_challenges() == {"checked": 0, "failing": 0}  # now the renewal test alerts
-
-        with mock.patch.object(type(renewal_tests), "is_enabled", False):
-            assert await ahead.check_skipped_challenges() == {"checked": 2, "failing": 1}
-            setup.ca.said = IssuerMetadata(account="https://ca.test/acct/1")  # domains may be validated in its portal
-            assert await ahead.check_skipped_challenges() == {"checked": 0, "failing": 0}
 
 
 PRIVATE = {

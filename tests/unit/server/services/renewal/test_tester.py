@@ -14,6 +14,7 @@ from acme_manager.common.errors import (
     AcmeDirectoryUnavailable,
     DnsFailed,
 )
+from acme_manager.common.ports.issuance import IssuanceStep
 from acme_manager.domain.alerts.runbook import get_runbook_entry
 from acme_manager.domain.hosts.facts import ServiceFault, ServiceFaultCode
 from acme_manager.domain.hosts.host_report import AgentHostReport, ServedCertificateProbe
@@ -49,6 +50,7 @@ from tests.unit.server.web.hosts.site_host import DOMAIN, SHOP, build_new_site, 
 pytestmark = pytest.mark.exhaustive
 
 PRUNE_ON_HOST = f"reload the web server, and run {SYNC_COMMAND} --prune"
+LETS_ENCRYPT_URL = "https://acme-v02.api.letsencrypt.org/directory"
 
 
 @pytest.fixture
@@ -449,6 +451,36 @@ async def test_validation_by_the_ca_overrules_a_failure_that_only_the_server_see
     await world.wait(HOUR)
     assert await world.list_alerts() == []
     assert await world.wait_for_alerts() == []
+
+
+def skip_challenge(world, monkeypatch, directory_url=LETS_ENCRYPT_URL):
+    """Record an order for which the CA with this directory has reused an earlier validation."""
+    issuers = world.api.services.settings.issuers
+    monkeypatch.setitem(issuers, "test", attrs.evolve(issuers["test"], ca_dir_url=directory_url))
+    certificate_id = world.host.certificate.id
+    with world.api.services.activity.attempts.record_attempt(certificate_id, "renewal"):
+        for step in (IssuanceStep.ORDERED, IssuanceStep.VALIDATED):
+            world.api.harness.progress.publish_step(certificate_id, step)
+
+
+@pytest.mark.parametrize(("directory_url", "test_count"), [(LETS_ENCRYPT_URL, 4), ("https://ca.test/directory", 1)])
+async def test_skipped_challenge_is_tested_more_often_if_the_ca_will_validate_again(
+    world, monkeypatch, directory_url, test_count
+):
+    skip_challenge(world, monkeypatch, directory_url)
+    await world.wait(HOUR)
+    assert sum([await world.wait(3 * HOUR) for _ in range(8)]) == test_count
+
+
+@pytest.mark.parametrize("has_failed_after_validation", [False, True])
+async def test_skipped_challenge_that_has_never_passed_alerts_unless_the_ca_has_validated_it(
+    world, monkeypatch, has_failed_after_validation
+):
+    world.dns.records_of[f"{WWW} A"] = [STRANGER]
+    if has_failed_after_validation:
+        await world.wait(HOUR)
+    skip_challenge(world, monkeypatch)
+    assert bool(await world.wait_for_alerts()) != has_failed_after_validation
 
 
 async def test_certificate_is_tested_daily_and_after_its_host_reports_other_sites(world):
