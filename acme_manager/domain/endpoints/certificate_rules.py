@@ -6,19 +6,28 @@ from collections.abc import Iterator
 from datetime import datetime, timedelta
 
 import msgspec
+from msgspec.structs import replace
 
 from acme_manager.domain.audit.sanitize import sanitize_audit_text
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.certificates.issued import find_previous_serials_in_use
 from acme_manager.domain.certificates.verdict import Verdict, VerdictCode
-from acme_manager.domain.endpoints.state import MISSING_CERTIFICATE_PREFIX, EndpointProblem, EndpointProblemCode
+from acme_manager.domain.endpoints.state import (
+    MISSING_CERTIFICATE_PREFIX,
+    RETRY_INTERVAL_SECONDS,
+    EndpointProblem,
+    EndpointProblemCode,
+    EndpointState,
+    ServedCertificate,
+)
 from acme_manager.domain.health.reasons import compute_expiry_warning_time
 from acme_manager.domain.times import format_utc_time, from_unix_milliseconds, to_unix_milliseconds
 
 _MAX_DEPLOYMENT_PERIOD = timedelta(days=1)
 _MIN_SHORTENED_DEPLOYMENT_PERIOD = timedelta(hours=12)
 _WARNING_LEAD_TIME = timedelta(weeks=1, hours=4)  # a week, and time for the next check and the receiver's delay
+_REVOKED_ADVICE_KEY = "revoked at endpoint"
 _NAME_CODES = frozenset({VerdictCode.WRONG_NAME, VerdictCode.COMMON_NAME_ONLY})
 _INVALID_CODES = _NAME_CODES | {VerdictCode.REVOKED, VerdictCode.INVALID, VerdictCode.CHAIN_INVALID}
 _TRUST_CODES = frozenset(
@@ -54,6 +63,34 @@ class ServedChain(msgspec.Struct, frozen=True, kw_only=True):
 def has_current_serial(certificate: Certificate, serial: str) -> bool:
     """Return True if a serial number, in lower-case hex, is that of the certificate's current version."""
     return certificate.serial_number == serial
+
+
+def is_earlier_version(served: ServedCertificate, certificate: Certificate) -> bool:
+    """Return True if an endpoint has served a version of a managed certificate other than the current version."""
+    return served.is_version_of(certificate) and not has_current_serial(certificate, served.serial)
+
+
+def defer_replaced_version(previous: EndpointState, state: EndpointState, replacement: Certificate) -> EndpointState:
+    """Return a state that leaves agents a moment to install the replacement of a revoked or compromised version.
+
+    A key replacement revokes the earlier version seconds before the last host has installed the new version. The
+    endpoint counts as not verified until the next check. A problem that was already known stays.
+    """
+    deadline = int(from_unix_milliseconds(replacement.issued_at).timestamp()) + RETRY_INTERVAL_SECONDS
+    is_just_issued = 0 < deadline - state.checked_at <= RETRY_INTERVAL_SECONDS
+    if not (is_just_issued and any(is_earlier_version(served, replacement) for served in state.certificates)):
+        return state
+    known_codes = {problem.code for problem in previous.problems}
+
+    def is_deferred(problem: EndpointProblem) -> bool:
+        is_withdrawn = problem.advice_key == _REVOKED_ADVICE_KEY or problem.code is EndpointProblemCode.KEY_COMPROMISED
+        return is_withdrawn and problem.certificate == replacement.key and problem.code not in known_codes
+
+    problems = tuple(problem for problem in state.problems if not is_deferred(problem))
+    if problems == state.problems:
+        return state
+    error = state.error or "the replacement of the served certificate is being deployed"
+    return replace(state, problems=problems, error=error, due_at=min(state.due_at, deadline))
 
 
 def find_certificate_problems(served: ServedChain, now: datetime, *, allow_untrusted: bool) -> list[EndpointProblem]:
@@ -102,7 +139,7 @@ def _check_rejection(served: ServedChain) -> Iterator[EndpointProblem]:
             reason=sanitize_audit_text(reason),
             is_outage=True,
             certificate=affected.key if affected else "",
-            advice_key="revoked at endpoint" if served.is_revoked or served.verdict.has(VerdictCode.REVOKED) else "",
+            advice_key=_REVOKED_ADVICE_KEY if served.is_revoked or served.verdict.has(VerdictCode.REVOKED) else "",
         )
 
 

@@ -203,27 +203,25 @@ class AutomaticEndpointUpdater:
                 self._registry.results.put(successor.key, EndpointState(due_at=now, validated_in=state.validated_in))
 
     def _on_report_changed(self, host_key: str) -> None:
-        """Request a run if a report has other sites, results or tokens. Most reports repeat the previous report."""
+        """Request a run and checks if a report has other sites, versions, results or tokens. Most reports have not."""
         previous_hash = self._site_hashes.pop(host_key, None)
         host = self._reports.all_reports().get(host_key)
         if host is None:
+            self._rechecks.forget_host(host_key)
             return
         results = {}  # by certificate key
-        verified_keys = []
         for installed in host.report.certificates:
             certificate_key = installed.build_certificate_key(host.owner)
             served = installed.served
             probe = None if served is None else (served.ok, served.serial, served.faults, installed.lacks_chain)
-            results[certificate_key] = (installed.verified_sites, installed.check, probe, bool(installed.unseen))
-            if installed.verified_sites or (served is not None and served.ok):
-                verified_keys.append(certificate_key)
+            sites = (installed.verified_sites, installed.check, bool(installed.unseen))
+            results[certificate_key] = (installed.fingerprint, sites, probe)
         self._site_hashes[host_key] = hash((host.senders, *results.items()))
         if self._site_hashes[host_key] == previous_hash:
             return
         self._request_run()
-        for certificate_key in verified_keys:
-            if self._rechecks.note_verification(certificate_key):
-                self._check_requested.notify()
+        if self._rechecks.note_host_change(host):
+            self._check_requested.notify()
 
     def _on_result_changed(self, endpoint_key: str) -> None:
         if self.is_site_gone(endpoint_key):

@@ -39,6 +39,7 @@ from acme_manager.domain.endpoints.automatic_rules import (
 from acme_manager.domain.endpoints.certificate_rules import (
     ServedChain,
     build_missing_certificate_problem,
+    defer_replaced_version,
     find_certificate_problems,
     has_current_serial,
 )
@@ -136,6 +137,7 @@ class EndpointCheckRecorder:
         self._checks.labels("failure" if state.failures else "success").inc()
         state = self._discard_problems_of_deleted_site(endpoint, state)
         state = self._await_report_of_deletion(endpoint, previous, state)
+        state = self._await_installation(previous, state)
         self._registry.results.put(endpoint.key, replace(state, omitted_addresses=report.omitted_addresses))
         codes = {problem.code for problem in state.problems}
         if codes != {problem.code for problem in previous.problems} or state.validated_in != previous.validated_in:
@@ -168,6 +170,14 @@ class EndpointCheckRecorder:
         if not any(probe is not None and probe.ok for probe in probes):
             return state
         return defer_first_rejection(previous, state, certificate)
+
+    def _await_installation(self, previous: EndpointState, state: EndpointState) -> EndpointState:
+        """Return a state that leaves time for the replacement of a served version, if agents deploy the certificate."""
+        for key in {problem.certificate for problem in state.problems}:
+            certificate = self._deps.state.certificates.get(key)
+            if certificate is not None and self._reports.count_hosts_with_certificate(certificate.id):
+                state = defer_replaced_version(previous, state, certificate)
+        return state
 
     def _confirm_downloads(self, endpoint: MonitoredEndpoint, state: EndpointState) -> None:
         """End the reminders for an endpoint's downloads if all of its addresses serve the current version."""

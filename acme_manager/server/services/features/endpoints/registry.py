@@ -176,7 +176,9 @@ class EndpointRegistry:
 
     def list_statuses_of_certificate(self, certificate_key: str) -> list[EndpointStatus]:
         """Return the manual endpoints that serve a certificate, or should serve it. Health results may be old."""
-        return [status for status in self._iter_of_certificate(certificate_key) if not status.endpoint.is_automatic]
+        return [
+            status for status in self.iter_statuses_of_certificate(certificate_key) if not status.endpoint.is_automatic
+        ]
 
     def list_current_statuses_of_certificate(self, certificate_key: str) -> list[EndpointStatus]:
         """Like `list_statuses_of_certificate`, with the health at this moment."""
@@ -188,21 +190,20 @@ class EndpointRegistry:
         statuses = self._iter_statuses(self._ids_by_certificate.get(certificate_key, ()), self._deps.clock.now())
         return [status for status in statuses if status.endpoint.is_automatic]
 
-    def list_failing_automatic_statuses(self, certificate_key: str) -> list[EndpointStatus]:
-        """Return those automatic endpoints of a certificate that have a problem."""
+    def iter_failing_statuses(self, certificate_key: str) -> Iterator[EndpointStatus]:
+        """Return those manual and automatic endpoints of a certificate that have a problem."""
         endpoint_ids = self._problem_ids.intersection(self._ids_by_certificate.get(certificate_key, ()))
-        statuses = self._iter_statuses(endpoint_ids, self._deps.clock.now())
-        return [status for status in statuses if status.endpoint.is_automatic]
+        return self._iter_statuses(endpoint_ids, self._deps.clock.now())
 
     def has_automatic_endpoints(self, certificate_key: str) -> bool:
         """Return True if a name of a certificate has an automatic endpoint."""
-        return any(status.endpoint.is_automatic for status in self._iter_of_certificate(certificate_key))
+        return any(status.endpoint.is_automatic for status in self.iter_statuses_of_certificate(certificate_key))
 
     def list_health_reasons(self, certificate: Certificate) -> list[HealthReason]:
         """Return the problems that a managed certificate has at its endpoints."""
         return [
             build_endpoint_reason(status.endpoint, problem, self._deps.clock.now())
-            for status in self._iter_of_certificate(certificate.key)
+            for status in self.iter_statuses_of_certificate(certificate.key)
             for problem in status.state.problems
             if problem.certificate == certificate.key or status.endpoint.is_automatic
         ]
@@ -250,7 +251,8 @@ class EndpointRegistry:
         }
         return {build_endpoint_alert_key(code, owner) for owner in owners for code in EndpointProblemCode}
 
-    def _iter_of_certificate(self, certificate_key: str) -> Iterator[EndpointStatus]:
+    def iter_statuses_of_certificate(self, certificate_key: str) -> Iterator[EndpointStatus]:
+        """Return the manual and automatic endpoints of a certificate. Health results may be old."""
         return map(self._statuses.__getitem__, sorted(self._ids_by_certificate.get(certificate_key, ())))
 
     def _iter_statuses(self, endpoint_ids: Iterable[str], now: datetime) -> Iterator[EndpointStatus]:

@@ -53,7 +53,7 @@ def build_endpoint_services(
     budget = CheckBudget()
     trust = EndpointTrustLoader(deps, private_cas)
     recorder = EndpointCheckRecorder(deps, registry, trust, discovery, certificates, reports)
-    rechecks = RecheckScheduler(deps, registry, trust)
+    rechecks = RecheckScheduler(deps, registry, trust, reports)
     checker = EndpointChecker(deps, registry, recorder, budget, rechecks, discovery)
     store = EndpointStore(deps, registry, discovery, budget, checker.wakeup)
     automatic = AutomaticEndpointUpdater(deps, registry, reports, token_users, rechecks, checker.wakeup)
