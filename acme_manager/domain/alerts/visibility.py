@@ -23,6 +23,7 @@ class Visibility(enum.Enum):
     EVERYONE = enum.auto()  # an owner's receiver is notified only of the consequences for that owner
     PUBLIC = enum.auto()  # administrators, auditors, and anonymous viewers under `ui.public_read`
     ADMINISTRATORS = enum.auto()  # and auditors
+    TEAM_MEMBERS = enum.auto()  # like ADMINISTRATORS, but hidden from the owners' API tokens
     OWNERS_ONLY = enum.auto()
 
 
@@ -106,6 +107,8 @@ def can_see(reader: Reader, subject: Subject) -> bool:
         return subject.visibility is Visibility.PUBLIC
     if reader.owner_filter is None:
         return subject.visibility is not Visibility.OWNERS_ONLY
+    if subject.visibility is Visibility.TEAM_MEMBERS and not (reader.is_receiver or reader.team):
+        return False
     return any(map(reader.owner_filter, subject.owners)) and _passes_restrictions(reader, subject)
 
 

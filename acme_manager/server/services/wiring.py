@@ -522,6 +522,7 @@ def _build_monitoring(
         administration.downloads,
         status.backups.status,
         directives,
+        features.migrations.waiting,
     )
     compliance = ComplianceReporter(
         deps=deps,

@@ -14,7 +14,7 @@ from acme_manager.admin_cli.commands.certificates.certificate import print_deplo
 from acme_manager.admin_cli.commands.certificates.lookup import find_certificate
 from acme_manager.admin_cli.commands.hosts import migration
 from acme_manager.admin_cli.commands.hosts.removal import RemovalOutcome
-from acme_manager.admin_cli.commands.hosts.sites import print_sites
+from acme_manager.admin_cli.commands.hosts.sites import describe_proposal, print_sites
 from acme_manager.admin_cli.local_io.output import (
     Colored,
     Columns,
@@ -189,7 +189,8 @@ def _print_tokens_without_host(session: Session, words: Iterable[str], owner: st
 @click.pass_obj
 def show_host(session: Session, name: str, owner: str | None) -> None:
     """Show a host, its sites, the certificates that it serves, and how to fix its problems."""
-    host = _find_host(session.client, name, owner)
+    listed_host = _find_host(session.client, name, owner)
+    host = session.client.get(build_path("hosts", listed_host["owner"], listed_host["name"]))
     if session.json:
         print_json(host)
         return
@@ -199,6 +200,7 @@ def show_host(session: Session, name: str, owner: str | None) -> None:
             ("Owner", format_owner(host["owner"])),
             *merge_status_fields(host, ("Status", _format_state(host))),
             ("Fix", format_remedy(host)),
+            *(("Proposal", describe_proposal(proposal)) for proposal in host.get("proposals", ())),
             ("Agent", host["agent_version"]),
             ("Reported", format_time_with_distance(host["reported_at"])),
             ("Tokens", host["token_ids"]),

@@ -283,7 +283,11 @@ async def _choose_challenge_of_change(migration: Migration, selection: Selection
 
 async def record_host_results(migration_id: str, results: Sequence[SwitchResult]) -> Migration:
     """As the leader, store a host's results. A new host that has migrated nothing is removed again."""
-    migration, unused_token = await current_services().features.migrations.grants.record_results(migration_id, results)
+    migrations = current_services().features.migrations
+    migration, unused_token = await migrations.grants.record_results(migration_id, results)
+    if migration.uses_permission:  # which a person may have granted instead of confirming a proposal
+        for proposal in await migrations.waiting.list_of_host(migration.owner, migration.host):
+            await migrations.store.decline_fulfilled_proposal(proposal.migration.id, migration)
     if unused_token is not None:
         await revoke_tokens_and_remove_host(migration.host, [unused_token], revoke_shared_tokens=True)
     return migration

@@ -45,6 +45,7 @@ from acme_manager.server.actions.hosts.removal import (
     remove_hosts,
     revoke_tokens_and_remove_host,
 )
+from acme_manager.server.actions.hosts.site_progress import add_site_progress, list_waiting_proposals
 from acme_manager.server.actions.hosts.sync_permissions import find_host_permission
 from acme_manager.server.actions.schemas import (
     SEVERITY_LEVELS,
@@ -68,9 +69,10 @@ from acme_manager.server.http_server.requests.request import current_request, cu
 from acme_manager.server.http_server.responses.json import json_response
 from acme_manager.server.http_server.responses.paging import NestedPageQuery, PageQuery, Pager, paginate_as_json
 from acme_manager.server.services.access.install_commands import OpenInstallCommand
+from acme_manager.server.services.features.migrations.waiting import WaitingProposal
 from acme_manager.server.services.hosts.status.evaluator import HostState, HostStatus
 from acme_manager.server.services.hosts.status.queries import HostQuery
-from acme_manager.server.services.hosts.status.sites import HostSite
+from acme_manager.server.services.hosts.status.sites import HostSite, SiteProgress
 from acme_manager.server.services.hosts.status.summary import summarize_host
 
 routes = Blueprint("hosts", __name__, url_prefix="/api/v1/hosts")
@@ -95,6 +97,10 @@ class HostSiteResponse(msgspec.Struct, frozen=True, kw_only=True):
       agent may report other values.
     - `certificate`: the managed certificate of the site, if the host has installed one.
     - `sync_action`: what `acme-manager-client sync` would do, such as adding `added_names`; empty if nothing.
+    - `sync_advice`: how to get a certificate for a site that `sync` skips; otherwise empty.
+    - `progress`: what has become of the host's last request for the site: `proposed`, `order_failed`,
+      `awaiting_approval`, `confirmed` or `left_out`; otherwise null. `order_error` has the reason for an order that has
+      failed or waits. Only for a single host, and for callers who may see its proposals.
     - `uncovered_names`: the names that get the certificate, although the certificate does not cover them.
     """
 
@@ -104,9 +110,24 @@ class HostSiteResponse(msgspec.Struct, frozen=True, kw_only=True):
     display_status: DisplayStatusResponse
     certificate: CertificateReference | None
     sync_action: str
+    sync_advice: str
+    progress: SiteProgress | None
+    order_error: str
     added_names: tuple[str, ...]
     dropped_names: tuple[str, ...]
     uncovered_names: tuple[str, ...]
+
+
+class WaitingProposalResponse(msgspec.Struct, frozen=True, kw_only=True):
+    """A proposal that waits for a person. `names` are the first of its `name_count` names.
+
+    GET `/api/v1/migrations/{id}` has the details.
+    """
+
+    id: str
+    names: tuple[str, ...]
+    name_count: int
+    expires_at: str
 
 
 class HostRemovalResponse(msgspec.Struct, frozen=True, kw_only=True):
@@ -138,6 +159,7 @@ class HostResponse(msgspec.Struct, frozen=True, kw_only=True):
     - `shares_token_with`: the other hosts that still report with the token from this host's enrollment, if any. Only
       administrators get this field, and only for a single host.
     - `removal`: what a removal without parameters would do. Only for a single host.
+    - `proposals`: the proposals that wait for a person, and that the caller may see. Only for a single host.
     - `deployment_count`: the number of all deployments, even if `nested_limit` has shortened the list.
     - `manual_steps`: the work that the agent has left for an administrator.
     - `old_client_hint`: how to stop another ACME client that still renews a replaced certificate; otherwise empty.
@@ -179,6 +201,7 @@ class HostResponse(msgspec.Struct, frozen=True, kw_only=True):
     sites: list[HostSiteResponse] | None
     shares_token_with: list[str] | msgspec.UnsetType = msgspec.UNSET
     removal: HostRemovalResponse | msgspec.UnsetType = msgspec.UNSET
+    proposals: list[WaitingProposalResponse] | msgspec.UnsetType = msgspec.UNSET
 
 
 class HostListQuery(NestedPageQuery, frozen=True, kw_only=True):
@@ -320,7 +343,9 @@ async def get_host(owner: str, name: str) -> Response:
     if host is None:
         raise NotFound(f"'{owner}' has no host '{name}' that you may see: GET /api/v1/hosts lists the hosts")
     hosts = current_services().hosts
-    response = _convert_host(host, hosts.catalogue.read_newest_agent_version())
+    response = _convert_host(await add_site_progress(viewer, host), hosts.catalogue.read_newest_agent_version())
+    proposals = await list_waiting_proposals(viewer, host)
+    response = msgspec.structs.replace(response, proposals=list(map(_convert_proposal, proposals)))
     reports = hosts.reports.reports_of_host(owner, name)
     if can_change_hosts(viewer, owner):
         response = msgspec.structs.replace(response, removal=_convert_removal(await plan_host_removal(viewer, reports)))
@@ -329,6 +354,15 @@ async def get_host(owner: str, name: str) -> Response:
         other_hosts = hosts.token_users.list_other_online_hosts(name, tokens)
         response = msgspec.structs.replace(response, shares_token_with=other_hosts or msgspec.UNSET)
     return json_response(response)
+
+
+def _convert_proposal(proposal: WaitingProposal) -> WaitingProposalResponse:
+    return WaitingProposalResponse(
+        id=proposal.migration.id,
+        names=proposal.names,
+        name_count=proposal.name_count,
+        expires_at=format_rfc3339(proposal.migration.expires_at),
+    )
 
 
 def _convert_removal(removal: HostRemoval) -> HostRemovalResponse:
@@ -589,6 +623,9 @@ def _convert_site(site: HostSite) -> HostSiteResponse:
         display_status=build_display_status(site.status),
         certificate=build_certificate_reference(site.certificate.id) if site.certificate else None,
         sync_action=site.sync_action,
+        sync_advice=site.sync_advice,
+        progress=site.progress,
+        order_error=site.order_error,
         added_names=reported.added_names,
         dropped_names=reported.dropped_names,
         uncovered_names=reported.uncovered_names,

@@ -70,6 +70,7 @@ from acme_manager.server.actions.hosts.removal import (
     remove_hosts,
     revoke_tokens_and_remove_host,
 )
+from acme_manager.server.actions.hosts.site_progress import add_site_progress, list_waiting_proposals
 from acme_manager.server.actions.lan_names import preview_lan_names
 from acme_manager.server.http_server.endpoint import current_server_endpoint, make_command_unattended
 from acme_manager.server.http_server.middleware import with_audit_action
@@ -163,6 +164,7 @@ async def show_host_page() -> Response:
     host = current_services().hosts.catalogue.get_host(viewer.read_access, query.owner or viewer.owner, name)
     if host is None:
         raise NotFound(f"there is no host '{name}' that you may see: check its name and owner on the Hosts page")
+    host = await add_site_progress(viewer, host)
     newest_agent_version = current_services().hosts.catalogue.read_newest_agent_version()
     return await render_page_or_json(
         "hosts/detail.html",
@@ -171,6 +173,7 @@ async def show_host_page() -> Response:
         row=build_host_row(viewer, host, newest_agent_version),
         sync_card=await build_sync_permission_card(viewer, host.owner, host.name),
         sync_command=SYNC_COMMAND,
+        proposals=await list_waiting_proposals(viewer, host),
         page=await paginate(host.certificates, attrgetter("sort_key")),
     )
 

@@ -83,6 +83,7 @@ TESTED_ELSEWHERE = {
         "host secret superseded",
         "refused agents",
     ],
+    "unit/server/web/hosts/test_waiting_proposals.py": ["proposal waiting"],
     "unit/server/web/hosts/test_host_sites.py": ["uncovered names"],
     "unit/server/services/monitoring/alerts/test_alerts.py": ["operation paused"],
     "unit/server/services/monitoring/alerts/test_causes.py": ["hook failed", "broken web server"],

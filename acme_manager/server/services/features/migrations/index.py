@@ -10,6 +10,7 @@ import msgspec
 from acme_manager.common.ports.clock import Clock
 from acme_manager.common.util.concurrency import map_concurrently
 from acme_manager.common.util.paging import SortKey
+from acme_manager.domain.hosts.migration import MigrationState
 from acme_manager.server.services.access.invitations import TEAM_FIELD
 from acme_manager.server.services.collections.stored import StoredCollection
 from acme_manager.server.services.features.migrations.record import Migration
@@ -20,7 +21,8 @@ MAX_CONCURRENT_READS = 8
 class MigrationSummary(msgspec.Struct, frozen=True, kw_only=True):
     """What a node has last read of a migration.
 
-    The leader may have changed the migration since, but can only postpone `expires_at`, and only set `is_closed`.
+    The leader may have changed the migration since, but can only postpone `expires_at`, only set `is_closed`, and
+    only clear `is_proposed`.
     """
 
     id: str
@@ -31,6 +33,7 @@ class MigrationSummary(msgspec.Struct, frozen=True, kw_only=True):
     proposal_bytes: int
     expires_at: datetime
     is_closed: bool  # no person has anything to decide or to follow
+    is_proposed: bool  # no person has decided yet
     grant_id: str
     sync_token_id: str  # empty unless a host has created the migration with its own token
     sync_created_at: datetime | None
@@ -47,6 +50,7 @@ class MigrationSummary(msgspec.Struct, frozen=True, kw_only=True):
             proposal_bytes=len(msgspec.json.encode(migration.proposal)),
             expires_at=migration.expires_at,
             is_closed=migration.is_declined or migration.is_complete or migration.uses_permission,
+            is_proposed=migration.state is MigrationState.PROPOSED,
             grant_id=migration.grant_id,
             sync_token_id=migration.token_id if migration.sync else "",
             sync_created_at=migration.sync.created_at if migration.sync else None,

@@ -35,6 +35,7 @@ PROPOSAL_LIFETIME = timedelta(days=1)
 CONFIRMATION_LIFETIME = timedelta(days=30)
 _LABEL_ID_CHARACTERS = 12
 _MAX_WARNINGS = 200
+_REPLACED_WARNING = "The host has replaced this proposal with a newer proposal."  # marks stored records: never reword
 
 
 def _build_label(grant_id: str) -> str:
@@ -102,6 +103,11 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         return CertificateId.from_key(self.certificate_key)
 
     @property
+    def is_deployed(self) -> bool:
+        """Whether the host has reported that its sites use the certificate."""
+        return self.outcome is SwitchOutcome.MIGRATED
+
+    @property
     def is_abandoned(self) -> bool:
         """Whether the host has reported that it does not use the certificate."""
         return self.outcome in {SwitchOutcome.NOT_MIGRATED, SwitchOutcome.UNDONE}
@@ -148,6 +154,11 @@ class Migration(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     def uses_permission(self) -> bool:
         """Whether the host's permission takes the place of a person's confirmation."""
         return self.sync is not None and self.sync.uses_permission
+
+    @property
+    def is_replaced(self) -> bool:
+        """Whether the host's newer request, and not a person, has declined the proposal."""
+        return _REPLACED_WARNING in self.warnings
 
     @property
     def removals(self) -> tuple[Removal, ...]:
@@ -317,6 +328,10 @@ class Migration(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         assert self.sync is not None
         removals = tuple(changed if removal.uid == changed.uid else removal for removal in self.removals)
         return replace(self, sync=replace(self.sync, removals=removals))
+
+    def as_replaced(self) -> Migration:
+        """Return the migration as declined in favor of the host's newer request."""
+        return replace(self.with_warning(_REPLACED_WARNING), is_declined=True)
 
     def with_warning(self, warning: str) -> Migration:
         """Return the migration with a further warning. A host that repeats a failing request displaces the oldest."""

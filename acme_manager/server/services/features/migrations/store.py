@@ -6,7 +6,7 @@ uses up the invitation, and the leader then keeps the migration in a collection.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager, suppress
 from datetime import timedelta
 from operator import attrgetter
@@ -74,7 +74,12 @@ class MigrationStore:
         self._locks = KeyedLocks()
         self._owner_locks = KeyedLocks()
         self._token_locks = KeyedLocks()
+        self._listeners: list[Callable[[str, Migration | None], None]] = []
         self.changed = trio.Event()  # replaced after each change
+
+    def add_listener(self, listener: Callable[[str, Migration | None], None]) -> None:
+        """Call `listener` with the ID and the content of each stored or deleted migration. It must not raise."""
+        self._listeners.append(listener)
 
     async def create_command(self, migration: Migration) -> None:
         """Store a new install command. Raises RateLimited."""
@@ -183,6 +188,7 @@ class MigrationStore:
         for summary in summaries[: max(0, len(summaries) + 1 - MAX_STORED_SYNCS)]:
             async with self._locks.hold(summary.id):
                 await self._entries.delete(summary.id)
+                self._notify_listeners(summary.id, None)
 
     async def decline_earlier_sync_proposals(self, newest: Migration) -> None:
         """Decline the proposals that a host has sent before this one, and that nobody has decided on."""
@@ -194,8 +200,16 @@ class MigrationStore:
             with suppress(NotFound):  # the migration has just expired
                 async with self.lock(summary.id) as migration:
                     if migration.state is MigrationState.PROPOSED:
-                        replaced = migration.with_warning("The host has replaced this proposal with a newer proposal.")
-                        await self.save(replace(replaced, is_declined=True))
+                        await self.save(migration.as_replaced())
+
+    async def decline_fulfilled_proposal(self, migration_id: str, later: Migration) -> None:
+        """Decline an undecided proposal if the host has deployed all of its certificates with a later sync."""
+        deployed = [set(selection.names) for selection in later.selections if selection.is_deployed]
+        with suppress(NotFound):  # the migration has just expired
+            async with self.lock(migration_id) as migration:
+                is_fulfilled = all(set(proposed.names) in deployed for proposed in migration.proposal.certificates)
+                if is_fulfilled and migration.state is MigrationState.PROPOSED and migration.token_id == later.token_id:
+                    await self.save(migration.as_replaced())
 
     async def decline_without_token(self, owner: str, host: str) -> None:
         """Decline a host's migrations that have no token, and that therefore no revocation ends."""
@@ -239,7 +253,12 @@ class MigrationStore:
         finally:
             self.changed.set()
             self.changed = trio.Event()
+        self._notify_listeners(migration.id, migration)
         return migration
+
+    def _notify_listeners(self, migration_id: str, migration: Migration | None) -> None:
+        for listener in self._listeners:
+            listener(migration_id, migration)
 
 
 def _build_cache_key(migration_id: str) -> str:

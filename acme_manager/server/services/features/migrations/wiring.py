@@ -17,12 +17,15 @@ from acme_manager.server.services.features.migrations.removals import SyncRemova
 from acme_manager.server.services.features.migrations.rights import MigrationRights
 from acme_manager.server.services.features.migrations.store import MigrationStore
 from acme_manager.server.services.features.migrations.sync_rules import SyncRules
+from acme_manager.server.services.features.migrations.waiting import WaitingProposals
 from acme_manager.server.services.hosts.access.enrollment import HostEnrollment
 from acme_manager.server.services.hosts.access.name_verifier import NameVerifier
 from acme_manager.server.services.hosts.access.sync_permissions import SyncPermissions
 from acme_manager.server.services.impact.analysis import ImpactAnalyzer
 from acme_manager.server.services.preflight.check import PreflightChecker
 from acme_manager.server.services.runtime.dependencies import NodeDeps
+
+_COMPARISON_INTERVAL_SECONDS = 3600.0  # and at the start of each leadership term
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
@@ -37,6 +40,7 @@ class MigrationServices:
     grants: MigrationGrants
     sync_rules: SyncRules
     removals: SyncRemovals
+    waiting: WaitingProposals
 
 
 def build_migration_services(  # noqa: PLR0913 one parameter for each dependency
@@ -52,7 +56,7 @@ def build_migration_services(  # noqa: PLR0913 one parameter for each dependency
     permissions: SyncPermissions,
     name_verifier: NameVerifier,
 ) -> MigrationServices:
-    """Build the services. They have no workers, because the host drives a migration."""
+    """Build the services. No worker advances a migration, because the host drives it."""
     authorization = core.certificates.authorization
     store = MigrationStore(deps, access.invitations)
     changes = MigrationChangeFinder(deps=deps, tlsa=tlsa)
@@ -120,7 +124,13 @@ def build_migration_services(  # noqa: PLR0913 one parameter for each dependency
         impact=impact,
         audit=core.audit,
     )
+    waiting = WaitingProposals(deps, store, rights)
+    deps.tasks.add_subscriptions(waiting.table.subscribed)
+    deps.tasks.on_leader.add_periodic_worker(
+        _COMPARISON_INTERVAL_SECONDS, "waiting proposals", waiting.compare_with_storage
+    )
     return MigrationServices(
+        waiting=waiting,
         changes=changes,
         store=store,
         planner=planner,

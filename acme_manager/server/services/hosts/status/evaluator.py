@@ -215,7 +215,7 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
         """The sentence that introduces the `sync` command; empty if the agent has not reported its sites."""
         if self.sites is None:
             return ""
-        count = sum(site.reported.needs_sync for site in self.sites)
+        count = sum(site.needs_sync for site in self.sites)
         if not count:
             return "After you add, change or remove a site, run this command on the host."
         sites = "1 site" if count == 1 else f"{count} sites"

@@ -23,6 +23,7 @@ from acme_manager.server.services.features.dane.tlsa_monitor import TlsaMonitor
 from acme_manager.server.services.features.discovery.expiry import DiscoveredExpiryMonitor
 from acme_manager.server.services.features.discovery.inventory import DiscoveryInventory
 from acme_manager.server.services.features.endpoints.registry import EndpointRegistry
+from acme_manager.server.services.features.migrations.waiting import WaitingProposals
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.server.services.hosts.status.catalogue import HostCatalogue
 from acme_manager.server.services.hosts.status.index import HostGroupKey
@@ -64,6 +65,7 @@ class ProblemSources:
     node_alerts: NodeAlertExchange
     approvals: Approvals
     operations: BulkDirectives
+    proposals: WaitingProposals
     attempts: IssuanceAttemptLog
     fetches: CertificateFetchLog
     reports: HostReportRegistry

@@ -18,6 +18,7 @@ from acme_manager.server.services.features.bulk_operations.directives import Bul
 from acme_manager.server.services.features.dane.tlsa_monitor import TlsaMonitor
 from acme_manager.server.services.features.discovery.inventory import DiscoveryInventory
 from acme_manager.server.services.features.endpoints.registry import EndpointRegistry
+from acme_manager.server.services.features.migrations.waiting import WaitingProposals
 from acme_manager.server.services.hosts.status.catalogue import HostCatalogue
 from acme_manager.server.services.impact.wiring import ImpactServices
 from acme_manager.server.services.issuers.dns_status import DnsStatusRecords
@@ -66,6 +67,7 @@ def build_alert_services(  # noqa: PLR0913, PLR0917 one parameter for each sourc
     downloads: DownloadedCopies,
     backups: BackupStatus,
     operations: BulkDirectives,
+    proposals: WaitingProposals,
 ) -> AlertServices:
     """Create the alert services from all sources of alerts."""
     context = deps.context
@@ -118,6 +120,7 @@ def build_alert_services(  # noqa: PLR0913, PLR0917 one parameter for each sourc
         node_alerts=NodeAlertExchange(deps.ring),
         approvals=approvals,
         operations=operations,
+        proposals=proposals,
         attempts=core.activity.attempts,
         reports=core.host_reports,
         downloads=downloads,

@@ -31,6 +31,7 @@ from acme_manager.server.services.monitoring.alerts.rules.identities import find
 from acme_manager.server.services.monitoring.alerts.rules.kept_key_rights import find_kept_key_rights
 from acme_manager.server.services.monitoring.alerts.rules.loss_alerts import find_lost_credentials, find_lost_names
 from acme_manager.server.services.monitoring.alerts.rules.operation_alerts import find_paused_operations
+from acme_manager.server.services.monitoring.alerts.rules.proposal_alerts import find_waiting_proposals
 from acme_manager.server.services.monitoring.alerts.rules.rate_limit_alerts import (
     find_exhausted_rate_limits,
     find_insufficient_rate_limits,
@@ -103,6 +104,7 @@ RULES: Sequence[Rule] = (
     Rule("names at other hosts", find_taken_names, is_large=True),
     Rule("discovered certificates", find_discovered_certificates, Effect.UNMANAGED_HEALTH, is_large=True),
     Rule("approval requests", find_approval_requests, is_large=True),
+    Rule("proposals", find_waiting_proposals, is_large=True),
     Rule("blocked fallbacks", _skip_if_unseen(find_blocked_fallbacks)),
     Rule("kept key rights", _skip_if_unseen(find_kept_key_rights)),
     Rule("lost names", find_lost_names),

@@ -68,6 +68,8 @@ RELEASED_KEYS = {
     "operation …",
     "other CA of …",
     "outdated copy … … …",
+    "proposal …",
+    "proposals …",
     "outdated … …",
     "plain callers",
     "plain http refused",

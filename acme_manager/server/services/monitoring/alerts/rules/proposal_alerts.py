@@ -1,0 +1,55 @@
+"""Finds the proposals of hosts that wait for a person."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable
+from datetime import datetime, timedelta
+
+from msgspec.structs import replace
+
+from acme_manager.common.util.concurrency import CooperativeIterator
+from acme_manager.domain.alerts.problem import Fix, Problem
+from acme_manager.domain.alerts.visibility import Subject, Visibility
+from acme_manager.domain.audit.subjects import build_owned_subject
+from acme_manager.domain.refs import ObjectKind
+from acme_manager.domain.times import format_utc_time
+from acme_manager.server.services.features.migrations.waiting import WaitingProposal
+from acme_manager.server.services.monitoring.alerts.node_state import NodeState
+
+_REVIEW_TIME = timedelta(minutes=5)  # for the person who has just run the command, whatever a receiver's delay is
+_MAX_ALERTS_PER_OWNER = 10  # the further proposals of a rollout share an alert
+
+
+async def find_waiting_proposals(state: NodeState) -> Iterable[Problem]:
+    """Return a problem for each proposal, for those who may open the proposal."""
+    problems = []
+    counts_by_owner = Counter[str]()
+    async for proposal in CooperativeIterator(await state.sources.proposals.list_all()):
+        owner = proposal.migration.owner
+        problem = _build_problem(proposal, state.now)
+        counts_by_owner[owner] += 1
+        if counts_by_owner[owner] > _MAX_ALERTS_PER_OWNER:
+            fix = Fix("install-commands", "Review")
+            problem = replace(problem, group=f"proposals {owner}", reason="", case="rollout", fix=fix)
+        problems.append(problem)
+    return problems
+
+
+def _build_problem(proposal: WaitingProposal, now: datetime) -> Problem:
+    migration = proposal.migration
+    host = build_owned_subject(ObjectKind.HOST, migration.owner, migration.host)
+    return Problem(
+        key=f"proposal {migration.id}",
+        code="proposal waiting",
+        subject=Subject(ref=host, visibility=Visibility.TEAM_MEMBERS),
+        names=(proposal.site_names, migration.host),
+        reason=(
+            "The host gets the proposed certificates only after a confirmation. "
+            f"The proposal expires on {format_utc_time(migration.expires_at)}."
+        ),
+        arguments={"ID": migration.id},
+        since=proposal.proposed_at,
+        needs_person=now - proposal.proposed_at >= _REVIEW_TIME,
+        fix=Fix(proposal.page, "Review"),
+    )
