@@ -25,7 +25,9 @@ from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.host_request_client import HostRequestClient
 from acme_manager.agent.setup.journal.requests import HostRequest
 from acme_manager.agent.setup.journal.store import Journal
+from acme_manager.agent.setup.left_out import list_left_out_names
 from acme_manager.agent.setup.plan.planner import HostPlan, plan_host
+from acme_manager.agent.setup.site_observation import record_site_history
 from acme_manager.agent.setup.sync.candidates import CandidateBuilder
 from acme_manager.agent.setup.sync.links import LinkedSite
 from acme_manager.agent.setup.sync.model import SyncNotice, SyncOptions, SyncPlan, SyncTask, TaskResult, TaskState
@@ -314,6 +316,9 @@ class HostSync:
                 continue
             detail = f"Left out on the server. To propose the site again, run `{SYNC_COMMAND} {task.names[-1]}`."
             self._result.results.append(TaskResult(task=task, state=TaskState.SKIPPED, detail=detail))
+        if request.is_declined or len(confirmed) < len(proposal.tasks):  # for the agent's reports about the sites
+            facts = self._observe()
+            record_site_history(facts, list_left_out_names(facts))
         if confirmed:
             facts = self._observe()
             session = self._create_session(request, confirmed)

@@ -12,6 +12,7 @@ from acme_manager.agent.cli.service_remove import remove_service
 from acme_manager.agent.setup.journal.store import Journal
 from acme_manager.agent.setup.sync import plan_limits, planning, runner
 from acme_manager.agent.setup.web_servers.change import WebServerDriver, WebServerRefused
+from acme_manager.agent.site_changes.history import load_history
 from acme_manager.agent.web_config.files import ConfigFiles
 from acme_manager.common.errors import Conflict
 from acme_manager.domain.hosts.migration import MigrationState
@@ -106,6 +107,7 @@ def test_replaced_proposal_is_not_taken_for_a_refusal(host):
     assert list_states(host.sync()) == {"first.test": "waiting", "second.test": "waiting"}
     host.proposals[-1].decision = MigrationState.DECLINED
     assert list_states(host.sync()) == {"first.test": "skipped", "second.test": "skipped"}
+    assert load_history(host.places.get_certificate_dir()).left_out_names == {"first.test", "second.test"}
     assert (list_states(host.sync()), len(host.proposals)) == ({}, 2)
 
 
