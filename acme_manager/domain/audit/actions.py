@@ -246,16 +246,14 @@ AUDIT_ACTIONS: Mapping[str, AuditActionDescription] = {
         "the migration's ID, the issuer, the names, and the UIDs of removed certificates",
     ),
     "host.confirm": AuditActionDescription(
-        "Confirmed the migration of a host", "name of the host", "the migration's ID, the issuer and the names"
+        "Confirmed the proposal of a host", "name of the host", "the migration's ID, the issuer and the names"
     ),
-    "host.decline": AuditActionDescription(
-        "Declined the migration of a host", "name of the host", "the migration's ID"
-    ),
+    "host.decline": AuditActionDescription("Declined the proposal of a host", "name of the host", "the migration's ID"),
     "host.order": AuditActionDescription(
         "Requested the confirmed certificates of a host", "name of the host", "the primary names"
     ),
     "host.migrate": AuditActionDescription(
-        "Reported the results of a migration", "name of the host", "the result for each certificate"
+        "Reported the results of a proposal", "name of the host", "the result for each certificate"
     ),
     "host.update": AuditActionDescription(
         "Changed the sync permission of a host",

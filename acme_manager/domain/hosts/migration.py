@@ -15,6 +15,8 @@ MIGRATION_FLAG = "migrate"
 """The flag of `acme-manager-client setup` that the install script sets for a command without a certificate."""
 STOP_OLD_CLIENT_FLAG = "stop-old-client"
 STOP_OLD_CLIENT_COMMAND = f"sudo acme-manager-client setup --{STOP_OLD_CLIENT_FLAG}"
+NO_CERTIFICATE_REASON = "the site has no certificate for these names"
+"""Why an agent leaves a plain HTTP site unselected."""
 MAX_PROPOSED_CERTIFICATES = 100
 MAX_PROPOSED_NAMES = 1000
 MAX_PROPOSAL_BYTES = 128 * 1024
@@ -103,6 +105,11 @@ class ProposedCertificate:
     current_ca: CurrentCa | None = None
     stops: tuple[str, ...] = ()
     changed_uid: str = ""
+
+    @property
+    def is_migration(self) -> bool:
+        """Whether the names already have a certificate from another source, which this certificate replaces."""
+        return bool(self.old_client) or self.replaces_trusted
 
 
 @attrs.frozen(kw_only=True)

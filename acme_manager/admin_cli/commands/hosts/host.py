@@ -303,7 +303,7 @@ def add_host(
         if confirmed_addresses:
             raise InvalidInput(
                 "--confirm-address needs a certificate",
-                "Omit the option, and run 'acme-manager endpoint confirm CERTIFICATE' after the migration.",
+                "Omit the option, and run 'acme-manager endpoint confirm CERTIFICATE' after the host's setup.",
             )
         request = {"owner": selection["owner"], "issuer": selection["issuer"], "names": names}
         if decide_sync_permission(session, allow_sync, unattended=unattended, **request):

@@ -95,7 +95,7 @@ def start_migration(session: Session, body: JsonObject, *, unattended: bool, wai
     """,
 )
 @_migration_argument
-@list_option("--select", "select", metavar="NAME", help="Also migrate the certificate with this name.")
+@list_option("--select", "select", metavar="NAME", help="Also select the certificate with this name.")
 @list_option("--skip", "skip", metavar="NAME", help="Leave the certificate with this name unchanged.")
 @list_option("--drop", "drop", metavar="NAME", help="Leave out this name, which is retired or has moved.")
 @click.option("--drop-missing", is_flag=True, help="Leave out all names that are missing from DNS.")
@@ -106,7 +106,7 @@ def start_migration(session: Session, body: JsonObject, *, unattended: bool, wai
 def confirm_migration(session: Session, /, reference: str, yes: bool, no_wait: bool, **choices: Any) -> None:
     """Review and confirm the certificates that a host proposes.
 
-    With an ID, the command first waits for the proposal. The exit code is 1 unless the host has migrated every
+    With an ID, the command first waits for the proposal. The exit code is 1 unless the host has deployed every
     confirmed certificate.
     """
     migration = _find_migration(session.admin_client, reference)
@@ -121,9 +121,9 @@ def confirm_migration(session: Session, /, reference: str, yes: bool, no_wait: b
 def decline_migration(session: Session, reference: str) -> None:
     """Decline a host's proposal, or withdraw a confirmation. The host keeps the certificates that it already has."""
     migration = _find_migration(session.admin_client, reference)
-    end_if_dry_run(session, f"Decline the migration {migration['id']}")
+    end_if_dry_run(session, f"Decline the proposal {migration['id']}")
     declined = session.admin_client.post(build_path("migrations", migration["id"], "decline"))
-    session.print_result(declined, "Declined the migration.")
+    session.print_result(declined, "Declined the proposal.")
 
 
 @click.command(
@@ -149,7 +149,7 @@ def list_migrations(session: Session, reference: str | None, limit: int | None) 
         "Expires": lambda migration: format_relative_time(migration["expires_at"]),
     }
     migrations = session.admin_client.get_all("/migrations", limit=limit)
-    session.print_list(migrations, columns, empty="No migrations. To start one, run 'acme-manager host add'.")
+    session.print_list(migrations, columns, empty="No proposals. To add a host, run 'acme-manager host add'.")
 
 
 COMMANDS = (confirm_migration, decline_migration, list_migrations)
@@ -184,13 +184,13 @@ def _decide_and_follow(session: Session, migration: JsonObject, choices: _Choice
         migration = client.post(build_path("migrations", migration["id"], "confirm"), body)
     elif any(choices) or session.is_dry_run:
         raise CliError(
-            f"the selection can't be changed, because the migration is already {migration['state']}",
+            f"the selection can't be changed, because the proposal is already {migration['state']}",
             f"For other certificates, {restart_advice}.",
         )
     if wait:
         migration = _wait_while(client, migration, "confirmed", "the host's results")
     if migration["state"] == "declined":
-        raise CliError("the migration was declined", f"To start again, {restart_advice}.")
+        raise CliError("the proposal is closed", migration.get("decline_message", f"To start again, {restart_advice}."))
     if migration["state"] == "ended":
         raise CliError(migration["end_reason"], f"To start again, {restart_advice}.")
     session.print_details(migration, _print_migration)
@@ -243,7 +243,7 @@ def _ask_for_decision(session: Session, migration: JsonObject, choices: _Choices
         )
     if not yes:
         print_note(f"To leave out a certificate: {format_command('host', 'confirm', migration['id'])} --skip NAME")
-    verb = "Confirm" if migration["is_sync"] else "Migrate"
+    verb = "Migrate" if migration.get("is_migration") else "Confirm"
     confirm_action(
         session,
         f"{verb} {format_count(len(selected), 'certificate')} of {migration['host']}",
@@ -258,13 +258,13 @@ def _ask_about_exceptions(certificates: Sequence[JsonObject]) -> tuple[set[str],
     """Ask about the unselected certificates and the missing names. Return the selected keys and the dropped names."""
     selectable = [certificate for certificate in certificates if not certificate["obstacle"]]
     unselected_count = sum(not certificate["selected"] for certificate in selectable)
-    question = f"Also migrate all {unselected_count} unselected certificates? Answer no to choose among them."
+    question = f"Also select all {unselected_count} unselected certificates? Answer no to choose among them."
     selected = selectable
     if not (unselected_count > 1 and ask_yes_or_no(question, default=False)):
         selected = [
             certificate
             for certificate in selectable
-            if certificate["selected"] or ask_yes_or_no(f"Also migrate {certificate['names'][0]}?", default=False)
+            if certificate["selected"] or ask_yes_or_no(f"Also select {certificate['names'][0]}?", default=False)
         ]
     missing_names = sorted({name for certificate in selected for name in certificate["missing_names"]})
     dropped = {name for name in missing_names if ask_yes_or_no(f"Drop {name}, which is not in DNS?", default=True)}
@@ -316,7 +316,8 @@ def _print_migration(migration: JsonObject) -> None:
         default_keys = {certificate["key"] for certificate in certificates if certificate["selected"]}
         print_line("\n".join(_describe_proposal(migration, default_keys)))
         return
-    print_line(f"The migration is {migration['state'].replace('_', ' ')}.")
+    subject = "migration" if migration.get("is_migration") else "proposal"
+    print_line(migration.get("decline_message") or f"The {subject} is {migration['state'].replace('_', ' ')}.")
     if migration["end_reason"]:
         print_line(f"Reason: {migration['end_reason']}")
     for certificate in certificates:

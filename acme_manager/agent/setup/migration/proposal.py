@@ -13,6 +13,7 @@ from acme_manager.agent.setup.inventory.renewals import describe_continuing_rene
 from acme_manager.agent.setup.web_servers.detection import detect_web_servers, get_web_server_name
 from acme_manager.domain.hosts.migration import (
     MAX_PROPOSED_CERTIFICATES,
+    NO_CERTIFICATE_REASON,
     HostProposal,
     MigrationStatus,
     ProposedCertificate,
@@ -24,7 +25,7 @@ PORT_80_NOTE = (
 )
 _ROUTE_NOTE = "If a name needs HTTP-01, its site gets a route to the agent's relay, which listens on loopback."
 _SKIP_REASONS = {
-    SkipReason.NO_TLS: "the site has no certificate for these names",
+    SkipReason.NO_TLS: NO_CERTIFICATE_REASON,
     SkipReason.PURCHASED: (
         "no known ACME client was found, and the certificate's lifetime or validation level suggests a purchase"
     ),
@@ -94,7 +95,7 @@ def build_proposal(
     if len(inventory.candidates) > MAX_PROPOSED_CERTIFICATES:
         notes.append(
             f"Only {MAX_PROPOSED_CERTIFICATES} of {len(inventory.candidates)} certificates fit into one proposal. "
-            "Migrate the others with a second install command."
+            "Propose the others with a second install command."
         )
     certificates = tuple(build_proposed_certificate(key, candidate) for key, candidate in candidates.items())
     return HostProposal(certificates=certificates, searched=tuple(inventory.searched), notes=tuple(notes))

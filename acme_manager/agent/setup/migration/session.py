@@ -78,7 +78,7 @@ class MigrationSession(RequestSession):
         inventory = take_inventory(places)
         request.candidates = choose_candidates(inventory, preview.given_names)
         if not request.candidates:
-            message = "this host has no site or certificate to migrate: add a site, and run the same command again"
+            message = "this host has no site or certificate to propose: add a site, and run the same command again"
             raise Conflict("\n".join([message, *describe_unproposed_certificates(inventory), *inventory.problems]))
         request.may_use_port_80 = HostFacts(places).web_servers.on_port_80 is None
         proposed = request.candidates
@@ -97,7 +97,7 @@ class MigrationSession(RequestSession):
         """Take over what another run has done while this run has waited, and return the current status."""
         stored = Journal(self.host.places).index_host_requests().get(self.request.id)
         if stored is None and status.certificates:
-            raise Conflict("another command has undone this migration: to start again, run a new install command")
+            raise Conflict("another command has undone this setup: to start again, run a new install command")
         if not (stored and stored.selections):
             return status
         self.request.selections = stored.selections

@@ -27,12 +27,15 @@ _STATUS_LABELS = {
     OrderState.AWAITING_APPROVAL: "Awaiting approval",
     OrderState.ISSUED: "Deploying",
     OrderState.FAILED: "Order failed",
-    SwitchOutcome.MIGRATED: "Migrated",
+    SwitchOutcome.MIGRATED: "Deployed",
     SwitchOutcome.MANUAL_STEP: "Manual step needed",
-    SwitchOutcome.NOT_MIGRATED: "Not migrated",
+    SwitchOutcome.NOT_MIGRATED: "Not deployed",
     SwitchOutcome.UNDONE: "Undone",
 }
-_SYNC_STATUS_LABELS = _STATUS_LABELS | {SwitchOutcome.MIGRATED: "Deployed", SwitchOutcome.NOT_MIGRATED: "Not deployed"}
+_MIGRATION_STATUS_LABELS = _STATUS_LABELS | {
+    SwitchOutcome.MIGRATED: "Migrated",
+    SwitchOutcome.NOT_MIGRATED: "Not migrated",
+}
 
 
 class MigrationCertificateResponse(msgspec.Struct, frozen=True, kw_only=True):
@@ -74,6 +77,7 @@ class MigrationResponse(msgspec.Struct, frozen=True, kw_only=True):
     """A host migration, which can be continued until `expires_at`.
 
     - `is_sync`: true if an enrolled host has sent the proposal with `acme-manager-client sync`.
+    - `is_migration`: true if a certificate replaces that of another ACME client, or another trusted certificate.
     - `source`: the address from which the proposal came.
     - `searched`: where the host has searched for other users of the current certificates' files.
     - `notes`: other changes that the host will make.
@@ -81,6 +85,7 @@ class MigrationResponse(msgspec.Struct, frozen=True, kw_only=True):
     - `allow_sync`: true if the host also gets the permission to get certificates for the names that it answers for.
     - `retry_command`: the command with which the host continues after an interruption, a fix or an approval.
     - `end_reason`: why the state is `ended`.
+    - `decline_message`: what the state `declined` means for the host, and how to start again.
     - `stop_command`: the command for the host, if the migration has left a migrated certificate's old client running.
     """
 
@@ -103,6 +108,8 @@ class MigrationResponse(msgspec.Struct, frozen=True, kw_only=True):
     warnings: list[str]
     stop_command: str
     is_sync: bool
+    is_migration: bool
+    decline_message: str
     retry_command: str
 
 
@@ -112,7 +119,7 @@ def describe_migration(migration: Migration) -> MigrationResponse:
     is_staging = planner.is_staging(migration)
     end_reason = current_services().features.migrations.rights.explain_early_end(migration)
     state = current_services().features.migrations.rights.determine_state(migration)
-    warnings = list(migration.warnings)
+    warnings = [] if migration.is_replaced else list(migration.warnings)  # `decline_message` says the same
     if state is MigrationState.PROPOSED:
         refusals = (planner.predict_refusal(migration, proposed) for proposed in migration.proposal.certificates)
         warnings += filter(None, refusals)
@@ -147,8 +154,25 @@ def describe_migration(migration: Migration) -> MigrationResponse:
         warnings=warnings,
         stop_command=STOP_OLD_CLIENT_COMMAND if any(map(_keeps_old_client, certificates)) else "",
         is_sync=migration.sync is not None,
+        is_migration=migration.replaces_certificates,
+        decline_message=_describe_decline(migration),
         retry_command=SYNC_COMMAND if migration.sync else _RETRY_COMMAND,
     )
+
+
+def _describe_decline(migration: Migration) -> str:
+    if not migration.is_declined:
+        return ""
+    if not migration.host:
+        return "The install command was cancelled."
+    if migration.is_replaced:
+        return "The host has replaced this proposal with a newer request. Nothing has to be decided here."
+    restart = f"To start again, {migration.restart_advice}."
+    if migration.selections:
+        return f"The confirmation was withdrawn. The host keeps the certificates that it already has. {restart}"
+    if migration.sync:
+        restart = f"To propose a site again, run `{SYNC_COMMAND} NAME` on the host."
+    return f"The proposal was declined. The host's sites stay as they are. {restart}"
 
 
 def _keeps_old_client(certificate: MigrationCertificateResponse) -> bool:
@@ -203,7 +227,7 @@ def _describe_certificate(
     if state in {MigrationState.ENDED, MigrationState.DECLINED} and selection.outcome is None:
         status = "Stopped"
     else:
-        status = (_SYNC_STATUS_LABELS if migration.sync else _STATUS_LABELS)[progress]
+        status = (_MIGRATION_STATUS_LABELS if proposed.is_migration else _STATUS_LABELS)[progress]
     return replace(
         response,
         names=selection.names,

@@ -283,5 +283,5 @@ def _is_created_by(migration: Migration, token: Token) -> bool:
 
 def _build_other_token_error(token: Token) -> Conflict:
     return Conflict(
-        f"the migration belongs to the token {token.id}, which this host has not sent: create a new install command"
+        f"the proposal belongs to the token {token.id}, which this host has not sent: create a new install command"
     )

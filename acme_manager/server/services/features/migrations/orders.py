@@ -181,8 +181,8 @@ class MigrationOrders:
     async def _order(self, migration: Migration, selection: Selection) -> Selection:
         if selection.is_used_up:
             raise Conflict(
-                f"the confirmation for {selection.names[0]} is used up, because the certificate was already migrated "
-                f"or its migration was undone: {migration.restart_advice}"
+                f"the confirmation for {selection.names[0]} is used up, because the certificate was already deployed "
+                f"or its deployment was undone: {migration.restart_advice}"
             )
         if selection.changed_uid:
             return await self.name_changes.apply(migration, selection)
@@ -242,7 +242,7 @@ class MigrationOrders:
             subject=selection.certificate_id,
             status=HTTPStatus.CONFLICT.value,
             error=selection.error,
-            detail=f"for the {'sites' if migration.sync else 'migration'} of {migration.host}",
+            detail=f"for the {'migration' if migration.replaces_certificates else 'sites'} of {migration.host}",
         )
 
 

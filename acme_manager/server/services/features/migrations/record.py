@@ -156,6 +156,12 @@ class Migration(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         return self.sync is not None and self.sync.uses_permission
 
     @property
+    def replaces_certificates(self) -> bool:
+        """Whether a selected certificate, or else a proposed one, takes over from an old client or a trusted file."""
+        selected = [self.get_proposed(selection.key) for selection in self.selections]
+        return any(proposed.is_migration for proposed in selected or self.proposal.certificates)
+
+    @property
     def is_replaced(self) -> bool:
         """Whether the host's newer request, and not a person, has declined the proposal."""
         return _REPLACED_WARNING in self.warnings

@@ -22,7 +22,7 @@ from acme_manager.server.services.state.state import ClusterState
 def require_confirmer(migration: Migration) -> InstallCommandCreator:
     """Return the person who has confirmed a migration. Raises Conflict."""
     if migration.is_declined:
-        raise Conflict(f"the migration was declined: {migration.restart_advice}")
+        raise Conflict(f"the proposal was declined: {migration.restart_advice}")
     if migration.confirmer is None:
         raise Conflict(f"the proposal is not confirmed yet: run 'acme-manager host confirm {migration.id}'")
     return migration.confirmer
@@ -43,7 +43,7 @@ class MigrationRights:
         is_revoked = bool(migration.token_id) and self.state.tokens.get(migration.token_id) is None
         if is_revoked or self._has_lost_team(migration):
             raise AccessDenied(
-                "the migration has ended, because the host's token was revoked or its team was deleted: create a new "
+                "the proposal has ended, because the host's token was revoked or its team was deleted: create a new "
                 "install command"
             )
 

@@ -42,7 +42,9 @@ from acme_manager.server.services.features.migrations.index import (
 from acme_manager.server.services.features.migrations.record import CONFIRMATION_LIFETIME, Migration
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
-UNKNOWN_MIGRATION_MESSAGE = "this migration does not exist, or has expired: create a new install command"
+UNKNOWN_MIGRATION_MESSAGE = (
+    "this proposal does not exist, or has expired: run 'sync' again, or create a new install command"
+)
 _SECRET_HASH_FIELD = "secret_hash"  # noqa: S105 the name of an invitation's field
 
 HOST_MIGRATIONS = Declaration[Migration](

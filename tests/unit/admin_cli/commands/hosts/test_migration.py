@@ -85,7 +85,7 @@ async def test_script_confirms_a_selection_and_gets_the_results():
         await host.report("manual_step", BLOG)
         assert f"{BLOG}: Manual step needed" in await site.run("host confirm web-7", expect=1)
         await host.report("migrated", BLOG)
-        assert f"{BLOG}: Migrated" in await site.run("host confirm web-7")
+        assert f"{BLOG}: Deployed" in await site.run("host confirm web-7")
 
 
 @pytest.mark.exhaustive
@@ -113,7 +113,7 @@ async def test_terminal_asks_about_the_exceptions(monkeypatch):
     async with add_host() as (site, host):
         for module in (migration, output):
             monkeypatch.setattr(module, "can_prompt", lambda: True)
-            monkeypatch.setattr(module, "ask_yes_or_no", lambda question, default: default or "Migrate 2" in question)
+            monkeypatch.setattr(module, "ask_yes_or_no", lambda question, default: default or "Confirm 2" in question)
         await site.run("host confirm web-7 --no-wait")
         assert await list_selected_names(host) == [[SHOP], [UNFORWARDED]]
 
@@ -149,7 +149,7 @@ async def test_host_add_waits_for_the_proposal_and_the_results(monkeypatch):
         for module in (migration, output):
             monkeypatch.setattr(module, "can_prompt", lambda: True)
             monkeypatch.setattr(module, "ask_yes_or_no", lambda _question, default: True)
-        assert f"{SHOP}: Migrated" in await site.run("host add --issuer test --wait")
+        assert f"{SHOP}: Deployed" in await site.run("host add --issuer test --wait")
 
 
 async def test_names_are_given_in_advance(tmp_path):

@@ -106,7 +106,7 @@ async def test_auditor_can_read_but_not_write_through_the_api() -> None:
                 assert "'action' must be" in body
             elif response.status_code != 401:  # routes that accept only tokens or an enrollment token
                 assert response.status_code in {400, 403, 404}, (method, path, body)
-                message = any(text in body for text in ("must have 24 letters", "code is wrong", "migration does not"))
+                message = any(text in body for text in ("must have 24 letters", "code is wrong", "proposal does not"))
                 assert response.status_code == 403 or message, (method, path, body)
         assert tried == {"GET", "POST", "PUT", "DELETE"}
         assert snapshot(api) == before

@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from acme_manager.domain.hosts.migration import STOP_OLD_CLIENT_COMMAND
+from acme_manager.domain.hosts.migration import NO_CERTIFICATE_REASON, STOP_OLD_CLIENT_COMMAND
 from acme_manager.domain.hosts.sites import SYNC_COMMAND
 from tests.fakes.ca import MemoryCa
 from tests.unit.server.api.harness import open_api
@@ -88,3 +88,27 @@ async def test_results_name_the_stop_command_if_the_old_client_keeps_running(fie
         assert not (await host.review())["stop_command"]
         await host.report("migrated", SHOP)
         assert (STOP_OLD_CLIENT_COMMAND in (await admin.get(f"host-migration?id={host.id}")).text) == names_command
+
+
+@pytest.mark.parametrize("old_client", ["", "certbot"])
+async def test_page_says_migration_only_if_a_certificate_is_replaced(old_client):
+    reason = "" if old_client else NO_CERTIFICATE_REASON
+    async with open_proposal(propose(SHOP, old_client=old_client, unselected_reason=reason)) as (admin, host):
+        proposal = await admin.get(f"host-migration?id={host.id}")
+        await admin.submit(proposal.form("host-migration"))
+        await host.order(SHOP)
+        await host.report("migrated", SHOP)
+        for page in (proposal, await admin.get(f"host-migration?id={host.id}")):
+            assert ("migrat" in page.root.one("main").text.lower()) == bool(old_client)
+
+
+async def test_declined_proposal_of_sync_says_how_to_propose_a_site_again():
+    async with open_sync_api() as api:
+        host = await SyncingHost.enroll(api, "web", SHOP)
+        replaced = await host.submit(propose(BLOG), uses_permission=False)
+        sync = await host.submit(propose(NEWS), uses_permission=False)
+        await sync.decide("decline")
+        text = (await (await administrator(api)).get(f"host-migration?id={sync.id}")).root.one("main").text
+        assert f"{SYNC_COMMAND} NAME" in text
+        assert "migrat" not in text.lower()
+        assert "declined" not in (await replaced.review())["decline_message"]
