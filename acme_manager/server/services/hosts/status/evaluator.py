@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from acme_manager.common.ports.clock import Clock
 from acme_manager.common.util.paging import SortKey
 from acme_manager.domain.access.filter import CertificateAccessFilter, OwnerData
-from acme_manager.domain.alerts.advice import Steps, build_text_steps, fill_argument, format_advice
+from acme_manager.domain.alerts.advice import Steps, build_text_steps, fill_argument, fill_arguments, format_advice
 from acme_manager.domain.alerts.runbook import load_runbook_entries
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
@@ -44,7 +44,7 @@ from acme_manager.server.services.hosts.reports.registry import HostReportRegist
 from acme_manager.server.services.hosts.reports.visibility import is_certificate_visible, select_visible_certificates
 from acme_manager.server.services.hosts.status.crls import HostCrl, list_most_urgent_crls
 from acme_manager.server.services.hosts.status.refusal import Refusal, find_refusal
-from acme_manager.server.services.hosts.status.sites import HostSite, HostSiteCertificate
+from acme_manager.server.services.hosts.status.sites import HostSite, HostSiteCertificate, are_uncovered_names_proposed
 from acme_manager.server.services.renewal.plans import RenewalPlanner
 from acme_manager.server.services.state.state import ClusterState
 
@@ -293,6 +293,8 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
             return self.get_runbook_steps("disconnected")
         if self.unreported:
             return self.get_runbook_steps("unreported certificates")
+        if problems[:1] == ["uncovered names"] and are_uncovered_names_proposed(self.sites or ()):
+            return fill_arguments(self.get_runbook_steps("proposal waiting"), {"ID": self.name})
         if problems:
             faults = (fault for deployment in self.problem_deployments[:1] for fault in deployment.explaining_faults)
             fixes = (build_text_steps(punctuate(fault.message)) for fault in faults if fault.has_fix)

@@ -116,3 +116,8 @@ class HostSite(msgspec.Struct, frozen=True, kw_only=True):
         name = next(filter(_PLAIN_NAME.fullmatch, site.added_names or site.names), "NAME")
         goal = "replace the certificate" if site.status == SiteStatus.OWN_CERTIFICATE else "get a certificate"
         return f"To {goal}, run `{SYNC_COMMAND} {name}`."
+
+
+def are_uncovered_names_proposed(sites: Sequence[HostSite]) -> bool:
+    """Return True if `sync` has already proposed all uncovered names, so that the next step is a confirmation."""
+    return {site.progress for site in sites if site.uncovered_names} == {SiteProgress.PROPOSED}

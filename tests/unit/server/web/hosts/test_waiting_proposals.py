@@ -166,3 +166,16 @@ async def test_site_shows_its_failed_order_and_a_skipped_site_its_command(host):
     assert f"`{SYNC_COMMAND} {BLOG}`" in left_out["sync_advice"]
     assert f"`{SYNC_COMMAND} NAME`" in pattern["sync_advice"]
     assert result["error"] in (await (await administrator(host.api)).get(HOST_PAGE)).id("sites").text
+
+
+@pytest.mark.exhaustive
+async def test_step_for_an_uncovered_name_is_the_confirmation_once_the_name_is_proposed(host):
+    installed = {"issuer": "test", "domain": SHOP, "fingerprint": host.certificates[SHOP].fingerprint}
+    site = {"names": [SHOP, WWW], "status": "names_changed", "certificate": f"test/{SHOP}"}
+    site |= {"added_names": [WWW], "uncovered_names": [WWW]}
+    await host.post("/certificate/report", 204, host=host.name, certificates=[installed], sites=[site])
+    assert (await get_resource(host))["steps"][0]["command"] == SYNC_COMMAND
+    await host.submit(propose(SHOP, WWW, changed_uid=host.uid(SHOP)), uses_permission=False)
+    assert [step["command"] for step in (await get_resource(host))["steps"]] == ["acme-manager host confirm web"]
+    (alert,) = await list_alerts(host.api)
+    assert f"for {WWW} on web" in alert["title"]
