@@ -85,7 +85,7 @@ def _change_service(places: AgentInstallation, name: str, flags: ServiceChangeFl
         dialogue=dialogue,
         host=host,
         enrollment=enrollment,
-        entry=EnrolledEntry(identity=identity, certificate_key=certificate_key, certificate_keys_by_file={}),
+        entry=EnrolledEntry(identity=identity, certificate_key=certificate_key),
         existing_key=get_service_key(service),
         replaces_certificate=identity != current_identity,
         is_install=False,

@@ -109,7 +109,7 @@ def restore_sites(
 
 
 def _combine_changes(server: WebServerDriver, plans: Sequence[SiteSwitch]) -> WebServerConfigChange:
-    if len(plans) == 1:
+    if len(plans) == 1 and not plans[0].narrow_planner:
         return plans[0].change
     edits = merge_edits(edit for plan in plans for edit in plan.change.edits)
     return WebServerConfigChange(

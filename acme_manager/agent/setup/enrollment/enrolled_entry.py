@@ -10,7 +10,7 @@ from pathlib import Path
 import attrs
 import trio
 
-from acme_manager.agent.config.model import AgentConfig
+from acme_manager.agent.config.model import AgentConfig, CommonSection
 from acme_manager.agent.files.layout import get_certificate_paths
 from acme_manager.agent.server.client import HostEnrollment
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
@@ -25,23 +25,34 @@ from acme_manager.domain.hosts.service_snippets import get_entry_file_stem
 
 @attrs.frozen(kw_only=True)
 class EnrolledEntry:
-    """The entry that installs an enrolled certificate, and the certificate that each of the agent's files holds."""
+    """The entry that installs an enrolled certificate, and the certificate that each entry of the agent installs."""
 
     identity: str
     certificate_key: str
-    certificate_keys_by_file: Mapping[Path, str]
+    certificate_keys_by_identity: Mapping[str, str] = attrs.field(factory=dict)
+    common: CommonSection = attrs.field(factory=CommonSection)
     hook: str = ""  # of the existing entry
 
     @property
     def files(self) -> Collection[Path]:
         """The files of the enrolled certificate, in all formats and from all entries."""
-        return {file for file, key in self.certificate_keys_by_file.items() if key == self.certificate_key}
+        identities = (name for name, key in self.certificate_keys_by_identity.items() if key == self.certificate_key)
+        return {file for identity in identities for file in self._list_files(identity)}
 
-    def list_displaced_files(self, previous: Iterable[Path], served: Iterable[Path]) -> list[Path]:
+    def list_displaced_files(self, previous: Collection[Path], served: Iterable[Path]) -> list[Path]:
         """Return the previous files whose certificates are in none of the served files."""
-        keys = self.certificate_keys_by_file
+        if not previous:
+            return []
+        keys = {
+            file: key
+            for identity, key in self.certificate_keys_by_identity.items()
+            for file in self._list_files(identity)
+        }
         served_certificates = {keys.get(file, file) for file in served}
         return sorted({file for file in previous if keys.get(file, file) not in served_certificates})
+
+    def _list_files(self, identity: str) -> Iterable[Path]:
+        return get_certificate_paths(self.common, identity).list_public_paths() if self.common.certificate_dir else ()
 
 
 class EntryChooser:
@@ -93,14 +104,11 @@ def _choose_entry(config: AgentConfig, record: EntriesByIdentity, enrollment: Ho
             f"and {keys[full_id]}: give {full_id} another name, and run a new install command"
         )
     keys[candidates[0]] = enrolled.key
-    keys_by_file: dict[Path, str] = {}
-    if config.common.certificate_dir:
-        for identity, key in keys.items():
-            keys_by_file |= dict.fromkeys(get_certificate_paths(config.common, identity).list_public_paths(), key)
     existing = config.certificates_by_identity.get(candidates[0])
     return EnrolledEntry(
         identity=candidates[0],
         certificate_key=enrolled.key,
-        certificate_keys_by_file=keys_by_file,
+        certificate_keys_by_identity=keys,
+        common=config.common,
         hook=existing.post_cmd_run if existing else "",
     )

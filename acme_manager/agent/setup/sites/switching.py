@@ -28,6 +28,7 @@ from acme_manager.agent.setup.web_servers.key_types import (
     format_key_algorithm_notes,
     get_key_algorithm,
 )
+from acme_manager.agent.setup.web_servers.narrow_plans import NarrowPlanner, create_narrow_planner
 from acme_manager.agent.setup.web_servers.option_copies import add_option_copies
 from acme_manager.agent.setup.web_servers.processes import require_main_file_in_use
 from acme_manager.agent.setup.web_servers.readings import ConfigReadings
@@ -62,6 +63,7 @@ class SiteSwitch(msgspec.Struct, frozen=True, kw_only=True):
 
     `settings` are those of the agent's entry, without the `hook` and the `check`, which need the changed sites.
     `displaced_files` are the agent's files that the web server no longer serves. `notes` are shown with the change.
+    With a `narrow_planner`, which the next plan reuses, the change has no outcomes for the names of other sites.
     """
 
     entry: EnrolledEntry
@@ -74,6 +76,7 @@ class SiteSwitch(msgspec.Struct, frozen=True, kw_only=True):
     check: str = ""
     displaced_files: Sequence[Path] = ()
     notes: Sequence[str] = ()
+    narrow_planner: NarrowPlanner | None = None
 
     @property
     def reloads_web_server(self) -> bool:
@@ -133,14 +136,17 @@ def plan_site_switch(
     if readings.read_once("is stopped", partial(is_web_server_stopped, server)):
         raise Conflict(f"{facts.name} is not running: start it, and run the install command again")
     try:
-        change = _plan_web_server_change(server, new, earlier_on_server, readings)
+        plan = _plan_narrowly(plan, server, earlier_on_server, readings)
+        change = (
+            plan.change if plan.narrow_planner else _plan_web_server_change(server, new, earlier_on_server, readings)
+        )
     except WebConfigUnreadable as error:  # the usual reload may not reach this web server
         note = _NO_HOOK_NOTICE.format(server=facts.name, config=places.config)
         return replace(plan, change=_leave_out_all_names(new, error), notes=[note])
     hook = build_reload_hook(server)
     agent_verifies_sites = WEB_SERVER_PROGRAMS.issuperset(server.process_names) and places.is_verification_enabled()
     displaced = enrolled.list_displaced_files(
-        (certificate.path for certificate in change.previous if certificate.managed), change.served_files
+        [certificate.path for certificate in change.previous if certificate.managed], change.served_files
     )
     notes = [
         *change.warnings,
@@ -216,6 +222,27 @@ def _describe_displaced_file(file: Path, server_name: str, config: AgentConfig) 
         else:
             sentences.append("Delete that certificate on the server only if no other host uses it.")
     return " ".join(sentences)
+
+
+def _plan_narrowly(
+    plan: SiteSwitch, server: WebServerDriver, earlier: Sequence[SiteSwitch], readings: ConfigReadings
+) -> SiteSwitch:
+    """Return a plan with a narrow change, if the certificate allows that. Raises WebConfigUnreadable.
+
+    The first plan is always a full plan, which also checks the web server.
+    """
+    if not earlier:
+        return plan
+    earlier_edits = [edit for switch in earlier for edit in switch.change.edits]
+    planner = earlier[-1].narrow_planner or create_narrow_planner(server, earlier_edits, readings)
+    change = planner.plan(plan.certificate, earlier_edits) if planner else None
+    if change is None:
+        return plan
+    try:
+        require_ports_available(server, change.outcomes)
+    except WebServerRefused:  # the full plan leaves the names out
+        return plan
+    return replace(plan, change=change, narrow_planner=planner)
 
 
 def _plan_web_server_change(

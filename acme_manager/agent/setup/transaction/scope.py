@@ -26,32 +26,27 @@ def select_outcomes_to_compare(
     A name that gets one of the `new_files` is affected also without an edit, because the file's content is new.
     In Apache, the pattern of an edited site may precede a site with the exact name, and a module affects all sites.
     """
-    changes_default = any(outcome.name == UNKNOWN_NAME and _is_changing(outcome) for outcome in change.outcomes)
+    changes_default = any(outcome.name == UNKNOWN_NAME and outcome.is_changing for outcome in change.outcomes)
     if server.kind not in (NGINX, APACHE) or changes_default or change.modules:
         return change.outcomes
     sites = find_loaded_sites(server)
     edited_names = _list_edited_names(sites, change.edits) if sites else None
     if edited_names is None:
         return change.outcomes
-    changing_names = [outcome.name for outcome in change.outcomes if _is_changing(outcome)]
+    changing_names = [outcome.name for outcome in change.outcomes if outcome.is_changing]
     if server.kind is APACHE and any(map(is_name_pattern, [*edited_names, *changing_names])):
         return change.outcomes
     selected = []
     sample_sizes = Counter[Address]()
     for outcome in change.outcomes:
         gets_new_file = any(certificate.path in new_files for certificate in outcome.after)
-        if gets_new_file or outcome.name in edited_names or not outcome.has_own_site or _is_changing(outcome):
+        if gets_new_file or outcome.name in edited_names or not outcome.has_own_site or outcome.is_changing:
             selected.append(outcome)
         elif sample_sizes[outcome.address] < SAMPLED_NAMES_PER_ADDRESS:
             selected.append(outcome)
             if outcome.name[0].isalnum():  # a pattern shows no response
                 sample_sizes[outcome.address] += 1
     return selected
-
-
-def _is_changing(outcome: NameOutcome) -> bool:
-    changes_site = outcome.is_new_address or outcome.gains_site or outcome.loses_site or outcome.changes_redirect
-    return changes_site or outcome.before != outcome.after
 
 
 def _list_edited_names(sites: ServerSites, edits: Sequence[ConfigFileEdit]) -> Collection[str] | None:

@@ -145,6 +145,11 @@ class PlannedConfigFiles(ConfigFiles):
         """Return True if the path leads to a folder."""
         return self.read_once(("is folder", path), partial(super().is_folder, path))
 
+    def list_folder(self, folder: Path, pattern: str = "*") -> list[Path]:
+        """Return the sorted entries that match a pattern, as far as the readings show them."""
+        entries = self.read_once(("entries", folder, pattern), partial(super().list_folder, folder, pattern))
+        return list(self._readings.select_visible(entries))
+
     def expand(self, pattern: Path) -> list[Path]:
         """Return the sorted paths that match a shell pattern."""
         return list(self.read_once(("matches", pattern), partial(super().expand, pattern)))

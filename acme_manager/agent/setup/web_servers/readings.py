@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Hashable, Iterable, Mapping
+from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
 
 _Result = TypeVar("_Result")
+
+_SHOWN_FILES = "shown files"  # the source of the results that depend on `NarrowReadings.show_only`
 
 
 class ConfigReadings:
@@ -43,6 +45,10 @@ class ConfigReadings:
         result: _Result = self._results[key]
         return result
 
+    def select_visible(self, entries: Sequence[Path]) -> Sequence[Path]:
+        """Return the entries of a folder that belong to the configuration."""
+        return entries
+
     def _record_use(self, source: Hashable) -> None:
         if self._running:
             self._users[source].add(self._running[-1])
@@ -53,3 +59,23 @@ class ConfigReadings:
             for key in self._users.pop(pending.pop(), ()):
                 self._results.pop(key, None)
                 pending.append(key)
+
+
+class NarrowReadings(ConfigReadings):
+    """The readings of a configuration whose folders lack the `optional_files`, except for those that are shown."""
+
+    def __init__(self, optional_files: Collection[Path]) -> None:
+        super().__init__()
+        self._optional_files = frozenset(optional_files)
+        self._hidden_files = self._optional_files
+
+    def show_only(self, files: Collection[Path]) -> None:
+        """Hide all other optional files, and drop the results that depend on the earlier selection."""
+        self._hidden_files = self._optional_files.difference(files)
+        self._drop_users([_SHOWN_FILES])
+
+    def select_visible(self, entries: Sequence[Path]) -> Sequence[Path]:
+        """Return the entries of a folder that are not hidden."""
+        if not self._optional_files.isdisjoint(entries):
+            self._record_use(_SHOWN_FILES)
+        return [entry for entry in entries if entry not in self._hidden_files]

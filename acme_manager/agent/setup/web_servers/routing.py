@@ -70,6 +70,12 @@ class NameOutcome(msgspec.Struct, frozen=True, kw_only=True):
         return any(is_name_covered(certificate.names, self.name) for certificate in self.after)
 
     @property
+    def is_changing(self) -> bool:
+        """Whether the name gets another site, certificate or redirect."""
+        changes_site = self.is_new_address or self.gains_site or self.loses_site or self.changes_redirect
+        return changes_site or self.before != self.after
+
+    @property
     def breaks_name(self) -> bool:
         """Whether a name that may be in use gets a hostname mismatch. A wildcard is no sign that its apex is in use."""
         is_in_use = self.is_configured or find_best_match(self.before, self.name) is NameMatch.EXACT

@@ -130,7 +130,7 @@ class Facts:
         return FileReaders(references=references, readers=readers, timeouts=timeouts)
 
     def choose_entry(self, enrollment):
-        return EnrolledEntry(identity=enrollment.entry["name"], certificate_key="", certificate_keys_by_file={})
+        return EnrolledEntry(identity=enrollment.entry["name"], certificate_key="")
 
     def render_configs(self, identities, _switches):
         return identities
