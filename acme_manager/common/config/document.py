@@ -136,11 +136,10 @@ def read_yaml_document(path: Path, flag: str) -> YamlDocument:
 
 @lru_cache(2)  # the agent reads its file again and again
 def _parse_yaml(text: str) -> YamlDocument:
-    loader = _ConfigYamlLoader(text)
-    node = loader.get_single_node()
+    node = _compose_for_construction(text)
     collector = _PositionCollector()
     collector.visit_node(node, ())
-    content = None if node is None else loader.construct_document(node)
+    content = None if node is None else _ConfigYamlLoader("").construct_document(node)
     return YamlDocument(
         content,
         collector.line_numbers,
@@ -184,7 +183,20 @@ def load_yaml_text(text: str) -> Any:
 
 @lru_cache(3)  # an edit reads the text before and after the change several times
 def _load_shared_content(text: str) -> Any:
-    return SingleDocumentLoader(text).get_single_data()
+    node = _compose_for_construction(text)
+    return None if node is None else SingleDocumentLoader("").construct_document(node)
+
+
+@lru_cache(1)  # parsing is slow, and an edit reads the values and the positions of each text
+def compose_yaml_text(text: str) -> yaml.Node | None:
+    """Return the nodes of a configuration file's text, which callers must not change. Raises YAMLError."""
+    return SingleDocumentLoader(text).get_single_node()
+
+
+def _compose_for_construction(text: str) -> yaml.Node | None:
+    """Return shared nodes, unless the construction of values would change the nodes to apply a merge key."""
+    may_merge = "<<" in text or "!" in text  # a tag can make any key a merge key
+    return SingleDocumentLoader(text).get_single_node() if may_merge else compose_yaml_text(text)
 
 
 class _ConfigYamlLoader(SingleDocumentLoader):

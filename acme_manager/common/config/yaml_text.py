@@ -5,12 +5,16 @@ from __future__ import annotations
 import re
 from contextlib import suppress
 from copy import copy
-from functools import lru_cache
 from typing import Any
 
 import yaml
 
-from acme_manager.common.config.document import KeyPath, SingleDocumentLoader, format_key_path, load_yaml_text
+from acme_manager.common.config.document import (
+    KeyPath,
+    compose_yaml_text,
+    format_key_path,
+    load_yaml_text,
+)
 from acme_manager.common.errors import InvalidRequest
 
 _UNLIMITED_LINE_WIDTH = 1 << 20
@@ -151,7 +155,7 @@ def _splice_value_into_text(text: str, key_path: KeyPath, value: Any) -> str:
             return _replace_block_value(text, start, end, _format_inline_yaml(nested_value))
         separator = " " if start == end else ""
         return text[:start] + separator + _format_inline_yaml(nested_value) + text[end:]
-    root = _compose_document(text)
+    root = compose_yaml_text(text)
     nested_value = _nest_value_under_keys(key_path, value)
     if isinstance(root, yaml.MappingNode) and root.value:
         return _append_collection_entry(
@@ -181,14 +185,8 @@ def _get_value_at_path(content: Any, key_path: KeyPath) -> Any:
     return content
 
 
-@lru_cache(1)  # an edit looks up several nodes, and changes none of them
-def _compose_document(text: str) -> yaml.Node | None:
-    root: yaml.Node | None = yaml.compose(text, SingleDocumentLoader)
-    return root
-
-
 def _find_yaml_node(text: str, key_path: KeyPath) -> yaml.Node | None:
-    node = _compose_document(text)
+    node = compose_yaml_text(text)
     for step in key_path:
         if isinstance(step, int) and isinstance(node, yaml.SequenceNode):
             node = node.value[step]
