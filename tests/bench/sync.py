@@ -87,17 +87,18 @@ async def bench_sync(hosts: Collection[str] | None, site_count: int, large_site_
     if reason := why_no_hosts():
         raise BenchFailed(reason)
     hosts = hosts or ("nginx", "apache", "large")
-    cpu_seconds = {}
+    small_cpu_seconds = None
     if "nginx" in hosts:
-        cpu_seconds["nginx"] = await _bench_host(_NGINX, site_count, rounds, ("agent", "certbot"))
+        small_cpu_seconds = await _bench_host(_NGINX, site_count, rounds, ("agent", "certbot"))
     if "apache" in hosts:
         await _bench_host(_APACHE, site_count, rounds, ("agent", "certbot"))
     if "large" in hosts:
-        cpu_seconds["large"] = await _bench_host(_NGINX, large_site_count, rounds, ("agent",))
-    if {"nginx", "large"} <= cpu_seconds.keys():
+        if small_cpu_seconds is None:
+            small_cpu_seconds = await _bench_host(_NGINX, site_count, 0, ("agent",))
+        large_cpu_seconds = await _bench_host(_NGINX, large_site_count, 1, ("agent",))  # has no contender to alternate
         say(
             f"CPU time of {large_site_count} new sites / of {site_count}: "
-            f"{cpu_seconds['large'] / cpu_seconds['nginx']:.1f} (target for 1000 / 100: {_TARGET_CPU_RATIO})"
+            f"{large_cpu_seconds / small_cpu_seconds:.1f} (target for 1000 / 100: {_TARGET_CPU_RATIO})"
         )
 
 
@@ -112,7 +113,8 @@ async def _bench_host(server: _WebServer, site_count: int, rounds: int, contende
                 if "certbot" in contenders:
                     await _copy_first_site(lab.machines["certbot"], server, site_count)
                 cpu_seconds = await _sync_further_sites(lab, server, site_count)
-                await _compare(lab, server, site_count, rounds)
+                if rounds:
+                    await _compare(lab, server, site_count, rounds)
             except (Failed, OSError) as error:
                 raise BenchFailed(f"a contender has failed: {error}") from error
     return cpu_seconds
