@@ -47,7 +47,6 @@ class WebServerFacts:
     def __init__(self, places: AgentInstallation) -> None:
         self._places = places
         self._readings = defaultdict[str, ConfigReadings](ConfigReadings)  # by program
-        self._safe_programs = set[str]()
 
     @cached_property
     def installed(self) -> Mapping[str, WebServerDriver]:
@@ -65,9 +64,9 @@ class WebServerFacts:
 
     def require_safe_to_run(self, server: WebServerDriver) -> None:
         """Raise WritableByOtherUser unless only root can change a web server, and check once for this observation."""
-        if server.program not in self._safe_programs:
-            self._readings.setdefault(server.program, server.require_safe_to_run(()))
-            self._safe_programs.add(server.program)
+        if server.program not in self._readings:
+            self._readings[server.program] = server.require_safe_to_run(())
+        server.require_safe_once(self._readings[server.program])
 
     def has_route(self, server: WebServerDriver) -> bool:
         """Return True if a web server has a route to the relay."""

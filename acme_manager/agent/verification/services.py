@@ -81,7 +81,7 @@ class LocalServiceProber:
     file_reads: dict[LocalServiceId, Counter[str]] = attrs.field(factory=lambda: defaultdict(Counter))  # by identity
     _probes: dict[ServicePort, PortProbes] = attrs.field(factory=dict)
     _protocols: dict[ServicePort, tuple[object, str | None]] = attrs.field(factory=dict)
-    _web_configs: WebServerConfigCache = attrs.field(factory=WebServerConfigCache)
+    web_configs: WebServerConfigCache = attrs.field(factory=WebServerConfigCache)
     _host: HostSites = attrs.field(factory=HostSites)
     _pending_names: Mapping[TcpListener, set[str]] = attrs.field(factory=dict)  # without an answer
     gaps: Mapping[str, Sequence[CoverageGap]] = attrs.field(factory=dict)  # by identity
@@ -112,7 +112,7 @@ class LocalServiceProber:
 
         def find() -> HostSites:
             listeners = find_tcp_listeners()
-            return locate_sites(listeners, self._web_configs.read_configs(listeners))
+            return locate_sites(listeners, self.web_configs.read_configs(listeners))
 
         return await run_folder_io_in_thread("/proc", find, timeout=math.inf)
 
@@ -121,7 +121,7 @@ class LocalServiceProber:
         listeners = [probes.listener for probes in self._probes.values() if probes.is_web_port]
 
         def look_for_change() -> bool:
-            return any(map(has_been_reloaded, listeners)) or self._web_configs.have_files_changed()
+            return any(map(has_been_reloaded, listeners)) or self.web_configs.have_files_changed()
 
         return await run_folder_io_in_thread(WebServerConfigCache, look_for_change, timeout=math.inf)
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 
 import msgspec
@@ -66,7 +67,7 @@ class WebServerConfigCache:
             if process not in by_process:
                 config = self._configs.get(process)
                 if config is None or config.error or config.files.have_changed():
-                    config = _read_config(listener, process[0])
+                    config = _read_config(listener, process[0], config)
                 by_process[process] = config
             by_listener[listener] = by_process[process]
         self._configs = by_process
@@ -77,7 +78,7 @@ class WebServerConfigCache:
         return any(config.files.have_changed() for config in self._configs.values())
 
 
-def _read_config(listener: TcpListener, process: Path) -> WebServerConfig:
+def _read_config(listener: TcpListener, process: Path, earlier: WebServerConfig | None) -> WebServerConfig:
     files = ConfigFiles(process / "root") if listener.service.container else ConfigFiles()
     try:
         sites = _READER_BY_PROGRAM[listener.program](files, process)
@@ -98,11 +99,25 @@ def _read_config(listener: TcpListener, process: Path) -> WebServerConfig:
         sites=sites.tls,
         load_error=_describe_missing_files(files, sites),
         server_sites=sites,
-        leaves=dict(read_site_leaves(files, sites.tls)),
+        leaves=_read_leaves(files, sites.tls, earlier),
         tls_names=frozenset(name for site in sites.tls for name in site.names),
         plain_site_files=plain_site_files,
         server_id=f"{listener.service.container}:{sites.main_file}" if sites.main_file else "",
     )
+
+
+def _read_leaves(
+    files: ConfigFiles, sites: Sequence[Site], earlier: WebServerConfig | None
+) -> Mapping[Path, LeafCertificate]:
+    """Return the certificate in each readable file of the sites. An unchanged file is not parsed again."""
+    leaves = {}
+    for path in {path for site in sites for path in site.certificate_files}:
+        with suppress(WebConfigUnreadable):
+            if earlier and path in earlier.leaves and files.is_unchanged_since(earlier.files, path):
+                leaves[path] = earlier.leaves[path]
+    unread_sites = [site for site in sites if not all(path in leaves for path in site.certificate_files)]
+    leaves.update(read_site_leaves(files, unread_sites))
+    return leaves
 
 
 def _describe_missing_files(files: ConfigFiles, sites: ServerSites) -> str:

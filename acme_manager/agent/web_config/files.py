@@ -49,6 +49,11 @@ class ConfigFiles:
         except WebConfigUnreadable:
             return True
 
+    def is_unchanged_since(self, earlier: ConfigFiles, path: Path) -> bool:
+        """Return True if a file is as it was when an earlier reading has accessed the file."""
+        self._access(path)
+        return self._fingerprints[path] == earlier._fingerprints.get(path)
+
     def read_once(self, _key: Hashable, read: Callable[[], _Result], /) -> _Result:
         """Return the result of `read`, which must depend only on the key and on what these methods return.
 

@@ -86,7 +86,9 @@ def plan_routes(
         reason = f"the install command can't add a challenge route to {server.kind.name}"
         return WebServerConfigChange(edits=(), left_out=dict.fromkeys(add, reason), needs_manual_route=add)
     try:
-        server.require_safe_to_run(())
+        if readings is None:
+            readings = server.require_safe_to_run(())
+        server.require_safe_once(readings)
         if add:
             require_main_file_in_use(server)
         files = _read_edited_files(server, earlier_edits, readings)

@@ -31,6 +31,7 @@ from acme_manager.agent.setup.enrollment.requests import (
 )
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.installation.agent_service import read_agent_flags
+from acme_manager.agent.setup.web_servers.processes import RUNNING_CONFIGS
 from acme_manager.common.errors import Conflict, NotAuthenticated
 from acme_manager.common.portable.server_url import API_PATH
 from acme_manager.domain.certificates.certificate import Certificate
@@ -166,6 +167,7 @@ class HostEnroller:
         """Run the agent once with this host's configuration, without verifying the `unconfigured` identities."""
         runner = attrs.evolve(self.create_agent_runner(), unconfigured=unconfigured, delivers=self.delivers)
         runner.verifier.prober.changed_identities = self.changed_identities
+        runner.verifier.prober.web_configs = RUNNING_CONFIGS
         return trio.run(runner.plan_and_apply)
 
     def create_agent_runner(self) -> AgentRunner:

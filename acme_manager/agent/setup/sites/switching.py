@@ -250,7 +250,7 @@ def _plan_web_server_change(
 ) -> WebServerConfigChange:
     """Return the change, which may leave out all names. Raises WebConfigUnreadable and other AcmeManagerErrors."""
     if not earlier:
-        server.require_safe_to_run(())
+        server.require_safe_once(readings)
         require_main_file_in_use(server)
     earlier_edits = [edit for plan in earlier for edit in plan.change.edits]
     try:

@@ -253,9 +253,9 @@ class WebServerDriver(msgspec.Struct, frozen=True, kw_only=True):
 
         The change builds on `earlier_edits`, which were planned for other certificates with the same `readings`.
         """
-        if not earlier_edits:
-            self.require_safe_to_run(())
         readings = readings or ConfigReadings()
+        if not earlier_edits:
+            self.require_safe_once(readings)
         change = self.plan_edits(PlannedConfigFiles(earlier_edits, readings), new)
         for edit in change.edits:
             if is_generated_file(edit.before):
@@ -327,8 +327,15 @@ class WebServerDriver(msgspec.Struct, frozen=True, kw_only=True):
         files = PlannedConfigFiles(edits, readings)
         code_files = list(self.list_code_files(files))
         paths = {*files.accessed_paths, *code_files, *(edit.path for edit in edits)}
-        require_writable_only_by_root(self.kind.name, sorted(paths))
+        require_writable_only_by_root(self.kind.name, sorted(paths, key=str))
+        readings.is_safe_to_run = not edits
         return readings
+
+    def require_safe_once(self, readings: ConfigReadings) -> None:
+        """Check the unedited files as `require_safe_to_run` does, unless they have passed for these readings."""
+        if not readings.is_safe_to_run:
+            self.require_safe_to_run(())
+            readings.is_safe_to_run = True
 
     def test_configuration(self) -> None:
         """Have the web server validate its configuration. Raises HostCommandFailed."""

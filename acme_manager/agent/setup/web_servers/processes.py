@@ -18,7 +18,7 @@ from acme_manager.agent.web_config.model import ServerSites, WebConfigUnreadable
 from acme_manager.common.util.clock import SystemClock
 from acme_manager.domain.hosts.service_snippets import APACHE
 
-_RUNNING_CONFIGS = WebServerConfigCache()  # a command plans several times
+RUNNING_CONFIGS = WebServerConfigCache()  # a command plans several times, and then runs the agent
 
 
 def list_listening_addresses(programs: Collection[str]) -> Collection[tuple[str, int]]:
@@ -105,7 +105,7 @@ def _find_listeners(programs: Collection[str]) -> Sequence[TcpListener]:
 
 
 def _read_running_configs(programs: Collection[str]) -> Mapping[TcpListener, WebServerConfig]:
-    return _RUNNING_CONFIGS.read_configs(_find_listeners(programs))
+    return RUNNING_CONFIGS.read_configs(_find_listeners(programs))
 
 
 def _read_change_time(path: Path) -> float:

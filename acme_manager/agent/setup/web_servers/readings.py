@@ -16,6 +16,7 @@ class ConfigReadings:
     """Results by key, for files that don't change on disk. A result is dropped with any result that it has used."""
 
     def __init__(self) -> None:
+        self.is_safe_to_run = False  # the files have passed `WebServerDriver.require_safe_to_run`
         self._results: dict[Hashable, Any] = {}
         self._users = defaultdict[Hashable, set[Hashable]](set)  # of each result, and of each file's planned text
         self._running: list[Hashable] = []
