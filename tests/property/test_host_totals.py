@@ -297,7 +297,7 @@ async def test_overview_lists_ten_alerts_of_a_kind_and_counts_all_hosts() -> Non
         for number in range(25):
             setup.report("alice", f"web-{number:02}", outdated, attrs.evolve(deleted, domain=f"d{number}.example"))
         alerts = await compute_host_alerts(await list_hosts_needing_attention(setup.hosts))
-    assert alerts[0].title.endswith("web-08, web-09 and 15 more serve an old certificate")
+    assert "web-08, web-09 and 15 more serve an old certificate for " in alerts[0].title
     assert [bool(alert.deleted) for alert in alerts[1:-1]] == [True] * 10
     assert (alerts[-1].title, alerts[-1].page) == ("15 more alerts about hosts", "hosts?status=attention")
 

@@ -21,6 +21,7 @@ from acme_manager.domain.endpoints.endpoint import AutomaticEndpoint, MonitoredE
 from acme_manager.domain.endpoints.state import EndpointProblem, EndpointProblemCode, EndpointState
 from acme_manager.domain.health.health import Health, HealthLevel, HealthReason, evaluate_health
 from acme_manager.domain.health.status import Status, describe_health
+from acme_manager.domain.text.name_lists import format_names_for_title
 from acme_manager.domain.times import format_utc_time
 
 HOST_ONLY_LABEL = "Checked only on the host"
@@ -145,7 +146,7 @@ def describe_endpoints(code: str, statuses: Sequence[EndpointStatus], now: datet
     subject = first.title
     page = first.page
     if len(statuses) > 1:
-        subject = append_owner(f"{len(statuses):,} endpoints", first.owner)
+        subject = append_owner(format_names_for_title([status.endpoint.title for status in statuses]), first.owner)
         page = build_page_url("endpoints", owner=first.owner)
     lines = [reason.message for reason in health.reasons[:_MAX_ENDPOINTS_PER_ALERT]]
     if len(health.reasons) > len(lines):

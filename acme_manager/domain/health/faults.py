@@ -81,7 +81,7 @@ def _iter_failed_deployments(
     places: CertificatePlaces, overdue: Sequence[HostDeploymentStatus], severity: Severity
 ) -> Iterator[FaultTotal]:
     reported = places.hosts_by_fault
-    never_delivered = reported.get(FaultCode.NOT_SERVED, ())
+    never_delivered = reported.get(FaultCode.NEVER_DELIVERED, ())
     outdated = [places.hosts[status] for status in overdue if status.is_outdated]
     yield _add_up(places, FaultCode.OUTDATED, severity, outdated, excluded=set(never_delivered))
     for code in _FAULTS_OF_FAILED_DEPLOYMENTS:

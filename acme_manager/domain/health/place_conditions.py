@@ -8,25 +8,28 @@ from itertools import chain
 
 from msgspec.structs import replace
 
-from acme_manager.domain.alerts.advice import AdviceStep, Steps, build_text_steps
+from acme_manager.domain.alerts.advice import AdviceStep, Steps, build_text_steps, fill_arguments
+from acme_manager.domain.alerts.runbook import get_runbook_entry
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.endpoints.state import EndpointEvidence
 from acme_manager.domain.health.condition import CertificateCondition, ConditionCode, ConditionRemedy
 from acme_manager.domain.health.faults import FaultTotal, JudgedPlaces
 from acme_manager.domain.health.places import CertificatePlaces, FaultCode
-from acme_manager.domain.hosts.host_report import HostDeploymentStatus, get_deployment_steps
+from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 from acme_manager.domain.hosts.sites import SYNC_COMMAND
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import format_utc_time
 
 _FAULT_SENTENCES = {
-    FaultCode.OUTDATED: "An older or different certificate is served by {places}.",
+    FaultCode.OUTDATED: "An older or different certificate is served by {places}{for_names}.",
     FaultCode.REVOKED: "The certificate on {places} is revoked.",
     FaultCode.UNTRUSTED: "The certificate on {places} has no valid path to a trusted root.",
     FaultCode.LEAKED_KEY: "The key on {places} was reported as compromised.",
     FaultCode.NAME_REMOVED: "The certificate no longer covers {names}, so a site on {places} has a hostname mismatch.",
-    FaultCode.NOT_SERVED: "The certificate is not served by {places}.",
-    FaultCode.MISSING_CHAIN: "The certificate is served without its intermediate CA certificate by {places}.",
+    FaultCode.NOT_SERVED: "The certificate is not served by {places}{for_names}.",
+    FaultCode.MISSING_CHAIN: (
+        "The certificate is served without its intermediate CA certificate by {places}{for_names}."
+    ),
     FaultCode.UNCOVERED_NAMES: "The certificate does not cover {names}, so a site on {places} has a hostname mismatch.",
 }
 _ENDPOINT_GAPS = {
@@ -48,7 +51,9 @@ _VERIFY_DEPLOYMENT_ADVICE = (
 
 def describe_fault(fault: FaultTotal) -> str:
     """Return the sentence about one kind of fault."""
-    return _FAULT_SENTENCES[fault.code].format(places=fault.place_list, names=format_truncated_name_list(fault.names))
+    names = format_truncated_name_list(fault.names)
+    for_names = f" for {names}" if names and fault.place_count == 1 else ""  # other places can fail for other names
+    return _FAULT_SENTENCES[fault.code].format(places=fault.place_list, names=names, for_names=for_names)
 
 
 def describe_failed_deployments(judged: JudgedPlaces, now: datetime) -> CertificateCondition | None:
@@ -62,13 +67,15 @@ def describe_failed_deployments(judged: JudgedPlaces, now: datetime) -> Certific
         code = ConditionCode.NOT_INSTALLED
     else:
         code = ConditionCode.NOT_SERVED
+    worst_status = judged.overdue_statuses[0]
+    first_host = judged.places.hosts[worst_status][0]
     return CertificateCondition(
         code=code,
         severity=faults[0].severity,
         sentence=" ".join(sentence for fault in faults for sentence in _iter_sentences(fault, now)),
         remedy=ConditionRemedy.HOSTS,
-        steps=get_deployment_steps(judged.overdue_statuses),
-        runbook_key=judged.overdue_statuses[0].value,
+        steps=fill_arguments(get_runbook_entry(worst_status).steps, {"HOST": first_host}),
+        runbook_key=worst_status.value,
     )
 
 

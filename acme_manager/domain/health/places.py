@@ -23,7 +23,8 @@ class FaultCode(enum.Enum):
     UNTRUSTED = enum.auto()  # clients reject the chain of that earlier version
     LEAKED_KEY = enum.auto()  # the key of that earlier version is compromised
     NAME_REMOVED = enum.auto()  # has a site for a name that the certificate no longer has
-    NOT_SERVED = enum.auto()  # serves no version of the certificate, or its first delivery has failed
+    NOT_SERVED = enum.auto()  # serves no version of the certificate
+    NEVER_DELIVERED = enum.auto()  # the first delivery has failed; the totals count this as NOT_SERVED
     MISSING_CHAIN = enum.auto()  # does not send the intermediate
     UNCOVERED_NAMES = enum.auto()  # serves the certificate for a name that the certificate lacks
 
@@ -31,8 +32,8 @@ class FaultCode(enum.Enum):
 class CertificatePlaces(msgspec.Struct, frozen=True, kw_only=True):
     """The totals of a certificate's places. The lists of hosts are sorted views, which may have thousands of names.
 
-    - `hosts_by_fault`: the faults that the status of a host does not show. `NOT_SERVED` has the destinations whose
-      first delivery failed, and `OUTDATED` follows from `hosts` and the time.
+    - `hosts_by_fault`: the faults that the status in `hosts` does not show. It has `OUTDATED` and `NOT_SERVED` only
+      for the hosts that name the failing sites.
     - `names_by_fault`: the affected names on the first of these hosts.
     """
 

@@ -13,8 +13,6 @@ from cattrs import Converter
 from cattrs.gen import make_dict_unstructure_fn
 
 from acme_manager.common.errors import InvalidRequest, ValidationError, raise_validation_errors
-from acme_manager.domain.alerts.advice import Steps
-from acme_manager.domain.alerts.runbook import load_runbook_entries
 from acme_manager.domain.certificates.serials import Serial, normalize_serial
 from acme_manager.domain.dane import parse_check_ports
 from acme_manager.domain.hosts.facts import ManualStep, ManualStepCode, ServiceFault, ServiceFaultCode
@@ -115,6 +113,17 @@ class ServedCertificateProbe:
     def failing_sites(self) -> list[str]:
         """The sites that get another certificate, or whose name was removed from this certificate."""
         return [*self.names_with_wrong_certificate, *self.removed_names]
+
+    @property
+    def names_with_faults(self) -> list[str]:
+        """The sites that a failed probe names: they get another, an outdated or no certificate."""
+        failures = (fault for fault in self.faults if fault.code != ServiceFaultCode.MISSING_CHAIN)
+        return [] if self.ok else list(dict.fromkeys(site for fault in failures for site in fault.sites))
+
+    @property
+    def names_without_chain(self) -> list[str]:
+        """The sites that get the certificate without a valid intermediate."""
+        return self._list_sites(ServiceFaultCode.MISSING_CHAIN)
 
     @property
     def end(self) -> datetime | None:
@@ -351,8 +360,7 @@ class AgentHostReport:
     @property
     def delivering_host(self) -> str:
         """The host whose agent delivers to this destination; empty if the report is about the agent's own host."""
-        match = _DESTINATION_VERSION.fullmatch(self.version)
-        return match[1] if match else ""
+        return parse_delivering_host(self.version)
 
     @property
     def has_silent_service(self) -> bool:
@@ -436,6 +444,12 @@ for _report_class in (
     _converter.register_unstructure_hook(
         _report_class, make_dict_unstructure_fn(_report_class, _converter, _cattrs_omit_if_default=True)
     )
+
+
+def parse_delivering_host(version: str) -> str:
+    """Return the host that a destination's reported version names; empty for the version of any other report."""
+    match = _DESTINATION_VERSION.fullmatch(version)
+    return match[1] if match else ""
 
 
 def host_report_to_json(report: AgentHostReport) -> dict[str, Any]:
@@ -698,14 +712,6 @@ class HostDeploymentStatus(enum.StrEnum):
 
 _OUTDATED_STATUSES = {HostDeploymentStatus.REFUSED, HostDeploymentStatus.OLD_SERVED, HostDeploymentStatus.NOT_INSTALLED}
 _PROBLEM_STATUSES = {*_OUTDATED_STATUSES, HostDeploymentStatus.NOT_SERVED}
-
-
-def get_deployment_steps(statuses: Collection[HostDeploymentStatus]) -> Steps:
-    """Return the runbook advice for the first of these deployment statuses that needs attention."""
-    for status in HostDeploymentStatus:
-        if status.needs_attention and status in statuses:
-            return load_runbook_entries()[status].steps
-    return ()
 
 
 def sanitize_report_text(text: str) -> str:

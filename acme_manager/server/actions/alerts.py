@@ -25,7 +25,7 @@ from acme_manager.domain.alerts.visibility import Reader
 from acme_manager.domain.bulk_operations.operation import BulkOperation
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.health.health import HealthLevel, HealthTotals
-from acme_manager.domain.text.name_lists import format_truncated_name_list
+from acme_manager.domain.health.reasons import ReasonCode
 from acme_manager.server.actions.access.approvals import to_approval_participant
 from acme_manager.server.actions.access.permissions import Viewer
 from acme_manager.server.http_server.requests.request import current_request, current_services
@@ -48,6 +48,8 @@ from acme_manager.server.services.monitoring.catalogue.views import CatalogueQue
 
 _MAX_OBJECTS_FOR_FRESH_COUNT = 500  # certificates and hosts
 _MAX_ALERTS_FOR_FRESH_COUNT = 20
+
+_CODES_OF_SERVICE_FAULTS = frozenset({ReasonCode.NAME_NOT_COVERED, ReasonCode.CHAIN_NOT_SERVED})
 
 
 class VisibleAlerts(msgspec.Struct, frozen=True, kw_only=True):
@@ -84,8 +86,8 @@ class PermittedSteps(msgspec.Struct, frozen=True):
 class FirstPredictedOutage:
     """The first outage that occurs if nobody intervenes: its time, certificate, host and cause.
 
-    If the outage has `begun`, `following` is the start of the next one. The attribute names are keys of the page's
-    JSON.
+    If the outage has `begun`, `following` is the start of the next one, and `names` are the names that the outage is
+    limited to. The attribute names are keys of the page's JSON.
     """
 
     def __init__(self, forecast: OutageForecast, outage: PredictedOutage, cause: Alert) -> None:
@@ -93,6 +95,7 @@ class FirstPredictedOutage:
         self.begun = outage.at <= forecast.at
         self.following = None if forecast.next_start == NEVER else datetime.fromtimestamp(forecast.next_start, UTC)
         self.certificate = CertificateId.from_key(outage.certificate) if outage.certificate else None
+        self.names = _list_failing_names(outage) if self.begun else ()
         self.unmanaged = outage.unmanaged
         self.crl_issuer = outage.crl_issuer
         self.host = outage.host
@@ -201,14 +204,24 @@ async def explain_first_outage(viewer: Viewer, visible: VisibleAlerts) -> FirstP
     return FirstPredictedOutage(visible.forecast, outage, await find_outage_cause(viewer, visible, outage))
 
 
-def describe_failing_sites(outage: FirstPredictedOutage) -> str:
-    """Return the sites that get a wrong certificate from an outage's host; empty if the agent names no site."""
-    if outage.certificate is None or not outage.begun or not outage.host:
-        return ""
-    for host, installed in current_services().hosts.reports.hosts_with_certificate(outage.certificate):
-        if host.report.host == outage.host and installed.served is not None:
-            return format_truncated_name_list(dict.fromkeys(installed.served.failing_sites))
-    return ""
+def _list_failing_names(outage: PredictedOutage) -> Sequence[str]:
+    """Return the names that an outage on one host is limited to; empty if the host's agent names no site."""
+    reason = outage.reason
+    code = reason.code if reason else ""
+    host_name = reason.host if reason and code in _CODES_OF_SERVICE_FAULTS else outage.host
+    services = current_services()
+    certificate = services.state.certificates.get(outage.certificate)
+    if certificate is None or not host_name:
+        return ()
+    for host, installed in services.hosts.reports.hosts_with_certificate(certificate.id):
+        if host.report.host != host_name:
+            continue
+        if code == ReasonCode.NAME_NOT_COVERED:
+            return services.hosts.reports.list_uncovered_names(host, installed, certificate)
+        served = installed.served
+        if served is not None:
+            return served.names_without_chain if code == ReasonCode.CHAIN_NOT_SERVED else served.names_with_faults
+    return ()
 
 
 async def find_outage_cause(viewer: Viewer, visible: VisibleAlerts, outage: PredictedOutage) -> Alert:

@@ -100,6 +100,7 @@ class OutageSummary(msgspec.Struct, frozen=True, kw_only=True):
 
     `crl_issuer` replaces `certificate` if the error is the expiry of that issuer's CRL on `host`. `subject` replaces
     `certificate` with the name of something that this server does not manage, such as a discovered certificate.
+    `names` are the failing names, if an agent has reported which sites of the certificate fail.
 
     Among the outages that have begun, those of managed certificates without any known deployment come last.
     """
@@ -108,6 +109,7 @@ class OutageSummary(msgspec.Struct, frozen=True, kw_only=True):
     begun: bool
     certificate: CertificateReference | None
     host: str
+    names: list[str]
     crl_issuer: str
     subject: str
     reason: str
@@ -268,6 +270,7 @@ async def _summarize_first_outage(viewer: Viewer, visible: VisibleAlerts) -> Out
         begun=outage.begun,
         certificate=build_certificate_reference(outage.certificate) if outage.certificate else None,
         host=outage.host,
+        names=list(outage.names),
         crl_issuer=outage.crl_issuer,
         subject=outage.unmanaged.title if outage.unmanaged else "",
         reason=outage.why.title,

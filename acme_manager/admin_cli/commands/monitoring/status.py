@@ -129,6 +129,8 @@ def _describe_outage(outage: JsonObject | None, server_time: str) -> Colored | N
     if outage is None:
         return None
     subject = format_id(outage["certificate"]["id"]) if outage["certificate"] else outage.get("subject")
+    if outage.get("names"):  # a server of an earlier release sends no names
+        subject = ", ".join(outage["names"])
     if outage["crl_issuer"]:
         subject = f"the CRL of {outage['crl_issuer']}"
     if outage["host"]:

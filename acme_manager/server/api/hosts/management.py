@@ -14,7 +14,7 @@ from acme_manager.common.build import is_older_version
 from acme_manager.common.errors import InvalidRequest, NotFound
 from acme_manager.domain.access.origin import CredentialOrigin
 from acme_manager.domain.access.token import Token
-from acme_manager.domain.alerts.advice import Steps
+from acme_manager.domain.alerts.advice import Steps, format_advice
 from acme_manager.domain.audit.subjects import build_owned_subject
 from acme_manager.domain.hosts.host_report import UnmanagedCertificate
 from acme_manager.domain.hosts.sites import SYNC_COMMAND
@@ -73,6 +73,7 @@ from acme_manager.server.services.features.migrations.waiting import WaitingProp
 from acme_manager.server.services.hosts.status.evaluator import HostState, HostStatus
 from acme_manager.server.services.hosts.status.queries import HostQuery
 from acme_manager.server.services.hosts.status.sites import HostSite, SiteProgress
+from acme_manager.server.services.hosts.status.steps import choose_next_steps
 from acme_manager.server.services.hosts.status.summary import summarize_host
 
 routes = Blueprint("hosts", __name__, url_prefix="/api/v1/hosts")
@@ -635,14 +636,15 @@ def _convert_site(site: HostSite) -> HostSiteResponse:
 def _convert_host(host: HostStatus, newest_agent_version: str, nested_limit: int | None = None) -> HostResponse:
     sync = find_host_permission(host.owner, host.name)
     summary = summarize_host(host)
+    steps = choose_next_steps(summary, may_name_token=True)  # the response lists the host's tokens anyway
     return HostResponse(
         owner=host.owner,
         name=host.name,
         status=summary.state,
         display_status=build_display_status(summary.status),
         severity=SEVERITY_LEVELS[summary.severity],
-        remedy=host.next_step,
-        steps=host.next_steps,
+        remedy=format_advice(steps),
+        steps=steps,
         agent_version=host.version,
         agent_outdated=is_older_version(host.version, newest_agent_version),
         reported_at=format_rfc3339(host.reported),

@@ -5,11 +5,13 @@ from __future__ import annotations
 import msgspec
 
 from acme_manager.common.build import is_older_version
+from acme_manager.domain.alerts.advice import format_advice
 from acme_manager.domain.health.status import Status
 from acme_manager.server.actions.access.permissions import Viewer
 from acme_manager.server.actions.hosts.management import can_change_hosts
 from acme_manager.server.http_server.requests.request import current_services
 from acme_manager.server.services.hosts.status.evaluator import HostStatus
+from acme_manager.server.services.hosts.status.steps import choose_next_steps
 from acme_manager.server.services.hosts.status.summary import summarize_host
 
 
@@ -28,6 +30,11 @@ class HostRow(msgspec.Struct, frozen=True, kw_only=True):
     def other_problems(self) -> list[Status]:
         """The problems besides the worst one, which is the status."""
         return summarize_host(self.host).badges[1:]
+
+    @property
+    def next_step(self) -> str:
+        """The step for the worst problem, as a paragraph; empty if the page of a certificate has the step."""
+        return format_advice(choose_next_steps(summarize_host(self.host), may_name_token=self.can_lock_out))
 
     @property
     def can_remove(self) -> bool:

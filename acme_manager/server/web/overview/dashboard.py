@@ -18,6 +18,7 @@ from acme_manager.domain.certificates.titles import build_page_url
 from acme_manager.domain.health.condition import ConditionCode
 from acme_manager.domain.health.health import HealthLevel, HealthTotals
 from acme_manager.domain.health.reasons import FAILED_RENEWAL_CODES
+from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.server.actions.access.permissions import Viewer
 from acme_manager.server.actions.alerts import (
     FirstPredictedOutage,
@@ -25,7 +26,6 @@ from acme_manager.server.actions.alerts import (
     collect_all_visible_alerts,
     collect_visible_alerts,
     compute_overall_severity,
-    describe_failing_sites,
     dismiss_failed_requests,
     dismiss_follow_up_with_audit,
     explain_first_outage,
@@ -130,7 +130,7 @@ async def show_overview_page() -> Response:
         risk_count=visible.health.count(HealthLevel.AT_RISK),
         deployment_summary=_summarize_deployment_status(overview),
         outage=outage,
-        failing_sites=describe_failing_sites(outage) if outage else "",
+        failing_sites=format_truncated_name_list(outage.names) if outage else "",
         key_figures=await _build_key_figures(viewer, overview, visible) if is_large else (),
         certificate_rows=() if is_large else await _list_certificate_rows(viewer),
         listed_alerts=remember_alert_count(viewer, visible),

@@ -283,7 +283,7 @@ groups:
           severity: warning
         annotations:
           summary: "ACME Manager can't send notifications to {{ $labels.receiver }}"
-          description: "This receiver is not being notified of alerts. See the error on the Notifications page. After the fix, send a test notification on the Notifications page."
+          description: "This receiver is not being notified of alerts. Fix the cause of the error, and send a test notification on the Notifications page."
           runbook_url: '{{ with query "acme_manager_manual_info" }}{{ . | first | label "url" }}/operations/alert-runbooks.html{{ else }}file:///usr/share/acme-manager-server/manual/operations/alert-runbooks.html{{ end }}#notifications-cant-be-delivered'
 
       # Excludes the jobs of agents, whose hosts may be switched off.

@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from acme_manager.domain.alerts.active_alert import ActiveAlert, summarize_problem
-from acme_manager.domain.alerts.advice import AdviceStep, format_advice
+from acme_manager.domain.alerts.advice import AdviceStep, fill_arguments, format_advice
 from acme_manager.domain.alerts.explanation import explain_alert
 from acme_manager.domain.alerts.problem import Problem
 from acme_manager.domain.alerts.runbook import load_runbook_entries, select_steps
@@ -88,6 +88,7 @@ def test_condition_has_the_steps_of_the_entry_that_it_links_to(conditions):
         if condition.runbook_key:
             entry = load_runbook_entries()[condition.runbook_key]
             choices = [entry.steps, *(case.steps for case in entry.cases.values())]
+            choices.append(fill_arguments(entry.steps, {"HOST": "web"}))
             assert any(set(steps) <= set(condition.steps) for steps in choices), condition
 
 

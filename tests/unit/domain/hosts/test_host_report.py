@@ -15,11 +15,9 @@ from acme_manager.domain.certificates.certificate import Certificate, compute_ce
 from acme_manager.domain.hosts.facts import ServiceFault
 from acme_manager.domain.hosts.host_report import (
     AgentHostReport,
-    HostDeploymentStatus,
     InstalledCertificate,
     ServedCertificateProbe,
     UnmanagedCertificate,
-    get_deployment_steps,
     host_report_to_json,
     validate_host_name,
     validate_host_report,
@@ -175,17 +173,6 @@ def test_invalid_host_name_is_rejected() -> None:
     validate_host_name("web-1.example")
     with pytest.raises(InvalidRequest):
         validate_host_name("web 1")
-
-
-def test_deployment_advice_covers_each_failing_status() -> None:
-    old_served, not_served = (
-        get_deployment_steps([status]) for status in (HostDeploymentStatus.OLD_SERVED, HostDeploymentStatus.NOT_SERVED)
-    )
-    assert old_served != not_served != ()
-    assert get_deployment_steps(
-        [HostDeploymentStatus.NOT_SERVED, HostDeploymentStatus.CURRENT, HostDeploymentStatus.OLD_SERVED]
-    ) in {old_served + not_served, not_served + old_served}
-    assert get_deployment_steps([HostDeploymentStatus.CURRENT]) == ()
 
 
 @pytest.mark.parametrize(

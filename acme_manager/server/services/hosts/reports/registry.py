@@ -406,21 +406,29 @@ class HostReportRegistry:
     def _find_faults(
         self, host: HostReport, installed: InstalledCertificate, certificate: Certificate, status: HostDeploymentStatus
     ) -> dict[FaultCode, Sequence[str]]:
-        """Return the faults that a deployment's status does not show, each with the names that it is limited to."""
+        """Return the facts for `CertificatePlaces.hosts_by_fault`, each fault with the names that it is limited to."""
         applies = {
             FaultCode.REVOKED: status.is_outdated and self.has_revoked_version(installed, certificate),
             FaultCode.UNTRUSTED: status.is_outdated and self.has_untrusted_version(installed, certificate),
             FaultCode.LEAKED_KEY: status.is_outdated and self.has_leaked_version(installed, certificate),
-            FaultCode.NOT_SERVED: status is HostDeploymentStatus.REFUSED and installed.never_delivered,
-            FaultCode.MISSING_CHAIN: installed.lacks_chain,
+            FaultCode.NEVER_DELIVERED: status is HostDeploymentStatus.REFUSED and installed.never_delivered,
         }
         faults: dict[FaultCode, Sequence[str]] = {code: () for code, is_present in applies.items() if is_present}
         uncovered_names = self.list_uncovered_names(host, installed, certificate)
         if uncovered_names:
             faults[FaultCode.UNCOVERED_NAMES] = uncovered_names
-        is_probe_current = status is HostDeploymentStatus.NOT_SERVED and not self.is_outdated(installed, certificate)
-        if is_probe_current and installed.served and installed.served.removed_names:
-            faults[FaultCode.NAME_REMOVED] = installed.served.removed_names
+        served = installed.served
+        if served is None or not served.faults:
+            return faults
+        if installed.lacks_chain:
+            faults[FaultCode.MISSING_CHAIN] = served.names_without_chain
+        if status is HostDeploymentStatus.OLD_SERVED and served.names_with_faults:
+            faults[FaultCode.OUTDATED] = served.names_with_faults
+        elif status is HostDeploymentStatus.NOT_SERVED and not self.is_outdated(installed, certificate):
+            if served.removed_names:
+                faults[FaultCode.NAME_REMOVED] = served.removed_names
+            elif served.names_with_faults:
+                faults[FaultCode.NOT_SERVED] = served.names_with_faults
         return faults
 
     def deployment_state(

@@ -15,8 +15,6 @@ from msgspec.structs import replace
 from acme_manager.common.ports.clock import Clock
 from acme_manager.common.util.paging import SortKey
 from acme_manager.domain.access.filter import CertificateAccessFilter, OwnerData
-from acme_manager.domain.alerts.advice import Steps, build_text_steps, fill_argument, fill_arguments, format_advice
-from acme_manager.domain.alerts.runbook import load_runbook_entries
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.domain.certificates.issued import list_current_and_previous_serials
@@ -32,19 +30,23 @@ from acme_manager.domain.health.status_labels import (
     UNTRUSTED_ON_HOST_LABEL,
 )
 from acme_manager.domain.hosts.facts import ManualStep, ManualStepCode, ServiceFault
-from acme_manager.domain.hosts.host_report import HostDeploymentStatus, InstalledCertificate, UnmanagedCertificate
+from acme_manager.domain.hosts.host_report import (
+    HostDeploymentStatus,
+    InstalledCertificate,
+    UnmanagedCertificate,
+    parse_delivering_host,
+)
 from acme_manager.domain.hosts.migration import STOP_OLD_CLIENT_COMMAND
 from acme_manager.domain.hosts.sites import sort_sites_by_urgency
 from acme_manager.domain.renewal.plan import ValidityPeriod, get_validity_period
 from acme_manager.domain.text.name_lists import format_truncated_name_list
-from acme_manager.domain.text.sentences import punctuate
 from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.server.services.hosts.reports.record import HostReport
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry, iter_deployment_transition_times
 from acme_manager.server.services.hosts.reports.visibility import is_certificate_visible, select_visible_certificates
 from acme_manager.server.services.hosts.status.crls import HostCrl, list_most_urgent_crls
 from acme_manager.server.services.hosts.status.refusal import Refusal, find_refusal
-from acme_manager.server.services.hosts.status.sites import HostSite, HostSiteCertificate, are_uncovered_names_proposed
+from acme_manager.server.services.hosts.status.sites import HostSite, HostSiteCertificate
 from acme_manager.server.services.renewal.plans import RenewalPlanner
 from acme_manager.server.services.state.state import ClusterState
 
@@ -222,9 +224,14 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
         return f"To update the certificates of {sites}, run this command on the host."
 
     @property
-    def deployments_with_uncovered_names(self) -> Sequence[HostDeployment]:
-        """The managed certificates that a site serves for a name that they don't cover."""
-        return [deployment for deployment in self.certificates if deployment.uncovered_names]
+    def delivering_host(self) -> str:
+        """The host whose agent delivers to this destination; empty for an agent's own host."""
+        return parse_delivering_host(self.version)
+
+    @property
+    def managed_deployments(self) -> Sequence[HostDeployment]:
+        """The certificates without those that the server no longer has and no service serves."""
+        return [deployment for deployment in self.certificates if deployment.use is not HostDeploymentStatus.GONE]
 
     @property
     def problem_deployments(self) -> Sequence[HostDeployment]:
@@ -260,53 +267,7 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def has_managed_certificates(self) -> bool:
         """Whether the host has a certificate or CRL of this owner: its agent may have another owner's token by now."""
-        return self.installs_crls or any(
-            deployment.use is not HostDeploymentStatus.GONE for deployment in self.certificates
-        )
-
-    @property
-    def next_step(self) -> str:
-        """`next_steps` as a paragraph."""
-        return format_advice(self.next_steps)
-
-    @property
-    def next_steps(self) -> Steps:
-        """The agent's fix for the most urgent problem, or else the runbook's advice; empty if there is no problem."""
-        if self.refusal:
-            return self.get_runbook_steps(self.refusal.reason)
-        if self.expiring_crls:
-            return self.get_runbook_steps("host CRL")
-        other_problems = (
-            ("missing chain", self.deployments_without_chain),
-            ("uncovered names", self.deployments_with_uncovered_names),
-            ("broken web server", self.has_broken_web_server),
-            ("undone", self.manual_step_messages),
-            ("twice", self.doubled),
-            ("cloned host", self.cloned_token_id),
-            ("unseen", self.unverifiable_certificates),
-        )
-        problems = [deployment.runbook_key for deployment in (*self.problem_deployments, *self.deleted)]
-        problems += [kind for kind, is_present in other_problems if is_present]
-        if self.is_offline:
-            return self.get_runbook_steps("silent")
-        if self.disconnected_at:
-            return self.get_runbook_steps("disconnected")
-        if self.unreported:
-            return self.get_runbook_steps("unreported certificates")
-        if problems[:1] == ["uncovered names"] and are_uncovered_names_proposed(self.sites or ()):
-            return fill_arguments(self.get_runbook_steps("proposal waiting"), {"ID": self.name})
-        if problems:
-            faults = (fault for deployment in self.problem_deployments[:1] for fault in deployment.explaining_faults)
-            fixes = (build_text_steps(punctuate(fault.message)) for fault in faults if fault.has_fix)
-            return next(fixes, self.get_runbook_steps(problems[0]))
-        return build_text_steps(_EXPIRED_UNMANAGED_ADVICE) if self.serves_expired_unmanaged else ()
-
-    def get_runbook_steps(self, runbook_key: str) -> Steps:
-        """Return the runbook's advice, with the install command that fits this host."""
-        steps = load_runbook_entries()[runbook_key].steps
-        if self.has_only_trust_targets:
-            return fill_argument(steps, "CERTIFICATE", "--target TARGET --issuer ISSUER")
-        return steps
+        return self.installs_crls or bool(self.managed_deployments)
 
     @property
     def has_only_trust_targets(self) -> bool:
@@ -642,10 +603,6 @@ def parse_host_alert_key(alert_key: str) -> str | None:
 
 
 _HOST_ALERT_PREFIX = "host "
-_EXPIRED_UNMANAGED_ADVICE = (
-    "The host serves an expired certificate that its agent does not manage. Replace the certificate, or ignore it in "
-    "discovery if no client depends on it."
-)
 _MAX_CACHED_CERTIFICATES = 1000
 _AGENT_REQUEST_MARGIN = timedelta(days=14)  # this long before expiry, an agent should have requested a successor
 _URGENCY_RANKS = {use: rank for rank, use in enumerate(HostDeploymentStatus)}

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import enum
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from datetime import datetime
 
 import msgspec
@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from acme_manager.domain.alerts.facts import ProblemFacts
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.health.status_labels import CHAIN_NOT_SERVED_LABEL, NAME_NOT_COVERED_LABEL
-from acme_manager.domain.hosts.facts import ServiceFaultCode
+from acme_manager.domain.hosts.facts import ServiceFault, ServiceFaultCode
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 from acme_manager.domain.hosts.legacy_reports import identify_step
 from acme_manager.server.services.hosts.status.evaluator import HostDeployment, HostStatus
@@ -52,6 +52,7 @@ class HostFault(msgspec.Struct, ProblemFacts, frozen=True, kw_only=True):
     severity: Severity = Severity.WARN
     label: str  # of the badge; empty if a worse fault of the same deployment has the badge, or the fault may be over
     deployment: HostDeployment | None = None  # None if the fault concerns the whole host
+    names: Sequence[str] = ()  # the names that the fault is limited to; `list_affected_names` also finds the others
     since: datetime | None = None
     outage_at: datetime | None = None  # outages.py predicts the time for a fault that stops deployments
     escalated_at: datetime | None = None
@@ -66,6 +67,21 @@ class HostFault(msgspec.Struct, ProblemFacts, frozen=True, kw_only=True):
     def certificate_key(self) -> str:
         """The key of the deployment's certificate; empty if the fault concerns the whole host."""
         return self.deployment.id.key if self.deployment else ""
+
+    @property
+    def is_agent_stopped(self) -> bool:
+        """Whether the fault is that the host's agent is refused, disconnected or offline."""
+        return self.kind in STOPPED_AGENT_KINDS
+
+    @property
+    def service_faults(self) -> Sequence[ServiceFault]:
+        """The failing services and sites, as the agent describes them, if they are the cause of this fault."""
+        if self.deployment is None:
+            return ()
+        served = self.deployment.installed.served
+        if self.kind is HostFaultKind.MISSING_CHAIN and served is not None:
+            return served.list_faults(ServiceFaultCode.MISSING_CHAIN)
+        return self.deployment.explaining_faults if self.kind is HostFaultKind.OUTDATED else ()
 
 
 def list_host_faults(host: HostStatus) -> list[HostFault]:
@@ -191,6 +207,8 @@ def _identify_failed_deployments(host: HostStatus) -> tuple[str, ...]:
 def _build_failed_deployment_fault(
     host: HostStatus, deployment: HostDeployment, details: tuple[str, ...], rank: int
 ) -> HostFault:
+    served = deployment.installed.served
+    is_installed = deployment.use in {HostDeploymentStatus.OLD_SERVED, HostDeploymentStatus.NOT_SERVED}
     return HostFault(
         host=host,
         kind=HostFaultKind.OUTDATED,
@@ -198,6 +216,7 @@ def _build_failed_deployment_fault(
         severity=deployment.severity,
         label=deployment.label,
         deployment=deployment,
+        names=served.names_with_faults if served and is_installed else (),
         escalated_at=_get_escalation_time(deployment),
         details=details,
         rank=rank,
@@ -247,6 +266,7 @@ def _build_missing_chain_fault(host: HostStatus, deployment: HostDeployment, det
         severity=Severity.BAD,
         label=CHAIN_NOT_SERVED_LABEL if deployment.label == CHAIN_NOT_SERVED_LABEL else "",
         deployment=deployment,
+        names=served.names_without_chain if served else (),
         outage_at=host.reported,
         details=details,
         outages=(f"{deployment.id.key} missing chain",),
@@ -265,6 +285,7 @@ def _iter_uncovered_name_faults(host: HostStatus) -> Iterator[HostFault]:
             severity=Severity.BAD,
             label=NAME_NOT_COVERED_LABEL,
             deployment=deployment,
+            names=deployment.uncovered_names,
             outage_at=host.reported,
             details=keys,
             outages=tuple(f"{deployment.id.key} does not cover {name}" for name in deployment.uncovered_names),

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from datetime import UTC, datetime
 
+from acme_manager.domain.alerts.advice import fill_arguments
 from acme_manager.domain.alerts.runbook import get_runbook_entry
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.certificates.titles import build_host_page_url, format_certificate_title
@@ -26,7 +27,10 @@ def build_certificate_outage_reason(outage: HostOutage) -> HealthReason:
     if outage.is_unreported:
         message = f"The host {outage.prediction.host} no longer reports this certificate, and gets no renewed version."
         return _build_reason(outage, ReasonCode.HOST_NOT_UPDATED, message, "unreported certificates")
-    message = f"The agent for {outage.prediction.host} is offline, or a service on that host serves an old certificate."
+    if outage.failed_deployment is not None:
+        message = f"The host {outage.prediction.host} does not serve the current version of the certificate."
+        return _build_reason(outage, ReasonCode.HOST_NOT_UPDATED, message, outage.failed_deployment.value)
+    message = f"The agent for {outage.prediction.host} has stopped reporting, so that host gets no renewed certificate."
     return _build_reason(outage, ReasonCode.HOST_NOT_UPDATED, message, "silent")
 
 
@@ -59,10 +63,11 @@ def _build_host_reason(outage: HostOutage) -> HealthReason:
 def _build_reason(outage: HostOutage, code: ReasonCode, message: str, runbook_key: str) -> HealthReason:
     prediction = outage.prediction
     has_known_start = outage.phase in {OutagePhase.PAST, OutagePhase.FUTURE} and prediction.at > 0
+    arguments = {"HOST": prediction.host, "CERTIFICATE": prediction.certificate}  # any viewer may read a reason
     return HealthReason(
         code=code,
         message=message,
-        steps=get_runbook_entry(runbook_key).steps,
+        steps=fill_arguments(get_runbook_entry(runbook_key).steps, arguments),
         runbook_key=runbook_key,
         outage_at=datetime.fromtimestamp(min(prediction.at, _LATEST_UNIX_TIME), UTC) if has_known_start else None,
         is_outage=not has_known_start and outage.phase is not OutagePhase.UNKNOWN,

@@ -47,6 +47,7 @@ class HostOutage(msgspec.Struct, frozen=True):
     is_revoked: bool = False  # set only for a deleted certificate
     refusal: Refusal | None = None
     is_unreported: bool = False  # the host still reports, but not this certificate
+    failed_deployment: HostDeploymentStatus | None = None  # as a current report shows it
 
     @property
     def sort_key(self) -> tuple[int, float]:
@@ -86,7 +87,13 @@ class HostOutagePredictor(msgspec.Struct, frozen=True, kw_only=True):
             yield from self._predict_for_deleted_certificate(key, installed)
         elif self.access.covers(facts.certificate):
             for outage in self._predict_for_certificate(installed, facts):
-                yield replace(outage, is_unreported=self._is_unreported(installed))
+                status = self.reports.deployment_state(self.host, installed, facts.certificate)
+                is_failure_current = status.needs_attention and not self._is_report_stale(installed)
+                yield replace(
+                    outage,
+                    is_unreported=self._is_unreported(installed),
+                    failed_deployment=status if is_failure_current else None,
+                )
 
     def _predict_for_deleted_certificate(self, key: str, installed: InstalledCertificate) -> Iterator[HostOutage]:
         served = installed.served

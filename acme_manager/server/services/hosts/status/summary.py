@@ -13,7 +13,6 @@ from acme_manager.domain.health.status_labels import DEPLOYING_LABEL
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 from acme_manager.server.services.hosts.status.evaluator import HostState, HostStatus
 from acme_manager.server.services.hosts.status.faults import (
-    STOPPED_AGENT_KINDS,
     HostFault,
     HostFaultKind,
     list_host_faults,
@@ -44,7 +43,7 @@ class HostSummary(msgspec.Struct, frozen=True):
         faults = self.displayed_faults
         if faults:
             worst, *others = faults
-            reason = next((fault.label for fault in others if fault.kind in STOPPED_AGENT_KINDS), "")
+            reason = next((fault.label for fault in others if fault.is_agent_stopped), "")
             return Status(worst.severity, worst.label, reason)
         if self.severity is Severity.BUSY:
             return Status(Severity.BUSY, DEPLOYING_LABEL)

@@ -1,29 +1,33 @@
-"""Describes the failed deployments of hosts: the effect first, then the agent's own messages."""
+"""Describes the failed deployments of hosts: the affected names, the effect, and the agent's own messages."""
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from operator import attrgetter
 from typing import NamedTuple
 
-from acme_manager.domain.alerts.advice import Steps
 from acme_manager.domain.hosts.facts import ManualStep, ServiceFault
-from acme_manager.domain.hosts.host_report import HostDeploymentStatus, get_deployment_steps
-from acme_manager.domain.text.name_lists import format_truncated_name_list
+from acme_manager.domain.hosts.host_report import HostDeploymentStatus
+from acme_manager.domain.text.name_lists import format_names_for_title, format_truncated_name_list
 from acme_manager.domain.text.sentences import append_error, punctuate
+from acme_manager.domain.times import format_utc_time
 from acme_manager.server.services.hosts.status.evaluator import HostDeployment, HostStatus
+from acme_manager.server.services.hosts.status.faults import HostFault
+from acme_manager.server.services.hosts.status.names import list_affected_names
 
 _MAX_LINES_PER_ALERT = 10
 
 
 class _Wording(NamedTuple):
-    """The parts of the title for one kind of failed deployment."""
+    """The parts of the title for one kind of failed deployment, and its effect on the clients of `{names}`."""
 
     applies_to: Callable[[HostDeployment], bool]
     singular_verb: str
     plural_verb: str
     singular_object: str
     plural_object: str
+    effect: str
 
 
 def _is_refused(deployment: HostDeployment) -> bool:
@@ -39,48 +43,122 @@ def _has_wrong_site(deployment: HostDeployment) -> bool:
     return served is not None and bool(served.failing_sites)
 
 
+_EFFECT_OF_OLD_VERSION = "Clients of {names} get errors once the old certificate expires{expiry}."
+_EFFECT_OF_EXPIRY = "Clients of {names} get errors, because the certificate expired{expiry}."
 _WORDINGS_WORST_FIRST = (
-    _Wording(attrgetter("revoked"), "serves", "serve", "a revoked certificate", "revoked certificates"),
-    _Wording(attrgetter("untrusted"), "serves", "serve", "an untrusted certificate", "untrusted certificates"),
-    _Wording(attrgetter("has_leaked_key"), "uses", "use", "a compromised key", "compromised keys"),
-    _Wording(_is_refused, "has not installed", "have not installed", "the certificate {title}", "certificates"),
-    _Wording(_has_reported_expiry, "serves", "serve", "an expired certificate", "expired certificates"),
-    _Wording(attrgetter("display_state.is_outdated"), "serves", "serve", "an old certificate", "old certificates"),
-    _Wording(_has_wrong_site, "serves", "serve", "a wrong certificate", "wrong certificates"),
-    _Wording(lambda _: True, "does not serve", "do not serve", "the certificate {title}", "certificates"),
+    _Wording(
+        attrgetter("revoked"),
+        "serves",
+        "serve",
+        "a revoked certificate",
+        "revoked certificates",
+        "Clients of {names} get errors if they check revocation.",
+    ),
+    _Wording(
+        attrgetter("untrusted"),
+        "serves",
+        "serve",
+        "an untrusted certificate",
+        "untrusted certificates",
+        "Clients of {names} get errors, because the certificate has no valid path to a trusted root.",
+    ),
+    _Wording(
+        attrgetter("has_leaked_key"),
+        "uses",
+        "use",
+        "a compromised key",
+        "compromised keys",
+        "Anyone who has the old key can impersonate {names}.",
+    ),
+    _Wording(
+        _is_refused,
+        "has not installed",
+        "have not installed",
+        "the certificate",
+        "certificates",
+        _EFFECT_OF_OLD_VERSION,
+    ),
+    _Wording(
+        _has_reported_expiry,
+        "serves",
+        "serve",
+        "an expired certificate",
+        "expired certificates",
+        _EFFECT_OF_EXPIRY,
+    ),
+    _Wording(
+        attrgetter("display_state.is_outdated"),
+        "serves",
+        "serve",
+        "an old certificate",
+        "old certificates",
+        _EFFECT_OF_OLD_VERSION,
+    ),
+    _Wording(
+        _has_wrong_site,
+        "serves",
+        "serve",
+        "a wrong certificate",
+        "wrong certificates",
+        "Clients of {names} get the wrong certificate.",
+    ),
+    _Wording(
+        lambda _: True,
+        "does not serve",
+        "do not serve",
+        "the certificate",
+        "certificates",
+        "Clients of {names} may get errors.",
+    ),
 )
 
 
-def describe_deployment_problems(hosts: Sequence[HostStatus], count: int) -> tuple[str, str]:
-    """Return the title and the effect for the first of `count` hosts with the same problems."""
-    detail = _describe_affected_certificates(hosts[0].problem_deployments)
-    probes = [deployment.installed.served for host in hosts for deployment in host.problem_deployments]
-    sites = dict.fromkeys(name for probe in probes if probe is not None for name in probe.failing_sites)
-    if sites:
-        effect = f"Clients of {format_truncated_name_list(sites)} get the wrong certificate."
-        detail = effect if len(hosts[0].problem_deployments) == 1 else f"{effect} {detail}"
-    return _format_title(hosts, count), detail
+def describe_failed_deployments(faults: Sequence[HostFault], host_count: int) -> tuple[str, str]:
+    """Return the title and the effect for the faults on the first of `host_count` hosts with the same problems."""
+    groups = defaultdict[_Wording, list[HostFault]](list)
+    for fault in faults:
+        if fault.deployment is not None:
+            groups[_select_wording(fault.deployment)].append(fault)
+    wordings = [wording for wording in _WORDINGS_WORST_FIRST if wording in groups]
+    worst = wordings[0]
+    hosts = format_truncated_name_list(dict.fromkeys(fault.host.name for fault in faults), host_count)
+    verb = worst.singular_verb if host_count == 1 else worst.plural_verb
+    certificate_count = len({fault.certificate_key for fault in groups[worst]})
+    certificates = worst.singular_object if certificate_count == 1 else f"{certificate_count} {worst.plural_object}"
+    title = f"{hosts} {verb} {certificates} for {format_names_for_title(list_affected_names(groups[worst]))}"
+    return title, " ".join(_describe_effect(wording, groups[wording]) for wording in wordings)
 
 
-def append_probe_errors(effect: str, hosts: Sequence[HostStatus]) -> str:
+def _select_wording(deployment: HostDeployment) -> _Wording:
+    return next(wording for wording in _WORDINGS_WORST_FIRST if wording.applies_to(deployment))
+
+
+def _describe_effect(wording: _Wording, faults: Sequence[HostFault]) -> str:
+    deployments = [fault.deployment for fault in faults if fault.deployment is not None]
+    expires_at = min((deployment.until for deployment in deployments if deployment.until), default=None)
+    effect = wording.effect
+    if effect == _EFFECT_OF_OLD_VERSION and any(map(_has_reported_expiry, deployments)):
+        effect = _EFFECT_OF_EXPIRY
+    return effect.format(
+        names=format_truncated_name_list(list_affected_names(faults)),
+        expiry=f" on {format_utc_time(expires_at)}" if expires_at else "",
+    )
+
+
+def append_probe_errors(effect: str, faults: Iterable[HostFault]) -> str:
     """Return the effect, followed by a line for each failed probe for which no specific fix is known."""
-    deployments = (deployment for host in hosts for deployment in host.problem_deployments)
-    probes = (deployment.installed.served for deployment in deployments if not deployment.explaining_faults)
+    deployments = (fault.deployment for fault in faults if fault.deployment and not fault.service_faults)
+    probes = (deployment.installed.served for deployment in deployments)
     errors = format_lines(probe.why for probe in probes if probe is not None)
     return append_error(effect, errors) if errors else effect
 
 
-def describe_fixes(hosts: Sequence[HostStatus]) -> str:
-    """Return a line for each failing place with its fix; empty if the agents know no fix."""
-    return format_faults(
-        hosts, lambda host: (fault for deployment in host.problem_deployments for fault in deployment.explaining_faults)
-    )
-
-
-def get_general_steps(hosts: Sequence[HostStatus]) -> Steps:
-    """Return the runbook's advice for the deployments for which no specific fix is known."""
-    deployments = (deployment for host in hosts for deployment in host.problem_deployments)
-    return get_deployment_steps({deployment.use for deployment in deployments if not deployment.explaining_faults})
+def format_service_faults(hosts: Sequence[HostStatus], faults: Sequence[HostFault]) -> str:
+    """Return a line for each failing service or site, with its cause and its fix, in the agent's words."""
+    reported = defaultdict[str, list[ServiceFault]](list)
+    for fault in faults:
+        reported[fault.host.alert_key] += fault.service_faults
+    return format_faults(hosts, lambda host: reported[host.alert_key])
 
 
 def format_faults(
@@ -95,12 +173,6 @@ def describe_unverified_reasons(hosts: Sequence[HostStatus]) -> str:
     return _format_host_messages(
         hosts, lambda host: (deployment.installed.unseen for deployment in host.unverifiable_certificates)
     )
-
-
-def describe_unreported_certificates(hosts: Sequence[HostStatus]) -> str:
-    """Return the sentence that names the certificates which no agent of these hosts reports any more."""
-    titles = dict.fromkeys(deployment.title for host in hosts for deployment in host.unreported)
-    return f"This affects {format_truncated_name_list(titles)}."
 
 
 def _format_host_messages(hosts: Sequence[HostStatus], select: Callable[[HostStatus], Iterable[str]]) -> str:
@@ -122,26 +194,3 @@ def format_lines(messages: Iterable[str]) -> str:
     if len(distinct) > len(lines):
         lines.append(f"Further problems, not listed here: {len(distinct) - len(lines):,}.")
     return "\n".join(lines)
-
-
-def _format_title(hosts: Sequence[HostStatus], count: int) -> str:
-    deployments = hosts[0].problem_deployments
-    wording = next(wording for wording in _WORDINGS_WORST_FIRST if any(map(wording.applies_to, deployments)))
-    matching = list(filter(wording.applies_to, deployments))
-    names = format_truncated_name_list((host.name for host in hosts), count)
-    verb = wording.singular_verb if count == 1 else wording.plural_verb
-    if len(matching) == 1:
-        return f"{names} {verb} {wording.singular_object.format(title=matching[0].title)}"
-    return f"{names} {verb} {len(matching)} {wording.plural_object}"
-
-
-def _describe_affected_certificates(deployments: Sequence[HostDeployment]) -> str:
-    """List the certificates. Revoked versions are listed apart, because the title counts them."""
-    revoked = [deployment.title for deployment in deployments if deployment.revoked]
-    others = [deployment.title for deployment in deployments if not deployment.revoked]
-    if revoked and others:
-        return (
-            f"Revoked: {format_truncated_name_list(revoked)}. "
-            f"Not revoked, but outdated or not served: {format_truncated_name_list(others)}."
-        )
-    return f"This affects {format_truncated_name_list(revoked or others)}."

@@ -134,7 +134,7 @@ async def test_revoked_certificate_on_a_host_is_not_offered_for_restoring():
         await cli.run("certificate revoke shop/mx --yes")
         collector = cli.scene.services.monitoring.alerts.collector
         (alert,) = (await compute_notified_alerts(collector, "shop".__eq__)).values()
-        assert (alert.title, alert.deleted) == ("mx1 serves the revoked certificate mx", "")
+        assert (alert.title, alert.deleted) == ("mx1 serves a revoked and deleted certificate for mx", "")
         assert alert.detail == get_runbook_entry("revoked_in_use").advice
         assert "restore" not in str(await cli.json("host show mx1"))
         assert "serves the revoked certificate mx" in await cli.text("health")
@@ -151,7 +151,8 @@ async def test_alert_lists_revoked_and_outdated_certificates_apart(monkeypatch):
         cli.scene.services.hosts.reports.accept_report("shop", report)
         await cli.run("certificate renew shop/mx")
         await cli.run("certificate revoke shop/mx --earlier-versions --yes")
-        assert "Revoked: mx. Not revoked, but outdated or not served: www." in await cli.text("status", expect=4)
+        status = " ".join((await cli.text("status", expect=4)).split())
+        assert "Clients of mx get errors if they check revocation. Clients of www " in status
 
 
 @pytest.mark.exhaustive

@@ -288,7 +288,7 @@ async def test_host_that_reports_fewer_certificates_is_online_and_the_advice_end
         assert await list_hosts(api, "reported_at") == {"web": format_rfc3339(clock.at)}
         assert await list_alert_titles(api) == [entry.format_title("web")]
         alerts = await api.client.get("/api/v1/alerts", headers=ADMIN)
-        assert "This affects example.com." in await alerts.get_data(as_text=True)
+        assert "Clients of example.com get errors" in await alerts.get_data(as_text=True)
         health = await api.client.get("/api/v1/health", headers=ADMIN)
         assert "is offline" not in await health.get_data(as_text=True)
         shop = api.harness.state.certificates.get("alice/test/shop.example.com")

@@ -147,7 +147,7 @@ async def test_handshake_ends_the_reminder_but_a_download_ends_no_observed_failu
         await site.download(place="NAS", address="127.0.0.1:8443")
         assert await check_and_list_titles() == []
         await site.renew()
-        assert await check_and_list_titles() == ["Replace the downloaded file of www"]
+        assert await check_and_list_titles() == ["Replace the downloaded file of www at NAS"]
         site.network.servers["127.0.0.1"] = site.chain
         assert await check_and_list_titles() == []
         await site.renew()
@@ -187,8 +187,8 @@ async def test_advice_works_in_the_cli(tmp_path):
         await site.download(place="NAS")
         for command, *options in (["download", "-o", str(tmp_path)], ["forget-copy"]):
             await site.renew()
-            shown = await run_cli("certificate", "show", "www", environ=environ)
-            assert re.search(rf"certificate {command} \S*www --place LOCATION", " ".join(shown.stdout.split()))
+            (alert,) = await site.send("GET", "alerts")
+            assert re.fullmatch(r"acme-manager certificate download \S*www --place NAS", alert["steps"][0]["command"])
             result = await run_cli("certificate", command, "www", "--place", "NAS", *options, environ=environ)
             assert result.exit_code == 0, result
             assert await site.send("GET", "alerts") == []

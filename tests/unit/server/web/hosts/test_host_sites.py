@@ -114,7 +114,7 @@ async def test_name_of_a_failed_verification_raises_no_second_alert(host):
     fault = ServiceFault(code=ServiceFaultCode.NAME_REMOVED, sites=(WWW,))
     host.clock.at += timedelta(hours=2)
     host.report([EXPANDED], served=ServedCertificateProbe(why="mismatch", faults=(fault,)))
-    assert [alert["title"] for alert in await list_host_alerts(host)] == ["web1 serves a wrong certificate"]
+    assert [alert["title"] for alert in await list_host_alerts(host)] == [f"web1 serves a wrong certificate for {WWW}"]
 
 
 async def test_offline_host_and_foreign_certificate_raise_no_alert_about_names(host):

@@ -99,7 +99,7 @@ async def test_outdated_host_shows_expiry_and_fix_command() -> None:
         page = await open_host_page(admin, "host-of-b.example")
         assert "Outdated on host valid until 3 Dec 2026" in page.text
         assert {button["data-copy"] for button in page.root.all("button", class_="copy")} == {
-            "systemctl status acme-manager-client"
+            "systemctl restart acme-manager-client"
         }
 
 

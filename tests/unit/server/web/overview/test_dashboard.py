@@ -313,7 +313,7 @@ async def test_host_alerts_are_per_host_not_per_certificate() -> None:
         page = await (await administrator(api)).get()
         assert status_title(page).startswith("Outage expected in ")
         assert "UTC, a.example on lb-1 will expire" in page.id("status").text
-        assert list(alerts_by_title(page)) == ["lb-1 serves 3 old certificates"]
+        assert list(alerts_by_title(page)) == ["lb-1 serves 3 old certificates for a.example, b.example, c.example"]
 
 
 @pytest.mark.exhaustive

@@ -96,8 +96,9 @@ def _build_host_problem(sources: ProblemSources, outage: PredictedOutage) -> Pro
         refusal = find_refusal(host, sources.deps.state.tokens, sources.deps.clock.now())
         if refusal:
             return Problem(key=key, code=refusal.reason.value, names=(outage.host,), fix=fix)
-    title = f"The agent for {outage.host} is offline, or a service on that host serves an old certificate"
-    return Problem(key=key, code="", title=title, fix=fix)
+    if outage.reason is None:
+        return Problem(key=key, code="", title=f"{outage.host} does not get the current certificate", fix=fix)
+    return Problem(key=key, code="", title=outage.reason.message.removesuffix("."), steps=outage.reason.steps, fix=fix)
 
 
 class _EarliestOutageCollector:

@@ -22,5 +22,6 @@ def find_failed_deliveries(state: NodeState) -> Iterator[Problem]:
             code="messages",
             group=DELIVERY_ALERT_KEY,
             reason=f"Delivery to {recipients} failed: {attempt.failure}",
+            arguments={"NAME": name},
             fix=Fix("notifications"),
         )

@@ -40,7 +40,8 @@ def _build_problem(certificate: Certificate, status: DownloadStatus) -> Problem:
         code=status.runbook_key,
         subject=Subject(ref=certificate.ref, resource=certificate),
         group=f"outdated {deployment.kind} {shared_by}",
-        names=(title,),
+        names=(title,) if deployment.kind is PlaceKind.SCRIPT else (title, deployment.place),
+        arguments={"LOCATION": deployment.place},
         reason=f"The download '{deployment.place}' of {title} {status.describe_version()}",
         since=status.reminded_since,
         escalated_at=status.reminded_since if status.state is CopyState.REVOKED else None,
@@ -52,7 +53,7 @@ def _build_problem(certificate: Certificate, status: DownloadStatus) -> Problem:
 
 def _describe(problems: Sequence[Problem], reader: Reader) -> AlertText:
     """Return the text. A receiver also gets the last lapse as the planned end, because a lapse resolves nothing."""
-    text = describe_from_runbook(problems, reader)
+    text = describe_from_runbook(problems, reader).with_arguments(problems[0].arguments)  # the first of several places
     if not reader.is_receiver:
         return text
     key_copies = (status.deployment.key_copy for status in select_facts(problems, DownloadStatus))

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import shlex
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from operator import attrgetter
 
 import msgspec
@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.alerts.active_alert import ActiveAlert
-from acme_manager.domain.alerts.advice import AdviceStep, fill_argument
+from acme_manager.domain.alerts.advice import AdviceStep, Steps, build_text_steps
 from acme_manager.domain.alerts.facts import ProblemFacts
 from acme_manager.domain.alerts.forecast import NEVER
 from acme_manager.domain.alerts.problem import Fix, Problem, select_facts
@@ -23,11 +23,10 @@ from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.alerts.text import AlertText, build_runbook_text
 from acme_manager.domain.alerts.visibility import Reader, Subject, Visibility
 from acme_manager.domain.certificates.titles import build_host_page_url, build_page_url
-from acme_manager.domain.hosts.facts import ServiceFault, ServiceFaultCode
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 from acme_manager.domain.refs import ObjectKind, Ref
-from acme_manager.domain.text.name_lists import MAX_LISTED_NAMES, format_truncated_name_list
-from acme_manager.server.services.hosts.reports.verified_sites import list_site_names
+from acme_manager.domain.text.name_lists import MAX_LISTED_NAMES, format_names_for_title, format_truncated_name_list
+from acme_manager.domain.times import format_utc_time
 from acme_manager.server.services.hosts.status.evaluator import (
     HostDeployment,
     HostState,
@@ -40,6 +39,7 @@ from acme_manager.server.services.hosts.status.faults import (
     list_host_faults,
 )
 from acme_manager.server.services.hosts.status.index import HostGroupKey, HostIndex
+from acme_manager.server.services.hosts.status.names import list_affected_names
 from acme_manager.server.services.hosts.status.row import (
     DISCONNECTED_SEARCH_TERM,
     OFFLINE_SEARCH_TERM,
@@ -47,14 +47,13 @@ from acme_manager.server.services.hosts.status.row import (
     UNREPORTED_SEARCH_TERM,
     HostRow,
 )
+from acme_manager.server.services.hosts.status.steps import choose_group_steps
 from acme_manager.server.services.hosts.status.texts import (
     append_probe_errors,
-    describe_deployment_problems,
-    describe_fixes,
-    describe_unreported_certificates,
+    describe_failed_deployments,
     describe_unverified_reasons,
     format_faults,
-    get_general_steps,
+    format_service_faults,
 )
 from acme_manager.server.services.monitoring.alerts.compatibility import (
     build_host_problem_key,
@@ -78,11 +77,26 @@ _KINDS_THAT_STOP_DEPLOYMENTS = STOPPED_AGENT_KINDS | {HostFaultKind.OUTDATED, Ho
 
 
 class _HostGroup(msgspec.Struct, frozen=True):
-    """The `count` hosts of an alert. `hosts` has the most urgent ones."""
+    """The `count` hosts of an alert. `hosts` has the most urgent hosts, and `faults` has the faults of these."""
 
-    details: tuple[str, ...]
     hosts: Sequence[HostStatus]
+    faults: Sequence[HostFault]
     count: int
+    may_name_token: bool = False
+
+    @property
+    def details(self) -> tuple[str, ...]:
+        """The details that all faults of the alert share."""
+        return self.faults[0].details
+
+    def choose_steps(self, faults: Iterable[HostFault]) -> Steps:
+        """Return the one step for some of the faults, each host's most urgent; empty without faults."""
+        first_by_host = dict[str, HostFault]()
+        for fault in faults:
+            first_by_host.setdefault(fault.host.alert_key, fault)
+        if not first_by_host:
+            return ()
+        return choose_group_steps(list(first_by_host.values()), may_name_token=self.may_name_token)
 
 
 class _KindHandler(msgspec.Struct, frozen=True, kw_only=True):
@@ -172,7 +186,7 @@ def build_problems_of_host(
 def _build_problems(faults: Sequence[HostFault], subject: Subject, outage_at: datetime | None) -> Sequence[Problem]:
     """Return the problems for the faults of one host that share an alert, and so share its level."""
     first = faults[0]
-    alert_key = _HANDLERS[first.kind].build_alert_key(_HostGroup(first.details, [first.host], 1))
+    alert_key = _HANDLERS[first.kind].build_alert_key(_HostGroup([first.host], faults, 1))
     severity = worst_severity(fault.severity for fault in faults)
     escalated_at = max((fault.escalated_at for fault in faults if fault.escalated_at), default=None)
     group = " ".join(("hosts", first.kind.name, *first.details))
@@ -195,11 +209,15 @@ def _build_problems(faults: Sequence[HostFault], subject: Subject, outage_at: da
     ]
 
 
-def _describe(problems: Sequence[Problem], _reader: Reader) -> AlertText:
+def _describe(problems: Sequence[Problem], reader: Reader) -> AlertText:
     members = select_facts(problems, HostFault)
     handler = _HANDLERS[members[0].kind]
     hosts = list({(facts.host.owner, facts.host.name): facts.host for facts in members}.values())
-    group = _HostGroup(members[0].details, hosts[:MAX_LISTED_NAMES], len(hosts))
+    listed_hosts = hosts[:MAX_LISTED_NAMES]
+    listed_keys = {host.alert_key for host in listed_hosts}
+    faults = [fault for fault in members if fault.host.alert_key in listed_keys]
+    may_name_token = not reader.is_public and reader.only_token_id is None
+    group = _HostGroup(listed_hosts, faults, len(hosts), may_name_token)
     text = handler.describe(problems[0].code, group)
     return replace(text, alert_key=handler.build_alert_key(group), since=problems[0].since)
 
@@ -258,100 +276,82 @@ def _build_outdated_key(group: _HostGroup) -> str:
     return first.alert_key if group.count == 1 else f"hosts with {first.problem_deployments[0].id.key}"
 
 
+def _build_text(code: str, group: _HostGroup, *names: str, reason: str = "", page: str) -> AlertText:
+    """Return the text of a runbook entry, with the step that fits the group's hosts."""
+    text = build_runbook_text(code, *names, reason=reason, page=page)
+    steps = (*group.choose_steps(group.faults), *build_text_steps(get_runbook_entry(code).clears))
+    return text.with_advice(text.reason, steps)
+
+
+def _format_affected_names(group: _HostGroup) -> str:
+    return format_names_for_title(list_affected_names(group.faults))
+
+
+def _describe_risk(group: _HostGroup) -> str:
+    """Say which names depend on the hosts that get no renewed certificates; empty if the hosts have only CRLs."""
+    names = format_truncated_name_list(list_affected_names(group.faults))
+    return f"Clients of {names} get errors once the installed certificates expire." if names else ""
+
+
 def _describe_outdated(code: str, group: _HostGroup) -> AlertText:
     first = group.hosts[0]
-    title, effect = describe_deployment_problems(group.hosts, group.count)
-    detail = append_probe_errors(effect, group.hosts)
-    steps = first.next_steps if first.refusal else get_general_steps(group.hosts)
+    title, effect = describe_failed_deployments(group.faults, group.count)
+    detail = append_probe_errors(effect, group.faults)
+    steps = group.choose_steps(fault for fault in group.faults if first.refusal or not fault.service_faults)
     text = AlertText(title=title, page=_build_group_url(group, first.problem_deployments[0].title), runbook_key=code)
-    fixes = describe_fixes(group.hosts)
+    fixes = format_service_faults(group.hosts, group.faults)
     return text.with_fixes(detail, fixes, steps) if fixes else text.with_advice(detail, steps)
 
 
-def _iter_chain_faults(host: HostStatus) -> Iterator[ServiceFault]:
-    for deployment in host.deployments_without_chain:
-        if deployment.installed.served is not None:
-            yield from deployment.installed.served.list_faults(ServiceFaultCode.MISSING_CHAIN)
-
-
 def _describe_missing_chain(code: str, group: _HostGroup) -> AlertText:
-    host = group.hosts[0]
-    titles = [deployment.title for deployment in host.deployments_without_chain]
-    lines = format_faults(group.hosts, _iter_chain_faults)
-    page = _build_group_url(group, titles[0])
-    text = build_runbook_text(code, format_truncated_name_list(titles), _format_names(group), reason=lines, page=page)
-    if all(fault.has_fix for fault in _iter_chain_faults(host)):
+    lines = format_service_faults(group.hosts, group.faults)
+    page = _build_group_url(group, group.hosts[0].deployments_without_chain[0].title)
+    text = _build_text(code, group, _format_affected_names(group), _format_names(group), reason=lines, page=page)
+    if all(reported.has_fix for fault in group.faults for reported in fault.service_faults):
         return text.with_fixes(get_runbook_entry(code).summary, lines)
     return text
 
 
 def _describe_uncovered_names(code: str, group: _HostGroup) -> AlertText:
-    deployments = [deployment for host in group.hosts for deployment in host.deployments_with_uncovered_names]
-    names = dict.fromkeys(name for deployment in deployments for name in deployment.uncovered_names)
-    titles = dict.fromkeys(deployment.title for deployment in deployments)
-    return build_runbook_text(
-        code,
-        format_truncated_name_list(names),
-        _format_names(group),
-        reason=f"Clients get a hostname mismatch with {format_truncated_name_list(titles)}.",
-        page=_build_group_url(group, deployments[0].title),
-    )
+    names = format_truncated_name_list(list_affected_names(group.faults))
+    reason = f"Clients of {names} get errors, because the site's certificate does not cover all names of the site."
+    page = _build_group_url(group, _get_first_deployment(group).title)
+    return _build_text(code, group, _format_affected_names(group), _format_names(group), reason=reason, page=page)
 
 
-def _get_deleted_deployment(host: HostStatus, details: tuple[str, ...]) -> HostDeployment:
-    _, certificate_key = details
-    return next(deployment for deployment in host.deleted if deployment.id.key == certificate_key)
+def _get_first_deployment(group: _HostGroup) -> HostDeployment:
+    return next(fault.deployment for fault in group.faults if fault.deployment is not None)
 
 
 def _describe_deleted_certificate(code: str, group: _HostGroup) -> AlertText:
-    host = group.hosts[0]
-    deployment = _get_deleted_deployment(host, group.details)
-    reason = f"Affected hosts: {_format_names(group)}" if group.count > 1 else ""
+    deployment = _get_first_deployment(group)
+    sentences = []
+    if deployment.until:
+        sentences.append(f"Clients get errors after the certificate's expiry on {format_utc_time(deployment.until)}.")
+    if group.count > 1:
+        sentences.append(f"Affected hosts: {_format_names(group)}.")
     page = _build_group_url(group, deployment.title)
-    case = "without sync" if host.sites is None else ""
-    text = build_runbook_text(code, host.name, deployment.title, reason=reason, page=page, case=case)
-    if deployment.revoked:
-        return text
-    names = list_site_names(deployment.installed)
-    if names:
-        text = text.with_advice(text.reason, fill_argument(text.steps, "NAMES", shlex.quote(",".join(names))))
-    return replace(text, deleted=deployment.id.key)
+    names = (group.hosts[0].name, _format_affected_names(group))
+    text = _build_text(code, group, *names, reason=" ".join(sentences), page=page)
+    return text if deployment.revoked else replace(text, deleted=deployment.id.key)
 
 
-def _describe_offline(code: str, group: _HostGroup) -> AlertText:
-    return build_runbook_text(code, _format_names(group), page=_build_group_url(group, OFFLINE_SEARCH_TERM))
-
-
-def _describe_disconnected(code: str, group: _HostGroup) -> AlertText:
-    return build_runbook_text(code, _format_names(group), page=_build_group_url(group, DISCONNECTED_SEARCH_TERM))
-
-
-def _describe_unreported(code: str, group: _HostGroup) -> AlertText:
-    page = _build_group_url(group, UNREPORTED_SEARCH_TERM)
-    reason = describe_unreported_certificates(group.hosts)
-    return build_runbook_text(code, _format_names(group), reason=reason, page=page)
-
-
-def _describe_refused(code: str, group: _HostGroup) -> AlertText:
-    page = _build_group_url(group, REFUSED_SEARCH_TERM)
-    return _adapt_install_command(build_runbook_text(code, _format_names(group), page=page), group)
-
-
-def _adapt_install_command(text: AlertText, group: _HostGroup) -> AlertText:
-    if all(host.has_only_trust_targets for host in group.hosts):
-        return text.with_advice(text.reason, group.hosts[0].get_runbook_steps(text.runbook_key))
-    return text
+def _describe_stopped_deliveries(search_term: str, code: str, group: _HostGroup) -> AlertText:
+    """Return the text for hosts that get no renewed certificates. `search_term` finds them on the Hosts page."""
+    reason = _describe_risk(group)
+    destination = group.hosts[0]
+    if destination.delivering_host:
+        reason = f"{reason} The agent on {destination.delivering_host} delivers to {destination.name}.".lstrip()
+    return _build_text(code, group, _format_names(group), reason=reason, page=_build_group_url(group, search_term))
 
 
 def _describe_duplicated(code: str, group: _HostGroup) -> AlertText:
-    host = group.hosts[0]
-    return build_runbook_text(code, host.name, page=build_host_page_url(host.owner, host.name))
+    return _build_text(code, group, group.hosts[0].name, page=_build_group_url(group))
 
 
 def _describe_cloned(code: str, group: _HostGroup) -> AlertText:
     (token_id,) = group.details
-    page = _build_group_url(group, token_id)
-    return _adapt_install_command(build_runbook_text(code, _format_names(group), page=page), group)
+    return _build_text(code, group, _format_names(group), page=_build_group_url(group, token_id))
 
 
 def _describe_manual_steps(code: str, group: _HostGroup) -> AlertText:
@@ -372,7 +372,8 @@ def _describe_crl(code: str, group: _HostGroup) -> AlertText:
 
 def _describe_unverifiable(code: str, group: _HostGroup) -> AlertText:
     page = _build_group_url(group, _UNVERIFIED_SEARCH_TERM)
-    return build_runbook_text(code, _format_names(group), reason=describe_unverified_reasons(group.hosts), page=page)
+    reason = describe_unverified_reasons(group.hosts)
+    return _build_text(code, group, _format_affected_names(group), _format_names(group), reason=reason, page=page)
 
 
 _HANDLERS: Mapping[HostFaultKind, _KindHandler] = {
@@ -394,19 +395,19 @@ _HANDLERS: Mapping[HostFaultKind, _KindHandler] = {
     ),
     HostFaultKind.REFUSED: _KindHandler(
         build_alert_key=lambda group: f"refused hosts {group.details[0]}",
-        describe=_describe_refused,
+        describe=partial(_describe_stopped_deliveries, REFUSED_SEARCH_TERM),
     ),
     HostFaultKind.OFFLINE: _KindHandler(
         build_alert_key=lambda _group: "silent hosts",
-        describe=_describe_offline,
+        describe=partial(_describe_stopped_deliveries, OFFLINE_SEARCH_TERM),
     ),
     HostFaultKind.DISCONNECTED: _KindHandler(
         build_alert_key=lambda _group: "disconnected hosts",
-        describe=_describe_disconnected,
+        describe=partial(_describe_stopped_deliveries, DISCONNECTED_SEARCH_TERM),
     ),
     HostFaultKind.UNREPORTED: _KindHandler(
         build_alert_key=lambda _group: "hosts with unreported certificates",
-        describe=_describe_unreported,
+        describe=partial(_describe_stopped_deliveries, UNREPORTED_SEARCH_TERM),
     ),
     HostFaultKind.DUPLICATED: _KindHandler(
         build_alert_key=lambda group: f"{group.hosts[0].alert_key} twice",

@@ -160,7 +160,8 @@ async def test_leaked_key_on_an_outdated_host_is_critical_despite_a_silence(reas
         await buyer.buy()
         (alert,) = await list_host_alerts(first)
         if reason == "keyCompromise":
-            assert (alert["title"], alert["severity"]) == ("web-1 uses a compromised key", "critical")
+            assert alert["title"].startswith("web-1 uses a compromised key for ")
+            assert alert["severity"] == "critical"
             assert not alert["silenced_until"]
             (certificate,) = await buyer.send("GET", "certificates")
             assert certificate["health"]["level"] == "at_risk"

@@ -88,8 +88,8 @@ async def test_without_receivers_alert_and_resolution_are_logged_once_across_lea
     async with open_harness(clock=clock) as harness:
         issued = (await harness.certificates.request(ALICE, certificate_params())).certificate
         for fingerprint, titles in (
-            ("before", ["web-1 serves an old certificate"]),
-            (issued.fingerprint, ["Resolved: web-1 serves an old certificate"]),
+            ("before", ["web-1 serves an old certificate for example.com"]),
+            (issued.fingerprint, ["Resolved: web-1 serves an old certificate for example.com"]),
         ):
             has = InstalledCertificate(issuer="test", domain="example.com", fingerprint=fingerprint)
             for _ in range(6):

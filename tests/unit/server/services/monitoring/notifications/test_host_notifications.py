@@ -74,7 +74,7 @@ async def test_unverified_certificate_does_not_hide_an_outage(monkeypatch):
         shop = await install(site, "shop.test", served=expired)
         blog = await install(site, "blog.test", unseen="no check is configured")
         (message,) = await report(site, shop, blog)
-        assert message.title == "web serves an expired certificate, and 1 more problem"
+        assert message.title == "web serves an expired certificate for shop.test, and 1 more problem"
         assert message.severity is Severity.BAD
         assert len(await site.call("GET", "alerts?q=web", "alice")) >= 2
 
@@ -118,7 +118,7 @@ async def test_agents_get_five_minutes_to_replace_an_expired_certificate(monkeyp
             site.api.services.hosts.reports.accept_report("alice", host_report)
         assert [(alert["severity"], alert["title"]) for alert in await site.call("GET", "alerts?q=web", "alice")] == [
             ("critical", "Expired or revoked certificates are still in use on web1, web2"),
-            ("warning", "web1 serves an old certificate"),
+            ("warning", "web1 serves an old certificate for blog.test"),
         ]
         await site.dispatch()
         assert {message.severity for _, message in site.sent} == {Severity.WARN}
@@ -190,13 +190,13 @@ async def test_agents_get_five_minutes_to_replace_a_revoked_certificate(has_earl
         await site.dispatch(minutes=1)
         assert site.sent == []
         await site.dispatch(minutes=5)
-        assert dict(site.sent)["alice"].title == "web serves a revoked certificate"
+        assert dict(site.sent)["alice"].title == "web serves a revoked certificate for shop.test"
 
 
 async def test_failed_reload_is_one_alert_and_one_notification(monkeypatch):
     step = "test/shop.test: services may still use an earlier version of the certificate, because 'nginx' exited"
     async with open_site(monkeypatch) as site:
         (message,) = await report(site, await install(site, "shop.test", served=OUTAGES["expired"]), undone=(step,))
-        assert message.title.startswith("web serves an expired certificate. Cause: ")
+        assert message.title.startswith("web serves an expired certificate for shop.test. Cause: ")
         assert "'nginx' exited" in message.text
         assert [alert["severity"] for alert in await site.call("GET", "alerts?q=web", "alice")] == ["critical"]

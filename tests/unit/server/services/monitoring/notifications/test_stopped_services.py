@@ -15,7 +15,10 @@ SERVED = ServedCertificateProbe(ok=True)
 CLOSED = ServedCertificateProbe(why="start nginx", faults=(ServiceFault(code=ServiceFaultCode.OTHER),))
 FAULTS = {
     "Hostname mismatch": (SERVED, (attrs.evolve(SITE, uncovered_names=("m.shop.test",)),)),
-    "The chain": (attrs.evolve(SERVED, faults=(ServiceFault(code=ServiceFaultCode.MISSING_CHAIN),)), (SITE,)),
+    "Incomplete certificate chain": (
+        attrs.evolve(SERVED, faults=(ServiceFault(code=ServiceFaultCode.MISSING_CHAIN),)),
+        (SITE,),
+    ),
 }
 
 

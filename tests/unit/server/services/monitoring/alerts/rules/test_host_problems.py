@@ -50,13 +50,14 @@ async def test_outdated_certificates_are_grouped_into_one_alert(shelf: Catalogue
         HostDeploymentStatus.CURRENT,
     ]
     lb, db, web = await compute_host_alerts(host_list)
-    assert (lb.title, lb.key) == ("lb-1 serves 3 old certificates", "host alice/lb-1")
-    assert lb.page == "host?owner=alice&host=lb-1"
-    assert lb.detail.startswith(
-        "This affects a.example, b.example, c.example. Reload the service that uses the certificate"
+    assert (lb.title, lb.key) == (
+        "lb-1 serves 3 old certificates for a.example, b.example, c.example",
+        "host alice/lb-1",
     )
-    assert db.title == "db-1 does not serve the certificate c.example"
-    assert (web.title, web.page) == ("web-1, web-2 serve an old certificate", "hosts?q=a.example")
+    assert lb.page == "host?owner=alice&host=lb-1"
+    assert lb.steps == get_runbook_entry("old_served").steps
+    assert db.title == "db-1 does not serve the certificate for c.example"
+    assert (web.title, web.page) == ("web-1, web-2 serve an old certificate for a.example", "hosts?q=a.example")
     assert {alert.severity for alert in (lb, db, web)} == {Severity.WARN}
 
 
@@ -77,7 +78,7 @@ async def test_duplicate_host_name_alerts_independently_of_other_alerts(shelf: C
     [host] = await list_hosts_needing_attention(shelf.hosts)
     titles = {alert.title: alert.key for alert in await compute_host_alerts([host])}
     assert titles == {
-        "web-4 serves an old certificate": host.alert_key,
+        "web-4 serves an old certificate for a.example": host.alert_key,
         get_runbook_entry("twice").format_title("web-4"): f"{host.alert_key} twice",
     }
 
@@ -110,7 +111,7 @@ async def test_failed_delivery_alerts_immediately_and_unverified_delivery_is_nev
     failed, blind = await compute_host_alerts([fw])
     assert "Error: the import was refused. Fix the deployment error" in failed.detail
     assert (condition.severity, condition.advice in failed.detail) == (Severity.WARN, True)
-    assert blind.title == get_runbook_entry("unseen").format_title("fw")
+    assert blind.title == get_runbook_entry("unseen").format_title("b.example", "fw")
     # Bulk operations wait a day for these.
     behind = {certificate.domain: shelf.reports.has_unconfirmed_deployment(certificate) for certificate in CERTIFICATES}
     assert behind == {"a.example": True, "b.example": True, "c.example": False}
@@ -136,7 +137,7 @@ async def test_version_that_an_agent_refuses_is_not_called_deploying(shelf: Cata
         refused, pending = [(await shelf.catalogue.get_entry(record.id)).condition for record in CERTIFICATES[:2]]
     assert (refused.severity, refused.runbook_key) == (Severity.WARN, "refused")
     assert "being deployed" in pending.sentence
-    assert (await compute_host_alerts([host]))[0].title == "web has not installed the certificate a.example"
+    assert (await compute_host_alerts([host]))[0].title == "web has not installed the certificate for a.example"
 
 
 async def test_failed_first_delivery_is_not_called_an_old_certificate(shelf: CatalogueSetup) -> None:
@@ -147,7 +148,7 @@ async def test_failed_first_delivery_is_not_called_an_old_certificate(shelf: Cat
     with shelf.catalogue.watch_state():
         (alert,) = await compute_host_alerts(await list_hosts_needing_attention(shelf.hosts))
         condition = (await shelf.catalogue.get_entry(CERTIFICATES[0].id)).condition
-    assert alert.title == "fw does not serve the certificate a.example"
+    assert alert.title == "fw does not serve the certificate for a.example"
     assert get_runbook_entry("refused").advice in alert.detail
     assert condition.sentence == "The certificate is not served by fw."
 
@@ -209,7 +210,8 @@ async def test_the_page_of_a_certificate_gives_the_same_advice(
     with shelf.catalogue.watch_state():
         condition = (await shelf.catalogue.get_entry(CERTIFICATES[0].id)).condition
     assert condition.advice.startswith(advice)
-    assert alert.detail == f"This affects a.example. {f'Error: {served.why}. ' if served.why else ''}{condition.advice}"
+    assert alert.detail.startswith("Clients of a.example ")
+    assert alert.detail.endswith(f"{f'Error: {served.why}. ' if served.why else ''}{condition.advice}")
 
 
 async def test_all_offline_hosts_share_one_alert(shelf: CatalogueSetup) -> None:

@@ -1,0 +1,93 @@
+"""Chooses the one step for a fault of a host, and fills in its command, for alerts and for the host's page."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Sequence
+
+from acme_manager.domain.alerts.advice import AdviceStep, Steps, build_text_steps, fill_argument, fill_arguments
+from acme_manager.domain.alerts.runbook import get_runbook_entry
+from acme_manager.domain.hosts.sites import SiteStatus
+from acme_manager.domain.text.sentences import punctuate
+from acme_manager.server.services.hosts.reports.verified_sites import list_site_names
+from acme_manager.server.services.hosts.status.evaluator import HostDeployment, HostStatus
+from acme_manager.server.services.hosts.status.faults import HostFault, HostFaultKind
+from acme_manager.server.services.hosts.status.sites import HostSite, are_uncovered_names_proposed
+from acme_manager.server.services.hosts.status.summary import HostSummary
+
+_EXPIRED_UNMANAGED_ADVICE = (
+    "The host serves an expired certificate that its agent does not manage. Replace the certificate, or ignore it in "
+    "discovery if no client depends on it."
+)
+
+
+def choose_next_steps(summary: HostSummary, *, may_name_token: bool) -> Steps:
+    """Return the step for the host's worst fault; empty if there is no fault, or a certificate's page has the step.
+
+    While an agent is stopped or refused, no other repair can be delivered or verified, so that fault comes first.
+    """
+    faults = summary.displayed_faults
+    fault = next((fault for fault in faults if fault.is_agent_stopped), faults[0] if faults else None)
+    if fault is None or fault.kind is HostFaultKind.INVALID_CERTIFICATE:
+        return ()
+    if fault.kind is HostFaultKind.UNMANAGED_EXPIRED:
+        return build_text_steps(_EXPIRED_UNMANAGED_ADVICE)
+    fix = next((reported.message for reported in fault.service_faults if reported.has_fix), "")
+    return build_text_steps(punctuate(fix)) if fix else choose_steps(fault, may_name_token=may_name_token)
+
+
+def choose_group_steps(faults: Sequence[HostFault], *, may_name_token: bool) -> Steps:
+    """Return the step for the faults of one alert, given the first fault of each host, the most urgent host first."""
+    first, *others = (choose_steps(fault, may_name_token=may_name_token) for fault in faults)
+    if all(steps == first for steps in others):
+        return first
+    return (
+        *first,
+        AdviceStep(f"This step is for {faults[0].host.name}. The page of each other host has its own step."),
+    )
+
+
+def choose_steps(fault: HostFault, *, may_name_token: bool) -> Steps:
+    """Return the runbook's step for a fault."""
+    host = fault.host
+    if fault.kind is HostFaultKind.UNCOVERED_NAMES and are_uncovered_names_proposed(host.sites or ()):
+        return fill_arguments(get_runbook_entry("proposal waiting").steps, {"ID": host.name})
+    steps = get_runbook_entry(fault.code).with_case(_choose_case(fault)).steps
+    if fault.kind is HostFaultKind.UNCOVERED_NAMES:  # `sync` takes any name of a site
+        sites = (site.reported.names for site in host.sites or () if site.uncovered_names)
+        steps = fill_argument(steps, "SITE", shlex.join(names[0] for names in sites if names))
+    if host.has_only_trust_targets:
+        steps = fill_argument(steps, "CERTIFICATE", "--target TARGET --issuer ISSUER")
+    arguments = {"HOST": host.name}
+    deployment = fault.deployment or next(iter(host.managed_deployments), None)
+    if deployment is not None:
+        arguments["CERTIFICATE"] = deployment.id.key
+        arguments["NAMES"] = ",".join(list_site_names(deployment.installed))
+    if host.refusal and may_name_token:
+        arguments["TOKEN"] = host.refusal.token_id
+    return fill_arguments(steps, arguments)
+
+
+def _choose_case(fault: HostFault) -> str:
+    """Return the case of the runbook entry that the host's report shows; empty for the entry's own advice."""
+    host = fault.host
+    if fault.is_agent_stopped and host.delivering_host:
+        return "destination"
+    if fault.kind is HostFaultKind.UNCOVERED_NAMES:
+        is_skipped = any(site.uncovered_names and site.reported.is_skipped for site in host.sites or ())
+        return "left out" if is_skipped else ""
+    if fault.deployment is None:
+        return ""
+    sites = _list_sites(host, fault.deployment)
+    if fault.kind is HostFaultKind.DELETED:
+        return "" if sites or host.omitted_sites else "without sync"
+    served = fault.deployment.installed.served
+    if served is not None and served.lacks_name:
+        return "removed name" if sites else "removed name without sync"
+    if any(site.reported.status == SiteStatus.OTHER_FILES for site in sites):
+        return "other files"
+    return "wrong certificate" if served is not None and served.names_with_wrong_certificate else ""
+
+
+def _list_sites(host: HostStatus, deployment: HostDeployment) -> list[HostSite]:
+    return [site for site in host.sites or () if site.certificate and site.certificate.id == deployment.id]
