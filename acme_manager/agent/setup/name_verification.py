@@ -24,11 +24,13 @@ from acme_manager.domain.hosts.sync import (
 )
 
 
-def verify_names(host: HostEnroller, names: Collection[str], *, check_https: bool = False) -> Mapping[str, NameResult]:
+def verify_names(
+    host: HostEnroller, names: Collection[str], *, check_https: bool = False, only_presence: bool = False
+) -> Mapping[str, NameResult]:
     """Return where the server's request for each name arrives. Raises AcmeManagerError and OSError.
 
     While the relay is not enabled, the server only looks the names up in DNS. A server of release 0.6.0 ignores
-    `check_https`.
+    `check_https` and `only_presence`, which `NameVerificationParams` describes.
     """
     if not names:
         return {}
@@ -39,7 +41,7 @@ def verify_names(host: HostEnroller, names: Collection[str], *, check_https: boo
         results: dict[str, NameResult] = {}
         for start in range(0, len(unique_names), MAX_NAMES_PER_VERIFICATION):
             batch = unique_names[start : start + MAX_NAMES_PER_VERIFICATION]
-            params = NameVerificationParams(names=batch, check_https=check_https)
+            params = NameVerificationParams(names=batch, check_https=check_https, only_presence=only_presence)
             if has_relay:
                 results |= await _verify_with_retry(server_client, get_relay_folder(host.places), params)
             else:

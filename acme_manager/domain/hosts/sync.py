@@ -54,11 +54,15 @@ class NameVerificationParams:
 
     Without a token, the server only looks the names up in DNS. With `check_https`, the server also tries a TLS
     handshake on port 443 of each address at which the host has answered.
+
+    With `only_presence`, the server repeats no request that the host has answered. A name that also reaches other
+    machines may then count as reaching the host, so the results allow no order.
     """
 
     token: str = ""
     names: tuple[str, ...] = ()
     check_https: bool = False
+    only_presence: bool = False
 
 
 class HttpsResult(msgspec.Struct, frozen=True, kw_only=True):

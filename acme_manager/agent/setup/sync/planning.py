@@ -63,7 +63,14 @@ def plan_sync(
         names = [name for task in tasks if not task.is_unused for name in task.names]
         hidden_names = _select_hidden_names(comparison, names)
         planning_ahead = executor.submit(plan_ahead, list_wanted_names(comparison))
-        check_names = partial(_check_names, facts, host, planning_ahead, {hidden.name for hidden in hidden_names})
+        check_names = partial(
+            _check_names,
+            facts,
+            host,
+            hidden_names={hidden.name for hidden in hidden_names},
+            orderable_names=_list_orderable_names(tasks),
+            planning_ahead=planning_ahead,
+        )
         checks, check_notices = check_task_names(tasks, check_names)
     requested_names = _select_requested_names(tasks, options, list_requested_names(facts.host_requests))
     reviews = [
@@ -159,15 +166,22 @@ def _describe_hidden_names(hidden_names: Sequence[HiddenName]) -> Iterator[SyncN
         yield SyncNotice(subjects=names, message=message)
 
 
+def _list_orderable_names(tasks: Sequence[SyncTask]) -> frozenset[str]:
+    """Return the names of the certificates that the plan may order. Only for them does a load balancer matter."""
+    return frozenset(name for task in tasks if task.needs_order or task.unlisted_names for name in task.names)
+
+
 def _check_names(
     facts: HostFacts,
     host: HostEnroller,
-    planning_ahead: Future[None],
-    hidden_names: Collection[str],
     names: Collection[str],
+    *,
+    hidden_names: Collection[str],
+    orderable_names: frozenset[str],
+    planning_ahead: Future[None],
 ) -> NameChecks:
     """Have the server verify names. A request on this host shows whether a failure only means a missing route."""
-    checks = NameChecks(verify_names(host, names))
+    checks = NameChecks(verify_names(host, names, only_presence=orderable_names.isdisjoint(names)))
     doubtful = checks.select(checks.results, *_STATUSES_WITHOUT_ROUTE)
     if not doubtful:
         return checks

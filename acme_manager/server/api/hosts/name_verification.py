@@ -41,6 +41,7 @@ async def verify_host_names() -> Response:
     The server requests the challenge at every address of up to 250 names. A name that has reached the host can be
     ordered with the host's permission for 15 minutes. Without that permission, or without `token`, the server only
     looks the names up in DNS. With `check_https`, the server also checks port 443 where the host has answered.
+    With `only_presence`, the server doesn't look for a load balancer, and the results allow no order.
     Requires an agent's token.
     """
     require_agent_token()

@@ -245,3 +245,15 @@ def test_failure_of_the_planning_during_the_verification_is_an_error(host, monke
     monkeypatch.setattr(runner, "plan_host", Mock(side_effect=OSError("the journal can't be read")))
     with pytest.raises(OSError, match="journal"):
         host.sync()
+
+    assert host.list_ordered_names() == ["new.test"]
+
+
+@pytest.mark.parametrize("has_new_site", [False, True])
+def test_plan_looks_for_a_load_balancer_only_before_an_order(host, monkeypatch, has_new_site):
+    if has_new_site:
+        host.add_site("new.test")
+    verify_names = Mock(side_effect=planning.verify_names)
+    monkeypatch.setattr(planning, "verify_names", verify_names)
+    host.sync()
+    assert verify_names.call_args.kwargs == {"only_presence": not has_new_site}

@@ -33,13 +33,22 @@ class HostProof:
     """Checks names with one challenge.
 
     One answer does not show a load balancer, so requests are repeated. To keep a host with many sites fast, the repeats
-    at an address end after a few names, unless a name has got mixed answers there.
+    at an address end after a few names, unless a name has got mixed answers there. With `only_presence`, the host's
+    first answer is enough.
     """
 
-    def __init__(self, probe: NameChallengeProbe, challenge: NameChallenge, *, checks_https: bool = False) -> None:
+    def __init__(
+        self,
+        probe: NameChallengeProbe,
+        challenge: NameChallenge,
+        *,
+        checks_https: bool = False,
+        only_presence: bool = False,
+    ) -> None:
         self._probe = probe
         self._challenge = challenge
         self._https_check = HttpsCheck() if checks_https else None
+        self._only_presence = only_presence
         self._samples = defaultdict[tuple[str, Responder], _Samples](_Samples)
         self._mixed_addresses = set[str]()
 
@@ -63,7 +72,7 @@ class HostProof:
             return await self._probe(name, address, self._challenge)
 
         first = await send_request(0)
-        if first.responder not in _ANSWERING_RESPONDERS:
+        if first.responder not in _ANSWERING_RESPONDERS or (self._only_presence and first.responder is Responder.HOST):
             return [first]
         samples = self._samples[address, first.responder]
         async with samples.slots:

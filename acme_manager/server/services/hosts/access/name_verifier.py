@@ -106,7 +106,12 @@ class NameVerifier:
         proof = None
         if params.token:
             challenge = self._use_challenge(host_token.id, params.token)
-            proof = HostProof(self._deps.context.probe_name_challenge, challenge, checks_https=params.check_https)
+            proof = HostProof(
+                self._deps.context.probe_name_challenge,
+                challenge,
+                checks_https=params.check_https,
+                only_presence=params.only_presence,
+            )
         permit = await self._find_permit(host_token)
         timed_out = _build_unknown_result(permit, f"the server could not check the name within {_TIMEOUT_SECONDS:g} s")
         results = dict.fromkeys(params.names, timed_out)
@@ -118,7 +123,8 @@ class NameVerifier:
         with trio.move_on_after(_TIMEOUT_SECONDS):
             await map_concurrently(check_name, list(results), max_concurrency=_MAX_CONCURRENT_NAMES_PER_REQUEST)
         for name, result in results.items():
-            self._remember(host_token.id, name, result.status)
+            if not (params.only_presence and result.status is NameStatus.REACHES_HOST):
+                self._remember(host_token.id, name, result.status)
         return NameVerification(names=results)
 
     def list_unverified(self, token_id: str, names: Iterable[str]) -> Sequence[str]:

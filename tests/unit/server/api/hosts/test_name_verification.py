@@ -286,6 +286,24 @@ async def test_contrary_result_ends_a_verification_and_nothing_is_audited():
         assert not await entries(api)
 
 
+async def test_check_of_presence_repeats_only_foreign_answers_and_allows_no_order():
+    names = [NAME, "balanced.example.com"]
+    probed_names = []
+
+    async def probe(name, _address, _challenge):
+        is_foreign = name != NAME and name not in probed_names
+        probed_names.append(name)
+        return ChallengeAnswer(Responder.OTHER if is_foreign else Responder.HOST, "ok")
+
+    async with open_api(lookup=MemoryLookup({f"{name} A": [PUBLIC] for name in names})) as api:
+        set_probe(api, probe)
+        host = Host(api)
+        token = (await host.post("challenge"))["token"]
+        results = (await host.post("verification", token=token, names=names, only_presence=True))["names"]
+        assert [results[name]["status"] for name in names] == ["reaches_host", "shared"]
+        assert (probed_names.count(NAME), host.list_unverified(*names)) == (1, names)
+
+
 async def test_server_probes_only_allowed_names_for_a_host_with_the_permission():
     lookup = MemoryLookup({f"{NAME} A": [PUBLIC], "other.test A": ["192.0.2.2"]})
     lookup.failing.add("broken.example.com")
