@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iter
 from contextlib import asynccontextmanager, suppress
 from datetime import datetime, timedelta
 from functools import partial
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 from urllib.parse import quote, urlencode
 
 import attrs
@@ -43,12 +43,14 @@ from acme_manager.domain.certificates.certificate import (
     stored_certificate_from_json,
 )
 from acme_manager.domain.certificates.names import quote_domain_for_api_path
-from acme_manager.domain.endpoints.probe_report import DueChecksResponse, EndpointProbeReport
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 from acme_manager.domain.hosts.migration import MigrationStatus
 from acme_manager.domain.hosts.service_snippets import UPGRADE_SCRIPT_PATH
 from acme_manager.domain.hosts.sync import SYNC_API_PATH
 from acme_manager.domain.text.sanitize import refuse_private_keys
+
+if TYPE_CHECKING:
+    from acme_manager.domain.endpoints.probe_report import DueChecksResponse, EndpointProbeReport
 
 _Response = TypeVar("_Response")
 _USER_AGENT_HEADERS = {"User-Agent": f"acme-manager-client/{__version__}"}
@@ -414,6 +416,8 @@ class ServerClient(FailoverClient):
 
     async def list_due_endpoints(self, host: str) -> DueChecksResponse:
         """Return the monitored endpoints that this host should check now."""
+        from acme_manager.domain.endpoints.probe_report import DueChecksResponse  # noqa: PLC0415 only for the service
+
         return self._parse_response_document(
             lambda document: msgspec.convert(document, DueChecksResponse),
             await self._send_read_request("GET", f"/endpoint-checks?{urlencode({'host': host})}"),

@@ -6,6 +6,7 @@ import enum
 import re
 from collections.abc import Collection, Iterable, Mapping
 from datetime import UTC, datetime, timedelta
+from functools import cache
 from typing import Any
 
 import attrs
@@ -428,22 +429,25 @@ class AgentHostReport:
         )
 
 
-_converter = Converter()
-for _report_class in (
-    ServiceFault,
-    ManualStep,
-    ServedCertificateProbe,
-    ReportedService,
-    OldClientCertificate,
-    InstalledCertificate,
-    UnmanagedCertificate,
-    InstalledCrl,
-    ReportedSite,
-    AgentHostReport,
-):
-    _converter.register_unstructure_hook(
-        _report_class, make_dict_unstructure_fn(_report_class, _converter, _cattrs_omit_if_default=True)
-    )
+@cache  # generating the hooks takes 5 ms, and most commands send no report
+def _get_converter() -> Converter:
+    converter = Converter()
+    for report_class in (
+        ServiceFault,
+        ManualStep,
+        ServedCertificateProbe,
+        ReportedService,
+        OldClientCertificate,
+        InstalledCertificate,
+        UnmanagedCertificate,
+        InstalledCrl,
+        ReportedSite,
+        AgentHostReport,
+    ):
+        converter.register_unstructure_hook(
+            report_class, make_dict_unstructure_fn(report_class, converter, _cattrs_omit_if_default=True)
+        )
+    return converter
 
 
 def parse_delivering_host(version: str) -> str:
@@ -454,7 +458,7 @@ def parse_delivering_host(version: str) -> str:
 
 def host_report_to_json(report: AgentHostReport) -> dict[str, Any]:
     """Return the report without fields that have their zero value."""
-    record: dict[str, Any] = _converter.unstructure(report)
+    record: dict[str, Any] = _get_converter().unstructure(report)
     return record
 
 

@@ -36,7 +36,6 @@ from acme_manager.agent.setup.sync.tasks import (
     list_wanted_names,
 )
 from acme_manager.agent.site_changes.model import HiddenName, SiteComparison
-from acme_manager.agent.verification.name_lookup import select_names_at_addresses
 from acme_manager.domain.hosts.sync import ExaminedCertificate, NameStatus, SyncExamination, SyncExaminationParams
 
 _STATUSES_WITHOUT_ROUTE = (NameStatus.ELSEWHERE, NameStatus.SHARED, NameStatus.UNREACHABLE)
@@ -150,7 +149,11 @@ def _select_hidden_names(comparison: SiteComparison, names: Collection[str]) -> 
     """Return the names whose DNS records lead to an address at which another site hides their site."""
     selected_names = set(names)
     candidates = {(item.name, item.address): item for item in comparison.hidden_names if item.name in selected_names}
-    resolved = trio.run(select_names_at_addresses, candidates) if candidates else ()
+    if not candidates:
+        return ()
+    from acme_manager.agent.verification.name_lookup import select_names_at_addresses  # noqa: PLC0415 rarely needed
+
+    resolved = trio.run(select_names_at_addresses, candidates)
     return [hidden for key, hidden in candidates.items() if key in resolved]
 
 

@@ -98,9 +98,11 @@ def test_sync_starts_without_the_code_that_only_changes_need() -> None:
         "agent.run.runner",
         "agent.setup.apply.runner",
         "agent.setup.obtain.runner",
+        "agent.verification.services",
         "common.config.model",
         "common.plugin_runner",
         "domain.access.token",
+        "domain.endpoints.endpoint",
         "domain.health.reasons",
     )
     assert "acme_manager.agent.cli.sync" in modules
