@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterator, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor, wait
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
@@ -28,6 +28,7 @@ from acme_manager.agent.setup.sync.model import SyncAction, SyncNotice, SyncOpti
 from acme_manager.agent.setup.sync.name_checks import check_task_names
 from acme_manager.agent.setup.sync.open_requests import list_requested_names
 from acme_manager.agent.setup.sync.plan_limits import RequestCapacity, split_into_requests
+from acme_manager.agent.setup.sync.presence_check import PresenceCheck, list_expected_names
 from acme_manager.agent.setup.sync.tasks import (
     describe_unchanged_names,
     describe_unchanged_sites,
@@ -36,7 +37,13 @@ from acme_manager.agent.setup.sync.tasks import (
     list_wanted_names,
 )
 from acme_manager.agent.site_changes.model import HiddenName, SiteComparison
-from acme_manager.domain.hosts.sync import ExaminedCertificate, NameStatus, SyncExamination, SyncExaminationParams
+from acme_manager.domain.hosts.sync import (
+    ExaminedCertificate,
+    NameResult,
+    NameStatus,
+    SyncExamination,
+    SyncExaminationParams,
+)
 
 _STATUSES_WITHOUT_ROUTE = (NameStatus.ELSEWHERE, NameStatus.SHARED, NameStatus.UNREACHABLE)
 
@@ -50,25 +57,25 @@ def plan_sync(
 ) -> SyncPlan:
     """Return the tasks that make the certificates follow the sites. Raises AcmeManagerError and OSError.
 
-    `plan_ahead` gets the plan's `wanted_names`, and may use `facts` in a thread while the server verifies the names.
-    Its errors are dropped.
+    `plan_ahead` gets the plan's `wanted_names`, and is called before the wait for the server's check of the names.
     """
     with ThreadPoolExecutor() as executor:
         configuration_tests = ConfigurationTests(facts, executor)
         configuration_tests.start_for_running_servers()
+        presence = PresenceCheck(partial(verify_names, host, only_presence=True), list_expected_names(facts, options))
         comparison = compare_host_sites(facts, left_out_names=list_left_out_names(facts), named=options.site_names)
         configuration_tests.start_remaining(comparison)
         tasks = list_tasks(comparison, trio.run(host.fetch_installed_enrollments), options)
         names = [name for task in tasks if not task.is_unused for name in task.names]
         hidden_names = _select_hidden_names(comparison, names)
-        planning_ahead = executor.submit(plan_ahead, list_wanted_names(comparison))
+        plan_ahead(list_wanted_names(comparison))
         check_names = partial(
             _check_names,
             facts,
             host,
             hidden_names={hidden.name for hidden in hidden_names},
             orderable_names=_list_orderable_names(tasks),
-            planning_ahead=planning_ahead,
+            early_results=presence.wait_for_results(),
         )
         checks, check_notices = check_task_names(tasks, check_names)
     requested_names = _select_requested_names(tasks, options, list_requested_names(facts.host_requests))
@@ -181,14 +188,16 @@ def _check_names(
     *,
     hidden_names: Collection[str],
     orderable_names: frozenset[str],
-    planning_ahead: Future[None],
+    early_results: Mapping[str, NameResult],
 ) -> NameChecks:
     """Have the server verify names. A request on this host shows whether a failure only means a missing route."""
-    checks = NameChecks(verify_names(host, names, only_presence=orderable_names.isdisjoint(names)))
+    results = {name: early_results[name] for name in names if name in early_results and name not in orderable_names}
+    remaining = [name for name in names if name not in results]
+    results.update(verify_names(host, remaining, only_presence=orderable_names.isdisjoint(remaining)))
+    checks = NameChecks(results)
     doubtful = checks.select(checks.results, *_STATUSES_WITHOUT_ROUTE)
     if not doubtful:
         return checks
-    wait([planning_ahead])  # only one thread at a time may use the facts
     server = facts.web_servers.on_port_80
     change = facts.web_servers.predict_route_change(server, (), add=doubtful) if server else None
     unrouted = set(probe_routes_once(doubtful, change))

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
 from functools import cached_property
 
 import attrs
@@ -35,6 +36,7 @@ from acme_manager.agent.setup.sync.open_requests import OpenProposal, list_open_
 from acme_manager.agent.setup.sync.planning import plan_sync
 from acme_manager.agent.setup.sync.redirects import RedirectStep, apply_redirect_step, plan_redirect_step
 from acme_manager.agent.setup.sync.session import SyncSession, create_sync_request, number_tasks, submit_sync_request
+from acme_manager.common.errors import AcmeManagerError
 from acme_manager.domain.hosts.migration import MigrationState, MigrationStatus
 from acme_manager.domain.hosts.sites import SYNC_COMMAND
 
@@ -80,9 +82,10 @@ class HostSync:
 
     def _plan_ahead(self, wanted_names: Collection[str] | None) -> None:
         """Plan what does not depend on the verification of names. A step that fails here is repeated in its turn."""
-        _ = self.redirects
         desired = DesiredState(keeps_site_files=self._options.keeps_site_files, wanted_names=wanted_names)
-        self._plan_without_tasks = plan_host(self._facts, desired)
+        with suppress(AcmeManagerError, OSError):
+            _ = self.redirects
+            self._plan_without_tasks = plan_host(self._facts, desired)
 
     @cached_property
     def _direct_plan(self) -> HostPlan:

@@ -9,6 +9,7 @@ import pytest
 
 from acme_manager.agent.cli.service_flags import ServiceRemoveFlags
 from acme_manager.agent.cli.service_remove import remove_service
+from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.journal.store import Journal
 from acme_manager.agent.setup.sync import plan_limits, planning, runner
 from acme_manager.agent.setup.web_servers.change import WebServerDriver, WebServerRefused
@@ -16,7 +17,7 @@ from acme_manager.agent.site_changes.history import load_history
 from acme_manager.agent.web_config.files import ConfigFiles
 from acme_manager.common.errors import Conflict
 from acme_manager.domain.hosts.migration import MigrationState
-from acme_manager.domain.hosts.sync import NameStatus
+from acme_manager.domain.hosts.sync import NameResult, NameStatus
 from tests.unit.agent.cli.syncing_host import SyncingHost
 
 
@@ -27,6 +28,12 @@ def fixture_host(tmp_path, monkeypatch, capsys):
 
 def list_states(result):
     return {item["names"][0]: item["state"] for item in result["certificates"]}
+
+
+@pytest.fixture(name="recorded_names")
+def fixture_recorded_names(host, monkeypatch):
+    """Stand in for the state file, which the host's fake agent does not write."""
+    monkeypatch.setattr(HostFacts, "installed_names", {"le/a.test": {"a.test", "www.a.test"}})
 
 
 def add_waiting_site(host):
@@ -226,17 +233,20 @@ def test_sync_without_changes_reads_the_sites_once(host, monkeypatch):
     assert read_paths.count(host.sites) == 1
 
 
+@pytest.mark.usefixtures("recorded_names")
 def test_configuration_test_and_planning_run_during_the_verification(host, monkeypatch):
     meeting = threading.Barrier(3, timeout=30)
 
     def meet_before(function):
-        def call(*arguments, **options):
+        def call(*arguments):
             meeting.wait()
-            return function(*arguments, **options)
+            return function(*arguments)
 
         return call
 
-    for owner, name in ((planning, "verify_names"), (runner, "plan_host"), (WebServerDriver, "test_configuration")):
+    verify_names = meet_before(planning.verify_names)
+    monkeypatch.setattr(planning, "verify_names", lambda host, names, **_: verify_names(host, names) if names else {})
+    for owner, name in ((runner, "plan_host"), (WebServerDriver, "test_configuration")):
         monkeypatch.setattr(owner, name, meet_before(getattr(owner, name)))
     assert not host.sync()["changed"]
 
@@ -246,14 +256,21 @@ def test_failure_of_the_planning_during_the_verification_is_an_error(host, monke
     with pytest.raises(OSError, match="journal"):
         host.sync()
 
-    assert host.list_ordered_names() == ["new.test"]
 
-
-@pytest.mark.parametrize("has_new_site", [False, True])
-def test_plan_looks_for_a_load_balancer_only_before_an_order(host, monkeypatch, has_new_site):
-    if has_new_site:
-        host.add_site("new.test")
+@pytest.mark.parametrize("has_new_name", [False, True])
+@pytest.mark.usefixtures("recorded_names")
+def test_plan_looks_for_a_load_balancer_only_before_an_order(host, monkeypatch, has_new_name):
+    if has_new_name:
+        host.sites.write_text(host.sites.read_text().replace("www.a.test;", "www.a.test new.a.test;"))
     verify_names = Mock(side_effect=planning.verify_names)
     monkeypatch.setattr(planning, "verify_names", verify_names)
     host.sync()
-    assert verify_names.call_args.kwargs == {"only_presence": not has_new_site}
+    checks = [(len(call.args[1]), call.kwargs["only_presence"]) for call in verify_names.call_args_list if call.args[1]]
+    assert checks == ([(2, True), (3, False)] if has_new_name else [(2, True)])
+
+
+@pytest.mark.usefixtures("recorded_names")
+def test_names_of_a_failed_early_check_are_checked_again(host, monkeypatch):
+    moved = dict.fromkeys(["a.test", "www.a.test"], NameResult(status=NameStatus.ELSEWHERE))
+    monkeypatch.setattr(planning, "verify_names", Mock(side_effect=[Conflict("the challenge has expired"), moved]))
+    assert [notice["subjects"] for notice in host.sync()["notices"]] == [["a.test"], ["www.a.test"]]
