@@ -16,7 +16,6 @@ from acme_manager.agent.setup.inventory.model import ACME_SH, CERTBOT, LEGO, Cli
 from acme_manager.agent.setup.inventory.renewals import (
     is_stopped_certbot_renewal,
 )
-from acme_manager.agent.setup.inventory.served import find_serving_ports, read_installed_leaves
 from acme_manager.agent.setup.inventory.survey import HostSurvey
 from acme_manager.common.errors import AcmeManagerError
 from acme_manager.common.util.clock import SystemClock
@@ -105,6 +104,8 @@ class StopPlan:
 
 def list_valid_names(places: AgentInstallation) -> set[str]:
     """Return the names of the installed server certificates that have not expired."""
+    from acme_manager.agent.setup.inventory.served import read_installed_leaves  # noqa: PLC0415 imports all probes
+
     now = SystemClock().now()
     leaves = read_installed_leaves(places).values()
     return {name for leaf in leaves if leaf.not_after > now and not leaf.client_only for name in leaf.names}
@@ -114,6 +115,8 @@ def examine_stops(places: AgentInstallation, survey: HostSurvey, certificates: S
     """Return what still serves or reads each certificate. Blocks."""
     if not certificates:
         return StopPlan(())
+    from acme_manager.agent.setup.inventory.served import find_serving_ports  # noqa: PLC0415 imports all probes
+
     ports = find_serving_ports(places, certificates)
     installed_names = list_valid_names(places)
     stops = []
