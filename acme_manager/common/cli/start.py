@@ -10,7 +10,6 @@ import warnings
 from importlib import import_module
 
 _UNUSED_DEPENDENCIES_BY_LIBRARY = {"structlog": ("rich",), "httpx": ("click",), "httpcore": ("anyio", "h2")}
-_SYNC_ALLOCATIONS_PER_COLLECTION = 20_000  # with the default of 700, collections take a twentieth of the time
 _STDOUT_FD = 1
 _HEALTH_FLAGS = frozenset({"-health", "--health"})
 _HELP_WORDS = frozenset({"help", "h", "help-all"})
@@ -27,7 +26,6 @@ def client() -> int:
     if sys.argv[1:] == ["relay"]:  # a CA is waiting, so the rest of the agent is not imported
         return _import_and_run_program("client", "acme_manager.agent.relay.main")
     if sys.argv[1:2] == ["sync"]:  # usually changes nothing, and then needs none of the service's code
-        gc.set_threshold(_SYNC_ALLOCATIONS_PER_COLLECTION)
         return _import_and_run_program("client", "acme_manager.agent.cli.sync")
     return _import_and_run_program("client", "acme_manager.agent.cli.main")
 
