@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import csv
+import enum
 import io
 import re
 from collections import defaultdict
@@ -28,6 +29,11 @@ _ADDRESS_HEADING = re.compile(
     r"add?ress|url|host|domain|fqdn|endpoint|site|dns|server|common.?name|^(?:name|certificate|subject|cn)$",
     re.IGNORECASE,
 )
+_HOST_HEADING_WORD = re.compile(
+    r"host(?:name)?s?|fqdns?|domains?|urls?|endpoints?|websites?|add?ress(?:es?)?|dns|common|cn"
+)
+_VAGUE_HEADING_WORD = re.compile(r"servers?|sites?|names?|certificates?|subject|target|ip|port|and|or")
+_IP_ADDRESS_HEADING = re.compile(r"ip\W*add?ress\w*")
 _MAX_HEADING_CHARACTERS = 100
 _WEB_SCHEMES = frozenset({"http", "https", "wss"})
 _PORT_BY_TLS_SCHEME = {
@@ -55,6 +61,14 @@ class AddressList(NamedTuple):
 
     addresses: list[ListedAddress]
     column: str
+
+
+class _HeadingFit(enum.IntEnum):
+    """How clearly a heading says that its column has the addresses to monitor."""
+
+    OTHER = 0  # File, User, Renewal URL
+    VAGUE = 1  # Name, Server, IP address, or no heading
+    HOST = 2  # Host, Domain name, URL
 
 
 class _Row(NamedTuple):
@@ -119,24 +133,38 @@ def _rate_as_headings(row: _Row) -> tuple[bool, int]:
     return cell_count > 1 and any(map(_ADDRESS_HEADING.search, row.cells)), cell_count
 
 
-def _choose_address_column(headings: _Row, rows: Sequence[_Row]) -> int:
-    """Return the column with the most different hosts: other columns repeat a machine's or a reseller's address.
+def _rate_heading(heading: str) -> _HeadingFit:
+    """Rate the whole heading, because a further word changes its meaning, as in "Domain user"."""
+    words = re.findall(r"[^\W\d_]+", _IP_ADDRESS_HEADING.sub("ip", heading.lower().replace("_", " ")))
+    specific_words = [word for word in words if not _VAGUE_HEADING_WORD.fullmatch(word)]
+    if not specific_words:
+        return _HeadingFit.VAGUE
+    return _HeadingFit.HOST if all(map(_HOST_HEADING_WORD.fullmatch, specific_words)) else _HeadingFit.OTHER
 
-    Among equal columns, the first one with a fitting heading is chosen.
+
+def _choose_address_column(headings: _Row, rows: Sequence[_Row]) -> int:
+    """Return the column whose heading fits best: file names and dotted usernames look like host names too.
+
+    Among equal headings, the column with the most different hosts is chosen, because other columns repeat a machine's
+    or a reseller's address.
     """
     hosts_by_column: defaultdict[int, set[str]] = defaultdict(set)
     for row in rows:
         for column, cell in enumerate(row.cells):
             if _has_addresses(cell):
                 hosts_by_column[column].add(_extract_host(_split_words(cell)[0]))
+    host_columns = {column for column, cell in enumerate(headings.cells) if _rate_heading(cell) is _HeadingFit.HOST}
 
-    def rate_column(column: int) -> tuple[int, bool]:
+    def rate_column(column: int) -> tuple[bool, _HeadingFit, int, bool]:
+        heading = headings.get_cell(column)
+        fit = _rate_heading(heading)
         # A name counts twice, because certificates are valid for names. No check can connect to a wildcard.
         hosts = [host for host in hosts_by_column[column] if "*" not in host]
         name_count = sum(not _is_ip_address(host) for host in hosts)
-        return len(hosts) + name_count, bool(_ADDRESS_HEADING.search(headings.get_cell(column)))
+        is_plausible = bool(hosts) and fit is not _HeadingFit.OTHER
+        return is_plausible, fit, len(hosts) + name_count, bool(_ADDRESS_HEADING.search(heading))
 
-    return max(sorted(hosts_by_column), key=rate_column)
+    return max(sorted(host_columns.union(hosts_by_column)), key=rate_column)
 
 
 def _read_table(headings: _Row, rows: Sequence[_Row], address_column: int) -> Iterator[ListedAddress]:

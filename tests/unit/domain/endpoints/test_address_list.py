@@ -40,6 +40,26 @@ def test_column_with_the_most_different_hosts_is_read_and_named(text, column):
     assert address_list.column == column
 
 
+@pytest.mark.parametrize("heading", ["Host", "Hostname", "Host name / IP", "FQDN", "URL", "Server", "ip_address"])
+@pytest.mark.parametrize("other", ["File", "User", "Domain user", "Server certificate file"])
+def test_heading_wins_over_a_column_that_only_looks_like_host_names(heading, other):
+    address_list = read_address_list(f"{other},{heading},Port\nshop.pem,a.example,443\njane.roe,10.0.0.2,587")
+    assert [listed.address for listed in address_list.addresses] == ["a.example:443", "10.0.0.2:587"]
+
+
+@pytest.mark.parametrize(
+    ("text", "column"),
+    [
+        ("Name,Host\njane.roe,10.0.0.1\njohn.doe,10.0.0.1", "Host"),
+        ("File,Host\nshop.pem,nas\nmail.pem,printer", "Host"),
+        ("Host,IP\nnas,10.0.0.1\nprinter,10.0.0.2", "IP"),
+        ("Name,Link\nShop,a.example\nMail,b.example", "Link"),
+    ],
+)
+def test_vague_heading_counts_only_with_addresses_and_after_a_host_column(text, column):
+    assert read_address_list(text).column == column
+
+
 def test_one_name_in_another_column_displaces_no_list_of_ip_addresses():
     assert read_address_list("Notes,IP\nvendor.example,10.0.0.1\n,10.0.0.2\n,10.0.0.3").column == "IP"
 
