@@ -40,7 +40,8 @@ class MonitorCertificateParams:
     """The body of POST `/api/v1/endpoints/from-certificate`.
 
     `certificate` is an ID: `OWNER/NAME` or `OWNER/ISSUER/DOMAIN`. The other settings apply to all of its endpoints.
-    Of the `confirmed_addresses`, each endpoint gets the addresses that its name resolves to.
+    Of the `confirmed_addresses`, each endpoint gets the addresses that its name resolves to. An existing endpoint
+    keeps its `starttls` and `allow_untrusted`, unless the request sets them.
     """
 
     certificate: str = ""
@@ -106,8 +107,10 @@ def can_change_endpoint(viewer: Viewer, scope: Scope, endpoint: MonitoredEndpoin
     return viewer.has_scope(scope, endpoint.owner) and registry.is_accessible(endpoint, viewer.write_access)
 
 
-async def save_endpoint(viewer: Viewer, params: EndpointParams) -> tuple[EndpointStatus, bool]:
-    """Add an endpoint or replace its settings. Return its status, and whether the endpoint is new.
+async def save_endpoint(
+    viewer: Viewer, params: EndpointParams, *, may_replace: bool = True
+) -> tuple[EndpointStatus, bool]:
+    """Add an endpoint or, with `may_replace`, replace its settings. Return its status, and whether the endpoint is new.
 
     Raises AccessDenied, NotFound, InvalidRequest and the errors of `EndpointStore.save`.
     """
@@ -116,6 +119,8 @@ async def save_endpoint(viewer: Viewer, params: EndpointParams) -> tuple[Endpoin
     certificate_key = _complete_certificate_key(viewer, owner, params.certificate)
     endpoint = parse_endpoint(attrs.evolve(params, owner=owner, certificate=certificate_key))
     current_request().set_audit_subject(build_owned_subject(ObjectKind.ENDPOINT, endpoint.owner, endpoint.title))
+    if not may_replace:
+        _reject_other_settings(viewer, endpoint)
     (endpoint,) = await _authorize_endpoints(viewer, [endpoint])
     if endpoint.certificate:
         try:
@@ -130,6 +135,18 @@ async def save_endpoint(viewer: Viewer, params: EndpointParams) -> tuple[Endpoin
     changes = describe_field_changes(before, _get_audit_fields(endpoint)) or "nothing"
     current_request().set_audit_detail(describe_save(changes, is_new=previous is None))
     return find_endpoint(viewer, endpoint.id), previous is None
+
+
+def _reject_other_settings(viewer: Viewer, endpoint: MonitoredEndpoint) -> None:
+    """Raise InvalidRequest if an endpoint is already monitored, with other settings."""
+    _require_permission(viewer, Scope.CREATE, endpoint)
+    saved = current_services().features.endpoints.registry.endpoints.get(endpoint.key)
+    if saved is not None and replace(saved, confirmed_addresses=endpoint.confirmed_addresses) != endpoint:
+        raise InvalidRequest(
+            f"{endpoint.title} is already monitored, with other settings. To change the settings, open the endpoint in "
+            "the list, and select Edit",
+            "address",
+        )
 
 
 def build_endpoint_for_certificate(
@@ -227,7 +244,7 @@ async def monitor_certificate(
             allow_untrusted=params.allow_untrusted,
             confirmed_addresses=params.confirmed_addresses,
         )
-        endpoints.append(parse_endpoint(settings))
+        endpoints.append(_keep_saved_settings(parse_endpoint(settings)))
     endpoints = await _authorize_endpoints(viewer, endpoints)
     fields = {
         "port": str(params.port),
@@ -238,6 +255,18 @@ async def monitor_certificate(
     current_request().set_audit_detail(describe_field_changes(None, fields))
     await current_services().features.endpoints.store.save(certificate.owner, endpoints, may_confirm=viewer.admin)
     return [find_endpoint(viewer, endpoint.id) for endpoint in endpoints], skipped
+
+
+def _keep_saved_settings(endpoint: MonitoredEndpoint) -> MonitoredEndpoint:
+    """Fill in the settings that a request for many endpoints leaves empty, if the endpoint is already monitored."""
+    saved = current_services().features.endpoints.registry.endpoints.get(endpoint.key)
+    if saved is None:
+        return endpoint
+    return replace(
+        endpoint,
+        starttls=endpoint.starttls or saved.starttls,
+        allow_untrusted=endpoint.allow_untrusted or saved.allow_untrusted,
+    )
 
 
 async def check_endpoint(viewer: Viewer, endpoint_id: str) -> EndpointStatus:

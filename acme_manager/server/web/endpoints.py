@@ -132,7 +132,7 @@ async def submit_save_endpoint(viewer: Viewer, form: Form) -> Response:
         allow_untrusted=form.is_checked("allow_untrusted"),
         confirmed_addresses=form.get_words("confirmed_addresses"),
     )
-    status, _is_new = await save_endpoint(viewer, params)
+    status, _is_new = await save_endpoint(viewer, params, may_replace=bool(form["id"]))
     return redirect_to("endpoint", id=status.endpoint.id, flash="endpoint-saved")
 
 
