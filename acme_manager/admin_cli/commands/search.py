@@ -1,4 +1,4 @@
-"""`acme-manager search`: one search for certificates of all kinds, hosts, tokens, owners and issuers."""
+"""`acme-manager search`: one search for certificates of all kinds, hosts, endpoints, tokens, owners and issuers."""
 
 from __future__ import annotations
 

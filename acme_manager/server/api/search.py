@@ -1,4 +1,4 @@
-"""`/api/v1/search`: one search for certificates of all kinds, hosts, tokens, owners and issuers."""
+"""`/api/v1/search`: one search for certificates of all kinds, hosts, endpoints, tokens, owners and issuers."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class GlobalSearchQuery(msgspec.Struct, frozen=True, kw_only=True):
 class SearchResult(msgspec.Struct, frozen=True, kw_only=True):
     """A search result. Links lead to pages of the web UI, and are relative to `/ui/`.
 
-    - `id`: the ID of the certificate, discovered certificate, host or token, or the object of an audit entry.
+    - `id`: the ID of the certificate, discovered certificate, host, endpoint or token, or the object of an audit entry.
     - `serial`, `expires_at`, `status_label`: describe the version that matched.
     - `display_status`: only for the current version of a managed certificate.
     - `hosts`: the first 20 of the `host_count` hosts or locations that hold this version.
@@ -69,7 +69,7 @@ class SearchResponse(msgspec.Struct, frozen=True, kw_only=True):
 @routes.get("")
 @describe_route({200: SearchResponse}, query=GlobalSearchQuery, security=ANY_CALLER, problems=(400, 401, 403, 503))
 async def search_globally() -> Response:
-    """Search certificates of all kinds, hosts, tokens, owners and issuers.
+    """Search certificates of all kinds, hosts, endpoints, tokens, owners and issuers.
 
     Finds current, earlier, deleted and discovered certificates by serial number or fingerprint, and wildcard
     certificates by a name that they cover. Check `complete` before you conclude that a certificate is unknown.

@@ -53,6 +53,7 @@ _SECTIONS: Mapping[SearchKind, _Section] = {
     SearchKind.AUDIT: _Section("Audit log entries", "scroll-text"),
     SearchKind.PAGE: _Section("Pages", "arrow-right"),
     SearchKind.HOST: _Section("Hosts", "server", "hosts"),
+    SearchKind.ENDPOINT: _Section("Monitored endpoints", "server", "endpoints"),
     SearchKind.TOKEN: _Section("Tokens", "key-round", "tokens"),
     SearchKind.OWNER: _Section("Owners", "users"),
     SearchKind.ISSUER: _Section("Issuers", "landmark"),

@@ -23,6 +23,7 @@ class SearchKind(enum.StrEnum):
     AUDIT = "audit"
     PAGE = "page"
     HOST = "host"
+    ENDPOINT = "endpoint"
     TOKEN = "token"  # noqa: S105 not a secret
     OWNER = "owner"
     ISSUER = "issuer"

@@ -1,4 +1,4 @@
-"""Searches everything that a viewer may see: certificates of all kinds, hosts, tokens, owners and issuers."""
+"""Searches everything that a viewer may see: certificates, hosts, endpoints, tokens, owners and issuers."""
 
 from __future__ import annotations
 
@@ -99,6 +99,7 @@ async def _collect_candidates(viewer: Viewer, query: GlobalQuery) -> Mapping[Sea
     issuers = filter(make_issuer_filter(viewer.token), services.settings.issuers)
     return {
         SearchKind.HOST: await _collect_host_candidates(viewer, query),
+        SearchKind.ENDPOINT: await _collect_endpoint_candidates(viewer),
         SearchKind.TOKEN: [
             (normalize_for_search(f"{token.token_name} {token.purpose} {token.id}"), _build_token_hit(token))
             async for token in CooperativeIterator(services.access.tokens.list_tokens())
@@ -141,4 +142,19 @@ async def _collect_host_candidates(viewer: Viewer, query: GlobalQuery) -> Search
         detail = omit_default_owner(host.owner) if viewer.sees_all else ""
         hit = SearchHit(id=host.key, title=name, link=build_host_page_url(host.owner, name), detail=detail)
         candidates.append((query_words if is_holder else name.casefold(), hit))
+    return sorted(candidates, key=lambda candidate: (candidate[1].title, candidate[1].id))
+
+
+async def _collect_endpoint_candidates(viewer: Viewer) -> SearchCandidates:
+    """Return the visible monitored endpoints, which also match the IP addresses of their last check."""
+    if viewer.public:
+        return []
+    statuses = await current_services().features.endpoints.registry.list_statuses(viewer.read_access)
+    candidates = []
+    async for status in CooperativeIterator(statuses):
+        endpoint = status.endpoint
+        detail = omit_default_owner(endpoint.owner) if viewer.sees_all else ""
+        hit = SearchHit(id=endpoint.id, title=endpoint.title, link=endpoint.page, detail=detail)
+        addresses = (result.address for result in status.state.addresses)
+        candidates.append((normalize_for_search(" ".join((endpoint.title, *addresses))), hit))
     return sorted(candidates, key=lambda candidate: (candidate[1].title, candidate[1].id))

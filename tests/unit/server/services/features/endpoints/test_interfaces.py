@@ -20,6 +20,7 @@ from tests.unit.agent.verification.scripted_server import context, long_probe_ti
 from tests.unit.server.api.harness import Api
 from tests.unit.server.api.socket_server import open_server
 from tests.unit.server.services.features.endpoints.monitoring import LOOPBACK_CONFIG, SHOP, issue_chain, open_monitor
+from tests.unit.server.services.harness import ALICE, certificate_params
 from tests.unit.server.web.browser import owner
 
 POP3 = [(b"", b"+OK\r\n"), (b"STLS\r\n", b"+OK\r\n")]
@@ -131,8 +132,28 @@ async def test_owner_adds_checks_edits_and_removes_an_endpoint_in_the_web_ui() -
             assert SHOP in (await alice.get(address)).text
 
         (endpoint,) = await monitor.send("GET", "endpoints")
+        bob = await owner(monitor.api, username="bob")
+        for text in (SHOP, f"https://{SHOP}/", "127.0.0.1"):
+            assert endpoint["id"] in [hit["id"] for hit in (await monitor.send("GET", f"search?q={text}"))["results"]]
+            for browser in (alice, bob):
+                links = [link["href"] for link in (await browser.get(f"find?q={text}")).id("hits").all("a")]
+                assert (f"endpoint?id={endpoint['id']}" in links) == (browser is alice)
         form = (await alice.get(f"endpoint-form?id={endpoint['id']}")).form("endpoint-form")
         await alice.submit(form, allow_untrusted="on")
         assert await monitor.run_checks() == ("healthy", [])
+        form = (await alice.get("endpoint-form")).form("endpoint-form")
+        assert "already monitored" in (await alice.submit(form, address=SHOP)).wrong()["address"]
+        assert (await monitor.send("GET", "endpoints"))[0]["allow_untrusted"]
+        assert (await alice.submit(form, address=SHOP, allow_untrusted="on")).status == 303
         form = (await alice.get(f"endpoint-remove?id={endpoint['id']}")).form("endpoint-remove")
         assert "No endpoints are monitored" in (await alice.follow(await alice.submit(form))).text
+
+
+async def test_monitoring_all_names_keeps_the_settings_of_an_existing_endpoint() -> None:
+    async with open_monitor() as monitor:
+        params = certificate_params(domain=SHOP.partition(":")[0])
+        stored = await monitor.api.services.certificates.actions.request(ALICE, params)
+        body = {"certificate": stored.certificate.key}
+        for settings in ({"allow_untrusted": True, "starttls": "smtp"}, {}):
+            (endpoint,) = (await monitor.send("POST", "endpoints/from-certificate", body | settings))["endpoints"]
+            assert (endpoint["allow_untrusted"], endpoint["starttls"]) == (True, "smtp")
