@@ -23,6 +23,10 @@ function saveSelection() {
 }
 
 function restoreSelection(root) {
+  if (root.querySelector("form#all-matches")) { // all matches replace the selected rows
+    selectedRows.clear();
+    sessionStorage.removeItem("selectedRows");
+  }
   const form = root.querySelector("form[data-counts]");
   if (!form) return;
   for (const [id, value] of selectedRows) {

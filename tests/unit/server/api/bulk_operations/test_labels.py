@@ -101,7 +101,7 @@ async def test_all_matches_are_selected_without_script_and_forms_lead_back_to_th
         link = (await admin.get(address)).root.one("p", **{"class": "all-matches"}).one("a")
         page = await admin.get(link["href"].partition("#")[0])
         all_matches = page.form("operation-new").values
-        assert all_matches.get("list_query") == page.form("operation-preview").values.get("list_query")
+        assert not page.has_form("operation-preview"), "no buttons act on the rows of this page alone"
         transfer_page = await admin.post("certificates-owner", all_matches)
         labels_page = await admin.post("certificates-labels", all_matches)
         done = await admin.submit(labels_page.form("certificates-label"), add="team=web")
