@@ -177,6 +177,25 @@ def test_selection_survives_search_pagination_and_navigation(anna: BrowserUser) 
     expect(page.get_by_role("heading", name="Replace 11 certificates?")).to_be_visible()
 
 
+def test_selecting_all_matches_replaces_the_selected_rows(anna: BrowserUser) -> None:
+    page = anna.page
+    anna.go("certificates?q=shop&limit=10")
+    page.get_by_label("Select all on this page").check()
+    page.get_by_role("link", name=f"Select all {MANY} matches").click()
+    expect(page.get_by_text(f"All {MANY} matches selected")).to_be_in_viewport()
+    expect(page.get_by_role("button", name="Replace")).to_have_count(1)
+    page.get_by_role("link", name="Clear", exact=True).click()
+    expect(page.locator("[data-selected-count]")).to_have_text("0 selected")
+
+
+def test_audit_log_cuts_off_no_object_or_actor(anna: BrowserUser) -> None:
+    anna.page.set_viewport_size({"width": 1280, "height": 800})
+    anna.go("audit")
+    parts = anna.page.locator(".audit-table td, .audit-table td > span")
+    assert parts.count()
+    assert not parts.evaluate_all("parts => parts.filter(part => part.scrollWidth > part.clientWidth + 1).length")
+
+
 def test_back_and_reload_restore_input_without_resubmitting(anna: BrowserUser) -> None:
     page, hosts = anna.page, anna.page.get_by_role("link", name="Hosts", exact=True)
     anna.go("token-create")
