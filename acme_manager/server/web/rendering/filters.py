@@ -17,7 +17,7 @@ from acme_manager.common.portable.object_ids import shorten_id
 from acme_manager.domain.access.patterns import validate_issuer_pattern, validate_name_pattern
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.bulk_operations.operation import BulkOperationKind, BulkOperationState
-from acme_manager.domain.certificates.certificate import ADDITIONAL_FIELDS
+from acme_manager.domain.certificates.certificate import ADDITIONAL_FIELDS, Certificate
 from acme_manager.domain.certificates.key_labels import format_key_type
 from acme_manager.domain.certificates.names import domain_to_unicode
 from acme_manager.domain.certificates.titles import (
@@ -205,6 +205,12 @@ def explain_unmatchable_pattern(pattern: str, field: str) -> str:
     return ""
 
 
+def list_alternative_names(certificate: Certificate) -> list[str]:
+    """Return each name other than the primary name once. `san` may repeat the primary name."""
+    names = dict.fromkeys(split_comma_list(certificate.san))
+    return [name for name in names if name.lower() != certificate.domain.lower()]
+
+
 FILTERS: Mapping[str, Callable[..., Any]] = {
     "short_id": shorten_id,
     "instant": format_absolute_time,
@@ -221,6 +227,7 @@ FILTERS: Mapping[str, Callable[..., Any]] = {
     "moment": parse_timestamp,
     "unicode": domain_to_unicode,
     "split_names": split_comma_list,
+    "alternative_names": list_alternative_names,
     "owner": reveal_hidden_whitespace,
     "why_useless": explain_unmatchable_pattern,
     "discovery_source": format_source,

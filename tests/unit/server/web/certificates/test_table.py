@@ -18,7 +18,7 @@ from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCert
 from acme_manager.domain.renewal.plan import RenewalState
 from acme_manager.domain.text.csv_text import escape_csv_cell
 from tests.unit.server.api.harness import Api, open_api
-from tests.unit.server.services.harness import NOW, certificate_params
+from tests.unit.server.services.harness import ALICE, NOW, certificate_params
 from tests.unit.server.services.monitoring.catalogue.harness import certificate
 from tests.unit.server.web.browser import Page, administrator, owner
 
@@ -301,3 +301,11 @@ async def test_empty_list_links_to_visible_failed_requests(monkeypatch) -> None:
         (link,) = line.all("a")
         assert "the CA refuses" in (await browser.get(link["href"])).text
         assert not (await (await owner(api)).get("certificates")).id("failed-requests").all("a")
+
+
+async def test_primary_name_is_not_counted_among_the_other_names() -> None:
+    async with open_api() as api:
+        params = certificate_params(domain="www.example.com", san="example.com,www.example.com")
+        await api.services.certificates.actions.request(ALICE, params)
+        page = await (await administrator(api)).get("certificates")
+        assert "1 more name" in page.id("certificate-list").text
