@@ -54,7 +54,7 @@ class ApprovalRow(msgspec.Struct, frozen=True, kw_only=True):
     request: ApprovalRequest
     requester: str
     requested_at: datetime | None
-    is_own: bool  # the viewer could approve it, had they not asked for it
+    other_approvers: str  # whom to ask, if the viewer could approve the request but has asked for it
     may_approve: bool
     may_deny: bool
     may_withdraw: bool
@@ -226,7 +226,8 @@ def _build_approval_row(viewer: Viewer, request: ApprovalRequest) -> ApprovalRow
     teams = participant.list_represented_teams(request)
     is_open = status in {ApprovalStatus.PENDING, ApprovalStatus.DENIED}
     awaits_viewer = is_open and any(team in request.outstanding_teams for team in teams)
-    is_own = awaits_viewer and current_services().features.approvals.is_applicant(participant, request)
+    approvals = current_services().features.approvals
+    is_own = awaits_viewer and approvals.is_applicant(participant, request)
     if status is ApprovalStatus.PENDING:
         # Administrators could withdraw any request, but are offered Deny for the requests of other users.
         may_withdraw = participant.may_cancel(request) and (is_own or not viewer.admin)
@@ -234,9 +235,9 @@ def _build_approval_row(viewer: Viewer, request: ApprovalRequest) -> ApprovalRow
         may_withdraw = status is ApprovalStatus.APPROVED and bool(teams)
     return ApprovalRow(
         request=request,
-        requester=current_services().features.approvals.describe_requester(request),
+        requester=approvals.describe_requester(request),
         requested_at=from_unix_milliseconds(request.requested_at) if request.requested_at else None,
-        is_own=is_own,
+        other_approvers=approvals.describe_other_approvers(participant, request) if is_own else "",
         may_approve=awaits_viewer and not is_own,
         may_deny=status is ApprovalStatus.PENDING and bool(teams) and not may_withdraw,
         may_withdraw=may_withdraw,

@@ -138,6 +138,15 @@ async def test_review_lists_the_invitees_of_a_removed_invitee():
         assert "dora" in page.id("unused-invitations").text
 
 
+async def test_offboarding_page_leads_to_removed_invited_users():
+    async with open_api() as api, audited(api):
+        await accept(api, await invite(api, "anna"))
+        await call(api, "POST", "/users/offboard", {"api_key": "anna"})
+        admin = await administrator(api)
+        link = (await admin.get("offboarding")).id("offboarded").one("a")
+        assert "anna" in (await admin.get(link["href"])).id("entries").text
+
+
 async def test_chain_of_inviters_is_limited(monkeypatch):
     monkeypatch.setattr("acme_manager.server.services.access.users.store._MAX_INVITERS", 1)
     async with open_api() as api:
@@ -157,6 +166,27 @@ async def test_inviter_is_no_second_person_after_a_new_link_from_another_key():
         [approval] = await call(api, "GET", "/approvals")
         await call(api, "POST", f"/approvals/{approval['id']}/approve", {}, key=annas_key, status=409)
         await call(api, "POST", f"/approvals/{approval['id']}/approve", {}, key="other")
+
+
+async def test_applicant_learns_who_can_approve():
+    async with open_api() as api:
+        annas_key = await accept(api, await invite(api, "anna"))
+        anna = await Browser(api).log_in(annas_key)
+        await api.services.access.teams.save_team("pay", Team(protected_names=("pay.example.com",)))
+        body = {"issuer": "test", "domain": "pay.example.com"}
+        await call(api, "POST", "/certificate?owner=web", body, status=403)
+        [approval] = await call(api, "GET", "/approvals")
+        approve = partial(call, api, "POST", f"/approvals/{approval['id']}/approve", {})
+        assert "no other administrator can approve" in (await approve(key=annas_key, status=409))["detail"]
+        assert "no other administrator can approve" in (await anna.get("approvals")).text
+
+        viewer_key = ApiKey(hash=hash_secret("viewer"), purpose="Auditor", read_only=True)
+        configure_common(api.services, api_keys=(ApiKey(hash=hash_secret("other"), purpose="Olga"), viewer_key))
+        await accept(api, await invite(api, "ben", key="other"))
+        assert "these administrators: Olga, ben." in (await anna.get("approvals")).text
+
+        await api.services.access.teams.save_team("web", Team(approved_names=("pay.example.com",)))
+        await call(api, "POST", "/certificate?owner=web", body, status=201)
 
 
 async def test_review_warns_of_the_entries_that_a_restore_has_lost(autojump_clock, capsys):

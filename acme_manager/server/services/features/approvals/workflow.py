@@ -25,7 +25,7 @@ from acme_manager.common.errors import (
 )
 from acme_manager.common.util.concurrency import CooperativeIterator, WakeupEvent
 from acme_manager.domain.access.approval import ALL_ISSUERS, ApprovalParticipant, ApprovalRequest, ApprovalStatus
-from acme_manager.domain.access.origin import CreatorRole
+from acme_manager.domain.access.origin import CreatorRole, Person
 from acme_manager.domain.access.team import Team
 from acme_manager.domain.access.token import Token
 from acme_manager.domain.certificates.certificate import Certificate
@@ -36,7 +36,7 @@ from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.server.services.access.approval_requests import ApprovalRequestDue
 from acme_manager.server.services.access.owner_names import collect_owner_names
 from acme_manager.server.services.access.teams.store import TeamStore
-from acme_manager.server.services.access.users.store import UserDirectory
+from acme_manager.server.services.access.users.store import UserDirectory, UserRole
 from acme_manager.server.services.collections.batch import WriteBatch, write_batch
 from acme_manager.server.services.features.approvals.pending import PendingApprovalIndex
 from acme_manager.server.services.features.approvals.store import APPROVALS, ApprovalStore
@@ -198,6 +198,35 @@ class Approvals:
         identities = {name for identity in identities for name in self._users.list_with_inviters(identity)}
         return not identities.isdisjoint(request.applicants)
 
+    def describe_other_approvers(self, applicant: ApprovalParticipant, request: ApprovalRequest) -> str:
+        """Tell an applicant who can approve the request. Only administrators learn the names of administrators."""
+        ask_team = f"Ask another member of {self._describe_teams(request.outstanding_teams or request.teams)}"
+        if not applicant.is_admin:
+            return f"{ask_team}, or an administrator"
+        rule = "Invited users and their inviter count as one person"
+        names = self._list_independent_administrators(request)
+        if names:
+            return f"{rule}. {ask_team}, or one of these administrators: {format_truncated_name_list(names)}"
+        if self._deps.context.settings.config.ui.oidc is not None:
+            return f"{rule}. {ask_team}, or another administrator who logs in through single sign-on"
+        return (
+            f"{rule}, so no other administrator can approve. {ask_team}, add a colleague's own key to "
+            f"'common.api_keys' in config.yml, or add the name to the approved names of the team '{request.owner}'"
+        )
+
+    def _list_independent_administrators(self, request: ApprovalRequest) -> list[str]:
+        """Return the names of the administrators with an API key who don't count as applicants."""
+        # A key that is configured twice has the purpose of its first entry.
+        keys_by_hash = {key.hash: key for key in reversed(self._deps.context.settings.common.administrators)}
+        names = {key.purpose for key in keys_by_hash.values() if not key.read_only}
+        names.update(user.name for user in self._users.list_users() if user.role is UserRole.ADMINISTRATOR)
+        independent = []
+        for name in sorted(names):
+            administrator = ApprovalParticipant(name=Person(name, has_api_key=True).actor_name, is_admin=True)
+            if not self.is_applicant(administrator, request):
+                independent.append(name or administrator.name)
+        return independent
+
     async def set_purpose(self, owner: str, request_ids: Sequence[str], purpose: str) -> None:
         """Add a purpose to pending requests that have none."""
         async with self._lock, write_batch() as batch:
@@ -223,11 +252,8 @@ class Approvals:
             )
             teams = [team for team in _require_deciding_teams(request, participant) if not request.is_approved_by(team)]
             if self.is_applicant(participant, request):
-                raise Conflict(
-                    f"you can't approve your own request for {request.name}: "
-                    f"ask another member of {self._describe_teams(request.teams)}, or another administrator. "
-                    "Invited users and their inviter count as one person"
-                )
+                advice = self.describe_other_approvers(participant, request)
+                raise Conflict(f"you can't approve your own request for {request.name}. {advice}")
             return self._add_decision(request, teams, ApprovalStatus.APPROVED, participant)
 
         async with self._lock:
