@@ -357,6 +357,10 @@ class NameNotAllowed(AccessDenied):
         self.name = name
 
 
+class QuotaReached(NameNotAllowed):
+    """A team can't have another certificate, whatever its names are."""
+
+
 class NameOnHold(NameNotAllowed):
     """A name gets no certificate until an administrator has reviewed a restore of storage."""
 

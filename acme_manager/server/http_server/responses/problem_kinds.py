@@ -365,6 +365,8 @@ def get_problem_kind(error: BaseException, defining_files: DefiningFiles | None 
     kind = next(
         (PROBLEM_KINDS[base] for base in type(error).__mro__ if base in PROBLEM_KINDS), PROBLEM_KINDS[Exception]
     )
+    if isinstance(error, errors.QuotaReached):  # programs rely on the type; the message has the advice
+        return replace(kind, title="The team's certificate quota is reached", remedy="", admin_remedy="")
     runbook_key = error.runbook_key if isinstance(error, errors.AcmeManagerError) else ""
     # A bare IssuanceFailed may also be about a revocation, which the advice for failed orders does not fit.
     if isinstance(error, errors.DnsFailed | errors.IssuanceFailed) and not isinstance(error, errors.RevocationFailed):

@@ -19,7 +19,7 @@ from typing import Protocol
 import attrs
 from msgspec.structs import replace
 
-from acme_manager.common.errors import InvalidRequest, NameNotAllowed
+from acme_manager.common.errors import InvalidRequest, NameNotAllowed, QuotaReached
 from acme_manager.domain.access.origin import CreatorRole
 from acme_manager.domain.access.restrictions import (
     allows_issuer,
@@ -192,7 +192,7 @@ class CertificateAuthorizer:
         return True
 
     def check_deleted_certificate_limit(self, requested: Certificate) -> None:
-        """Raise NameNotAllowed for the order of a new certificate if its team has too many deleted certificates.
+        """Raise QuotaReached for the order of a new certificate if its team has too many deleted certificates.
 
         This rule is not part of `authorize_certificate`, because deleted certificates must stay restorable.
         """
@@ -200,7 +200,7 @@ class CertificateAuthorizer:
         if limit is None or self.deps.state.certificates.get(requested.id.key) is not None:
             return
         if not self._is_renewal_with_new_account(requested):
-            raise NameNotAllowed(
+            raise QuotaReached(
                 f"'{requested.owner}' has reached its limit of {limit} deleted certificates. Update or restore a "
                 "certificate instead, or raise the team's certificate quota above "
                 f"{limit // MAX_DELETED_CERTIFICATES_QUOTA_FACTOR} (needs administrator rights)",
@@ -334,7 +334,7 @@ class CertificateAuthorizer:
             usage = f"would have at least {stored + in_progress + 1} certificates with this plan"
         elif in_progress:
             usage += f" and {in_progress} in progress"
-        raise NameNotAllowed(
+        raise QuotaReached(
             f"'{owner}' {usage}, and its certificate quota is {quota}. Delete unused certificates, or {_TEAM_ADVICE}",
             requested.identifiers[0].value,
         )

@@ -16,6 +16,7 @@ from acme_manager.common.errors import (
     InvalidRequest,
     IssuerRateLimited,
     NameNotAllowed,
+    QuotaReached,
     RateLimited,
 )
 from acme_manager.domain.access.session import describe_invalid_owner_name
@@ -218,7 +219,7 @@ def build_form_error_context(viewer: Viewer, error: BaseException, field_aliases
     """
     formatted = format_error_for_template(error)
     fields = {field_aliases.get(parameter, parameter): message for parameter, message in formatted["fields"].items()}
-    if isinstance(error, NameNotAllowed):
+    if isinstance(error, NameNotAllowed) and not isinstance(error, QuotaReached):
         parameter = "issuer" if error.name in current_services().settings.issuers else "domain"
         fields = {field_aliases.get(parameter, parameter): str(error)}
     existing = None

@@ -9,7 +9,7 @@ from acme_manager.common.config.model import DnsCredentials, NotificationReceive
 from acme_manager.domain.access.team import Team
 from tests.unit.server.api.audit.helpers import audited, entries
 from tests.unit.server.api.harness import open_api
-from tests.unit.server.services.harness import token_params
+from tests.unit.server.services.harness import ALICE, certificate_params, token_params
 from tests.unit.server.services.monitoring.catalogue.harness import certificate
 from tests.unit.server.web.access.sso import BARE, GROUP, OIDC, member, open_sso_site
 from tests.unit.server.web.browser import Form, administrator
@@ -226,3 +226,22 @@ async def test_form_does_not_overwrite_concurrent_changes() -> None:
             groups=(GROUP,), contact="shop@example.com", approved_names=("pay.example",), max_orders_per_week=50
         )
         assert teams.list_teams() == {"shop": team}
+
+
+async def test_full_quota_is_the_headline_of_the_refusal() -> None:
+    async with open_api() as api:
+        await api.services.access.teams.save_team("alice", Team(max_certificates=1))
+        await api.services.certificates.actions.request(ALICE, certificate_params())
+        body = {"issuer": "test", "domain": "more.example.com"}
+        problem = await (await api.client.post("/api/v1/certificate", json=body, headers=api.token())).get_json()
+        assert (problem["type"], "quota" in problem["title"]) == ("/problems/name-not-allowed", True)
+        assert "remedy" not in problem
+        admin = await administrator(api)
+        form = (await admin.get("certificate-request?owner=alice")).form("certificate-request")
+        page = await admin.submit(form, domain="more.example.com")
+        assert (page.status, problem["title"] in page.text, "its certificate quota is 1" in page.text) == (
+            403,
+            True,
+            True,
+        )
+        assert not page.wrong(), "no other name would help"
