@@ -97,7 +97,7 @@ MEANT: Mapping[str, Mapping[str, str]] = {
         "Expecting property name enclosed in double quotes at line 1, column 2",
         "create, empty body": "400 the body is empty (EOF): it must be a JSON object",
         "create, a list": "400 the body must be a JSON object, not a list",
-        "token, bad duration": "400 invalid duration for 'expires' parameter: 'later' is not a valid duration: "
+        "token, bad duration": "400 invalid 'duration' parameter: 'later' is not a valid duration: "
         "use whole numbers with units from long to short, such as 30d or 1d12h",
         "token, duration in days as a number": "400 'duration' must be a string, not 30",
         "token, scope as text": "400 'scope' must be a list of strings, not a string",

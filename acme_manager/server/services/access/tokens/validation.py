@@ -170,4 +170,4 @@ def parse_requested_lifetime(duration: str) -> timedelta | None:
     try:
         return timedelta(seconds=parse_prometheus_duration(duration)) if duration else None
     except (ValueError, OverflowError) as error:
-        raise InvalidRequest(f"invalid duration for 'expires' parameter: {error}", "duration") from error
+        raise InvalidRequest(f"invalid 'duration' parameter: {error}", "duration") from error

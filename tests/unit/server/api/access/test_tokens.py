@@ -108,7 +108,7 @@ async def test_self_without_bearer_token_is_treated_as_id() -> None:
         ),
         ({"username": "bob", "scope": "read"}, "'scope' must be a list of strings, not a string"),
         ({**TOKEN_BODY, "rate_limit_max_requests": -1}, "rate_limit_max_requests must be non-negative"),
-        ({**TOKEN_BODY, "duration": "soon"}, "invalid duration for 'expires' parameter"),
+        ({**TOKEN_BODY, "duration": "soon"}, "invalid 'duration' parameter"),
     ],
 )
 async def test_invalid_body_gets_go_error_message(body: object, message: str) -> None:

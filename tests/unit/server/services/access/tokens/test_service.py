@@ -177,8 +177,8 @@ async def test_token_is_not_rejected_as_unknown_before_tokens_are_loaded() -> No
         ),
         ({"rate_limit_window": "1x"}, "rate_limit_window", "invalid rate_limit_window '1x'"),
         ({"rate_limit_max_requests": -1}, "rate_limit_max_requests", "must be non-negative"),
-        ({"duration": "1.5h"}, "duration", "invalid duration for 'expires' parameter"),
-        ({"duration": "999999999y"}, "duration", "invalid duration for 'expires' parameter"),
+        ({"duration": "1.5h"}, "duration", "invalid 'duration' parameter"),
+        ({"duration": "999999999y"}, "duration", "invalid 'duration' parameter"),
     ],
 )
 async def test_validation_error_names_the_invalid_field(changes: dict[str, Any], where: str, text: str) -> None:
