@@ -28,7 +28,6 @@ from acme_manager.server.http_server.requests.request import current_request, cu
 from acme_manager.server.http_server.responses.json import build_struct_from_attributes
 from acme_manager.server.services.impact.model import Impact, build_missing_impact
 
-_METADATA_TIMEOUT_SECONDS = 5.0
 _UNTESTED_HMAC_WARNING = (
     "The new EAB HMAC key can't be tested: the issuer keeps its ACME account, and the CA checks the key only when it "
     "registers an account. To register a new account, enter EAB credentials with a new key ID."
@@ -226,26 +225,13 @@ async def run_issuer_test(name: str) -> IssuerTestResult:
     if health is None:
         error = "The test did not finish, because storage is unavailable or the issuer was changed. Test again."
     else:
-        error = health.error or health.chain_defect or await _check_default_profile(issuer)
+        error = health.error or health.chain_defect or health.default_profile_error
     if not error and issuer.type == ACME:
         steps = [f"Read the ACME directory {issuer.ca_dir_url}", "The CA accepts this server's ACME account"]
     elif not error:
         steps = [f"The private CA is ready to sign with the role {issuer.role}"]
     current_request().failure = error
     return IssuerTestResult(ok=not error, steps=steps, error=error)
-
-
-async def _check_default_profile(issuer: IssuerConfig) -> str:
-    """Return an error if the CA is known not to offer the issuer's default profile; otherwise an empty string."""
-    if not issuer.default_profile:
-        return ""
-    metadata = await current_services().issuers.try_fetch_info(issuer.name, _METADATA_TIMEOUT_SECONDS)
-    if metadata is None or issuer.default_profile in metadata.profiles:
-        return ""
-    advice = "Remove 'default_profile', because this CA has no profiles."
-    if metadata.profiles:
-        advice = f"Set 'default_profile' to one of: {', '.join(sorted(metadata.profiles))}."
-    return f"The CA does not offer the profile '{issuer.default_profile}'. {advice}"
 
 
 async def analyze_issuer_deletion(name: str, deleted_keys: Collection[str] = ()) -> Impact:

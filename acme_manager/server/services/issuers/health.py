@@ -33,6 +33,7 @@ class IssuerHealth(msgspec.Struct, frozen=True, kw_only=True):
     new_ca_since: datetime | None = None  # when the issuer began to use the current CA
     own_end: datetime | None = None  # expiry of the CA's own certificate, once that is near or limits new certificates
     chain_defect: str = ""  # why clients reject the certificates that a private CA signs
+    default_profile_error: str = ""  # why the issuer's default profile can't be used, and what to do
     order_failed_at: datetime | None = None  # since when orders fail because of the CA, although its check passes
 
     @property
@@ -65,6 +66,8 @@ class IssuerHealth(msgspec.Struct, frozen=True, kw_only=True):
             count = sum(self.withdrawn.values())
             subject = "1 certificate can't be" if count == 1 else f"{count} certificates can't be"
             yield f"the CA no longer offers the profile {names}: {subject} renewed until you choose another profile"
+        elif self.default_profile_error:
+            yield self.default_profile_error
 
 
 def _runbook_key_for_error(error: AcmeManagerError | None) -> str:

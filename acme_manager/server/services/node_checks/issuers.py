@@ -6,6 +6,7 @@ Also warns of orders that the CA will refuse: a withdrawn profile is detected lo
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Collection
 from contextlib import suppress
 from datetime import datetime
 from typing import Any
@@ -149,6 +150,9 @@ class IssuerHealthChecker:
                     "new_ca_since": since,
                     "own_end": own_end,
                     "withdrawn": withdrawn,
+                    "default_profile_error": _check_default_profile(
+                        self._issuers.choose_profile(name, ""), facts.profiles
+                    ),
                 }
                 details |= await self._check_private_ca(issuer, own_end)
         except StorageUnavailable:
@@ -229,3 +233,13 @@ class IssuerHealthChecker:
                 stored = await self._store.read(newest.id)
                 return profiles, previous_ca_count, find_limiting_issuer_expiry(stored.cert + stored.ca_issuer)
         return profiles, previous_ca_count, None
+
+
+def _check_default_profile(default_profile: str, offered_profiles: Collection[str]) -> str:
+    """Return an error if the CA does not offer the issuer's default profile; otherwise an empty string."""
+    if not default_profile or default_profile in offered_profiles:
+        return ""
+    advice = "remove 'default_profile', because this CA has no profiles"
+    if offered_profiles:
+        advice = f"set 'default_profile' to one of: {', '.join(sorted(offered_profiles))}"
+    return f"the CA does not offer the profile '{default_profile}': {advice}"

@@ -95,3 +95,13 @@ async def test_form_saves_the_default_and_keeps_it_in_later_edits():
         issuer = api.services.settings.issuers["ca"]
         assert (issuer.default_profile, issuer.description) == ("tlsserver", "Public")
         assert "Default profile" in (await admin.get("issuer?name=ca")).text
+
+
+async def test_issuer_without_certificates_is_not_healthy_with_a_default_that_the_ca_lacks():
+    async with open_api_with_profiles() as api:
+        admin = await administrator(api)
+        for profile, is_offered in (("tlsservr", False), ("tlsserver", True)):
+            await send(api, "PUT /issuers/ca", 200, CA | {"default_profile": profile})
+            assert (await send(api, "POST /issuers/ca/test", 200))["ok"] == is_offered
+            assert ("Renewals will fail" not in (await admin.get("issuers")).text) == is_offered
+            assert ("one of: classic, tlsserver" not in str(await send(api, "GET /issuers", 200))) == is_offered
