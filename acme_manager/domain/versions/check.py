@@ -56,6 +56,10 @@ _ADVICE_BY_DEFECT = {
     DefectKind.EXPIRED: "check the clocks of this server and of the CA",
     DefectKind.NOT_YET_VALID: "check the clocks of this server and of the CA",
 }
+_IMPORT_ADVICE_BY_DEFECT = _ADVICE_BY_DEFECT | {
+    DefectKind.EXPIRED: "import a certificate that is still valid",
+    DefectKind.NOT_YET_VALID: "import the certificate once it is valid, or check this server's clock",
+}
 
 EXPIRED_VERSION_WARNING = "Clients reject the current version, because the certificate has expired."
 
@@ -254,7 +258,10 @@ def _validate_chain(
             already_unusable = {defect.name for defect in current_verdict.defects}
     current_names = read_leaf_names(current_chain) if defects else set()
     for defect in defects:
-        advice = _ADVICE_BY_DEFECT.get(defect.kind, "repair the CA's chain, or choose another issuer")
+        if candidate.ca is None:
+            advice = _IMPORT_ADVICE_BY_DEFECT.get(defect.kind, "include the CA's current intermediate certificates")
+        else:
+            advice = _ADVICE_BY_DEFECT.get(defect.kind, "repair the CA's chain, or choose another issuer")
         reason = f"TLS clients would reject the new certificate, because {defect.reason}: {advice}"
         if defect.kind is DefectKind.NOT_YET_VALID:
             yield Flaw(FlawKind.NOT_YET_VALID, Hold.WHILE_CURRENT_WORKS, reason)

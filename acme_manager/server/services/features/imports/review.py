@@ -46,10 +46,7 @@ class ImportReview:
         if options.allow_in_use:
             return
         if self.defects:
-            advice = (
-                "Check that the files are right, and include the CA's intermediate certificates. To import the "
-                "certificate anyway, set 'allow_in_use' (--allow-in-use)"
-            )
+            advice = "To import the certificate anyway, set 'allow_in_use' (--allow-in-use)"
             raise ImportNotConfirmed(self, self.defects, "files", advice)
         if self.warnings and not (options.accept_warnings or options.preview):
             advice = "To import the certificate anyway, set 'accept_warnings'"
