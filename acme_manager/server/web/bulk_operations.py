@@ -45,6 +45,7 @@ from acme_manager.server.actions.bulk_operations import (
 )
 from acme_manager.server.http_server.requests.query import parse_query
 from acme_manager.server.http_server.requests.request import current_request, current_services
+from acme_manager.server.services.features.bulk_operations.imported import IMPORTED_CAUSE
 from acme_manager.server.services.features.bulk_operations.metadata_changes import BulkChangeResult
 from acme_manager.server.services.features.bulk_operations.preview import ESTIMATE_EXPLANATION
 from acme_manager.server.services.monitoring.alerts.grouping import mask_names_and_numbers
@@ -402,7 +403,8 @@ async def _render_bulk_operation_preview(viewer: Viewer, form: Form, error: Base
         viewer,
         draft=draft,
         preview=result,
-        unchanged_key_groups=group_failures_by_cause(result.unable),
+        imported_groups=group_failures_by_cause([step for step in result.unable if step.cause == IMPORTED_CAUSE]),
+        unchanged_key_groups=group_failures_by_cause([step for step in result.unable if step.cause != IMPORTED_CAUSE]),
         key_readers=[
             EnrolledMachine(current_services().access.tokens.get_token(reader.id))
             for reader in result.readers[:_MAX_LISTED_KEY_READERS]

@@ -10,6 +10,8 @@ from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.server.services.state.state import ClusterState
 
+IMPORTED_CAUSE = "imported"
+
 
 def describe_manual_step(operation: BulkOperation, certificate: Certificate) -> BulkOperationFailure:
     """Return the instructions for an imported certificate that the operation can't process."""
@@ -21,7 +23,7 @@ def describe_manual_step(operation: BulkOperation, certificate: Certificate) -> 
         step = "the operation waits until you revoke the certificate at its CA, and delete it here"
     else:
         step = "the operation waits until you import a replacement. Then revoke the old certificate at its CA"
-    return BulkOperationFailure(key=certificate.key, cause="imported", error=f"imported certificate: {step}")
+    return BulkOperationFailure(key=certificate.key, cause=IMPORTED_CAUSE, error=f"imported certificate: {step}")
 
 
 async def list_manual_steps(state: ClusterState, operation: BulkOperation) -> Sequence[BulkOperationFailure]:

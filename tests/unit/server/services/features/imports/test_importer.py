@@ -24,6 +24,7 @@ from tests.unit.server.api.audit.helpers import audited, entries
 from tests.unit.server.services.backup.helpers import create_backup_bytes, restore
 from tests.unit.server.services.features.imports.buyer import NAMES, OWN_CSR, OWN_KEY, Buyer, open_buyer
 from tests.unit.server.services.harness import NOW
+from tests.unit.server.web.browser import administrator
 
 DAY = timedelta(days=1)
 HOST_REQUEST = {"name": "shop", "issuer": "imported", **NAMES}
@@ -82,6 +83,8 @@ async def test_mistake_changes_nothing():
         }
         for message, files in mistakes.items():
             assert message in (await buyer.upload(*files, status=400))["detail"]
+        refusal = (await buyer.upload(*mistakes["certificate expired"], status=400))["detail"]
+        assert [word in refusal for word in ("still valid", "clock", "intermediate")] == [True, False, False]
         shorter = sign_csr(csr, end=EXPIRY - DAY, names=["*.example.com"])
         assert len((await buyer.upload(shorter, preview=True))["warnings"]) == 1
         assert (await buyer.fetch(), await buyer.send("GET", "csrs")) == before
@@ -256,6 +259,12 @@ async def test_bulk_operation_names_the_certificates_that_need_a_person(kind, op
         assert preview["total"] == total
         assert "need a person: alice/shop" in preview["warnings"][0]
         assert instruction in preview["unable"][0]["error"]
+        if kind == "revoke":
+            admin = await administrator(buyer.api)
+            form = (await admin.get("operation-new?kind=revoke")).form("operation-preview")
+            page = await admin.submit(form, owners="alice")
+            assert instruction in page.id("imported").text
+            assert "keep their key type" not in page.text
 
 
 @pytest.mark.exhaustive
