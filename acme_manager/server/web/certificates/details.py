@@ -13,7 +13,6 @@ from msgspec.structs import replace
 from quart import Blueprint, Response
 
 from acme_manager.common.errors import (
-    ApprovalPending,
     CertificateNotFound,
     InvalidRequest,
     StorageDenied,
@@ -43,12 +42,10 @@ from acme_manager.server.actions.access.permissions import Viewer
 from acme_manager.server.actions.certificates.deleted import (
     hide_earlier_team_history,
     may_restore_certificate,
-    restore_deleted_certificate,
 )
 from acme_manager.server.actions.certificates.deployments import describe_second_certificates, query_deployments
 from acme_manager.server.actions.certificates.details import (
     StoredChainAndVersions,
-    audit_and_require_scope,
     find_visible_certificate,
     get_effective_challenge,
     read_chain_and_versions,
@@ -75,7 +72,6 @@ from acme_manager.server.web.certificates.cause import describe_renewal_cause
 from acme_manager.server.web.certificates.form_helpers import (
     build_retry_request_url,
     get_authorized_certificate,
-    parse_certificate_id,
 )
 from acme_manager.server.web.certificates.lifetime_bar import CertificateLifetimeBar
 from acme_manager.server.web.certificates.offered_actions import (
@@ -514,18 +510,3 @@ async def find_restorable_certificate(viewer: Viewer, certificate_id: Certificat
             at=parse_timestamp(deletion.at) if deletion else None,
         )
     return None
-
-
-@form_handler(routes, "certificate-restore", "certificate.restore")
-async def submit_restore_certificate(viewer: Viewer, form: Form) -> Response:
-    """Restore a deleted certificate."""
-    certificate_id = parse_certificate_id(form.sent)
-    audit_and_require_scope(viewer, certificate_id, Scope.DELETE)
-    try:
-        stored = await restore_deleted_certificate(
-            viewer, certificate_id, deletion_id=form["deletion_id"], new_name=form["new_name"]
-        )
-    except ApprovalPending as pending:
-        current_request().audit_pending_approval(pending, always=True)
-        return redirect_to("approvals", flash="approval-requested")
-    return redirect_to(build_certificate_page_url(stored.certificate, flash="restored"))

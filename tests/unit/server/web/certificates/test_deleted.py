@@ -131,6 +131,12 @@ async def test_list_restores_under_a_new_name_if_the_id_is_taken() -> None:
         admin = await administrator(api)
         await api.services.certificates.deletion.delete(EXAMPLE, revoke=False)
         second = await api.services.certificates.actions.request(ALICE, certificate_params())
-        await admin.submit((await admin.get("certificates-deleted")).form("certificate-restore"), new_name="old")
+        await api.services.certificates.actions.request(ALICE, certificate_params(name="taken", domain="b.example.com"))
+        page = await admin.get("certificates-deleted")
+        for name, status in (("a/b", 400), ("taken", 409)):
+            page = await admin.submit(page.form("certificate-restore"), new_name=name)
+            assert (page.status, page.form("certificate-restore").values["new_name"]) == (status, name)
+            assert "parameter" not in page.root.one("div", role="alert").text
+        await admin.submit(page.form("certificate-restore"), new_name="old")
         assert (await api.services.certificates.actions.get(CertificateId("alice", name="old"))).cert == first.cert
         assert (await api.services.certificates.actions.get(EXAMPLE)).cert == second.cert
