@@ -26,7 +26,7 @@ class CollectedCertificates:
 
     entries_by_source: dict[str, dict[str, DiscoveryEntry]] = attrs.Factory(dict)
     errors: list[str] = attrs.Factory(list)  # about files that were named
-    skipped: list[str] = attrs.Factory(list)  # files and folders inside a named folder that could not be read
+    skipped: list[str] = attrs.Factory(list)  # expired certificates, and unreadable files in a named folder
     needs_password: bool = False
 
 
@@ -55,11 +55,13 @@ def _collect_certificates_from_file(
     except OSError as error:
         return str(error.strerror)
     try:
-        findings = build_discovery_report_from_file(file, now, f"{get_reported_host_name()}:{path.absolute()}")
+        discovery = build_discovery_report_from_file(file, now, f"{get_reported_host_name()}:{path.absolute()}")
     except InvalidRequest as error:
         collected.needs_password |= file.needs_password
         return "" if in_folder and not file.problems else str(error)  # a folder has other kinds of files, too
-    entries = collected.entries_by_source.setdefault(findings.by, {})
-    for discovered in findings.found:
+    if discovery.expired_count:
+        collected.skipped.append(f"{path}: expired certificates were skipped: {discovery.expired_count}")
+    entries = collected.entries_by_source.setdefault(discovery.report.by, {})
+    for discovered in discovery.report.found:
         entries.setdefault(discovered.place + discovered.certificate, attrs.asdict(discovered))
     return ""

@@ -151,9 +151,16 @@ def build_source_key_prefix(owner: str, source_name: str) -> str:
     return f"{compute_short_hash(owner)}/{compute_short_hash(source_name)}"
 
 
+class FileDiscovery(msgspec.Struct, frozen=True):
+    """The report about a file, and the number of the file's certificates that are skipped because they have expired."""
+
+    report: DiscoveryReport
+    expired_count: int
+
+
 def build_discovery_report_from_file(
     content: PkiFile, now: datetime, file_name: str = "", *, subject: str = "the file"
-) -> DiscoveryReport:
+) -> FileDiscovery:
     """Return the valid certificates in a file, or all that an nmap scan has found.
 
     Raises InvalidRequest, whose message calls the content `subject`.
@@ -185,7 +192,8 @@ def build_discovery_report_from_file(
         )
         for leaf in leaves
     )
-    return DiscoveryReport(by="nmap" if is_nmap_scan else _FILES_SOURCE, found=tuple(items))
+    report = DiscoveryReport(by="nmap" if is_nmap_scan else _FILES_SOURCE, found=tuple(items))
+    return FileDiscovery(report, expired_count=len(all_leaves) - len(leaves))
 
 
 def format_source(source: str) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime, timedelta
 
+import msgspec
 from cryptography import x509
 from quart import Response
 
@@ -58,6 +59,13 @@ VERDICT_BADGES = {
     DiscoveredCertificateStatus.IGNORED: (Severity.QUIET, "Ignored"),
     DiscoveredCertificateStatus.MANAGED: (Severity.GOOD, "Managed or replaced"),
 }
+
+
+class DiscoveryImportResponse(msgspec.Struct, frozen=True, kw_only=True):
+    """The number of imported `certificates`, and of the `expired` certificates that were skipped."""
+
+    certificates: int
+    expired: int
 
 
 def get_discovery_badge(certificate: DiscoveryEntry) -> tuple[Severity, str]:
@@ -203,18 +211,19 @@ async def ignore_discovered_certificate(viewer: Viewer, certificate_id: str, rea
 
 async def import_discovered_certificates(
     viewer: Viewer, content: bytes, *, reporter: str, subject: str = "the file"
-) -> int:
-    """Import the certificates in a file, and return their number.
+) -> DiscoveryImportResponse:
+    """Import the certificates in a file, except those that have expired.
 
     Raises MissingScope, and InvalidRequest, whose message calls the content `subject`.
     """
     viewer.require_scope(Scope.REPORT, viewer.owner, "")
-    report = build_discovery_report_from_file(
+    discovery = build_discovery_report_from_file(
         PkiFile(content, decrypt=False), current_services().clock.now(), subject=subject
     )
+    report = discovery.report
     _audit_import(report)
     await current_services().features.discovery.record_submission(viewer.owner, report, reporter=reporter)
-    return len(report.found)
+    return DiscoveryImportResponse(certificates=len(report.found), expired=discovery.expired_count)
 
 
 def _audit_import(report: DiscoveryReport) -> None:

@@ -28,6 +28,7 @@ from acme_manager.domain.times import format_rfc3339, format_unix_seconds, parse
 from acme_manager.server.actions.access.permissions import Viewer, authenticate_api_caller, require_viewer
 from acme_manager.server.actions.discovery import (
     DEFAULT_IGNORE_PERIOD,
+    DiscoveryImportResponse,
     assign_discovered_certificate,
     delete_discovered_certificate,
     get_discovery_badge,
@@ -38,7 +39,6 @@ from acme_manager.server.actions.discovery import (
 )
 from acme_manager.server.actions.schemas import (
     SEVERITY_LEVELS,
-    CertificateCountResponse,
     CertificateReference,
     SeverityLevel,
     build_optional_reference,
@@ -119,6 +119,7 @@ class DiscoveredCertificateResponse(msgspec.Struct, frozen=True, kw_only=True):
 
     `location_count` is the number of all locations, even if `nested_limit` has shortened the list.
     `owner` is the assigned owner, or else an owner whose source has found the certificate; it can be empty.
+    `revoked` is true if this server has recorded a revocation. The server does not ask the CAs of other certificates.
     """
 
     id: str
@@ -132,6 +133,7 @@ class DiscoveredCertificateResponse(msgspec.Struct, frozen=True, kw_only=True):
     weaknesses: list[str]
     not_before: str
     not_after: str
+    revoked: bool
     managed_certificate: CertificateReference | None
     ignored: IgnoreRuleResponse | None
     location_count: int
@@ -290,7 +292,7 @@ async def delete_discovered(id: str) -> Response:
 
 @routes.post("/import")
 @describe_route(
-    {200: CertificateCountResponse},
+    {200: DiscoveryImportResponse},
     body=ImportCertificatesParams,
     security=ANY_CALLER,
     problems=(*WRITE_PROBLEMS, 403, 409),
@@ -304,8 +306,7 @@ async def import_certificates() -> Response:
     viewer = authenticate_api_caller()
     content = _decode_file_content(await read_json_body(ImportCertificatesParams, strict=True))
     reporter = viewer.token.id if viewer.token else WEB_UI_REPORTER
-    count = await import_discovered_certificates(viewer, content, reporter=reporter)
-    return json_response(CertificateCountResponse(certificates=count))
+    return json_response(await import_discovered_certificates(viewer, content, reporter=reporter))
 
 
 def _decode_file_content(params: ImportCertificatesParams) -> bytes:
@@ -360,6 +361,7 @@ def _encode_entry(entry: DiscoveryEntry, max_locations: int | None = None) -> It
         weaknesses=list_weakness_codes(entry),
         not_before=format_unix_seconds(details.not_before),
         not_after=format_unix_seconds(details.not_after),
+        revoked=entry.revoked,
         managed_certificate=build_optional_reference(entry.managed_key),
         ignored=ignored,
         location_count=len(entry.observations),

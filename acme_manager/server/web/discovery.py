@@ -213,5 +213,6 @@ async def show_discovery_import_form(viewer: Viewer, form: Form, error: BaseExce
 @show_discovery_import_form.on_submit("finding.add")
 async def submit_discovery_import(viewer: Viewer, form: Form) -> Response:
     """Import the certificates in the submitted text as discovered certificates."""
-    await import_discovered_certificates(viewer, form["text"].encode(), reporter=WEB_UI_REPORTER, subject="the text")
-    return redirect_to("findings", flash="found")
+    content = form["text"].encode()
+    result = await import_discovered_certificates(viewer, content, reporter=WEB_UI_REPORTER, subject="the text")
+    return redirect_to("findings", flash="found-except-expired" if result.expired else "found")

@@ -7,7 +7,7 @@ from typing import Any
 
 import click
 
-from acme_manager.admin_cli.api.client import build_path
+from acme_manager.admin_cli.api.client import JsonObject, build_path
 from acme_manager.admin_cli.api.session import Session
 from acme_manager.admin_cli.local_io.files import STANDARD_STREAM, read_input_file
 from acme_manager.admin_cli.local_io.output import (
@@ -39,12 +39,18 @@ from acme_manager.common.portable.der_lengths import get_der_sequence_content
 from acme_manager.common.portable.key_types import normalize_key_type
 from acme_manager.common.portable.text_files import decode_text
 
+
+def _format_status(entry: JsonObject) -> object:
+    status = f"{entry['status']}, revoked" if entry.get("revoked") else entry["status"]
+    return color_by_severity(status, entry["severity"])
+
+
 _COLUMNS: Columns = {
     "ID": "id",
     "Names": "names",
     "Key": "key_type",
     "Expires": lambda entry: format_relative_time(entry["not_after"]),
-    "Status": lambda entry: color_by_severity(entry["status"], entry["severity"]),
+    "Status": _format_status,
     "Owner": "owner",
 }
 _LOCATION_COLUMNS: Columns = {
@@ -127,7 +133,7 @@ def show_entry(session: Session, entry_id: str) -> None:
             ("Weaknesses", entry["weaknesses"]),
             ("Issued", format_time_with_distance(entry["not_before"])),
             ("Expires", format_time_with_distance(entry["not_after"])),
-            ("Revocation", "not checked"),
+            ("Revocation", "revoked" if entry.get("revoked") else "not checked"),
         ]
     )
     print_section("Locations", entry["locations"], _LOCATION_COLUMNS)
@@ -201,7 +207,10 @@ def import_file(session: Session, file_name: str) -> None:
             f"{file_name} may contain a private key", "Nothing was sent. Give a file that has only certificates."
         )
     result = session.client.post("/discovery/import", {"base64": base64.b64encode(content).decode()})
-    session.print_result(result, f"Imported {format_count(result['certificates'], 'certificate')}.")
+    message = f"Imported {format_count(result['certificates'], 'certificate')}."
+    if result.get("expired"):
+        message += f" Skipped {format_count(result['expired'], 'expired certificate')}."
+    session.print_result(result, message)
 
 
 def _is_der_certificate_file(content: bytes) -> bool:

@@ -99,6 +99,7 @@ FLASH_MESSAGES: Mapping[str, str] = {
     "root-retired": "The root has been retired. Hosts stop trusting it at their agent's next run.",
     "token-revoked": "The token has been revoked.",
     "found": "The certificates have been imported. Unmanaged certificates are listed first.",
+    "found-except-expired": "The valid certificates have been imported. The expired certificates were skipped.",
     "left-alone": "The certificate is now ignored. It and its renewals raise no alerts until the date that you chose.",
     "user-role-changed": "The role was changed. Tokens that the user has created stay valid.",
     "user-readmitted": "The user can log in again. Their earlier sessions and credentials stay invalid.",

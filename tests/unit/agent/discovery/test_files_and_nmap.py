@@ -48,6 +48,9 @@ async def test_unreadable_file_is_named_and_the_others_are_reported(
     problems = capsys.readouterr().err
     assert f"{odd}: the file contains no certificate in PEM, DER, PKCS#7 or PKCS#12 format" in problems
     assert f"{over}: the file contains only certificates that have expired" in problems
+    over.write_text(over.read_text() + pem(make_certificate("new.example.com")))
+    await report(host, str(over))
+    assert f"{over}: expired certificates were skipped: 1" in capsys.readouterr().err
     with pytest.raises(NotFound, match="specify files"):
         await report(host)
 

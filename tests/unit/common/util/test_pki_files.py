@@ -206,7 +206,7 @@ def test_import_and_discovery_read_every_format(name, tmp_path):
     saved(tmp_path, "key", KEY_FORMATS.get(name, KEY_DER))
     (imported,) = scan_for_certificates(tmp_path).by_names.values()
     assert (imported.certificate, imported.chain, imported.key) == (to_pem([LEAF]), to_pem([INTERMEDIATE]), KEY_PEM)
-    (discovered,) = build_discovery_report_from_file(PkiFile.read(file), datetime.now(UTC)).found  # noqa: TID251
+    (discovered,) = build_discovery_report_from_file(PkiFile.read(file), datetime.now(UTC)).report.found  # noqa: TID251
     assert discovered.certificate == to_pem([LEAF])
 
 

@@ -122,9 +122,9 @@ def test_discovered_certificate_becomes_obsolete_when_unseen_or_expired() -> Non
 
 
 def test_file_report_keeps_source_and_round_trips() -> None:
-    report = build_discovery_report_from_file(PkiFile(pem(LEAF).encode()), BEGIN, "web1:/etc/www.pem")
+    report = build_discovery_report_from_file(PkiFile(pem(LEAF).encode()), BEGIN, "web1:/etc/www.pem").report
     assert (report.by, report.found[0].file) == ("files", "web1:/etc/www.pem")
-    scanned = build_discovery_report_from_file(PkiFile(scan(pem(LEAF)).encode()), BEGIN, "scan.xml")
+    scanned = build_discovery_report_from_file(PkiFile(scan(pem(LEAF)).encode()), BEGIN, "scan.xml").report
     assert (scanned.by, scanned.found[0].file, scanned.found[0].program) == ("nmap", "", "nginx")
     (discovered,) = parse_discovery_report(scanned, "alice", NOW).values()
     assert (discovered.program, decode_discovered_certificate("", msgspec.json.encode(discovered))) == (
@@ -147,7 +147,7 @@ def test_certificate_and_its_renewals_share_a_subject() -> None:
 
 
 def test_expired_certificate_is_reported_only_if_served() -> None:
-    assert build_discovery_report_from_file(PkiFile(scan(pem(LEAF)).encode()), END).found
+    assert build_discovery_report_from_file(PkiFile(scan(pem(LEAF)).encode()), END).report.found
     with pytest.raises(InvalidRequest, match="only certificates that have expired"):
         build_discovery_report_from_file(PkiFile(pem(LEAF).encode()), END)
 

@@ -223,7 +223,8 @@ async def test_discovered_certificate_is_imported_reported_and_ignored(tmp_path)
         admin = Caller(scene)
         der = make_certificate("printer.example", "printer.example", by="Printer CA").public_bytes(Encoding.DER)
         assert await admin.json("POST", "/discovery/import", {"base64": base64.b64encode(der).decode()}) == {
-            "certificates": 1
+            "certificates": 1,
+            "expired": 0,
         }
         for body in ({"base64": "?"}, {"text": "no certificate"}, {"text": "a", "base64": "YQ=="}):
             await admin.send("POST", "/discovery/import", body, 400)

@@ -157,6 +157,31 @@ async def test_expired_certificate_is_marked_and_found_by_key_type():
         assert "No matching certificates" in (await alice.get("findings?q=RSA+2048")).text
 
 
+async def test_import_says_that_expired_certificates_were_skipped():
+    expired = make_certificate("old.example.com", "old.example.com", by="Other CA", ends=NOW - timedelta(days=3))
+    text = pem(SHOP) + pem(expired)
+    async with open_api() as api:
+        alice = await owner(api)
+        form = (await alice.get("findings-add")).form("findings-add")
+        assert "skipped" in (await alice.follow(await alice.submit(form, text=text))).said
+        response = await api.client.post("/api/v1/discovery/import", json={"text": text}, headers=api.token())
+        assert await response.get_json() == {"certificates": 1, "expired": 1}
+
+
+async def test_certificate_that_this_server_has_revoked_is_marked():
+    async with open_api() as api:
+        alice = await owner(api)
+        stored = await api.services.certificates.actions.request(ALICE, certificate_params())
+        await alice.submit((await alice.get("findings-add")).form("findings-add"), text=stored.cert + pem(SHOP))
+        assert "Revoked" not in (await alice.get("findings")).id("discovery-list").text
+        await api.services.certificates.deletion.delete(stored.certificate.id, revoke=True)
+        assert (await alice.get("findings")).id("discovery-list").text.count("Revoked") == 1
+        entries = await (await api.client.get("/api/v1/discovery", headers=api.token())).get_json()
+        (revoked,) = [entry for entry in entries if entry["revoked"]]
+        assert revoked["serial"] == stored.certificate.serial_number
+        assert "Revocation status Revoked" in (await alice.get(f"finding?id={revoked['id']}")).text
+
+
 async def test_empty_list_has_no_filters_and_import_error_refers_to_the_pasted_text() -> None:
     async with open_api() as api:
         admin = await administrator(api)

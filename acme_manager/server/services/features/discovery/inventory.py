@@ -106,7 +106,8 @@ class DiscoveryEntry(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     is ignored.
     `partly` is True if it also has names that the viewer does not own. `protected_by` are other teams that protect one
     of its names. `replaced` is True if this server has not issued it, but manages a newer certificate for its names,
-    or a certificate that replaces it on the host of its ACME client.
+    or a certificate that replaces it on the host of its ACME client. `revoked` is True if this server has recorded the
+    certificate's revocation.
     """
 
     verdict: DiscoveredCertificateStatus
@@ -116,6 +117,7 @@ class DiscoveryEntry(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     partly: bool = False
     protected_by: Sequence[str] = ()
     replaced: bool = False
+    revoked: bool = False
 
     def get_managed_key_visible_to(self, access: CertificateAccessFilter) -> str:
         """Return `managed_key`, or an empty string if the certificate belongs to another owner."""
@@ -464,10 +466,9 @@ class DiscoveryInventory:
     def _classify_observations(self, observations: Sequence[DiscoveredCertificate], now: int) -> DiscoveryEntry:
         first = observations[0]
         names = observations[0].names.split(",")
+        serial_status = self.deps.state.serials.look_up(first.serial)
         matches = (
-            managed
-            for managed in self.deps.state.serials.look_up(first.serial).records
-            if not _get_certificate_names(managed).isdisjoint(names)
+            managed for managed in serial_status.records if not _get_certificate_names(managed).isdisjoint(names)
         )
         issued = next(matches, None)
         newer = None
@@ -496,6 +497,8 @@ class DiscoveryInventory:
             managed_key=key,
             ignore_rule=ignore_rule,
             replaced=replaced,
+            # Another CA can assign the same serial number, so the expiry has to match too.
+            revoked=serial_status.is_revoked and serial_status.revoked_until == first.not_after * 1000,
         )
 
     def _find_replacement(self, observations: Sequence[DiscoveredCertificate]) -> Certificate | None:
