@@ -188,11 +188,18 @@ def test_selecting_all_matches_replaces_the_selected_rows(anna: BrowserUser) -> 
     expect(page.locator("[data-selected-count]")).to_have_text("0 selected")
 
 
-def test_audit_log_cuts_off_no_object_or_actor(anna: BrowserUser) -> None:
+def test_audit_log_cuts_off_no_object_or_actor(anna: BrowserUser, office: ServerThread[Server]) -> None:
+    api = office.value.api
+
+    async def request_forbidden_name() -> None:
+        body = {"issuer": "test", "domain": "checkout.payments.internal.example.org"}
+        await api.client.post("/api/v1/certificate", json=body, headers=api.token(domains=("example.com",)))
+
+    office.call(request_forbidden_name)
     anna.page.set_viewport_size({"width": 1280, "height": 800})
     anna.go("audit")
     parts = anna.page.locator(".audit-table td, .audit-table td > span")
-    assert parts.count()
+    expect(anna.page.locator(".audit-object").first).to_contain_text("checkout.payments")
     assert not parts.evaluate_all("parts => parts.filter(part => part.scrollWidth > part.clientWidth + 1).length")
 
 
