@@ -246,7 +246,7 @@ POSTS: Mapping[str, Post] = {
         who=Role.SCOPED, fields=_PLAIN | {"reason": "superseded", "confirm": "{domain}"}
     ),
     "ui_certificate_changes.submit_delete_certificate": Post(who=Role.SCOPED, fields=_PLAIN | {"confirm": "{domain}"}),
-    "ui_certificate.submit_restore_certificate": Post(who=Role.SCOPED, fields=_PLAIN),
+    "ui_deleted_certificates.submit_restore_certificate": Post(who=Role.SCOPED, fields=_PLAIN),
     "ui_silences.submit_silence": Post(who=Role.SCOPED, fields={"id": "{alert}", "duration": "1h", "reason": "{name}"}),
     "ui_silences.submit_end_silence": Post(who=Role.SCOPED, fields={"id": "{alert}"}),
     "ui_tokens.show_token_coverage": Post(who=Role.ADMIN, fields={"username": "{owner}", "domains": "{domain}"}),
