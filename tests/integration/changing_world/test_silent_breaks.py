@@ -73,6 +73,7 @@ async def test_silently_broken_renewals_are_announced_with_advice_that_works(tmp
                     if alert is not about_move:  # two fixes run `sync` on web1
                         nursery.start_soon(follow_advice, sites, alert)
             await follow_advice(sites, about_move)
+            await remove_name_of_default_site(sites)
             await run_on(server.machine, f"acme-manager certificate renew {' '.join(BROKEN_NAMES)} --dry-run")
             assert list_alerts(sites) == []
             texts = [notification.title + notification.text for notification in inbox.notifications]
@@ -153,6 +154,22 @@ async def follow_advice(sites: PublicSites, alert: Mapping[str, Any]) -> None:
     else:
         name, value = search(r"Remove the record: (\S+)\. CAA (.*)\.$", fix["text"])
         await sites.dns.remove(ZONE, name, "CAA", value)
+
+
+async def remove_name_of_default_site(sites: PublicSites) -> None:
+    """Take the alert's next step: `sync` keeps a name for which a default site may still answer."""
+
+    def read_command() -> str:
+        (alert,) = (alert for alert in list_alerts(sites) if MOVED_NAME in alert["title"])
+        return alert["steps"][0]["command"]
+
+    def find_outdated_step() -> Iterator[str]:
+        if "--remove-domain" not in read_command():
+            yield "the alert still says to remove the name from its site"
+
+    wake_agents(sites)
+    await require_none(find_outdated_step)
+    await trio.to_thread.run_sync(sites.server.machine.run_on_terminal, read_command(), "y")
 
 
 def search(pattern: str, text: str) -> tuple[str, ...]:

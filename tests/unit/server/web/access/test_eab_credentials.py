@@ -112,7 +112,7 @@ async def test_token_expiry_alert_explains_the_effect_on_acme_clients() -> None:
         await client.certificate("www.example.com")
         state.tokens.put(token.id, attrs.evolve(token, updated_at=1))  # the token was created long ago
         alerts = await compute_notified_alerts(services.monitoring.alerts.collector, None)
-        assert "ACME clients keep their accounts" in alerts[f"token {token.id}"].detail
+        assert f"token extend {token.id} --duration never" in alerts[f"token {token.id}"].detail
         api = Api(harness=acme_site.harness, services=services, app=acme_site.http.app)  # type: ignore[arg-type]
         admin = await administrator(api)
         impact = (await admin.get(f"token-revoke?id={token.id}")).id("impact").text
