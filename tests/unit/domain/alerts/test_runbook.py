@@ -43,6 +43,7 @@ FILES_THAT_CAUSE_ALERTS = (
     "unit/admin_cli/commands/certificates/test_rejected_certificates.py",
     "unit/server/services/preflight/test_diagnosis.py",
     "unit/server/services/renewal/test_tester.py",
+    "unit/server/services/renewal/tested_world.py",
     "unit/server/services/features/dane/test_tlsa_monitor.py",
     "unit/server/services/features/endpoints/test_checks.py",
     "integration/alerts/test_runbook_advice.py",
