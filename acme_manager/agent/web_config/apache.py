@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import attrs
 from msgspec.structs import replace
 
-from acme_manager.agent.web_config.files import ConfigFiles
+from acme_manager.agent.web_config.files import ConfigFiles, join_path
 from acme_manager.agent.web_config.model import (
     ANY_ADDRESS,
     ANY_IPV4_ADDRESS,
@@ -150,7 +150,7 @@ def _list_sites_with_inherited_tls(
     default_sites: dict[SiteAddress, Site | None] = {}  # None if the address has no TLS
     for block in (directive for directive in directives if directive.name == "virtualhost"):
         tls_site = tls_sites_by_block.get(id(block))
-        own_files = [server_root / file for file in list_arguments(block.children, "sslcertificatefile")]
+        own_files = [join_path(server_root, file) for file in list_arguments(block.children, "sslcertificatefile")]
         for word in block.words[1:]:
             address = parse_address(word)
             default_site = default_sites.setdefault(address, tls_site)
@@ -187,7 +187,7 @@ def list_tls_sites(directives: Sequence[Directive], server_root: Path) -> Sequen
         site = Site(
             names=frozenset(names),
             addresses=addresses,
-            certificate_files=[server_root / file for file in settings["sslcertificatefile"]],
+            certificate_files=[join_path(server_root, file) for file in settings["sslcertificatefile"]],
             block=block,
         )
         sites.append(site)
@@ -297,7 +297,7 @@ class _Preprocessor:
             self.virtual_host = outer_virtual_host
             yield replace(directive, children=children)
         elif directive.name != "use":
-            paths = self.files.expand(self.server_root / argument)
+            paths = self.files.expand(join_path(self.server_root, argument))
             paths = [path for path in paths if directive.name == "include" or self.files.exists(path)]
             if paths or "*" in argument:  # a pattern is a reference even before it has a match
                 self._record_reference(directive)
@@ -334,7 +334,9 @@ class _Preprocessor:
         return _VARIABLE.sub(partial(look_up, self.variables), line)
 
     def _record_reference(self, directive: Directive) -> None:
-        self.references.append(FileReference(directive, self.server_root / directive.words[-1], self.virtual_host))
+        self.references.append(
+            FileReference(directive, join_path(self.server_root, directive.words[-1]), self.virtual_host)
+        )
 
     def _record_setting(self, directive: Directive) -> None:
         _, argument, *values = directive.words
@@ -360,7 +362,7 @@ class _Preprocessor:
             case "ifmodule":
                 return _normalize_module_name(argument) in self.modules
             case "iffile":
-                return self.files.exists(self.server_root / argument)
+                return self.files.exists(join_path(self.server_root, argument))
         return not argument.startswith("<")  # assumes a current Apache, which has every directive
 
 

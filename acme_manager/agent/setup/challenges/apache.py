@@ -32,7 +32,7 @@ from acme_manager.agent.setup.challenges.model import (
 )
 from acme_manager.agent.setup.challenges.sites import RoutedSites, RouteFile
 from acme_manager.agent.setup.web_servers import apache
-from acme_manager.agent.setup.web_servers.change import explain_generated_file
+from acme_manager.agent.setup.web_servers.change import PlannedConfigFiles, explain_generated_file
 from acme_manager.agent.web_config.files import ConfigFiles
 from acme_manager.agent.web_config.model import HTTP_PORT, Directive, list_arguments, split_host_and_port
 from acme_manager.common.net.http01 import ACME_CHALLENGE_PATH, PASS_MARKER
@@ -108,7 +108,7 @@ def place_route(files: FilesWithoutMarkedLines, request: RouteRequest) -> RouteP
     """Return where the route goes. Raises WebServerRefused, WebConfigUnreadable and HostCommandFailed."""
     directives, _ = apache.read_configuration(files)
     sites = _read_sites(files)
-    earlier = _read_sites(ConfigFiles()) if files.edits else sites
+    earlier = _read_sites(PlannedConfigFiles()) if files.edits else sites
     ports = {split_host_and_port(address, 0)[1] for address in list_arguments(directives, "listen")}
     if HTTP_PORT in ports and not sites.has_http_site:
         placement = RoutePlacement()
@@ -134,7 +134,7 @@ def _describe_route_file() -> RouteFile:
 
 
 def _read_sites(files: ConfigFiles) -> RoutedSites:
-    sites = apache.list_editable_sites(files, *apache.read_configuration(files))
+    sites = apache.read_editable_sites(files)
     assert apache.WEB_SERVER.read_sites is not None
     references = apache.WEB_SERVER.read_sites(files).references
     explain_conflict = partial(apache.explain_hidden_site, sites=sites)

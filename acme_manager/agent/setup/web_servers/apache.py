@@ -201,17 +201,18 @@ def index_sites(sites: Sequence[EditableSite]) -> SiteFinder:
     return find_site
 
 
-def _read_sites(files: ConfigFiles) -> Sequence[EditableSite]:
+def read_editable_sites(files: ConfigFiles) -> Sequence[EditableSite]:
+    """Return all virtual hosts. Raises WebConfigUnreadable."""
     return files.read_once("Apache editable sites", lambda: list_editable_sites(files, *read_configuration(files)))
 
 
 def _read_listeners(files: ConfigFiles, new: NewCertificate) -> Mapping[Address, Listener]:
-    return build_site_listeners(_read_sites(files), new, index_sites)
+    return build_site_listeners(read_editable_sites(files), new, index_sites)
 
 
 def _plan_edits(files: ConfigFiles, new: NewCertificate) -> WebServerConfigChange:
     directives, server_root = read_configuration(files)
-    sites = _read_sites(files)
+    sites = read_editable_sites(files)
     edits, change = NamePlanner(sites, new, index_sites).plan()
     editor = _VirtualHostEditor(files, server_root, directives, sites, new)
     replacements = defaultdict(list)
@@ -262,7 +263,7 @@ def _guard_included_files(files: ConfigFiles, edits: Sequence[ConfigFileEdit]) -
 def read_redirect_context(files: ConfigFiles) -> RedirectContext:
     """Return what the redirects to HTTPS depend on. Raises WebConfigUnreadable."""
     directives, server_root = read_configuration(files)
-    return _build_redirect_context(files, directives, server_root, _read_sites(files))
+    return _build_redirect_context(files, directives, server_root, read_editable_sites(files))
 
 
 def _build_redirect_context(
@@ -337,6 +338,8 @@ def list_modules_to_enable(names: Sequence[str]) -> Sequence[str]:
 
     Raises HostCommandFailed, and WebServerRefused if the user must enable the modules manually.
     """
+    if all((_get_config_folder() / f"mods-enabled/{name}.load").exists() for name in names):
+        return []  # without the query, for which Apache reads all sites
     # Red Hat's apachectl only starts and stops Apache.
     program = "httpd" if _RED_HAT_SERVER_ROOT.is_dir() else "apachectl"
     loaded = run_host_command([program, "-M"]).split()

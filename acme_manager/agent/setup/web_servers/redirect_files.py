@@ -16,7 +16,7 @@ from textwrap import wrap
 import attrs
 
 from acme_manager.agent.setup.web_servers.change import ConfigFileEdit, Replacement, get_body_indentation
-from acme_manager.agent.web_config.files import ConfigFiles
+from acme_manager.agent.web_config.files import ConfigFiles, join_path
 from acme_manager.agent.web_config.model import Directive
 
 FOLDER_NAME = "acme-manager"  # beside the web server's main file
@@ -125,7 +125,7 @@ class RedirectFiles:
         return [Replacement(offset, offset, f"\n{line}")]
 
     def _get_file(self, folder_name: str) -> Path:
-        return self.folder / folder_name / f"{_FILE_STEM}.conf"
+        return join_path(self.folder, f"{folder_name}/{_FILE_STEM}.conf")
 
     def _read(self, path: Path) -> str:
         return self.files.read_text(path) if self.files.exists(path) else ""

@@ -268,13 +268,26 @@ def test_apache_on_suse_has_the_modules_and_includes_of_its_sysconfig_file(
     ids=["suse-tls", "suse-route", "red-hat-tls", "red-hat-route"],
 )
 def test_only_debians_a2enmod_enables_missing_modules(
-    monkeypatch: pytest.MonkeyPatch, programs: set[str], modules: list[str], advice: str
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, programs: set[str], modules: list[str], advice: str
 ) -> None:
+    monkeypatch.setattr(apache, "_RED_HAT_SERVER_ROOT", tmp_path)
     monkeypatch.setattr(apache, "run_host_command", lambda command: "Loaded Modules:\n rewrite_module (shared)\n")
     monkeypatch.setattr(apache, "find_executable", lambda name: name if name in programs else None)
     assert apache.list_modules_to_enable(["rewrite"]) == []
     with pytest.raises(WebServerRefused, match=advice):
         apache.list_modules_to_enable(modules)
+
+
+def test_modules_that_a2enmod_has_enabled_need_no_query(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    commands = []
+    monkeypatch.setattr(apache, "_RED_HAT_SERVER_ROOT", tmp_path)
+    monkeypatch.setattr(apache, "run_host_command", lambda command: commands.append(command) or "ssl_module")
+    monkeypatch.setattr(apache, "find_executable", lambda name: name if name == "a2enmod" else None)
+    (tmp_path / "mods-enabled").mkdir()
+    (tmp_path / "mods-enabled/ssl.load").touch()
+    assert apache.list_modules_to_enable(["ssl"]) == []
+    assert not commands
+    assert apache.list_modules_to_enable(["ssl", "rewrite"]) == ["rewrite"]
 
 
 @pytest.mark.parametrize("service", ["apache2", "httpd"])
