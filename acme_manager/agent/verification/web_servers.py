@@ -78,6 +78,10 @@ class WebServerConfigCache:
         return any(config.files.have_changed() for config in self._configs.values())
 
 
+RUNNING_CONFIGS = WebServerConfigCache()
+"""The cache of a setup command, which plans several times, and then runs the agent."""
+
+
 def _read_config(listener: TcpListener, process: Path, earlier: WebServerConfig | None) -> WebServerConfig:
     files = ConfigFiles(process / "root") if listener.service.container else ConfigFiles()
     try:

@@ -31,7 +31,7 @@ from acme_manager.agent.setup.enrollment.requests import (
 )
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.installation.agent_service import read_agent_flags
-from acme_manager.agent.setup.web_servers.processes import RUNNING_CONFIGS
+from acme_manager.agent.verification.web_servers import RUNNING_CONFIGS
 from acme_manager.common.errors import Conflict, NotAuthenticated
 from acme_manager.common.portable.server_url import API_PATH
 from acme_manager.domain.certificates.certificate import Certificate

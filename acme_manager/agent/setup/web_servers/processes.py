@@ -13,12 +13,10 @@ from acme_manager.agent.host.listeners import (
     measure_seconds_since_reload,
 )
 from acme_manager.agent.setup.web_servers.change import WebServerDriver
-from acme_manager.agent.verification.web_servers import WebServerConfig, WebServerConfigCache
+from acme_manager.agent.verification.web_servers import RUNNING_CONFIGS, WebServerConfig
 from acme_manager.agent.web_config.model import ServerSites, WebConfigUnreadable
 from acme_manager.common.util.clock import SystemClock
 from acme_manager.domain.hosts.service_snippets import APACHE
-
-RUNNING_CONFIGS = WebServerConfigCache()  # a command plans several times, and then runs the agent
 
 
 def list_listening_addresses(programs: Collection[str]) -> Collection[tuple[str, int]]:
