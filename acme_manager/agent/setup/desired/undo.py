@@ -61,7 +61,7 @@ class Undo:
     def describe(self, record: ChangeRecord) -> str:
         """Return a phrase for the command that has made a change."""
         if record.metadata.kind is CommandKind.MIGRATION:
-            return _describe_migration(self._facts.host_requests, record)
+            return _describe_setup(self._facts.host_requests, record)
         return record.metadata.description or f"the setup for {record.metadata.name}"
 
     def _require_revertible(self, record: ChangeRecord) -> None:
@@ -117,14 +117,14 @@ class Undo:
                 )
 
 
-def _describe_migration(requests: Mapping[str, HostRequest], record: ChangeRecord) -> str:
-    """Return a phrase that tells a change's migration from the other migrations of this host."""
+def _describe_setup(requests: Mapping[str, HostRequest], record: ChangeRecord) -> str:
+    """Return a phrase that tells the install command of a change from the other install commands of this host."""
     names = [
         selection.names[0]
         for request in select_host_requests(requests, [record])
         for selection in request.selections.values()
     ]
-    return f"the migration of {format_truncated_name_list(names or [record.metadata.name])}"
+    return f"the setup of {format_truncated_name_list(names or [record.metadata.name])}"
 
 
 def _describe_server_undo(requests: Mapping[str, HostRequest], undone: Sequence[ChangeRecord]) -> Iterator[str]:

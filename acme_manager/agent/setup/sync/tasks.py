@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from shlex import quote
 
 import attrs
 
@@ -27,7 +28,7 @@ _UNCHANGED_SITE_MESSAGES = {
         f"keeps a certificate that the agent does not manage. To replace that certificate, run `{SYNC_COMMAND} NAME`."
     ),
 }
-_DROP_ADVICE = "To drop the name, run `acme-manager certificate update {primary_name} --remove-domain NAME`."
+_DROP_ADVICE = "To drop the name, run `acme-manager certificate update {primary_name} --remove-domain {name}`."
 _UNCHANGED_NAME_MESSAGES = {
     UnchangedReason.DEFAULT_SITE: (
         "has no site any more, but stays on {identity}, because a default site or a pattern may still answer for the "
@@ -155,7 +156,11 @@ def describe_unchanged_names(
         is_selected = not options.site_names or unchanged.name in options.site_names
         if is_selected and unchanged.name not in mentioned_names:
             template = _UNCHANGED_NAME_MESSAGES[unchanged.reason]
-            message = template.format(identity=unchanged.identity, primary_name=primary_names.get(unchanged.identity))
+            message = template.format(
+                name=quote(unchanged.name),
+                identity=unchanged.identity,
+                primary_name=quote(primary_names.get(unchanged.identity, "")),
+            )
             names_by_message[message][unchanged.name] = None
     for message, names in names_by_message.items():
         yield SyncNotice(subjects=list(names), message=message)

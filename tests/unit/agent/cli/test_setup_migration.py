@@ -318,7 +318,7 @@ def test_script_gets_no_key_and_keeps_certbot_renewing(host):
     assert host.output.count("Not selected by default") == 1, "only the site without a certificate"
     assert "exports" not in host.places.config.read_text()
     host.setup("--undo", "--dry-run")
-    assert "the migration of a.test, b.test" in host.output
+    assert "the setup of a.test, b.test" in host.output
 
 
 @pytest.mark.parametrize(

@@ -158,7 +158,7 @@ def test_name_that_the_default_site_has_lost_is_listed(host):
     (notice,) = host.sync()["notices"]
     assert notice["subjects"] == ["www.a.test"]
     assert "stays on le/a.test, because a default site" in notice["message"]
-    assert "certificate update a.test --remove-domain NAME" in notice["message"]
+    assert "certificate update a.test --remove-domain www.a.test" in notice["message"]
     assert "Nothing to change" not in host.output
 
 
