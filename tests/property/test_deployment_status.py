@@ -16,6 +16,7 @@ from acme_manager.domain.health.condition import ConditionCode
 from acme_manager.domain.hosts.host_report import InstalledCertificate, ServedCertificateProbe
 from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.domain.times import format_rfc3339
+from acme_manager.server.services.hosts.status.summary import summarize_host
 from tests.unit.server.services.monitoring.alerts.host_alerts import compute_host_alerts, list_hosts_needing_attention
 from tests.unit.server.services.monitoring.catalogue.harness import (
     DAY,
@@ -92,7 +93,7 @@ async def _check(shelf: CatalogueSetup, machines: dict[str, Machine]) -> None:
         retired = stored is None and machine.presented is None
         if machine.fails(now) and not retired and (not machine.silent or now - machine.reported > DAY):
             assert not (served and not overview.problem_count), "the home page says that all are served"
-            assert hosts_by_name[name].severity is not Severity.GOOD
+            assert summarize_host(hosts_by_name[name]).severity is not Severity.GOOD
             if stored is not None:
                 assert (await shelf.catalogue.get_entry(stored.id)).condition.code is not ConditionCode.FINE
 
