@@ -35,7 +35,6 @@ RELEASED_KEYS = {
     "backups off",
     "backups on same disk",
     "certificates\0…",
-    "…\0… at …",
     "config.yml",
     "damaged records",
     "revocation …",
