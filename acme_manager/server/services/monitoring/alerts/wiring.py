@@ -96,6 +96,13 @@ def build_alert_services(  # noqa: PLR0913, PLR0917 one parameter for each sourc
         restore_reviews=access.restore_reviews,
         offboarded_users=core.offboarded_users,
     )
+    failed_renewal_tests = FailedRenewalTests(
+        deps=deps,
+        results=core.orders.renewal_tests,
+        plans=core.renewal.plans,
+        dns_status=core.orders.dns_status,
+        reports=core.host_reports,
+    )
     alerts = AlertCollector(
         deps=deps,
         context=alert_context,
@@ -106,13 +113,7 @@ def build_alert_services(  # noqa: PLR0913, PLR0917 one parameter for each sourc
         revocations=core.revocation.statuses,
         tlsa=tlsa,
         renewal_tests=core.orders.renewal_tests,
-        failed_renewal_tests=FailedRenewalTests(
-            deps=deps,
-            results=core.orders.renewal_tests,
-            plans=core.renewal.plans,
-            dns_status=core.orders.dns_status,
-            reports=core.host_reports,
-        ),
+        failed_renewal_tests=failed_renewal_tests,
         endpoints=endpoints,
         acme_clients=acme_clients,
         discovery=discovery,
@@ -133,7 +134,7 @@ def build_alert_services(  # noqa: PLR0913, PLR0917 one parameter for each sourc
             catalogue.certificates.add_reason_source(rule.reasons(alerts))
     verifier = EndpointVerifier(endpoints=endpoints, renewal_tests=core.orders.renewal_tests, reports=core.host_reports)
     catalogue.certificates.set_endpoint_verifier(verifier.verify_certificate)
-    catalogue.certificates.set_failure_diagnoser(alerts.failed_renewal_tests.diagnose_failed_renewal)
+    catalogue.certificates.set_failure_diagnoser(failed_renewal_tests.diagnose_failed_renewal)
     obstacles = RenewalObstacleTracker(
         find_blocking_problems=alerts.list_blocking_problems,
         context=alert_context,
