@@ -26,7 +26,7 @@ def find_risks(tmp_path, monkeypatch):
         site = f"server {{ listen 443 ssl; ssl_certificate {tmp_path}/agent/a.pem; {lines} }}"
         write(tmp_path, {"nginx/nginx.conf": f"http {{ {site} }}", "agent/a.pem": ""})
         write(tmp_path, {"old/account.conf": "", "old/options.conf": ""})
-        config = web_servers._read_config(LISTENER, Path("/proc/self"))
+        config = web_servers._read_config(LISTENER, Path("/proc/self"), None)
         return find_restart_risks({config: LISTENER}, tmp_path / "agent")
 
     return find
