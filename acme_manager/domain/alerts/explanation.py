@@ -35,5 +35,6 @@ def is_caused_by_issuer(condition: CertificateCondition) -> bool:
 
 def explain_alert(alert: Alert) -> AlertExplanation:
     """Split the text of an alert."""
-    cause, error = split_off_error(alert.reason or alert.detail)
-    return AlertExplanation(cause, error, alert.fixes or format_advice(alert.steps), alert.steps)
+    advice = alert.fixes or format_advice(alert.steps)
+    cause, error = split_off_error(alert.reason or alert.detail.removesuffix(advice).rstrip())
+    return AlertExplanation(cause, error, advice, alert.steps)
