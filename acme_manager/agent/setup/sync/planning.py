@@ -36,7 +36,7 @@ from acme_manager.agent.setup.sync.tasks import (
     list_tasks,
     list_wanted_names,
 )
-from acme_manager.agent.site_changes.model import HiddenName, SiteComparison
+from acme_manager.agent.site_changes.model import HiddenName, SiteComparison, UnchangedReason
 from acme_manager.domain.hosts.sync import (
     ExaminedCertificate,
     NameResult,
@@ -78,6 +78,7 @@ def plan_sync(
             early_results=presence.wait_for_results(),
         )
         checks, check_notices = check_task_names(tasks, check_names)
+    tasks = [_drop_names_without_visitors(task, comparison, checks) for task in tasks]
     requested_names = _select_requested_names(tasks, options, list_requested_names(facts.host_requests))
     reviews = [
         TaskReview(task, checks, attrs.evolve(options, always_proposes=not requested_names.isdisjoint(task.names)))
@@ -117,6 +118,32 @@ def plan_sync(
         wanted_names=list_wanted_names(comparison),
         uses_port_80=any(task.needs_route for task in tasks) and facts.web_servers.on_port_80 is None,
     )
+
+
+def _drop_names_without_visitors(task: SyncTask, comparison: SiteComparison, checks: NameChecks) -> SyncTask:
+    """Return the task without the names that stay only for a default site, although DNS leads them elsewhere.
+
+    The server can't tell where such a name leads if the host lacks the permission, or the name's route left with its
+    site.
+    """
+    kept_for_default_site = [
+        unchanged.name
+        for unchanged in comparison.unchanged_names
+        if unchanged.reason is UnchangedReason.DEFAULT_SITE and unchanged.identity == task.identity
+    ]
+    hostnames = [name for name in task.kept_names if "*" not in name]
+    candidates = [
+        name
+        for name in checks.select(kept_for_default_site, NameStatus.NOT_CHECKED)
+        if name in hostnames and name in task.unlisted_names
+    ]
+    if not candidates:
+        return task
+    from acme_manager.agent.verification.name_lookup import find_names_without_visitors  # noqa: PLC0415 rarely needed
+
+    listed_names = [name for name in hostnames if name not in task.unlisted_names]
+    departed = trio.run(find_names_without_visitors, {task.identity: (candidates, listed_names)})[task.identity]
+    return attrs.evolve(task, dropped_names=[*task.dropped_names, *sorted(departed)])
 
 
 def _select_requested_names(tasks: Sequence[SyncTask], options: SyncOptions, earlier: Collection[str]) -> set[str]:

@@ -20,6 +20,7 @@ from acme_manager.agent.setup.sync.model import SyncOptions
 from acme_manager.agent.setup.web_server_facts import WebServerFacts
 from acme_manager.agent.setup.web_servers import nginx
 from acme_manager.agent.setup.web_servers.change import WebServerDriver
+from acme_manager.agent.verification import name_lookup
 from acme_manager.common.installation.host_commands import HostCommandFailed
 from acme_manager.domain.hosts.migration import MigrationState
 from acme_manager.domain.hosts.sync import ExaminedCertificate, NameResult, NameStatus, SyncExamination
@@ -36,6 +37,7 @@ class SyncingHost(InstallingHost):
     def __init__(self, root, monkeypatch, capsys, *names: str) -> None:
         super().__init__(root, monkeypatch, capsys)
         self.statuses: dict[str, NameStatus] = {}
+        self.addresses: dict[str, str] = {}  # as the host's own resolver answers
         self.unpermitted_names: set[str] = set()
         self.requests: dict[str, FakeServer] = {}
         self.proposals: list[FakeServer] = []
@@ -86,6 +88,10 @@ class SyncingHost(InstallingHost):
                 if item.entry and f"le/{item.names[0]}" in installed
             }
 
+        async def look_up_addresses(queries):
+            return {query: [self.addresses[query[0]]] for query in queries if query[0] in self.addresses}
+
+        monkeypatch.setattr(name_lookup, "_look_up_addresses", look_up_addresses)
         monkeypatch.setattr(ServerClient, "send_sync_request", send_sync_request)
         monkeypatch.setattr(ServerClient, "send_migration_request", send_migration_request)
         monkeypatch.setattr(HostEnroller, "fetch_installed_enrollments", fetch_installed_enrollments)

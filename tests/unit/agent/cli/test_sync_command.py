@@ -162,6 +162,17 @@ def test_name_that_the_default_site_has_lost_is_listed(host):
     assert "Nothing to change" not in host.output
 
 
+@pytest.mark.parametrize("status", [NameStatus.NOT_CHECKED, NameStatus.ELSEWHERE], ids=["no permission", "no route"])
+@pytest.mark.parametrize(("address", "is_dropped"), [("203.0.113.1", False), ("203.0.113.2", True)])
+def test_default_site_gives_up_a_removed_name_that_dns_leads_elsewhere(host, status, address, is_dropped):
+    text = host.sites.read_text().replace("443 ssl", "443 ssl default_server")
+    host.sites.write_text(text.replace("a.test www.a.test;", "a.test;"))
+    host.statuses["www.a.test"] = status
+    host.addresses = {"a.test": "203.0.113.1", "www.a.test": address}
+    host.sync(dry_run=True)
+    assert ("drop www.a.test" in host.output) is is_dropped
+
+
 @pytest.mark.parametrize("has_new_site", [False, True])
 def test_rejected_configuration_is_an_error(host, has_new_site):
     if has_new_site:
