@@ -12,7 +12,6 @@ from collections.abc import Collection, Mapping
 import msgspec
 from msgspec.structs import replace
 
-from acme_manager.agent.files.layout import EVIDENCE_FILE_PREFIX
 from acme_manager.agent.host.listeners import CONTAINER_SEPARATOR
 from acme_manager.agent.state.local_deployments import START_GRACE_SECONDS
 from acme_manager.agent.verification.probe import TlsProbeResult, make_unverified_result, select_worst_probe_result
@@ -24,7 +23,6 @@ from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import SECONDS_PER_DAY
 
 _CLOSED_PORT_RETENTION_SECONDS = 30 * SECONDS_PER_DAY
-_FORGET_PORTS_ADVICE = f"delete {EVIDENCE_FILE_PREFIX}* in certificate_dir, and restart the agent"
 
 
 class KnownPort(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -159,10 +157,7 @@ class CertificateEvidence(msgspec.Struct, frozen=True, kw_only=True, omit_defaul
         """Return the result for this host, given the result of the ports that have answered. None: not seen."""
         for endpoint, port in self.ports.items():
             if port.serials and port.is_closed_web_port(unix_now):
-                message = (
-                    f"{port.program} no longer listens on {endpoint}: start {port.program}. If the site was "
-                    f"removed on purpose, {_FORGET_PORTS_ADVICE}"
-                )
+                message = f"{port.program} no longer listens on {endpoint}: start {port.program}"
                 fault = ServiceFault(code=ServiceFaultCode.OTHER, service=port.program, message=message, has_fix=True)
                 return TlsProbeResult(ok=False, message=message, faults=(fault,))
         lost = self._describe_lost_sites()
@@ -196,9 +191,7 @@ class CertificateEvidence(msgspec.Struct, frozen=True, kw_only=True, omit_defaul
         for (program, file, fix), names in sorted(names_by_site.items()):
             message = (
                 f"{program} no longer serves HTTPS for {format_truncated_name_list(sorted(names))}, because the site "
-                f"in {file} has no TLS settings: {fix}. "
-                "If a deployment tool writes that file, add the settings to the tool's copy. If HTTPS was "
-                f"turned off on purpose, {_FORGET_PORTS_ADVICE}"
+                f"in {file} has no TLS settings: {fix}"
             )
             has_open_port = any(names & port.lost_sites.keys() for port in self.ports.values() if not port.is_closed)
             code = ServiceFaultCode.WRONG_CERTIFICATE if has_open_port else ServiceFaultCode.OTHER

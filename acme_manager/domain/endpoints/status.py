@@ -136,8 +136,13 @@ def build_endpoint_reason(endpoint: MonitoredEndpoint, problem: EndpointProblem,
     )
 
 
-def describe_endpoints(code: str, statuses: Sequence[EndpointStatus], now: datetime) -> AlertText:
-    """Return the text for an owner's endpoints with one kind of problem. Each new endpoint or outage notifies."""
+def describe_endpoints(
+    code: str, statuses: Sequence[EndpointStatus], now: datetime, *, cause: str = "", case: str = ""
+) -> AlertText:
+    """Return the text for an owner's endpoints with one kind of problem. Each new endpoint or outage notifies.
+
+    `cause` is a sentence that applies to all of the endpoints, and `case` selects the runbook's step for that cause.
+    """
     reasons = (reason for status in statuses for reason in status.health.reasons if reason.code == code)
     health = evaluate_health(reasons, now)
     starts = [problem.since for status in statuses for problem in status.state.problems if problem.code == code]
@@ -151,11 +156,12 @@ def describe_endpoints(code: str, statuses: Sequence[EndpointStatus], now: datet
     lines = [reason.message for reason in health.reasons[:_MAX_ENDPOINTS_PER_ALERT]]
     if len(health.reasons) > len(lines):
         lines.append(f"Further problems, not listed here: {len(health.reasons) - len(lines):,}.")
+    if cause:
+        lines.append(cause)
     runbook_keys = {reason.runbook_key for reason in health.reasons}
     runbook_key = runbook_keys.pop() if len(runbook_keys) == 1 else code
     return replace(
-        build_runbook_text(runbook_key, subject, reason="\n".join(lines), page=page),
-        alert_key=health.reasons[0].alert_key,
+        build_runbook_text(runbook_key, subject, reason="\n".join(lines), page=page, case=case),
         since=datetime.fromtimestamp(min(starts), UTC),
         repeated_at=max([datetime.fromtimestamp(max(starts), UTC), *outage_starts]),
     )

@@ -24,6 +24,7 @@ from acme_manager.server.services.features.discovery.expiry import DiscoveredExp
 from acme_manager.server.services.features.discovery.inventory import DiscoveryInventory
 from acme_manager.server.services.features.endpoints.registry import EndpointRegistry
 from acme_manager.server.services.features.migrations.waiting import WaitingProposals
+from acme_manager.server.services.hosts.name_lookup import HostNameLookup
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.server.services.hosts.status.catalogue import HostCatalogue
 from acme_manager.server.services.hosts.status.index import HostGroupKey
@@ -69,6 +70,7 @@ class ProblemSources:
     attempts: IssuanceAttemptLog
     fetches: CertificateFetchLog
     reports: HostReportRegistry
+    host_names: HostNameLookup
     downloads: DownloadedCopies
     follow_ups: FollowUps
     token_dependents: TokenDependentFinder

@@ -124,6 +124,7 @@ def build_alert_services(  # noqa: PLR0913, PLR0917 one parameter for each sourc
         proposals=proposals,
         attempts=core.activity.attempts,
         reports=core.host_reports,
+        host_names=core.host_names,
         downloads=downloads,
         follow_ups=deps.follow_ups,
         token_dependents=impact.token_dependents,

@@ -32,13 +32,13 @@ def find_backup_problems(context: SystemAlertContext) -> Iterator[Problem]:
         yield Problem(
             key="backups off",
             code="backups off",
-            reason="If the server's storage is lost, all certificates, tokens and the private CA's keys are lost too",
+            reason="All certificates, tokens and the private CA's keys would be lost with the server's storage",
             fix=Fix("backups", "Set up backups"),
         )
     elif irreplaceable_data := context.backups.describe_data_on_one_disk():
         yield Problem(
             key="backups on same disk",
             code="backups on same disk",
-            reason=f"If the server's storage is lost, its backups and {irreplaceable_data} are lost too",
+            reason=f"The backups and {irreplaceable_data} would be lost with the server's storage",
             fix=Fix("backups", "Set up backups"),
         )

@@ -7,17 +7,28 @@ from datetime import datetime
 from functools import partial
 
 from acme_manager.common.util.concurrency import CooperativeIterator
+from acme_manager.domain.alerts.advice import AdviceStep
 from acme_manager.domain.alerts.problem import Problem, select_facts
 from acme_manager.domain.alerts.text import AlertText
 from acme_manager.domain.alerts.visibility import Reader, Subject
+from acme_manager.domain.endpoints.certificate_rules import is_earlier_version
+from acme_manager.domain.endpoints.endpoint import AutomaticEndpoint
+from acme_manager.domain.endpoints.state import AddressResult, EndpointProblemCode
 from acme_manager.domain.endpoints.status import EndpointStatus, build_endpoint_alert_key, describe_endpoints
 from acme_manager.domain.health.health import HealthLevel, HealthProblem, SubjectKind, evaluate_health
 from acme_manager.domain.refs import ObjectKind, Ref
+from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.server.services.monitoring.alerts.node_state import NodeState
+
+_NO_AGENT_CASE = "no agent"
 
 
 async def find_endpoint_problems(state: NodeState) -> Sequence[Problem]:
-    """Return each problem of each endpoint. An owner's endpoints with one kind of problem share an alert."""
+    """Return each problem of each endpoint.
+
+    An owner's endpoints with one kind of problem share a notification. They also share an alert, except that each
+    machine that needs an agent has its own alert, because it has its own step.
+    """
     registry = state.sources.endpoints
     problems = list[Problem]()
     async for status in CooperativeIterator(registry.iter_problem_statuses()):
@@ -25,12 +36,13 @@ async def find_endpoint_problems(state: NodeState) -> Sequence[Problem]:
         ref = Ref(kind=ObjectKind.ENDPOINT, name=endpoint.key, owner=endpoint.owner)
         subject = Subject(ref=ref, resource=registry.list_resources(endpoint))
         if state.is_wanted(subject):
-            problems += _iter_problems(status, subject, state.now)
+            problems += _iter_problems(status, subject, state)
     return problems
 
 
-def _iter_problems(status: EndpointStatus, subject: Subject, now: datetime) -> Iterator[Problem]:
+def _iter_problems(status: EndpointStatus, subject: Subject, state: NodeState) -> Iterator[Problem]:
     """Yield an endpoint's problems, without their start: a restart resets the start, which must not end a silence."""
+    now = state.now
     endpoint = status.endpoint
     affected = HealthProblem(
         kind=SubjectKind.ENDPOINT,
@@ -43,6 +55,7 @@ def _iter_problems(status: EndpointStatus, subject: Subject, now: datetime) -> I
     for code in sorted({reason.code for reason in status.health.reasons}):
         health = evaluate_health((reason for reason in status.health.reasons if reason.code == code), now)
         group = build_endpoint_alert_key(code, endpoint.owner)
+        addresses = _list_addresses_without_agent(code, status, state)
         outage_at = health.outage_at
         if outage_at is None and health.level is HealthLevel.OUTAGE:
             outage_at = now
@@ -53,12 +66,52 @@ def _iter_problems(status: EndpointStatus, subject: Subject, now: datetime) -> I
             severity=health.severity,
             outage_at=outage_at,
             affects=() if endpoint.is_automatic else (affected,),  # the certificate's row has the same reasons
-            group=group,
+            group=" ".join((group, *addresses)),
+            notified_as=group,
             facts=status,
-            describe=partial(_describe, now),
+            describe=partial(_describe, now, addresses),
         )
 
 
-def _describe(now: datetime, problems: Sequence[Problem], _reader: Reader) -> AlertText:
+def _list_addresses_without_agent(code: str, status: EndpointStatus, state: NodeState) -> Sequence[str]:
+    """Return the addresses of the machines on which an install command would end an automatic endpoint's problem."""
+    endpoint = status.endpoint
+    if not isinstance(endpoint, AutomaticEndpoint):
+        return ()
+    certificate = state.cluster_state.certificates.get(endpoint.source_certificate)
+    if certificate is None:
+        return ()
+    results = [result for result in status.state.addresses if not result.skipped]
+    if code == EndpointProblemCode.UNREACHABLE:
+        has_host = state.sources.reports.hosts_with_certificate(certificate.id)
+        return () if has_host else sorted({result.address for result in results})
+    if code not in {EndpointProblemCode.OUTDATED, EndpointProblemCode.EXPIRING}:
+        return ()
+
+    def has_old_version(result: AddressResult) -> bool:
+        """Accept an enrolled host's address as evidence too, because the server forgets long-expired versions."""
+        if result.certificate is None:
+            return False
+        if result.certificate.managed:
+            return is_earlier_version(result.certificate, certificate)
+        hosts = state.sources.host_names.list_hosts_of_certificate(certificate, endpoint.host, result.address)
+        return any(host.has_address for host in hosts)
+
+    faulty = {address for problem in status.state.problems if problem.code == code for address in problem.addresses}
+    return sorted({result.address for result in results if result.address in faulty and has_old_version(result)})
+
+
+def _describe(now: datetime, addresses: Sequence[str], problems: Sequence[Problem], _reader: Reader) -> AlertText:
+    code = problems[0].code
     statuses = select_facts(problems, EndpointStatus)
-    return describe_endpoints(problems[0].code, statuses, now)
+    if not addresses:
+        return describe_endpoints(code, statuses, now)
+    cause = f"Visitors reach the machine at {format_truncated_name_list(addresses)}."
+    if not any(problem.caused_by for problem in problems):
+        cause += " No agent reports this fault."
+    text = describe_endpoints(code, statuses, now, cause=cause, case=_NO_AGENT_CASE)
+    first_key, *other_keys = dict.fromkeys(key for status in statuses for key in status.certificate_keys)
+    if other_keys:
+        repetition = AdviceStep(f"Repeat this step for {format_truncated_name_list(other_keys)}.")
+        text = text.with_advice(text.reason, (*text.steps[:-1], repetition, text.steps[-1]))
+    return text.with_arguments({"CERTIFICATE": first_key})

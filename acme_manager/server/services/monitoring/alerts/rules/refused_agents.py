@@ -16,6 +16,7 @@ from acme_manager.domain.alerts.text import AlertText
 from acme_manager.domain.alerts.visibility import Reader
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import from_unix_milliseconds
+from acme_manager.server.services.hosts.reports.record import HostReport
 from acme_manager.server.services.hosts.status.refusal import find_refusal
 from acme_manager.server.services.monitoring.alerts.node_state import NodeState
 
@@ -29,12 +30,14 @@ async def find_refused_agents(state: NodeState) -> Sequence[Problem]:
     agents = state.sources.context.refused_agents.list_agents()
     token_ids = {agent.token_id for agent in agents}
     hosts_by_token = defaultdict[str, list[str]](list)
+    certificate_by_token = dict[str, str]()
     alerted_token_ids = set[str]()
     for token_id in token_ids:
         async for host in CooperativeIterator(state.sources.reports.list_reports_sent_with_token(token_id)):
             if token_id in host.former_senders:
                 continue
             hosts_by_token[token_id].append(host.report.host)
+            certificate_by_token[token_id] = _find_managed_certificate(state, host)
             if find_refusal(host, state.cluster_state.tokens, state.now):
                 alerted_token_ids.add(token_id)
     agents = [agent for agent in agents if agent.token_id not in alerted_token_ids]
@@ -50,17 +53,26 @@ async def find_refused_agents(state: NodeState) -> Sequence[Problem]:
     reason = f"The requests come from {', '.join(addresses)}"
     if len(hosts_by_address) > len(addresses):
         reason += ", and from further addresses"
+    certificate_key = certificate_by_token.get(agents[0].token_id, "") if len(agents) == 1 else ""
     since = from_unix_milliseconds(agents[0].first_at)
     return [
         Problem(
             key=_ALERT_KEY,
             code=_ALERT_KEY,
             reason=reason,
+            case="known host" if certificate_key else "",
+            arguments={"CERTIFICATE": certificate_key},
             since=since,
             fix=Fix("hosts"),
             describe=partial(_describe, state.now),
         )
     ]
+
+
+def _find_managed_certificate(state: NodeState, host: HostReport) -> str:
+    """Return the key of the first reported certificate that the server still has; empty if there is none."""
+    keys = (installed.build_certificate_key(host.owner) for installed in host.report.certificates)
+    return next((key for key in keys if state.cluster_state.certificates.get(key) is not None), "")
 
 
 def _describe(now: datetime, problems: Sequence[Problem], reader: Reader) -> AlertText:

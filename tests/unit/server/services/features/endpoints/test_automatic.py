@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
+import re
 import socket
 from datetime import timedelta
+from ipaddress import ip_address
 from unittest import mock
 
 import pytest
 from structlog.testing import capture_logs
 
+from acme_manager.server.services.hosts.name_lookup import HostNameLookup
 from acme_manager.server.services.monitoring.alerts.notified_alerts import select_notified_alerts
 from tests.unit.admin_cli.declarative.site import Site
 from tests.unit.server.access.credential_model import bearer_headers
 from tests.unit.server.api.socket_server import serving
 from tests.unit.server.services.features.endpoints.monitoring import (
     SHOP,
+    SimulatedNetwork,
     issue_chain,
     open_monitor,
 )
@@ -25,6 +29,7 @@ from tests.unit.server.services.features.endpoints.shop import (
     REFUSED,
     REQUEST,
     Shop,
+    issue_other_chain,
     open_shop,
     skip_pauses,  # noqa: F401 a fixture
 )
@@ -47,6 +52,63 @@ async def test_moved_site_is_notified_a_day_after_the_renewal():
         assert await shop.list_alerts() == ["endpoint_outdated"]
         assert await shop.get_level() == "at_risk"
         assert list(await shop.list_rows()) == [HTTPS, "web1"]
+        (alert,) = await shop.monitor.list_notified_alerts()
+        assert "the machine at 127.0.0.1." in alert.detail
+        assert alert.steps[0].command == "acme-manager host add alice/shop"
+
+
+async def test_each_machine_without_an_agent_has_its_own_step_in_one_notification(monkeypatch):
+    addresses = {SHOP: "127.0.0.1", f"www.{SHOP}": "127.0.0.2"}
+
+    async def resolve(_network, name):
+        return {ip_address(addresses[name])}
+
+    monkeypatch.setattr(SimulatedNetwork, "resolve", resolve)
+    async with open_shop() as shop:
+        network = shop.monitor.network
+        network.servers["127.0.0.2"] = network.servers["127.0.0.1"]
+        sites = [f"{name}:443" for name in addresses]
+        await shop.report(*sites)
+        await shop.check()
+        await shop.monitor.send("POST", "certificate/renew", {"name": "shop"}, headers=shop.token)
+        await shop.report(*sites)
+        await shop.check(hours=25)
+        await shop.report(*sites)
+        (notified,) = await shop.monitor.list_notified_alerts()
+        assert notified.key == "endpoint_outdated alice"
+        assert sorted(re.findall(r"the machine at ([\d.]+)\.", notified.detail)) == list(addresses.values())
+        alerts = [alert for alert in await shop.monitor.send("GET", "alerts") if SHOP in alert["title"]]
+        assert len({alert["id"] for alert in alerts}) == 2
+
+
+@pytest.mark.parametrize("is_address_of_host", [True, False])
+async def test_unknown_expired_certificate_needs_an_install_command_only_on_the_enrolled_host(is_address_of_host):
+    async with open_shop() as shop:
+        await shop.report(HTTPS)
+        await shop.check()
+        shop.serve(issue_other_chain(shop, days=-0.5))
+        await shop.check_repeatedly()
+        await shop.report(HTTPS)
+        addresses = ["127.0.0.1" if is_address_of_host else "127.0.0.2"]
+        with mock.patch.object(HostNameLookup, "_iter_source_addresses", return_value=addresses):
+            (alert,) = await shop.monitor.list_notified_alerts()
+        assert alert.key == "endpoint_expiring alice"
+        assert alert.steps[0].command == ("acme-manager host add alice/shop" if is_address_of_host else "")
+
+
+@pytest.mark.parametrize("has_host", [True, False])
+async def test_closed_port_needs_an_install_command_only_if_no_host_has_the_certificate(has_host):
+    async with open_shop() as shop:
+        await shop.report(HTTPS)
+        await shop.check()
+        shop.serve(REFUSED)
+        await shop.check_repeatedly()
+        await shop.report(HTTPS)
+        if not has_host:
+            shop.services.hosts.reports.collection.remove("alice/web1")
+        (alert,) = await shop.monitor.list_notified_alerts()
+        assert alert.key == "endpoint_unreachable alice"
+        assert alert.steps[0].command == ("" if has_host else "acme-manager host add alice/shop")
 
 
 async def test_destination_keeps_its_time_to_apply_a_version():

@@ -110,6 +110,7 @@ COMPUTED_KEYS = {
     "host_alerts: build_host_problem_key(facts)",
     "host_alerts: get_host_notification_key(facts, alert_key)",
     # Copies of other keys.
+    "endpoint_alerts: ' '.join((group, *addresses))",
     "crl_expiry: build_crl_alert_key(outage.obstacle, outage.crl_issuer)",
     "forecasts: key or outage.certificate",
     "forecasts: outage.obstacle",

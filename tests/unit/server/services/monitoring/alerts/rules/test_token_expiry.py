@@ -26,7 +26,15 @@ from tests.unit.server.acme_server.harness import AcmeTestServer, open_acme_test
 from tests.unit.server.api.cluster.forecasts import issued
 from tests.unit.server.api.harness import ADMIN, Api
 from tests.unit.server.services.access.tokens.cleaner import make_token_cleaner
-from tests.unit.server.services.harness import NOW, Harness, MovableClock, open_harness, token_params
+from tests.unit.server.services.harness import (
+    ALICE,
+    NOW,
+    Harness,
+    MovableClock,
+    certificate_params,
+    open_harness,
+    token_params,
+)
 from tests.unit.server.services.monitoring.alerts.receivers import compute_notified_alerts
 from tests.unit.server.web.browser import administrator
 
@@ -439,14 +447,17 @@ async def test_agents_with_unknown_tokens_share_one_warning_with_ten_addresses()
 async def test_replaced_secret_warns_without_changing_the_host_until_the_host_has_its_own_alert():
     async with open_site() as site:
         token, bearer = await site.create_token()
-        await site.report(bearer)
+        await site.harness.certificates.request(ALICE, certificate_params(domain=SHOP))
+        await site.report(bearer, SHOP)
         await site.go_to_day(0.01)
         await site.harness.tokens.rotate_secret(token.id)
         hosts = await site.read("hosts")
         for day in (0.01, 0.02):
             await site.go_to_day(day)
             await site.call_as_agent(bearer)
-        assert "the token of gate" in (await site.list_alerts())["refused agents"].detail
+        alert = (await site.list_alerts())["refused agents"]
+        assert "the token of gate" in alert.detail
+        assert f"`acme-manager host add alice/test/{SHOP}`" in alert.detail
         assert await site.read("hosts") == hosts
         site.disconnect()
         assert [alert.runbook_key for alert in (await site.list_alerts()).values()] == ["host secret superseded"]
