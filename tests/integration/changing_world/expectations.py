@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from datetime import datetime, timedelta
 
 from tests.integration.changing_world.inbox import Inbox, Notification
+from tests.integration.changing_world.steps import NAME, is_caused_by_test_setup, list_sentences
 from tests.integration.changing_world.visitor import Visit
 from tests.integration.changing_world.world import Site, World
 
@@ -36,15 +37,30 @@ def find_missed_failure(inbox: Inbox, site: Site, failure: Visit, since: datetim
 
 def find_false_alarms(world: World, rename_seconds: float = RENAME_SECONDS) -> Iterator[str]:
     """An alert that reports or predicts an outage may name only broken sites, and hosts that were just renamed."""
-    excused_names = [site.label for site in world.sites if not site.is_healthy()]
-    for site in world.sites:
-        excused_names += (name for name, at in site.renamed_at.items() if time.monotonic() < at + rename_seconds)
+    broken_labels = [site.label for site in world.sites if not site.is_healthy()]
     for alert in world.server.get("/alerts"):
         description = f"{alert['title']}: {alert['detail']} ({alert['page']})"
+        excused_names = list(broken_labels)
+        for site in world.sites:
+            for name, renamed_at in site.renamed_at.items():
+                if name in description and time.monotonic() < renamed_at + rename_seconds:
+                    excused_names.append(site.label)
         names = re.findall(r"site\d[\w-]*", description)
         is_excused = names and all(name.startswith(tuple(excused_names)) for name in names)
         if alert["outage_at"] and not is_excused:
             yield f"false alarm: {description}"
+
+
+def find_unaffected_names(world: World, notifications: Iterable[Notification]) -> Iterator[str]:
+    """A notification may name only sites that fail by the end of the round, unless it is about a former host name."""
+    failed_names = {site.domain for site in world.sites if site.has_failed}
+    former_host_names = [name for site in world.sites for name in site.renamed_at]
+    for notification in notifications:
+        is_about_former_name = any(name in notification.title for name in former_host_names)
+        if not (is_about_former_name or is_caused_by_test_setup(notification.title)):
+            text = "\n".join((notification.title, *list_sentences(notification)))  # a command has a certificate's ID
+            for name in set(re.findall(NAME, text)) - failed_names:
+                yield f"the visitor has got no error from {name}, which a notification names: {notification.title}"
 
 
 def _list_notifications(inbox: Inbox, site: Site, at: datetime) -> list[Notification]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -16,6 +17,8 @@ import attrs
 from tests.integration.unattended.shifted_clock import ShiftedClock
 from tests.support.network_location import here
 from tests.support.program import WAIT_TIMEOUT_SECONDS
+
+_MERGED_SUFFIX = re.compile(r", and \d+ more with the same cause$")
 
 
 @attrs.frozen(kw_only=True)
@@ -37,6 +40,11 @@ class Notification:
     def mentions(self, name: str) -> bool:
         return name in self.title or name in self.text
 
+    def resolves(self, earlier: Notification) -> bool:
+        """Return True if this resolution ends an earlier notification. A merged notification has its own ID."""
+        first_title = _MERGED_SUFFIX.sub("", earlier.title)
+        return self.incident == earlier.incident or self.mentions(f"Resolved: {first_title}")
+
 
 @attrs.frozen
 class Inbox:
@@ -50,10 +58,14 @@ class Inbox:
             if notification.received_at > at:
                 break
             if notification.is_resolution:
-                unresolved = [earlier for earlier in unresolved if earlier.incident != notification.incident]
+                unresolved = [earlier for earlier in unresolved if not notification.resolves(earlier)]
             else:
                 unresolved.append(notification)
         return unresolved
+
+    def list_latest_unresolved(self, at: datetime) -> list[Notification]:
+        """Like `list_unresolved`, with only the last notification of each alert."""
+        return list({notification.incident: notification for notification in self.list_unresolved(at)}.values())
 
 
 @contextmanager

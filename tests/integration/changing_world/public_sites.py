@@ -27,7 +27,10 @@ from tests.support.servers.pebble import Pebble, pebble
 
 ROUTE_NAME = f"route.{ZONE}"
 SHOP_NAME = f"shop.{ZONE}"
-MOVED_NAME = f"moved.{ZONE}"  # the second name of the shop's certificate
+MOVED_NAME = f"moved.{ZONE}"  # another customer's site, with the shop's certificate
+CLUB_NAME = f"club.{ZONE}"
+CHOIR_NAME = f"choir.{ZONE}"  # another customer's site, with the club's certificate
+UNCOVERED_NAME = f"www.{CHOIR_NAME}"
 CAA_NAME = f"caa.{ZONE}"
 IPV6_NAME = f"ipv6.{ZONE}"
 RELAY_NAME = f"relay.{ZONE}"
@@ -35,8 +38,8 @@ CLOSED_NAME = f"closed.{ZONE}"
 SILENT_NAME = f"silent.{ZONE}"
 ROUTER_NAME = f"router.{ZONE}"
 STRANGER_IPV6 = "2001:db8::100"
-SITES_BY_HOST = {
-    "web1": [(ROUTE_NAME,), (SHOP_NAME, MOVED_NAME), (CAA_NAME,), (IPV6_NAME,)],
+CERTIFICATES_BY_HOST = {  # each name has its own site
+    "web1": [(ROUTE_NAME,), (SHOP_NAME, MOVED_NAME), (CAA_NAME,), (IPV6_NAME,), (CLUB_NAME, CHOIR_NAME)],
     "web2": [(RELAY_NAME,)],
     "web3": [(SILENT_NAME,), (ROUTER_NAME,)],  # behind NAT
     "web4": [(CLOSED_NAME,)],
@@ -62,13 +65,19 @@ class PublicSites:
     async def set_up_host(self, name: str) -> None:
         """Create a host's sites and their DNS records, and run one install command for all of the sites."""
         host = self.hosts[name]
-        for names in SITES_BY_HOST[name]:
+        for names in CERTIFICATES_BY_HOST[name]:
             add_nginx_site(host, *names)
             for site_name in names:
                 await self.dns.add(ZONE, site_name, "A", _ROUTER_ADDRESS if site_name == ROUTER_NAME else host.address)
-        options = " ".join(f"--domain {','.join(names)}" for names in SITES_BY_HOST[name])
+        options = " ".join(f"--domain {','.join(names)}" for names in CERTIFICATES_BY_HOST[name])
+        if name == "web1":
+            options += " --allow-sync"
+            _give_relay_real_clock(host)
         command = await run_on(self.server.machine, f"acme-manager host add --owner web --unattended {options} 2>log")
         await run_on(host, f"systemctl restart nginx; {command.replace('sudo ', '')}")
+        for names in CERTIFICATES_BY_HOST[name]:
+            if len(names) > 1:
+                _split_site(host, *names)
 
     def hide_nat_host(self) -> None:
         """Let the server find port 80 of one name closed, and a router's own page at the other name's address."""
@@ -94,6 +103,13 @@ class PublicSites:
         self.hosts["web2"].run("systemctl stop acme-manager-client-relay.socket acme-manager-client-relay.service")
         self.move_http_listeners("web4", _HTTP_PORT, OTHER_HTTP_PORT)
 
+    async def add_uncovered_name(self) -> None:
+        """Give a site a further name, and forget `sync`."""
+        host = self.hosts["web1"]
+        await self.dns.add(ZONE, UNCOVERED_NAME, "A", host.address)
+        script = f"s/server_name {CHOIR_NAME}/& {UNCOVERED_NAME}/"
+        host.run(f"sed -i '{script}' /etc/nginx/sites-available/{CHOIR_NAME}; systemctl reload nginx")
+
     def move_http_listeners(self, host_name: str, old_port: int, new_port: int) -> None:
         """Make all nginx sites of a host listen on another port."""
         script = rf"s/(listen +(\S+:)?){old_port}\b/\1{new_port}/"
@@ -104,7 +120,7 @@ class PublicSites:
 async def open_public_sites(folder: Path) -> AsyncIterator[PublicSites]:
     """Boot the machines, and start DNS, the CA and the stranger's web server. Needs root."""
     async with (
-        open_hosts(folder, ["server", *SITES_BY_HOST]) as network,
+        open_hosts(folder, ["server", *CERTIFICATES_BY_HOST]) as network,
         bind(folder, {ZONE: "zonesub ANY"}, fixed_port=_DNS_PORT) as dns,
         pebble(folder, address=network.services.address, dns=dns.at, http_port=_HTTP_PORT) as ca,
     ):
@@ -125,6 +141,25 @@ async def open_public_sites(folder: Path) -> AsyncIterator[PublicSites]:
             yield PublicSites(
                 server=server, hosts=machines, server_place=network.hosts[0], internet=network.services, dns=dns, ca=ca
             )
+
+
+def _give_relay_real_clock(host: Machine) -> None:
+    """Let the relay accept the files of name challenges, whose modification times libfaketime does not shift."""
+    folder = host.file("/etc/systemd/system/acme-manager-client-relay.service.d")
+    folder.mkdir(exist_ok=True)
+    (folder / "real-clock.conf").write_text("[Service]\nUnsetEnvironment=LD_PRELOAD\n")
+    host.run("systemctl daemon-reload")
+
+
+def _split_site(host: Machine, first_name: str, second_name: str) -> None:
+    """Give the second name of a site its own site, with the same certificate."""
+    first_file = host.file(f"/etc/nginx/sites-available/{first_name}")
+    text = first_file.read_text()
+    names = f"{first_name} {second_name}"
+    first_file.write_text(text.replace(names, first_name))
+    second_text = text.replace(names, second_name).replace(" default_server", "")
+    host.file(f"/etc/nginx/sites-available/{second_name}").write_text(second_text)
+    host.run(f"ln -s ../sites-available/{second_name} /etc/nginx/sites-enabled/; systemctl reload nginx")
 
 
 def _add_ipv6_address(place: Place, address: str) -> None:

@@ -1,4 +1,4 @@
-"""Whatever happens to the machines of a site, no visitor meets a failure that nobody was notified of."""
+"""Whatever happens to the machines of a site, each failure is notified in time, with a step that ends the failure."""
 
 from __future__ import annotations
 
@@ -14,8 +14,10 @@ import trio
 
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 from tests.integration.changing_world import expectations
+from tests.integration.changing_world.administrator import follow_notifications
 from tests.integration.changing_world.inbox import Inbox, open_inbox
-from tests.integration.changing_world.timeline import Timeline, poll, require_none
+from tests.integration.changing_world.steps import find_unclear_steps
+from tests.integration.changing_world.timeline import CHECK_INTERVAL, Timeline, poll, require_none
 from tests.integration.changing_world.visitor import ROOT_FILE, Visit, visit
 from tests.integration.changing_world.world import EVENTS, EVENTS_WITH_NEW_MACHINE, Event, Site, World
 from tests.integration.machines import SETTLE_TIMEOUT_SECONDS, Machine, open_machines
@@ -31,7 +33,6 @@ SITE_COUNT = 5
 # With this seed, one site stays healthy, and no event hides the effect of another event.
 CI_SEED = 1819
 SECRET_ROTATION_INTERVAL = timedelta(days=46)
-CHECK_INTERVAL = timedelta(hours=1)
 RETRY_INTERVAL = timedelta(minutes=2)
 MARGIN = timedelta(hours=1)  # longer than any step takes to settle
 
@@ -57,14 +58,18 @@ async def test_every_failure_is_notified_in_time(tmp_path: Path, seed: int, roun
         with open_inbox(timeline.clock) as inbox, closing_check.at_exit_sync(world.server.get):
             await set_up(timeline, inbox)
             for events in rounds:
-                violations = await apply_events(timeline, inbox, events)
-                violations += await run_past_expiry(timeline, inbox)
-                if violations:
-                    pytest.fail("\n".join(violations), pytrace=False)
+                fail_on(await run_round(timeline, inbox, events, checks_steps=seed == CI_SEED))
             if round_count > 1:  # CI has no time to wait until the former host names are gone
                 timeout_seconds = expectations.RENAME_SECONDS + SETTLE_TIMEOUT_SECONDS
                 await require_none(lambda: expectations.find_false_alarms(world, rename_seconds=0), timeout_seconds)
+            if seed == CI_SEED:
+                fail_on(await follow_notifications(timeline, inbox))
             allow_caused_problems(world)
+
+
+def fail_on(violations: Sequence[str]) -> None:
+    if violations:
+        pytest.fail("\n".join(violations), pytrace=False)
 
 
 def draw_round(generator: random.Random) -> Round:
@@ -100,6 +105,24 @@ async def set_up(timeline: Timeline, inbox: Inbox) -> None:
     await require_none(lambda: expectations.find_false_alarms(world))
 
 
+async def run_round(timeline: Timeline, inbox: Inbox, events: Round, *, checks_steps: bool) -> list[str]:
+    """Apply the events, run past the next expiry, and return the violations."""
+    earlier_count = len(inbox.notifications)
+    violations = await apply_events(timeline, inbox, events)
+    sudden = [notification for notification in inbox.notifications[earlier_count:] if not notification.is_resolution]
+    violations += await run_past_expiry(timeline, inbox)
+    await timeline.wait_for_notifications()
+
+    def find_misleading_notifications() -> Iterator[str]:
+        # After a step of weeks, even a healthy host looks offline until its next report. That alert gets resolved.
+        notifications = dict.fromkeys([*sudden, *inbox.list_unresolved(timeline.clock.now())])
+        yield from expectations.find_unaffected_names(timeline.world, notifications)
+        if checks_steps:
+            yield from find_unclear_steps(notifications)
+
+    return violations + await poll(find_misleading_notifications)
+
+
 async def apply_events(timeline: Timeline, inbox: Inbox, events: Round) -> list[str]:
     """Apply the events right after the hourly checks, and return the violations of the following 70 minutes."""
     world = timeline.world
@@ -115,6 +138,7 @@ async def apply_events(timeline: Timeline, inbox: Inbox, events: Round) -> list[
             await trio.to_thread.run_sync(event, world, site)
             await timeline.settle_agents([site])
             result = visit(world.visitor, site.domain)
+            site.has_failed |= bool(result.error)
             timeline.log(f"{event.__name__} at {site.domain}: {result.error or 'valid'}")
         if result.error and last_valid_at:
             failures[site] = (result, last_valid_at)
@@ -158,6 +182,8 @@ async def run_past_expiry(timeline: Timeline, inbox: Inbox) -> list[str]:
         if result.error:
             assert result == Visit("certificate has expired", expires_at)
             violations += expectations.find_missed_expiries(inbox, {site: expires_at})
+    for site in world.sites:
+        site.has_failed |= any(visit(world.visitor, site.domain, host.machine.address).error for host in site.hosts)
     violations += find_failures_of_healthy_sites(world)
     return violations + await poll(lambda: expectations.find_false_alarms(world))
 

@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Sequence
 from datetime import timedelta
 from pathlib import Path
-from typing import Any
 
 import pytest
 import trio
 
-from tests.integration.changing_world.inbox import Inbox, open_inbox
+from tests.integration.changing_world.inbox import Inbox, Notification, open_inbox
 from tests.integration.changing_world.public_sites import (
     CAA_NAME,
+    CERTIFICATES_BY_HOST,
     CLOSED_NAME,
     IPV6_NAME,
     MOVED_NAME,
@@ -23,12 +23,20 @@ from tests.integration.changing_world.public_sites import (
     ROUTER_NAME,
     SHOP_NAME,
     SILENT_NAME,
-    SITES_BY_HOST,
+    UNCOVERED_NAME,
     PublicSites,
     open_public_sites,
 )
+from tests.integration.changing_world.steps import (
+    NAME,
+    Step,
+    find_unclear_steps,
+    is_caused_by_test_setup,
+    list_sentences,
+    read_steps,
+)
 from tests.integration.changing_world.timeline import require_none
-from tests.integration.machines import SETTLE_TIMEOUT_SECONDS
+from tests.integration.changing_world.visitor import ROOT_FILE, Visit, visit
 from tests.integration.migration.lab import ZONE, run_on
 from tests.integration.unattended.shifted_clock import ShiftedClock
 from tests.support import closing_check
@@ -38,10 +46,14 @@ from tests.support.program import find_program
 pytestmark = pytest.mark.starts_first
 
 BROKEN_NAMES = (ROUTE_NAME, SHOP_NAME, CAA_NAME, IPV6_NAME, RELAY_NAME, CLOSED_NAME)
+VISITOR = "web2"
 MAX_DELAY = timedelta(days=2)
 HOUR = timedelta(hours=1)
+MAX_HOURS_UNTIL_PASS = 3
 STEPS_UNTIL_ALERT = (24 * HOUR, HOUR)  # the daily test, and its repetition
-TITLE_PART = "would fail"
+FAILING_NAMES = {*BROKEN_NAMES, MOVED_NAME} - {SHOP_NAME}  # that the CA would refuse
+# No person here can repair another provider's site. This alert appears in slow runs, and ends with the name's removal.
+MOVED_SITE_ALERT = f"No TLS connection to {MOVED_NAME}"
 
 
 async def test_silently_broken_renewals_are_announced_with_advice_that_works(tmp_path: Path) -> None:
@@ -59,39 +71,45 @@ async def test_silently_broken_renewals_are_announced_with_advice_that_works(tmp
             assert outcomes == dict.fromkeys(BROKEN_NAMES, "passed") | {SILENT_NAME: "unknown", ROUTER_NAME: "failed"}
 
             await sites.break_renewals()
+            await sites.add_uncovered_name()
             deadline = clock.now() + MAX_DELAY
             for step in STEPS_UNTIL_ALERT:
                 await advance(sites, clock, step)
             await require_none(lambda: find_unannounced_names(inbox))
             assert clock.now() < deadline
+            assert visit_site(sites, UNCOVERED_NAME).error == "hostname mismatch"
+            own_notifications = [item for item in inbox.notifications if MOVED_SITE_ALERT not in item.title]
+            assert [*find_unaffected_names(sites, inbox), *find_unclear_steps(own_notifications)] == []
 
-            alerts = list_alerts(sites)
-            assert len(alerts) == len(BROKEN_NAMES)
-            (about_move,) = (alert for alert in alerts if MOVED_NAME in alert["cause"])
-            async with trio.open_nursery() as nursery:
-                for alert in alerts:
-                    if alert is not about_move:  # two fixes run `sync` on web1
-                        nursery.start_soon(follow_advice, sites, alert)
-            await follow_advice(sites, about_move)
-            await remove_name_of_default_site(sites)
-            await run_on(server.machine, f"acme-manager certificate renew {' '.join(BROKEN_NAMES)} --dry-run")
-            assert list_alerts(sites) == []
-            texts = [notification.title + notification.text for notification in inbox.notifications]
-            assert not [text for text in texts if SILENT_NAME in text or ROUTER_NAME in text]
+            steps = [
+                step
+                for item in list_open(inbox, clock)
+                if MOVED_SITE_ALERT not in item.title
+                for step in read_steps(item)
+            ]
+            assert len(steps) == len(FAILING_NAMES) + 1
+            await take_steps(sites, steps)
+            await wait_for_hourly_tests(sites, clock)
+            await require_none(lambda: (f"no resolution: {item.title}" for item in list_open(inbox, clock)))
+            titles = [alert["title"] for alert in server.get("/alerts")]
+            assert all(map(is_caused_by_test_setup, titles)), titles
+
             async with trio.open_nursery() as nursery:
                 for name in (*BROKEN_NAMES, SILENT_NAME, ROUTER_NAME):
                     nursery.start_soon(run_on, server.machine, f"acme-manager certificate renew {name}")
             wake_agents(sites)
+            await require_none(lambda: find_visitor_errors(sites))
 
 
 async def set_up(sites: PublicSites, inbox: Inbox) -> None:
     sites.hide_nat_host()
+    sites.hosts[VISITOR].file(ROOT_FILE).write_bytes(await sites.ca.root())
     ca_options = f"--ca={sites.ca.directory} --issuer=public --challenge=http-01 --contact=ops@{ZONE}"
     sites.server.set_up(inbox.url, ca_options)
     await require_none(sites.server.find_startup_problems)
     sites.server.log_in()
     async with trio.open_nursery() as nursery:
-        for name in SITES_BY_HOST:
+        for name in CERTIFICATES_BY_HOST:
             nursery.start_soon(sites.set_up_host, name)
 
 
@@ -109,6 +127,16 @@ async def advance(sites: PublicSites, clock: ShiftedClock, step: timedelta) -> N
     await require_none(start_tests)
 
 
+async def wait_for_hourly_tests(sites: PublicSites, clock: ShiftedClock) -> None:
+    """Let hours pass until the repaired names pass. On a busy machine, a relay may start too late for one test."""
+    for _ in range(MAX_HOURS_UNTIL_PASS):
+        await advance(sites, clock, HOUR)
+        outcomes = read_outcomes(sites)
+        if not any(outcomes[name] in {"failed", "unknown"} for name in BROKEN_NAMES):
+            return
+    pytest.fail(f"The renewal tests still fail after the steps: {outcomes}")
+
+
 def wake_agents(sites: PublicSites) -> None:
     for host in sites.hosts.values():
         host.run("systemctl kill --kill-who=main --signal=USR1 acme-manager-client")
@@ -123,56 +151,73 @@ def read_outcomes(sites: PublicSites) -> dict[str, str]:
     return outcomes
 
 
-def list_alerts(sites: PublicSites) -> list[Mapping[str, Any]]:
-    return [alert for alert in sites.server.get("/alerts") if TITLE_PART in alert["title"]]
+def visit_site(sites: PublicSites, name: str) -> Visit:
+    return visit(sites.hosts[VISITOR], name)
+
+
+def list_open(inbox: Inbox, clock: ShiftedClock) -> list[Notification]:
+    unresolved = inbox.list_latest_unresolved(clock.now())
+    return [item for item in unresolved if not is_caused_by_test_setup(item.title)]
 
 
 def find_unannounced_names(inbox: Inbox) -> Iterator[str]:
-    for name in (MOVED_NAME if name == SHOP_NAME else name for name in BROKEN_NAMES):
-        if not any(notification.mentions(f"The next renewal of {name} on ") for notification in inbox.notifications):
-            yield f"no notification says that the renewal of {name} would fail"
+    titles = [f"The next renewal of {name} on " for name in FAILING_NAMES]
+    for title in (*titles, f"Hostname mismatch for {UNCOVERED_NAME} on "):
+        if not any(title in notification.title for notification in inbox.notifications):
+            yield f"no notification has the title '{title}…'"
 
 
-async def follow_advice(sites: PublicSites, alert: Mapping[str, Any]) -> None:
-    """Take the alert's step."""
-    fix = alert["steps"][0]
-    if fix.get("command", "").startswith("sudo "):
-        (host_name,) = (name for name in sites.hosts if re.search(rf"\b{name}\b", fix["text"]))
-        host = sites.hosts[host_name]
-        is_removal = f"remove {MOVED_NAME} from its site" in fix["text"]
-        if is_removal:
-            site_file = f"/etc/nginx/sites-available/{SHOP_NAME}"
-            await run_on(host, f"sed -i 's/ {MOVED_NAME}//' {site_file}; systemctl reload nginx")
-        command = f"timeout --foreground {SETTLE_TIMEOUT_SECONDS} {fix['command'].removeprefix('sudo ')}"
-        await trio.to_thread.run_sync(host.run_on_terminal, command, "y" if is_removal else "")
-    elif fix["text"].startswith("Open port"):
-        port, host_name = search(r"Open port (\d+) on (\w+): make the web server listen on that port", fix["text"])
+def find_unaffected_names(sites: PublicSites, inbox: Inbox) -> Iterator[str]:
+    """Only a failing name may be in a title. The text may add the names that expire with a failing name."""
+    for notification in inbox.notifications:
+        if is_caused_by_test_setup(notification.title):
+            continue
+        subjects = set(re.findall(NAME, notification.title))
+        for name in subjects - FAILING_NAMES - {UNCOVERED_NAME}:
+            yield f"{name} is healthy, but in the title '{notification.title}'"
+        for sentence in list_sentences(notification):
+            for name in set(re.findall(NAME, sentence)) - subjects:
+                shares_certificate = visit_site(sites, name).certificate_names & subjects & FAILING_NAMES
+                if not (shares_certificate and "expires on" in sentence):
+                    yield f"{name} is not at risk in the way that '{notification.title}' says: {sentence}"
+
+
+def find_visitor_errors(sites: PublicSites) -> Iterator[str]:
+    names = {name for certificates in CERTIFICATES_BY_HOST.values() for names in certificates for name in names}
+    for name in (names | {UNCOVERED_NAME}) - {MOVED_NAME}:
+        error = visit_site(sites, name).error
+        if error:
+            yield f"the visitor of {name} gets '{error}'"
+
+
+async def take_steps(sites: PublicSites, steps: Sequence[Step]) -> None:
+    """Take the steps on different hosts in parallel. The removal is last, so that no other `sync` does its work."""
+
+    async def take_in_order(steps_of_host: Sequence[Step]) -> None:
+        for step in sorted(steps_of_host, key=lambda step: "remove the site" in step.sentence):
+            await take_step(sites, step)
+
+    async with trio.open_nursery() as nursery:
+        for name in sites.hosts:
+            nursery.start_soon(take_in_order, [step for step in steps if step.find_host_name(sites.hosts) == name])
+
+
+async def take_step(sites: PublicSites, step: Step) -> None:
+    """Do what the step's sentence says, and run its command on the host that it names."""
+    host_name = step.find_host_name(sites.hosts)
+    host = sites.hosts[host_name]
+    if "remove the site" in step.sentence:
+        (name,) = step.search(rf"remove the site ({NAME}), reload the web server, and run")
+        await run_on(host, f"rm /etc/nginx/sites-*/{name}; systemctl reload nginx")
+        await trio.to_thread.run_sync(step.run_command, host, "y")
+    elif step.command:
+        await trio.to_thread.run_sync(step.run_command, host)
+    elif step.sentence.startswith("Open port"):
+        (port,) = step.search(r"Open port (\d+) on \w+: make the web server listen on that port")
         await trio.to_thread.run_sync(sites.move_http_listeners, host_name, OTHER_HTTP_PORT, int(port))
-    elif "AAAA record" in fix["text"]:
-        name, address = search(r"result for (\S+): .*; (\S+) does not forward the request", alert["cause"])
+    elif "AAAA record" in step.sentence:
+        name, address = step.search(r"result for (\S+): .*; (\S+) does not forward the request")
         await sites.dns.remove(ZONE, name, "AAAA", address)
     else:
-        name, value = search(r"Remove the record: (\S+)\. CAA (.*)\.$", fix["text"])
+        name, value = step.search(r"Remove the record: (\S+)\. CAA (.*?)\. The alert")
         await sites.dns.remove(ZONE, name, "CAA", value)
-
-
-async def remove_name_of_default_site(sites: PublicSites) -> None:
-    """Take the alert's next step: `sync` keeps a name for which a default site may still answer."""
-
-    def read_command() -> str:
-        (alert,) = (alert for alert in list_alerts(sites) if MOVED_NAME in alert["title"])
-        return alert["steps"][0]["command"]
-
-    def find_outdated_step() -> Iterator[str]:
-        if "--remove-domain" not in read_command():
-            yield "the alert still says to remove the name from its site"
-
-    wake_agents(sites)
-    await require_none(find_outdated_step)
-    await trio.to_thread.run_sync(sites.server.machine.run_on_terminal, read_command(), "y")
-
-
-def search(pattern: str, text: str) -> tuple[str, ...]:
-    match = re.search(pattern, text)
-    assert match, text
-    return match.groups()

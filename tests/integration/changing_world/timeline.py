@@ -16,6 +16,7 @@ from tests.integration.unattended.shifted_clock import ShiftedClock
 
 FindProblems = Callable[[], Iterable[str]]
 
+CHECK_INTERVAL = timedelta(hours=1)
 _REPORT_INTERVAL = timedelta(hours=1)
 _FIRST_POLL_DELAY_SECONDS = 1.0
 _MAX_POLL_DELAY_SECONDS = 5.0

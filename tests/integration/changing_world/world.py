@@ -50,6 +50,20 @@ class Host:
         """Return True if nothing keeps the agent from installing renewals."""
         return self.is_agent_running and not self.is_refused()
 
+    def install_agent(self, install_command: str) -> None:
+        """Run an install command, and wait for the agent's first run."""
+        self.machine.run_on_terminal(install_command)
+        self.machine.wait_for("systemctl show --property=StatusText acme-manager-client | grep 'last run'")
+        self.has_agent = True
+        self.is_agent_running = True
+        self.has_tls_settings = True
+
+    def separate_from_original(self, state_file: str) -> None:
+        """Give a clone its own host name, and delete a file of the stopped agent."""
+        self.name += "b"
+        self.machine.run(f"systemctl stop acme-manager-client; hostname {self.name}")
+        self.machine.run(f"rm {_CERTIFICATE_DIR}/{state_file}; systemctl start acme-manager-client")
+
 
 @attrs.define(eq=False)
 class Site:
@@ -60,6 +74,7 @@ class Site:
     renamed_at: dict[str, float] = attrs.field(factory=dict)  # monotonic time, by former host name
     may_lose_token: bool = False
     has_stale_row: bool = False
+    has_failed: bool = False  # the visitor has got an error from one of the site's machines
 
     @property
     def domain(self) -> str:
@@ -159,11 +174,7 @@ class World:
     def _enroll(self, site: Site) -> None:
         host = site.host
         _deploy_site_file(site)
-        host.machine.run_on_terminal(self.server.create_install_command(site.domain))
-        host.machine.wait_for("systemctl show --property=StatusText acme-manager-client | grep 'last run'")
-        host.has_agent = True
-        host.is_agent_running = True
-        host.has_tls_settings = True
+        host.install_agent(self.server.create_install_command(site.domain))
         host.snapshot = _pack(host.machine, _DISK_PATHS)
 
     def _take_spare(self, name: str) -> Host:
