@@ -83,4 +83,5 @@ async def test_form_does_not_silence_an_outage_that_began_after_it_was_opened() 
         assert not monitor.api.services.monitoring.silencer.store.list_active()
         await admin.submit(page.form("alert-silence"))
         (silence,) = monitor.api.services.monitoring.silencer.store.list_active()
-        assert f'class="truncate">{silence.title}<' in (await admin.get("audit?action=problem.silence")).body
+        objects = (await admin.get("audit?action=problem.silence")).root.all("td", class_="audit-object")
+        assert silence.title in [cell.text for cell in objects]
