@@ -24,6 +24,7 @@ from acme_manager.agent.monitoring.optional_work import OptionalTask, isolate_op
 from acme_manager.agent.run.apply.hooks import explain_unusable_rollback_target
 from acme_manager.agent.run.installed_files import inspect_certificate_files
 from acme_manager.agent.run.plan.model import (
+    CertificatePlanInput,
     FailedServerQuery,
     InstalledFilesState,
     OtherAgentConfig,
@@ -51,13 +52,15 @@ def add_local_host_state(
     own_config_path: str,
     config_listings: Mapping[str, ConfigListing],
     environ: Mapping[str, str],
+    *,
+    unchanged: Mapping[str, CertificatePlanInput],
 ) -> PlanInput:
     """Return the plan input with the state of this host's files, and of other configurations in the same folder."""
     own_listing = config_listings.get(own_config_path, ConfigListing())
     folder = plan_input.config.common.certificate_dir
     return replace(
         plan_input,
-        disk=inspect_installed_files(plan_input),
+        disk=inspect_installed_files(plan_input, unchanged),
         config_doubt=_explain_why_config_may_be_incomplete(loaded, own_listing),
         may_lack_entries=loaded.may_lack_entries,
         previously_configured=own_listing.certificates,
@@ -153,18 +156,33 @@ def absolute_config_path(flags: AgentFlags) -> str:
     return os.path.abspath(flags.config_path)  # noqa: PTH100
 
 
-def inspect_installed_files(plan_input: PlanInput) -> dict[str, InstalledFilesState]:
-    """Return the state of the files of all certificates that this agent manages, or has managed."""
+def inspect_installed_files(
+    plan_input: PlanInput, unchanged: Mapping[str, CertificatePlanInput]
+) -> dict[str, InstalledFilesState]:
+    """Return the state of the files of all certificates that this agent manages, or has managed.
+
+    `unchanged` has the certificates that the same command has just inspected, and has left alone. Such a result counts
+    unless the certificate has changed in the configuration, in the state file or on the server.
+    """
     config = plan_input.config
     if config.common.certificate_dir is None:
         return {}
     on_devices = {configured.identity for configured in config.certificates if configured.device_key}
-    identities = dict.fromkeys([*plan_input.wanted_identities, *plan_input.record])
-    return {
-        identity: inspect_certificate_files(config.common, plan_input.for_certificate(identity))
-        for identity in identities
-        if identity not in on_devices
-    }
+    states = {}
+    for identity in dict.fromkeys([*plan_input.wanted_identities, *plan_input.record]):
+        if identity in on_devices:
+            continue
+        subject = plan_input.for_certificate(identity)
+        earlier = unchanged.get(identity)
+        if earlier and _list_inspection_inputs(earlier) == _list_inspection_inputs(subject):
+            states[identity] = earlier.disk
+        else:
+            states[identity] = inspect_certificate_files(config.common, subject)
+    return states
+
+
+def _list_inspection_inputs(subject: CertificatePlanInput) -> tuple[object, ...]:
+    return subject.configured, subject.entry, subject.server_certificate
 
 
 def _explain_why_config_may_be_incomplete(loaded: LoadedAgentConfig, previous_listing: ConfigListing) -> str:

@@ -15,9 +15,11 @@ from acme_manager.agent.files.backup import VaultKeyBackup
 from acme_manager.agent.files.layout import find_file_name_collisions
 from acme_manager.agent.hooks.reload_advice import describe_failed_trust_reload
 from acme_manager.agent.run.plan.model import (
+    CertificatePlanInput,
     FailedServerQuery,
     PlanInput,
     PlannedStep,
+    StepAction,
 )
 from acme_manager.agent.state.local_deployments import is_export_key
 from acme_manager.agent.verification.results import HookActivity
@@ -43,6 +45,13 @@ class PreparedRun(msgspec.Struct, frozen=True, kw_only=True):
         server = self.plan_input.server
         listed = {} if isinstance(server, FailedServerQuery) else server
         return sorted(self.plan_input.disk, key=lambda identity: identity in listed)
+
+    @property
+    def unchanged_certificates(self) -> Mapping[str, CertificatePlanInput]:
+        """The inspected certificates whose files the run leaves alone, by identity."""
+        kept = (step.identity for step in self.steps if step.action is StepAction.KEEP and not step.blocked)
+        subjects = map(self.plan_input.for_certificate, kept)
+        return {subject.identity: subject for subject in subjects if not subject.disk.link_damage}
 
     @property
     def failed_commands(self) -> Mapping[str, str]:

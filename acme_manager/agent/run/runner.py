@@ -60,6 +60,7 @@ from acme_manager.agent.run.inspection import (
     inspect_installed_files,
 )
 from acme_manager.agent.run.plan.model import (
+    CertificatePlanInput,
     FailedServerQuery,
     InstalledFilesState,
     PlanInput,
@@ -138,6 +139,7 @@ class AgentRunResult(msgspec.Struct, frozen=True, kw_only=True):
     problems: Sequence[str] = ()
     unverified: Sequence[str] = ()
     services: Mapping[str, ServiceOutcome] = {}  # by `LocalService.key`
+    unchanged: Mapping[str, CertificatePlanInput] = {}  # of a run that leaves its report to the next run
     exit_code: int = OK
 
 
@@ -172,6 +174,7 @@ class AgentRunner:
     unwritten_changes: list[StateChange] = attrs.field(factory=list)  # to the state file, on a full disk
     unconfigured: Collection[str] = ()  # identities that are not verified, as `setup` has yet to configure their sites
     delivers: bool = True  # False: the run leaves the destinations alone
+    unchanged: Mapping[str, CertificatePlanInput] = attrs.field(factory=dict)  # see `inspect_installed_files`
 
     @classmethod
     def from_flags(cls, flags: AgentFlags, environ: Mapping[str, str], registry: CollectorRegistry) -> AgentRunner:
@@ -331,6 +334,7 @@ class AgentRunner:
             absolute_config_path(self.flags),
             config_listings,
             self.environ,
+            unchanged=self.unchanged,
         )
         plan_input = await trio.to_thread.run_sync(inspect_host)
         self._report_clock_skew(plan_input)
@@ -441,7 +445,7 @@ class AgentRunner:
         has_problems = problem_steps or isinstance(prepared.plan_input.server, FailedServerQuery)
         if not has_problems and self._leaves_report_to_next_run(prepared, deployer):
             await deployer.end_deployments_without_verification()
-            return AgentRunResult(step_results=step_results)
+            return AgentRunResult(step_results=step_results, unchanged=prepared.unchanged_certificates)
         verification, not_served = await deployer.verify()
         sites = await self.compare_sites(prepared.context)
         problem_steps += deployer.list_write_problems()
@@ -583,7 +587,7 @@ class AgentRunner:
             plan_input = replace(
                 plan_input,
                 disk=await run_folder_io_in_thread(
-                    HostReportSender, inspect_installed_files, plan_input, timeout=math.inf
+                    HostReportSender, inspect_installed_files, plan_input, {}, timeout=math.inf
                 ),
             )
         self.trust_files.record_failed_exports(context.config.trust_exports, manual_steps)
@@ -681,6 +685,7 @@ class AgentRunner:
             for result in results
             if result.problem
         ]
+        await executor.write_deferred_state()
         return results, [*failures, *postponed, *executor.nonfatal_errors]
 
 

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
-from functools import cache
+from functools import cache, lru_cache
 from pathlib import Path
+from typing import NamedTuple
 
 from acme_manager.agent.config.model import AgentConfig, ConfiguredCertificate
 from acme_manager.agent.config.services import derive_service_name
 from acme_manager.agent.files.layout import get_certificate_paths
-from acme_manager.agent.host.certificate_chains import read_chain
+from acme_manager.agent.host.certificate_chains import parse_chain, read_chain
+from acme_manager.agent.host.service_config import read_small_file_or_empty
 from acme_manager.agent.site_changes.model import CertificateFile, FileOrigin, ManagedCertificate
 from acme_manager.agent.site_changes.origins import is_private_certificate, looks_purchased
 from acme_manager.agent.state.model import EntriesByIdentity
@@ -28,6 +30,14 @@ from acme_manager.domain.hosts.sites import SYNC_COMMAND
 
 RETIRE_SITES_ADVICE = f"remove its sites from the web server, and run `{SYNC_COMMAND}`"
 _WEB_SERVICE_NAMES = WEB_SERVER_PROGRAMS | {"apache"}
+_MAX_CACHED_LEAVES = 2048
+
+
+class _Leaf(NamedTuple):
+    """What the comparison needs to know about an installed certificate."""
+
+    names: Collection[str]
+    client_only: bool
 
 
 def read_managed_certificates(
@@ -39,7 +49,8 @@ def read_managed_certificates(
     for identity in dict.fromkeys([*config.certificates_by_identity, *entries]):
         configured = config.certificates_by_identity.get(identity)
         entry = entries.get(identity)
-        leaf = _read_leaf(get_certificate_paths(config.common, identity).certificate)
+        file = get_certificate_paths(config.common, identity).certificate
+        leaf = _parse_leaf(read_small_file_or_empty(file))
         recorded_names = [name for name in (entry.domain, *entry.san.split(",")) if name] if entry else []
         names = list(dict.fromkeys(recorded_names))
         if leaf:
@@ -72,10 +83,13 @@ def is_retired_by_sync(configured: ConfiguredCertificate | None) -> bool:
     )
 
 
-def _read_leaf(path: Path) -> LeafCertificate | None:
+@lru_cache(_MAX_CACHED_LEAVES)
+def _parse_leaf(content: bytes) -> _Leaf | None:
+    """Parse each content once, because a command compares the sites before and after its changes."""
     with suppress(*UNREADABLE_X509):
-        for certificate in read_chain(path)[:1]:
-            return LeafCertificate.from_certificate(certificate)
+        for certificate in parse_chain(content)[:1]:
+            leaf = LeafCertificate.from_certificate(certificate)
+            return _Leaf(leaf.names, leaf.client_only)
     return None
 
 

@@ -29,6 +29,7 @@ StateChange = Callable[[AgentState], AgentState]
 _log = structlog.get_logger(__name__)
 _UNREADABLE_SUFFIX = ".unreadable"
 _WRITE_FAILED_MESSAGE = "the agent's state file can't be written"
+_ENTRIES_PER_DEFERRED_CHANGE = 25  # so that all writes together grow linearly with the entries
 
 
 class AgentStateFile:
@@ -46,6 +47,7 @@ class AgentStateFile:
         self.state = AgentState(host=get_reported_host_name())
         # The list is shared by all runs of this process.
         self._unwritten_changes = [] if unwritten_changes is None else unwritten_changes
+        self._has_deferred_changes = False
         self._lock = trio.Lock()
         self._last_written_text: str | None = None
         self._last_written_state = self.state  # saves parsing while no other agent has changed the file
@@ -92,6 +94,26 @@ class AgentStateFile:
                     problems.append(f"{_WRITE_FAILED_MESSAGE}: {error}")
                     self._unwritten_changes.append(change)
             self.state = changed
+
+    async def apply_recoverable_change(self, change: StateChange) -> None:
+        """Apply a change that the next run would repeat after a crash. Raises OSError.
+
+        A large file gets several such changes with one write, so call `write_deferred_changes` after the last change.
+        """
+        async with self._lock:
+            if self._file and len(self._unwritten_changes) < len(self.entries) // _ENTRIES_PER_DEFERRED_CHANGE:
+                self.state = change(self.state)
+                self._unwritten_changes.append(change)
+                self._has_deferred_changes = True
+                return
+        await self.apply_change(change)
+
+    async def write_deferred_changes(self) -> None:
+        """Write what `apply_recoverable_change` has only applied in memory. Raises OSError."""
+        async with self._lock:
+            if self._file and self._has_deferred_changes and self._unwritten_changes:
+                await trio.to_thread.run_sync(self._write_change, self._file, lambda state: state, self.state)
+                self._unwritten_changes.clear()
 
     def _read_with_unwritten_changes(self, file: Path) -> AgentState:
         text = file.read_text()

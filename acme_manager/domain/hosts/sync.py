@@ -17,6 +17,8 @@ SYNC_API_PATH = "/sync"
 REMOVAL_KEY_PREFIX = "removed:"
 """Precedes the UID of a removed certificate in the key with which the host reports the undo of the removal."""
 MAX_NAMES_PER_VERIFICATION = 250
+MAX_SYNCED_CERTIFICATES = 1000  # that one command orders with the host's permission, in several requests
+MAX_SYNCED_NAMES = 2000  # of those certificates; the server verifies each name for the plan, and again for its order
 
 
 class NameStatus(enum.StrEnum):

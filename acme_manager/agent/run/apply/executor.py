@@ -14,6 +14,7 @@ from acme_manager.agent.context import RunContext
 from acme_manager.agent.files.backup import VaultKeyBackup
 from acme_manager.agent.files.install import InstallRefused
 from acme_manager.agent.files.link_repair import repair_links
+from acme_manager.agent.monitoring.manual_steps import Topic, build_general_step
 from acme_manager.agent.run.apply.fetcher import CertificateFetcher
 from acme_manager.agent.run.apply.installer import CertificateInstaller
 from acme_manager.agent.run.apply.keys import PrivateKeyProvider
@@ -22,6 +23,7 @@ from acme_manager.agent.run.apply.orders import CertificateOrderer
 from acme_manager.agent.run.plan.model import PlanInput, PlannedStep, StepAction
 from acme_manager.agent.server.errors import KeyRefused, OrderFailed, ServerRejectedRequest, ServerUnavailable
 from acme_manager.agent.state.local_deployments import DEPLOYMENT_BACKOFF
+from acme_manager.agent.state.state_file import collecting_state_write_errors
 from acme_manager.common.errors import AcmeManagerError, OrderInProgress
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.clock_skew import should_wait_until
@@ -96,6 +98,13 @@ class PlanExecutor:
                     certificate=subject.identity,
                     reason=str(damage),
                 )
+
+    async def write_deferred_state(self) -> None:
+        """Write the state that the steps have only changed in memory. A failure is among the `nonfatal_errors`."""
+        errors: list[str] = []
+        with collecting_state_write_errors(errors):
+            await self.context.state_file.write_deferred_changes()
+        self.nonfatal_errors.extend(build_general_step(Topic.STATE_NOT_WRITTEN, error) for error in errors)
 
     async def apply_step(self, step: PlannedStep) -> PlannedStepResult:
         """Apply one step. A failure is logged and returned in the result, not raised."""

@@ -26,6 +26,7 @@ from acme_manager.agent.run.plan.diff import (
 from acme_manager.agent.run.plan.model import PlannedStep
 from acme_manager.agent.state.local_deployments import LocalDeploymentState
 from acme_manager.agent.state.model import CertificateStateEntry
+from acme_manager.agent.state.state_file import StateChange
 from acme_manager.agent.trust.expired_offers import describe_expired_offer
 from acme_manager.common.errors import AcmeManagerError
 from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
@@ -193,9 +194,7 @@ class CertificateInstaller:
     async def change_files_and_queue_hooks(self, step: PlannedStep, change_files: Callable[[], T]) -> T:
         """Change a certificate's files. The pending deployment is recorded first, so that a crash can't lose it."""
         previous_deployment = self.context.state.deployments.get(step.identity)
-        await self.context.state_file.apply_change(
-            lambda state: state.with_deployments({step.identity: LocalDeploymentState()})
-        )
+        await self._record(step, lambda state: state.with_deployments({step.identity: LocalDeploymentState()}))
         try:
             return await trio.to_thread.run_sync(change_files)
         except InstallRefused:  # nothing has changed
@@ -255,7 +254,15 @@ class CertificateInstaller:
             files=files,
             installed_at=self.context.unix_now if files else 0.0,
         )
-        await self.context.state_file.set_entry(step.identity, entry)
+        await self._record(step, lambda state: state.with_entry(step.identity, entry))
+
+    async def _record(self, step: PlannedStep, change: StateChange) -> None:
+        """Change the state file. After a crash, `record_existing_installation` makes up for a first installation."""
+        state_file = self.context.state_file
+        if self.context.config.only_installs(step.identity) and step.identity not in state_file.entries:
+            await state_file.apply_recoverable_change(change)
+        else:
+            await state_file.apply_change(change)
 
 
 def rotates_keys(configured: ConfiguredCertificate | None, metadata: Certificate) -> bool:

@@ -11,6 +11,7 @@ from contextlib import ExitStack, suppress
 import attrs
 from msgspec.structs import replace
 
+from acme_manager.agent.run.runner import AgentRunResult
 from acme_manager.agent.setup.apply.certificate_files import (
     find_server_certificate,
     install_certificate_files,
@@ -56,6 +57,7 @@ class Deployment:
         self._results = [self._start_result(item) for item in plan.bindings.items]
         self._planned = self._active  # the bindings for which `_configs` and their plans were made together
         self._configs = plan.bindings.configs
+        self._installing_run: AgentRunResult | None = None
         self._is_start_due = False
         self._result = HostResult(bindings=self._results)
 
@@ -121,6 +123,7 @@ class Deployment:
             self._record_entries()
             entries = [result.plan.entry for result in self._active if result.plan.entry]
             outcome = install_certificate_files(self._host, entries, self._configs.initial)
+            self._installing_run = outcome
             for result, entry in zip(self._active, entries, strict=True):
                 files = [path for switch in result.plan.switches for path in switch.certificate.paths]
                 result.certificate = find_server_certificate(outcome, entry.identity)
@@ -196,7 +199,7 @@ class Deployment:
     ) -> None:
         """Write the configuration, and have the agent verify and report. `confirmed` is None after a rollback.
 
-        With `are_others_unchanged`, the agent may report its stored results for the sites of other certificates.
+        With `are_others_unchanged`, the agent may report its earlier results for the other certificates.
         """
         self._places.write_config(config)
         plans = [result.plan for result in results if not result.binding.requires_all_sites]
@@ -206,7 +209,9 @@ class Deployment:
                 left_out = list_unserved_names(list_name_results(switch, confirmed))
             record_left_out_names(self._places, switch, left_out)
         changed = [result.plan.identity for result in self._results] if are_others_unchanged else None
-        self._result.agent_problems = attrs.evolve(self._host, changed_identities=changed).run_agent_once().problems
+        earlier_run = self._installing_run if are_others_unchanged else None
+        host = attrs.evolve(self._host, changed_identities=changed, earlier_run=earlier_run)
+        self._result.agent_problems = host.run_agent_once().problems
         start_agent_service(self._places, restart=self._command.enrolls_host)
         self._is_start_due = False
 

@@ -29,6 +29,7 @@ from acme_manager.common.util.concurrency import map_concurrently
 
 _PROBE_PATH = ACME_CHALLENGE_PATH + PROBE_TOKEN
 _POLL_INTERVAL_SECONDS = 0.2
+_NAMES_PER_TIMEOUT = 100  # more names get more time
 _MAX_CONCURRENT_REQUESTS = 8
 _MAX_REDIRECTS = 3
 _MAX_BODY_BYTES = 4096
@@ -61,6 +62,10 @@ def probe_routes_once(names: Collection[str], change: WebServerConfigChange | No
     return trio.run(check.list_failing_names, names)
 
 
+def _scale_timeout(seconds: float, names: Collection[str]) -> float:
+    return seconds * max(1, len(names) / _NAMES_PER_TIMEOUT)
+
+
 class _RouteCheck:
     """Requests the probe token at this host's own addresses, also after a redirect."""
 
@@ -84,7 +89,7 @@ class _RouteCheck:
             if not failures[name]:
                 del failures[name]
 
-        with trio.move_on_after(timeout_seconds):
+        with trio.move_on_after(_scale_timeout(timeout_seconds, names)):
             while failures:
                 await map_concurrently(check, list(failures), max_concurrency=_MAX_CONCURRENT_REQUESTS)
                 if failures:
@@ -98,7 +103,7 @@ class _RouteCheck:
             if not await self._explain_failure(name):
                 failing.remove(name)
 
-        with trio.move_on_after(RELOAD_TIMEOUT_SECONDS):
+        with trio.move_on_after(_scale_timeout(RELOAD_TIMEOUT_SECONDS, names)):
             await map_concurrently(check, names, max_concurrency=_MAX_CONCURRENT_REQUESTS)
         return failing
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import cache
 from pathlib import Path
 
@@ -55,17 +55,41 @@ class EnrolledEntry:
         return get_certificate_paths(self.common, identity).list_public_paths() if self.common.certificate_dir else ()
 
 
+@attrs.frozen(kw_only=True)
+class _Matches:
+    """The keys of the server's certificates, and the certificate that each of the host's entries installs."""
+
+    listed_keys: Collection[str]
+    keys_by_identity: Mapping[str, str]
+
+
 class EntryChooser:
     """Chooses the entries for any number of certificates from one reading of the agent's files."""
 
     def __init__(self, places: AgentInstallation) -> None:
         self._places = places
         self._read_files = cache(self._load_files)
+        self._listed: Sequence[Certificate] | None = None
+        self._matches: _Matches | None = None  # for `_listed`, which the certificates of one request share
 
     def choose(self, enrollment: HostEnrollment) -> EnrolledEntry:
         """Return the existing or new entry for the enrolled certificate. Raises Conflict and ConfigInvalid."""
         config, record = self._read_files(gets_new_token=enrollment.readable_certificates is None)
-        return _choose_entry(config, record, enrollment)
+        enrolled = Certificate(
+            owner=enrollment.owner,
+            uid=enrollment.uid,
+            issuer=enrollment.entry["issuer"],
+            domain=enrollment.entry["domain"],
+            name=enrollment.entry.get("name", ""),
+        )
+        listed = enrollment.readable_certificates or ()
+        if listed is not self._listed:
+            self._listed = listed
+            self._matches = _match_entries(config, record, listed) if listed else None
+        matches = self._matches
+        if matches is None or enrolled.key not in matches.listed_keys:
+            matches = _match_entries(config, record, (enrolled, *listed))
+        return _choose_entry(config, dict(matches.keys_by_identity), enrollment, enrolled)
 
     def _load_files(self, *, gets_new_token: bool) -> tuple[AgentConfig, EntriesByIdentity]:
         places = self._places
@@ -77,23 +101,22 @@ class EntryChooser:
         return config, trio.run(lambda: open_state_file(config.common, read_only=True)).entries
 
 
-def _choose_entry(config: AgentConfig, record: EntriesByIdentity, enrollment: HostEnrollment) -> EnrolledEntry:
-    """Return the entry under which the host already has the certificate, or else a new entry.
+def _match_entries(config: AgentConfig, record: EntriesByIdentity, certificates: Iterable[Certificate]) -> _Matches:
+    listed = {certificate.key: certificate for certificate in certificates}
+    matched = match_server_certificates(config, record, listed.values())
+    local_identities = [*config.certificates_by_identity, *record]
+    keys = {identity: matched[identity].key for identity in local_identities if identity in matched}
+    return _Matches(listed_keys=listed.keys(), keys_by_identity=keys)
+
+
+def _choose_entry(
+    config: AgentConfig, keys: dict[str, str], enrollment: HostEnrollment, enrolled: Certificate
+) -> EnrolledEntry:
+    """Return the entry under which the host already has the certificate, or else a new entry, and add it to `keys`.
 
     If a renamed certificate keeps the files of that name, the new entry has the ID with the owner. Raises Conflict if
     those files are taken too.
     """
-    enrolled = Certificate(
-        owner=enrollment.owner,
-        uid=enrollment.uid,
-        issuer=enrollment.entry["issuer"],
-        domain=enrollment.entry["domain"],
-        name=enrollment.entry.get("name", ""),
-    )
-    listed = {certificate.key: certificate for certificate in (enrolled, *(enrollment.readable_certificates or ()))}
-    matched = match_server_certificates(config, record, listed.values())
-    local_identities = [*config.certificates_by_identity, *record]
-    keys = {identity: matched[identity].key for identity in local_identities if identity in matched}
     name = get_entry_file_stem(enrollment.entry)
     full_id = f"{enrollment.owner}/{name}"
     candidates = [identity for identity, key in keys.items() if key == enrolled.key]

@@ -59,6 +59,7 @@ class HostEnroller:
     tls: AgentFlags
     delivers: bool = True  # False: `run_agent_once` leaves the destinations alone
     changed_identities: Collection[str] | None = None  # for `run_agent_once`; see `LocalServiceProber`
+    earlier_run: AgentRunResult | None = None  # moments ago, whose inspections `run_agent_once` reuses
     nodes: ClusterNodes = attrs.field(factory=ClusterNodes)
 
     @classmethod
@@ -166,6 +167,8 @@ class HostEnroller:
     def run_agent_once(self, unconfigured: Collection[str] = ()) -> AgentRunResult:
         """Run the agent once with this host's configuration, without verifying the `unconfigured` identities."""
         runner = attrs.evolve(self.create_agent_runner(), unconfigured=unconfigured, delivers=self.delivers)
+        if self.earlier_run:
+            runner = attrs.evolve(runner, unchanged=self.earlier_run.unchanged)
         runner.verifier.prober.changed_identities = self.changed_identities
         runner.verifier.prober.web_configs = RUNNING_CONFIGS
         return trio.run(runner.plan_and_apply)

@@ -101,7 +101,8 @@ class Journal:
     def create_folder(self) -> Path:
         """Create the folder of the next record. The record exists once the folder has a change or a request."""
         self.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        folder = self.folder / str(max((int(folder.name) for folder in self._list_folders()), default=0) + 1)
+        names = os.listdir(self.folder)  # noqa: PTH208 a command creates a record for each site, and paths cost more
+        folder = self.folder / str(max(map(int, filter(str.isdecimal, names)), default=0) + 1)
         folder.mkdir()
         return folder
 

@@ -37,6 +37,7 @@ RELOAD_TIMEOUT_SECONDS = 20.0  # until the old workers no longer accept connecti
 RETRY_DELAYS_SECONDS = (0.5, 1.0, 2.0, 4.0)  # a loss counts only if every retry shows it
 _POLL_INTERVAL_SECONDS = 0.25
 _ROUND_TIMEOUT_SECONDS = 60.0  # for one visit of every name
+_VISITS_PER_ROUND_TIMEOUT = 400  # a larger change gets more time
 _MAX_CONCURRENT_VISITS = 8
 _MAX_POLLED_NAMES = 8
 _REQUESTABLE_NAME = re.compile(r"(?:\*\.)?[\w.:-]*", re.ASCII)
@@ -90,6 +91,7 @@ class SiteComparison:
     ) -> None:
         # If time runs out, the names that change have been visited.
         self._outcomes = sorted(outcomes, key=lambda outcome: (outcome.before == outcome.after, not outcome.is_covered))
+        self._round_seconds = _ROUND_TIMEOUT_SECONDS * max(1, len(outcomes) / _VISITS_PER_ROUND_TIMEOUT)
         configured = {outcome.address for outcome in outcomes}
         self._hosts = {address: find_local_host(address, configured, listening) for address in configured}
         self._leaves = read_configured_leaves(outcomes)
@@ -134,6 +136,7 @@ class SiteComparison:
         if not (losses or self._accepts_rejection):
             losses = await self._redirects.find_losses(RETRY_DELAYS_SECONDS)
         comparer = VisitComparer(self._before, after, self._judge, self._leaves)
+        installed_fingerprints = {leaf.fingerprint for leaf in self._installed.values()}
         return ComparisonResult(
             losses=_group_messages(losses.items()),
             differences=_group_messages(
@@ -143,7 +146,7 @@ class SiteComparison:
             confirmed={
                 outcome: visit.browser_key_type
                 for outcome, visit in after.items()
-                if any(leaf.fingerprint in visit.fingerprints for leaf in self._installed.values())
+                if visit.fingerprints & installed_fingerprints
             },
         )
 
@@ -218,7 +221,7 @@ class SiteComparison:
         if not _REQUESTABLE_NAME.fullmatch(outcome.name):
             return "a pattern can't be requested"
         if outcome not in after:
-            return f"the sites took longer than {_ROUND_TIMEOUT_SECONDS:.0f} s to answer"
+            return f"the sites took longer than {self._round_seconds:.0f} s to answer"
         if outcome.has_tls and not after[outcome].leaves:
             return "the site accepts no TLS 1.2 or 1.3 handshake"
         return "" if after[outcome].status or "*" in outcome.name else "the site sends no HTTP response"
@@ -240,7 +243,7 @@ class SiteComparison:
             else:
                 visits[outcome] = await visit_plain_site(target, outcome.name)
 
-        with trio.move_on_after(_ROUND_TIMEOUT_SECONDS):
+        with trio.move_on_after(self._round_seconds):
             await map_concurrently(visit, outcomes, max_concurrency=_MAX_CONCURRENT_VISITS)
         return {outcome: visits[outcome] for outcome in outcomes if outcome in visits}
 

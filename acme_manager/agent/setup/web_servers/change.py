@@ -282,7 +282,8 @@ class WebServerDriver(msgspec.Struct, frozen=True, kw_only=True):
         readings = readings or ConfigReadings()
         before = self.read_listeners(PlannedConfigFiles(earlier_edits, readings), new)
         after = self.read_listeners(PlannedConfigFiles([*earlier_edits, *edits], readings), new) if edits else before
-        names = [name for certificate in (*new.earlier, new) for name in certificate.names]
+        certificates = (*new.earlier, new) if readings.has_all_sites else (new,)
+        names = [name for certificate in certificates for name in certificate.names]
         return [outcome for outcome in compare_listeners(before, after, names) if outcome.name not in new.dropped_names]
 
     def _require_intended_outcomes(

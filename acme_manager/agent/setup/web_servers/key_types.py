@@ -135,11 +135,19 @@ class NewCertificate:
             self._certificates_by_file[file] = self._load_certificate(file)
         return self._certificates_by_file[file]
 
+    def knows_file(self, file: Path) -> bool:
+        """Return True if `read_certificate` needs neither the file nor the earlier certificates."""
+        return file in self._certificates_by_file or self._has_file(file)
+
+    def _has_file(self, file: Path) -> bool:
+        return file == self.file or file in self.installed_files
+
     def _load_certificate(self, file: Path) -> SiteCertificate:
-        if file == self.file or file in self.installed_files:
+        if self._has_file(file):
             return SiteCertificate(path=file, algorithm=self.algorithm, names=tuple(self.names), managed=True)
-        if self.earlier:  # has read most files already
-            return self.earlier[-1].read_certificate(file)
+        for certificate in reversed(self.earlier):  # which have read most files already; too many for a recursion
+            if not certificate.earlier or certificate.knows_file(file):
+                return certificate.read_certificate(file)
         managed = self.managed_folder is not None and file.is_relative_to(self.managed_folder)
         leaf = _summarize_certificate_file(file, get_file_fingerprints(file))
         if leaf is None:

@@ -15,6 +15,8 @@ _SHOWN_FILES = "shown files"  # the source of the results that depend on `Narrow
 class ConfigReadings:
     """Results by key, for files that don't change on disk. A result is dropped with any result that it has used."""
 
+    has_all_sites = True
+
     def __init__(self) -> None:
         self.is_safe_to_run = False  # the files have passed `WebServerDriver.require_safe_to_run`
         self._results: dict[Hashable, Any] = {}
@@ -64,6 +66,8 @@ class ConfigReadings:
 
 class NarrowReadings(ConfigReadings):
     """The readings of a configuration whose folders lack the `optional_files`, except for those that are shown."""
+
+    has_all_sites = False
 
     def __init__(self, optional_files: Collection[Path]) -> None:
         super().__init__()

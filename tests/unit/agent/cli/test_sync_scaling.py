@@ -61,10 +61,10 @@ def test_last_agent_run_learns_which_certificates_have_changed(tmp_path, monkeyp
     runs = []
 
     def run_agent_once(enroller, *_):
-        runs.append(enroller.changed_identities)
+        runs.append((enroller.changed_identities, enroller.earlier_run is not None))
         return host._run_agent()
 
     monkeypatch.setattr(HostEnroller, "run_agent_once", run_agent_once)
     host.add_site("new.test")
     host.sync()
-    assert runs == [None, ["le/new.test"]]
+    assert runs == [(None, False), (["le/new.test"], True)]
