@@ -133,6 +133,20 @@ def test_edited_file_and_a_sample_of_the_other_sites_are_compared(host):
     assert [outcome.name for outcome in host.install().confirmed] == [NAME]
 
 
+@pytest.mark.parametrize("has_edited_site", [False, True])
+def test_names_without_a_site_are_sampled_only_at_an_address_without_an_edited_site(host, has_edited_site):
+    plan = host.driver.plan_change(host.new)
+    address = ("::", 80)
+    further = [
+        replace(outcome, address=address, after=outcome.before, has_own_site=has_edited_site and outcome.name == NAME)
+        for outcome in plan.outcomes
+    ]
+    plan = replace(plan, outcomes=[*plan.outcomes, *further])
+    selected = select_outcomes_to_compare(host.driver, plan, [host.new.file])
+    names = {outcome.name for outcome in selected if outcome.address == address}
+    assert names == (ALL_NAMES if has_edited_site else host.list_compared_names())
+
+
 def test_site_that_already_names_the_new_file_is_verified_outside_the_sample(host):
     host.install()
     assert [outcome.name for outcome in host.install().confirmed] == [NAME]

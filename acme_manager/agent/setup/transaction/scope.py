@@ -36,24 +36,38 @@ def select_outcomes_to_compare(
     changing_names = [outcome.name for outcome in change.outcomes if outcome.is_changing]
     if server.kind is APACHE and any(map(is_name_pattern, [*edited_names, *changing_names])):
         return change.outcomes
+    edited_addresses = _find_edited_addresses(server, change.outcomes, edited_names)
     selected = []
-    sample_sizes = Counter[Address]()
+    sample_sizes = Counter[tuple[Address, bool]]()
     for outcome in change.outcomes:
         gets_new_file = any(certificate.path in new_files for certificate in outcome.after)
-        if gets_new_file or outcome.name in edited_names or not outcome.has_own_site or outcome.is_changing:
+        may_reach_edit = outcome.name in edited_names or (
+            not outcome.has_own_site and outcome.address in edited_addresses
+        )
+        group = outcome.address, outcome.has_own_site
+        if gets_new_file or may_reach_edit or outcome.name == UNKNOWN_NAME or outcome.is_changing:
             selected.append(outcome)
-        elif sample_sizes[outcome.address] < SAMPLED_NAMES_PER_ADDRESS:
+        elif sample_sizes[group] < SAMPLED_NAMES_PER_ADDRESS:
             selected.append(outcome)
             if outcome.name[0].isalnum():  # a pattern shows no response
-                sample_sizes[outcome.address] += 1
+                sample_sizes[group] += 1
     return selected
+
+
+def _find_edited_addresses(
+    server: WebServerDriver, outcomes: Sequence[NameOutcome], edited_names: Collection[str]
+) -> Collection[Address]:
+    """Return the addresses at which an edited site may answer for names without a site; if in doubt, all."""
+    edited = [outcome for outcome in outcomes if outcome.has_own_site and outcome.name in edited_names]
+    are_all_located = UNKNOWN_NAME not in edited_names and {outcome.name for outcome in edited}.issuperset(edited_names)
+    return {outcome.address for outcome in (edited if server.kind is NGINX and are_all_located else outcomes)}
 
 
 def _list_edited_names(sites: ServerSites, edits: Sequence[ConfigFileEdit]) -> Collection[str] | None:
     """Return the names of all sites in the edited files; None if an edited file has no site, and may thus be shared."""
     names_by_file = defaultdict[str, set[str]](set)
     for block, site_names in (*sites.plain, *((site.block, site.names) for site in sites.tls)):
-        names_by_file[os.path.realpath(block.path)].update(site_names)
+        names_by_file[os.path.realpath(block.path)].update(site_names or [UNKNOWN_NAME])
     edits = [edit for edit in edits if not is_redirect_file(edit.path)]  # the outcomes show the names of such an edit
     files = {os.path.realpath(edit.path) for edit in edits if not _changes_only_comments(edit)}
     if not files.issubset(names_by_file):
