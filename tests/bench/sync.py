@@ -7,7 +7,6 @@ that lineage: certbot reads the same files as for real lineages, and nothing is 
 from __future__ import annotations
 
 import json
-import math
 import os
 import shlex
 import tempfile
@@ -16,7 +15,6 @@ from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from acme_manager.domain.hosts.migration import MAX_PROPOSED_CERTIFICATES
 from scripts.packages.system import Failed
 from tests.bench.figures import ratio, say, spread
 from tests.bench.servers import BenchFailed
@@ -133,34 +131,21 @@ async def _copy_first_site(machine: Machine, server: _WebServer, site_count: int
 
 
 async def _sync_further_sites(lab: Lab, server: _WebServer, site_count: int) -> float:
-    """Add all sites at once, run `sync` until they have certificates, and return the CPU seconds of these commands."""
+    """Add all sites at once, run `sync`, check that each site has its certificate, and return the CPU seconds."""
     machine = lab.machines["agent"]
     await enroll(lab, machine, "--allow-sync")
     names = _list_further_names(machine, site_count)
     await _add_plain_sites(lab, machine, server, names)
-    cpu_seconds = 0.0
-    for number in range(math.ceil(len(names) / MAX_PROPOSED_CERTIFICATES)):
-        measurement = await _measure(machine, f"{SYNC} --yes")
-        say(f"  sync {number + 1} for the new sites: {measurement}")
-        cpu_seconds += measurement.cpu_seconds
+    measurement = await _measure(machine, f"{SYNC} --yes")
+    say(f"  one sync for {len(names)} new sites: {measurement}")
     observe(lab, machine, *names).read_serials()
-    say(f"  {len(names)} new sites have taken {cpu_seconds:.1f} s of CPU")
-    return cpu_seconds
-
-
-async def _reset_rate_limit(lab: Lab, site_count: int) -> None:
-    """Restart the server of a large host, whose next command without changes would otherwise verify fewer names."""
-    if site_count > MAX_PROPOSED_CERTIFICATES:
-        await lab.server.program.stop()
-        with lab.server.program.place.here():
-            await lab.server.start()
+    return measurement.cpu_seconds
 
 
 async def _compare(lab: Lab, server: _WebServer, site_count: int, rounds: int) -> None:
     """Run the contenders in alternating order."""
     measurements = defaultdict[tuple[str, str], list[_Measurement]](list)
     for number in range(rounds):
-        await _reset_rate_limit(lab, site_count)
         for contender in sorted(lab.machines, reverse=bool(number % 2)):
             machine = lab.machines[contender]
             name = _build_name(machine, f"new{number}")

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from http import HTTPStatus
 
 import attrs
 import trio
+from msgspec.structs import replace
 
 from acme_manager.agent.flags import AgentFlags
 from acme_manager.agent.host.identity import get_reported_host_name, read_machine_id
@@ -51,7 +53,10 @@ def has_request_ended(error: AcmeManagerError) -> bool:
 
 @attrs.frozen(eq=False, repr=False)
 class HostRequestClient:
-    """The messages of one host request. Each message can be repeated. Methods raise AcmeManagerError."""
+    """The messages of one host request. Each message can be repeated. Methods raise AcmeManagerError.
+
+    A message goes to each part of the request that it concerns, and a status has the certificates of all these parts.
+    """
 
     host: HostEnroller
     request: HostRequest
@@ -93,9 +98,9 @@ class HostRequestClient:
         return self.host.send_with_api_token(partial(self._send_with_client, "", params))
 
     def submit_sync(self, proposal: HostProposal) -> MigrationStatus:
-        """Submit the request of a `sync`, with the host's API token."""
+        """Submit one part of the request of a `sync`, with the host's API token."""
         params = SyncParams(
-            id=self.request.id,
+            id=self.request.get_part_id(proposal.certificates[0].key) if proposal.certificates else self.request.id,
             secret=self.request.secret,
             host=get_reported_host_name(),
             machine_id=read_machine_id(),
@@ -106,29 +111,31 @@ class HostRequestClient:
         return self.host.send_sync_request("", params, MigrationStatus)
 
     def find_status(self) -> MigrationStatus | None:
-        """Return the status; None if the proposal has not reached the server, or has expired."""
-        try:
-            return trio.run(
-                self._send, "/status", MigrationStatusParams(id=self.request.id, secret=self.request.secret)
-            )
-        except ServerRejectedRequest as error:
-            if error.status != HTTPStatus.NOT_FOUND:
-                raise
-            return None
+        """Return the status of the parts that the server has; None if no part has arrived, or all have expired."""
+        statuses = []
+        for part_id in self.request.list_part_ids(self.request.candidates):
+            params = MigrationStatusParams(id=part_id, secret=self.request.secret)
+            try:
+                statuses.append(trio.run(self._send, "/status", params))
+            except ServerRejectedRequest as error:
+                if error.status != HTTPStatus.NOT_FOUND:
+                    raise
+        return _merge_statuses(statuses) if statuses else None
 
     def wait_for_decision(self) -> MigrationStatus:
         """Return the status once a person has decided, or after DECISION_TIMEOUT_SECONDS."""
-        return trio.run(
-            self._poll, lambda status: status.state is not MigrationState.PROPOSED, DECISION_TIMEOUT_SECONDS
+        return trio.run(self._poll, self.request.id, _is_decided, DECISION_TIMEOUT_SECONDS)
+
+    def order(self, keys: Sequence[str]) -> MigrationStatus:
+        """Order certificates of one part. Return its status once all have ended, or after ORDER_TIMEOUT_SECONDS."""
+        return trio.run(self._order, self.request.get_part_id(keys[0]), tuple(keys))
+
+    def wait_for_orders(self, keys: Iterable[str]) -> MigrationStatus:
+        """Return the status once the parts with these keys have no running order, or after ORDER_TIMEOUT_SECONDS."""
+        part_ids = list(dict.fromkeys(map(self.request.get_part_id, keys))) or [self.request.id]
+        return _merge_statuses(
+            [trio.run(self._poll, part_id, _have_orders_ended, ORDER_TIMEOUT_SECONDS) for part_id in part_ids]
         )
-
-    def order(self, keys: Collection[str]) -> MigrationStatus:
-        """Order certificates. Return the status once all orders have ended, or after ORDER_TIMEOUT_SECONDS."""
-        return trio.run(self._order, tuple(keys))
-
-    def wait_for_orders(self) -> MigrationStatus:
-        """Return the status once no order is running, or after ORDER_TIMEOUT_SECONDS."""
-        return trio.run(self._poll, lambda status: not _list_keys(status, OrderState.ORDERING), ORDER_TIMEOUT_SECONDS)
 
     def restore_removed(self, uids: Iterable[str]) -> Sequence[str]:
         """Have the server give back the certificates that a sync has removed. Return the server's warnings."""
@@ -138,35 +145,49 @@ class HostRequestClient:
 
     def fetch_token(self) -> str:
         """Get access to the issued certificates. Return the new API token; empty if the host keeps its token."""
-        params = MigrationCredentials(id=self.request.id, secret=self.request.secret)
-        return self.host.send_with_api_token(partial(self._send_with_client, "/token", params)).token
+        token = ""
+        for part_id in self.request.list_part_ids(self.request.selections):
+            params = MigrationCredentials(id=part_id, secret=self.request.secret)
+            token = self.host.send_with_api_token(partial(self._send_with_client, "/token", params)).token
+        return token
 
     def report(self, outcomes: Iterable[SwitchResult]) -> None:
-        """Report the outcomes. The server deletes the abandoned certificates that nothing else uses."""
-        results = tuple(
-            attrs.evolve(result, detail=result.detail[:MAX_MIGRATION_TEXT_CHARACTERS])
-            for result in outcomes
-            if self.request.selections[result.key].order is not OrderState.ORDERING  # the server refuses that
-        )
-        if results:
-            params = MigrationResultParams(id=self.request.id, secret=self.request.secret, results=results)
-            trio.run(self._send, "/results", params)
+        """Report the outcomes. The server deletes the abandoned certificates that nothing else uses.
 
-    async def _order(self, keys: tuple[str, ...]) -> MigrationStatus:
+        A part that has expired on the server raises its error only after the other parts have their outcomes.
+        """
+        results_by_part = defaultdict[str, list[SwitchResult]](list)
+        for result in outcomes:
+            if self.request.selections[result.key].order is not OrderState.ORDERING:  # the server refuses that
+                shortened = attrs.evolve(result, detail=result.detail[:MAX_MIGRATION_TEXT_CHARACTERS])
+                results_by_part[self.request.get_part_id(result.key)].append(shortened)
+        errors = []
+        for part_id, results in results_by_part.items():
+            params = MigrationResultParams(id=part_id, secret=self.request.secret, results=tuple(results))
+            try:
+                trio.run(self._send, "/results", params)
+            except AcmeManagerError as error:
+                if not has_request_ended(error):
+                    raise
+                errors.append(error)
+        if errors:
+            raise errors[0]
+
+    async def _order(self, part_id: str, keys: tuple[str, ...]) -> MigrationStatus:
         deadline = trio.current_time() + ORDER_TIMEOUT_SECONDS
         while True:
-            params = MigrationOrderParams(id=self.request.id, secret=self.request.secret, keys=keys)
+            params = MigrationOrderParams(id=part_id, secret=self.request.secret, keys=keys)
             await self._send_with_retries("/orders", params)
-            status = await self._poll(
-                lambda status: not _list_keys(status, OrderState.ORDERING), deadline - trio.current_time()
-            )
+            status = await self._poll(part_id, _have_orders_ended, deadline - trio.current_time())
             keys = tuple(_list_keys(status, OrderState.NOT_ORDERED).intersection(keys))  # lost in a server's restart
             if not keys or trio.current_time() >= deadline:
                 return status
             await trio.sleep(_MIN_POLL_INTERVAL_SECONDS)
 
-    async def _poll(self, is_done: Callable[[MigrationStatus], bool], timeout_seconds: float) -> MigrationStatus:
-        params = MigrationStatusParams(id=self.request.id, secret=self.request.secret, wait=MAX_MIGRATION_WAIT_SECONDS)
+    async def _poll(
+        self, part_id: str, is_done: Callable[[MigrationStatus], bool], timeout_seconds: float
+    ) -> MigrationStatus:
+        params = MigrationStatusParams(id=part_id, secret=self.request.secret, wait=MAX_MIGRATION_WAIT_SECONDS)
         deadline = trio.current_time() + timeout_seconds
         while True:
             next_poll = trio.current_time() + _MIN_POLL_INTERVAL_SECONDS
@@ -192,6 +213,22 @@ class HostRequestClient:
         if server_client.node_urls is not None:
             self.request.node_urls = server_client.node_urls
         return status
+
+
+def _merge_statuses(statuses: Sequence[MigrationStatus]) -> MigrationStatus:
+    return replace(
+        statuses[0],
+        certificates=tuple(certificate for status in statuses for certificate in status.certificates),
+        warnings=tuple(warning for status in statuses for warning in status.warnings),
+    )
+
+
+def _is_decided(status: MigrationStatus) -> bool:
+    return status.state is not MigrationState.PROPOSED
+
+
+def _have_orders_ended(status: MigrationStatus) -> bool:
+    return not _list_keys(status, OrderState.ORDERING)
 
 
 def _list_keys(status: MigrationStatus, state: OrderState) -> set[str]:

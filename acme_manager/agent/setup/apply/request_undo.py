@@ -151,7 +151,7 @@ def _revert_changed_names(client: HostRequestClient, keys: Collection[str]) -> N
     if not client.request.needs_confirmation:
         _verify_returning_names(client, keys)
     client.report(map(_build_undone_result, keys))
-    status = client.wait_for_orders()
+    status = client.wait_for_orders(keys)
     client.host.run_agent_once()
     if status.warnings:
         raise Conflict("; ".join(status.warnings))

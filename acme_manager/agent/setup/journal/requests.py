@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 import msgspec
 
@@ -33,6 +33,9 @@ class HostRequest(msgspec.Struct, kw_only=True):
     """The request of a migration or `sync`, which the server and its API call a migration.
 
     Has what this host has proposed, what a person has selected, and what the host has reported, each by its key.
+
+    A `sync` with more orders than the server takes at once submits them in parts, which share the `secret`. The first
+    part has the request's `id`.
     """
 
     id: str
@@ -54,6 +57,7 @@ class HostRequest(msgspec.Struct, kw_only=True):
     is_replaced: bool = False  # by a newer proposal, for which the server declines this one unless it is confirmed
     requested_names: tuple[str, ...] = ()  # for which a person has chosen a proposal over the host's permission
     removed_uids: dict[str, str] = {}  # of the entries that a sync has removed, by identity
+    part_ids: dict[str, str] = {}  # by the key of each certificate that is not in the first part
 
     def __repr__(self) -> str:
         return f"HostRequest({self.id})"  # without the secret
@@ -70,6 +74,14 @@ class HostRequest(msgspec.Struct, kw_only=True):
     def is_abandoned(self, key: str) -> bool:
         """Return True if the host has reported that it does not use a certificate."""
         return key in self.results and self.results[key].outcome in _ABANDONED_OUTCOMES
+
+    def get_part_id(self, key: str) -> str:
+        """Return the ID under which the server has a certificate's order."""
+        return self.part_ids.get(key, self.id)
+
+    def list_part_ids(self, keys: Iterable[str]) -> Sequence[str]:
+        """Return the IDs of the first part, and of the parts that have these certificates."""
+        return list(dict.fromkeys([self.id, *map(self.get_part_id, keys)]))
 
     def update(self, status: MigrationStatus) -> None:
         """Take over the selection and the state of the orders. A name that has needed a route keeps that need."""

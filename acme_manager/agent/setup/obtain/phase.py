@@ -5,7 +5,7 @@ The phase changes no site's certificate, and reloads a web server once. A certif
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 from msgspec.structs import replace
 
@@ -16,9 +16,10 @@ from acme_manager.agent.setup.desired.model import Binding
 from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.journal.recording import CommandRecorder
 from acme_manager.agent.setup.obtain.model import Attempt, RequestSession, WantedCertificate
+from acme_manager.agent.setup.obtain.order_limits import split_into_requests
 from acme_manager.agent.setup.obtain.routes import add_order_routes, describe_manual_forwarding
 from acme_manager.agent.setup.transaction.interruption import Interruption, defer_interruption
-from acme_manager.common.errors import Conflict
+from acme_manager.common.errors import AcmeManagerError, Conflict
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.hosts.migration import OrderState
 
@@ -50,8 +51,8 @@ class _Phase:
         attempts = _select_active(attempts)
         if any(attempt.wanted.needs_order for attempt in attempts):
             self._output(["Ordering the certificates..."])
-            attempts = self._prepare_orders(attempts)
-            self._order([attempt for attempt in attempts if attempt.wanted.needs_order])
+            unwanted = self._order_in_parts([attempt for attempt in attempts if attempt.wanted.needs_order])
+            attempts = [attempt for attempt in attempts if attempt not in unwanted]
         obtained = self._session.prepare_sites([attempt.wanted for attempt in _select_active(attempts)])
         if not any(wanted.needs_order for wanted in obtained):
             return [wanted.bind(wanted.expected) for wanted in obtained]
@@ -84,6 +85,41 @@ class _Phase:
         if not (self._facts.web_servers.on_port_80 or self._request.may_use_port_80):
             raise Conflict("no web server listens on port 80 any more: start the web server")
         return add_order_routes(self._facts, self._host, attempts, interruption, self._recorder)
+
+    def _order_in_parts(self, attempts: Sequence[Attempt]) -> Collection[Attempt]:
+        """Order as many certificates at a time as one request takes. Return the attempts that are no longer wanted.
+
+        Each part has its names verified just before its orders, because a verification expires. If the server or the
+        CA takes no further orders, the remaining attempts fail, and the host still gets the earlier certificates.
+        """
+        unwanted = set[Attempt]()
+        obstacle = ""
+        for number, part in enumerate(split_into_requests(attempts, lambda attempt: attempt.wanted.expected.names)):
+            if obstacle:
+                self._postpone(part, obstacle)
+                continue
+            if number:
+                self._output([f"Ordering further certificates, starting with {part[0].wanted.expected.title}..."])
+            try:
+                prepared = self._prepare_orders(part)
+            except AcmeManagerError as error:
+                if not self._request.selections:
+                    raise
+                obstacle = f"the server takes no further orders now: {error}"
+                self._postpone(part, obstacle)
+                continue
+            unwanted.update(set(part).difference(prepared))
+            self._order([attempt for attempt in prepared if attempt.wanted.needs_order])
+            if all(attempt.failure for attempt in part):
+                obstacle = f"the previous orders have all failed. The last error was: {part[-1].failure}"
+        return unwanted
+
+    def _postpone(self, attempts: Sequence[Attempt], obstacle: str) -> None:
+        """Fail attempts without an order. Their names keep the route, like those that wait for DNS."""
+        for attempt in attempts:
+            attempt.failure = f"the certificate was not ordered, because {obstacle}"
+            attempt.record = replace(attempt.record, waiting_names=attempt.record.routed_names)
+        self._recorder.record_bindings([attempt.record for attempt in attempts])
 
     def _prepare_orders(self, attempts: Sequence[Attempt]) -> Sequence[Attempt]:
         """Return the attempts for the certificates that are still wanted, each with the names that remain.

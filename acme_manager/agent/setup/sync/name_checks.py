@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from copy import copy
 
 from acme_manager.agent.server.errors import TooManyRequests
+from acme_manager.agent.setup.obtain.order_limits import OrderCapacity, split_into_requests
 from acme_manager.agent.setup.sync.decisions import NameChecks
 from acme_manager.agent.setup.sync.model import SyncAction, SyncNotice, SyncTask
-from acme_manager.domain.hosts.migration import MAX_PROPOSED_CERTIFICATES
 from acme_manager.domain.hosts.sync import MAX_NAMES_PER_VERIFICATION, NameStatus
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 
 CheckNames = Callable[[Sequence[str]], NameChecks]
 
 
-def check_task_names(tasks: Sequence[SyncTask], check_names: CheckNames) -> tuple[NameChecks, Sequence[SyncNotice]]:
+def check_task_names(
+    tasks: Sequence[SyncTask], check_names: CheckNames, capacity: OrderCapacity
+) -> tuple[NameChecks, Sequence[SyncNotice]]:
     """Return the checks for a plan, and a notice about the names that the rate limit has kept from their check.
 
     The names of a large host's unchanged certificates wait for a command without new names, because the orders need
@@ -24,7 +27,7 @@ def check_task_names(tasks: Sequence[SyncTask], check_names: CheckNames) -> tupl
     if len(all_names) <= MAX_NAMES_PER_VERIFICATION:
         return check_names(all_names), ()
     orders = [task for task in tasks if task.needs_order]
-    checks = _check_orders(orders, check_names)
+    checks = _check_orders(orders, check_names, copy(capacity))
     added_names = [name for task in orders for name in task.added_names]
     has_new_names = bool(checks.select(added_names, NameStatus.REACHES_HOST, NameStatus.NOT_CHECKED))
     checks = checks.merge(check_names(_list_names(task for task in tasks if task.action is SyncAction.REPAIR)))
@@ -37,16 +40,16 @@ def check_task_names(tasks: Sequence[SyncTask], check_names: CheckNames) -> tupl
     return checks, ()
 
 
-def _check_orders(orders: Sequence[SyncTask], check_names: CheckNames) -> NameChecks:
+def _check_orders(orders: Sequence[SyncTask], check_names: CheckNames, capacity: OrderCapacity) -> NameChecks:
     """Check the orders that fit into one plan. An order whose names are not ready takes no place."""
     checks = NameChecks()
-    taken_places = 0
-    for start in range(0, len(orders), MAX_PROPOSED_CERTIFICATES):
-        batch = orders[start : start + MAX_PROPOSED_CERTIFICATES]
-        checks = checks.merge(check_names(_list_names(batch)))
-        taken_places += sum(1 for task in batch if not checks.is_waiting(task))
-        if taken_places >= MAX_PROPOSED_CERTIFICATES:
+    for batch in split_into_requests(orders, lambda task: task.names):
+        if not capacity.fits(batch[0].names):
             break
+        checks = checks.merge(check_names(_list_names(batch)))
+        for task in batch:
+            if not checks.is_waiting(task):
+                capacity.add(task.names)
     return checks
 
 

@@ -34,12 +34,18 @@ def close_interrupted_requests(host: HostEnroller) -> None:
         if status is None:
             journal.delete_host_request(request.id)
             continue
-        request.update(client.wait_for_orders())
+        open_keys = [selection.key for selection in status.certificates if selection.key not in request.results]
+        if open_keys:
+            request.update(client.wait_for_orders(open_keys))
         installed_uids = {enrollment.uid for enrollment in trio.run(host.fetch_installed_enrollments).values()}
-        for key, selection in request.selections.items():
-            outcome = SwitchOutcome.MIGRATED if selection.uid in installed_uids else SwitchOutcome.NOT_MIGRATED
-            request.results.setdefault(key, SwitchResult(key=key, outcome=outcome, detail=_INTERRUPTED_DETAIL))
-        client.report(request.results.values())
+        for key in open_keys:
+            is_installed = request.selections[key].uid in installed_uids
+            outcome = SwitchOutcome.MIGRATED if is_installed else SwitchOutcome.NOT_MIGRATED
+            request.results[key] = SwitchResult(key=key, outcome=outcome, detail=_INTERRUPTED_DETAIL)
+        client.report(request.results[key] for key in open_keys)
+        for key in request.candidates.keys() - request.results.keys():  # the server does not have that part
+            del request.candidates[key]
+            request.selections.pop(key, None)
         journal.save_host_request(request)
 
 

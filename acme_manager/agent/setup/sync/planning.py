@@ -19,6 +19,7 @@ from acme_manager.agent.setup.enrollment.enroller import HostEnroller
 from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.left_out import list_left_out_names
 from acme_manager.agent.setup.name_verification import verify_names
+from acme_manager.agent.setup.obtain.order_limits import OrderCapacity, split_into_requests
 from acme_manager.agent.setup.site_observation import compare_host_sites
 from acme_manager.agent.setup.sites.switching import is_web_server_stopped
 from acme_manager.agent.setup.sync.candidates import CandidateBuilder, build_sync_proposal
@@ -27,7 +28,6 @@ from acme_manager.agent.setup.sync.decisions import NameChecks, TaskReview
 from acme_manager.agent.setup.sync.model import SyncAction, SyncNotice, SyncOptions, SyncPlan, SyncTask
 from acme_manager.agent.setup.sync.name_checks import check_task_names
 from acme_manager.agent.setup.sync.open_requests import list_requested_names
-from acme_manager.agent.setup.sync.plan_limits import RequestCapacity, split_into_requests
 from acme_manager.agent.setup.sync.presence_check import PresenceCheck, list_expected_names
 from acme_manager.agent.setup.sync.tasks import (
     describe_unchanged_names,
@@ -77,7 +77,8 @@ def plan_sync(
             orderable_names=_list_orderable_names(tasks),
             early_results=presence.wait_for_results(),
         )
-        checks, check_notices = check_task_names(tasks, check_names)
+        capacity = _choose_capacity(host, tasks, options)
+        checks, check_notices = check_task_names(tasks, check_names, capacity)
     tasks = [_drop_names_without_visitors(task, comparison, checks) for task in tasks]
     requested_names = _select_requested_names(tasks, options, list_requested_names(facts.host_requests))
     reviews = [
@@ -87,7 +88,7 @@ def plan_sync(
     for review in reviews:
         review.remove_forbidden_names()
     changes = [review for review in reviews if review.needs_examination and not review.task.is_unused]
-    examination = _review_changes(facts, host, candidates, changes, options)
+    examination = _review_changes(facts, host, candidates, changes, options, capacity=capacity)
     removals = [review for review in reviews if review.task.is_unused]
     if removals:
         examination = _examine(host, candidates, (), removals)
@@ -144,6 +145,18 @@ def _drop_names_without_visitors(task: SyncTask, comparison: SiteComparison, che
     listed_names = [name for name in hostnames if name not in task.unlisted_names]
     departed = trio.run(find_names_without_visitors, {task.identity: (candidates, listed_names)})[task.identity]
     return attrs.evolve(task, dropped_names=[*task.dropped_names, *sorted(departed)])
+
+
+def _choose_capacity(host: HostEnroller, tasks: Sequence[SyncTask], options: SyncOptions) -> OrderCapacity:
+    """Return how many orders the plan can have. A host that needs a confirmation gets no further than one proposal."""
+    if options.always_proposes:
+        return OrderCapacity.for_request()
+    requests = list(split_into_requests((task for task in tasks if task.needs_order), lambda task: task.names))
+    if len(requests) > 1:
+        examination = host.send_sync_request("/examination", SyncExaminationParams(), SyncExamination)
+        if not examination.has_permission:
+            return OrderCapacity.for_request()
+    return OrderCapacity.for_permitted_sync()
 
 
 def _select_requested_names(tasks: Sequence[SyncTask], options: SyncOptions, earlier: Collection[str]) -> set[str]:
@@ -240,21 +253,24 @@ def _review_changes(
     candidates: CandidateBuilder,
     reviews: Sequence[TaskReview],
     options: SyncOptions,
+    *,
+    capacity: OrderCapacity,
 ) -> SyncExamination:
     """Decide the reviews until the plan is full, and return the last examination. Further orders wait.
 
-    Only a task that the examination leaves with work takes a place in the plan.
+    Only a task that the examination leaves with work takes a place in the plan. The orders that can succeed now
+    come first, so that waiting sites don't starve the others.
     """
     examination = SyncExamination(owner="", issuer="")
-    capacity = RequestCapacity()
-    for group in split_into_requests(reviews):
-        if any(capacity.fits(review.task) for review in group):
+    ranked = sorted(reviews, key=lambda review: (not review.task.needs_order, review.is_waiting))
+    for group in split_into_requests(ranked, lambda review: review.task.names):
+        if any(capacity.fits(review.task.names) for review in group):
             examination = _examine(host, candidates, group, ())
         for number, review in enumerate(group):
-            if capacity.fits(review.task):
+            if capacity.fits(review.task.names):
                 _apply_examination(facts, review, examination.certificates[str(number)], options)
                 if review.task.needs_order or review.task.unrouted_names:
-                    capacity.add(review.task)
+                    capacity.add(review.task.names)
             elif review.task.needs_order:
                 review.cancel_order("does not fit into this plan. Run this command again.")
     return examination

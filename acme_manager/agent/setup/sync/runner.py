@@ -27,6 +27,7 @@ from acme_manager.agent.setup.host_request_client import HostRequestClient
 from acme_manager.agent.setup.journal.requests import HostRequest
 from acme_manager.agent.setup.journal.store import Journal
 from acme_manager.agent.setup.left_out import list_left_out_names
+from acme_manager.agent.setup.obtain.order_limits import split_into_requests
 from acme_manager.agent.setup.plan.planner import HostPlan, plan_host
 from acme_manager.agent.setup.site_observation import record_site_history
 from acme_manager.agent.setup.sync.candidates import CandidateBuilder
@@ -35,7 +36,7 @@ from acme_manager.agent.setup.sync.model import SyncNotice, SyncOptions, SyncPla
 from acme_manager.agent.setup.sync.open_requests import OpenProposal, list_open_proposals, match_tasks
 from acme_manager.agent.setup.sync.planning import plan_sync
 from acme_manager.agent.setup.sync.redirects import RedirectStep, apply_redirect_step, plan_redirect_step
-from acme_manager.agent.setup.sync.session import SyncSession, create_sync_request, number_tasks, submit_sync_request
+from acme_manager.agent.setup.sync.session import SyncSession, create_sync_request, number_tasks
 from acme_manager.common.errors import AcmeManagerError
 from acme_manager.domain.hosts.migration import MigrationState, MigrationStatus
 from acme_manager.domain.hosts.sites import SYNC_COMMAND
@@ -255,6 +256,10 @@ class HostSync:
                 self._deploy_decision(attrs.evolve(proposal, tasks=decided), output)
         if not tasks:
             return
+        tasks, *later_groups = split_into_requests(tasks, lambda task: task.names)
+        for group in later_groups:
+            detail = f"The proposal is full. After its confirmation, run `{SYNC_COMMAND}` again."
+            self._result.results += [TaskResult(task=task, state=TaskState.WAITING, detail=detail) for task in group]
         proposal = self._submit(tasks, [proposal for proposal in proposals if not proposal.is_decided])
         output(
             [f"\nConfirm the proposal at {proposal.status.confirmation_url}", _format_confirm_command(proposal.status)]
@@ -284,8 +289,7 @@ class HostSync:
         session = self._create_session(create_sync_request(self._host), number_tasks(tasks))
         session.request.needs_confirmation = True
         session.request.requested_names = tuple(self.plan.requested_names)
-        session.propose_tasks(list(session.tasks))
-        status = submit_sync_request(self._host, session.request)
+        status = session.submit(list(session.tasks))
         self._result.has_changed = True
         return OpenProposal(request=session.request, status=status, tasks=session.tasks)
 

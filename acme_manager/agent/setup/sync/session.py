@@ -12,7 +12,6 @@ from acme_manager.agent.server.client import HostEnrollment
 from acme_manager.agent.setup.enrollment.enroller import HostEnroller
 from acme_manager.agent.setup.host_request_client import HostRequestClient
 from acme_manager.agent.setup.journal.requests import HostRequest
-from acme_manager.agent.setup.journal.store import Journal
 from acme_manager.agent.setup.name_verification import check_https_port, verify_names
 from acme_manager.agent.setup.obtain.model import RequestSession, WantedCertificate
 from acme_manager.agent.setup.obtain.results import RequestResult
@@ -29,7 +28,7 @@ _SECRET_BYTES = 32
 def create_sync_request(host: HostEnroller) -> HostRequest:
     """Return the journal's record for a request that is not submitted yet."""
     return HostRequest(
-        id=secrets.token_hex(_ID_BYTES),
+        id=_create_request_id(),
         secret=secrets.token_urlsafe(_SECRET_BYTES),
         url=host.url,
         pinned_key=host.tls.tls_pinned_key,
@@ -37,15 +36,13 @@ def create_sync_request(host: HostEnroller) -> HostRequest:
     )
 
 
+def _create_request_id() -> str:
+    return secrets.token_hex(_ID_BYTES)
+
+
 def number_tasks(tasks: Sequence[SyncTask]) -> Mapping[str, SyncTask]:
     """Return some tasks by the key that each gets in a new request."""
     return {str(number): task for number, task in enumerate(tasks, 1)}
-
-
-def submit_sync_request(host: HostEnroller, request: HostRequest) -> MigrationStatus:
-    """Record a request in the journal, and submit the request. Raises AcmeManagerError and OSError."""
-    Journal(host.places).save_host_request(request)
-    return HostRequestClient(host, request).submit_sync(build_sync_proposal(request.candidates))
 
 
 class SyncSession(RequestSession):
@@ -71,24 +68,29 @@ class SyncSession(RequestSession):
         self._candidates = candidates
         self._plan = plan
         self._options = options
-        self._verified: Mapping[str, NameResult] = {}
+        self._verified: dict[str, NameResult] = {}
 
     def list_wanted(self) -> Sequence[WantedCertificate]:
         """Return the certificate of each task."""
         return [self._describe_wanted(key) for key in self.tasks]
 
-    def propose_tasks(self, keys: Sequence[str]) -> None:
-        """Make some tasks the candidates of the request."""
-        self.request.candidates = {key: self._candidates.build(self.tasks[key]) for key in keys}
+    def submit(self, keys: Sequence[str]) -> MigrationStatus:
+        """Record some tasks in the journal as the request's next part, and submit that part."""
+        candidates = {key: self._candidates.build(self.tasks[key]) for key in keys}
+        if self.request.candidates:
+            self.request.part_ids |= dict.fromkeys(keys, _create_request_id())
+        self.request.candidates |= candidates
+        self.save()
+        return self.client.submit_sync(build_sync_proposal(candidates))
 
     def prepare_orders(self, wanted: Sequence[WantedCertificate]) -> Sequence[WantedCertificate]:
         """Submit the orders whose names the server has verified, unless a person has confirmed the request."""
         if self.request.needs_confirmation:
             return wanted
         verified_keys = self._select_verified([certificate.key for certificate in wanted if certificate.needs_order])
-        self.propose_tasks(verified_keys)
         if verified_keys:
-            self.request.update(submit_sync_request(self.host, self.request))
+            self.request.update(self.submit(verified_keys))
+            self.save()  # for an undo after a kill during the orders
         return [
             attrs.evolve(self._describe_wanted(certificate.key), route_names=certificate.route_names)
             for certificate in wanted
@@ -134,7 +136,7 @@ class SyncSession(RequestSession):
         No name is dropped here, because the user has not seen that drop in the plan.
         """
         names = [name for key in keys for name in self.tasks[key].names]
-        self._verified = verify_names(self.host, names, check_https=not self._options.keeps_site_files)
+        self._verified |= verify_names(self.host, names, check_https=not self._options.keeps_site_files)
         checks = NameChecks(self._verified)
         options = attrs.evolve(self._options, may_drop=False)
         verified_keys = []

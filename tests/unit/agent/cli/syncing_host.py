@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+from collections.abc import Callable
 from contextlib import redirect_stdout
 from io import StringIO
 
@@ -22,7 +23,7 @@ from acme_manager.agent.setup.web_servers import nginx
 from acme_manager.agent.setup.web_servers.change import WebServerDriver
 from acme_manager.agent.verification import name_lookup
 from acme_manager.common.installation.host_commands import HostCommandFailed
-from acme_manager.domain.hosts.migration import MigrationState
+from acme_manager.domain.hosts.migration import MigrationState, OrderState
 from acme_manager.domain.hosts.sync import ExaminedCertificate, NameResult, NameStatus, SyncExamination
 from tests.unit.agent.cli.installing_host import InstallingHost
 from tests.unit.agent.cli.migrating_host import FakeServer
@@ -38,7 +39,10 @@ class SyncingHost(InstallingHost):
         super().__init__(root, monkeypatch, capsys)
         self.statuses: dict[str, NameStatus] = {}
         self.addresses: dict[str, str] = {}  # as the host's own resolver answers
+        self.has_permission = True
         self.unpermitted_names: set[str] = set()
+        self.order_states: dict[str, OrderState] = {}
+        self.on_request: Callable[[str], None] = lambda _path: None  # before the server gets a part's message
         self.requests: dict[str, FakeServer] = {}
         self.proposals: list[FakeServer] = []
         self.configuration_error = ""
@@ -74,6 +78,7 @@ class SyncingHost(InstallingHost):
             return self._examine(params) if path == "/examination" else self._submit(params)
 
         async def send_migration_request(_client, path, params):
+            self.on_request(path)
             request = self.requests.get(params.id)
             if request is None:
                 raise ServerRejectedRequest("no such migration", 404)
@@ -124,10 +129,12 @@ class SyncingHost(InstallingHost):
             )
             for proposed in params.proposal.certificates
         }
-        return SyncExamination(owner="web", issuer="le", certificates=certificates)
+        return SyncExamination(owner="web", issuer="le", has_permission=self.has_permission, certificates=certificates)
 
     def _submit(self, params):
+        self.on_request("")
         request = self.requests[params.id] = FakeServer()
+        request.order_states = self.order_states
         request.status = replace(request.status, id=params.id)
         proposed = request.answer("", params)
         if params.uses_permission:

@@ -11,7 +11,8 @@ from acme_manager.agent.cli.service_flags import ServiceRemoveFlags
 from acme_manager.agent.cli.service_remove import remove_service
 from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.journal.store import Journal
-from acme_manager.agent.setup.sync import plan_limits, planning, runner
+from acme_manager.agent.setup.obtain import order_limits
+from acme_manager.agent.setup.sync import planning, runner
 from acme_manager.agent.setup.web_servers.change import WebServerDriver, WebServerRefused
 from acme_manager.agent.site_changes.history import load_history
 from acme_manager.agent.web_config.files import ConfigFiles
@@ -187,7 +188,8 @@ def test_rejected_configuration_is_an_error(host, has_new_site):
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("status", [NameStatus.MISSING, NameStatus.ELSEWHERE, NameStatus.UNREACHABLE])
 def test_waiting_sites_take_no_place_in_a_full_plan(host, monkeypatch, status):
-    monkeypatch.setattr(plan_limits, "MAX_PROPOSED_CERTIFICATES", 2)
+    monkeypatch.setattr(order_limits, "MAX_PROPOSED_CERTIFICATES", 2)
+    monkeypatch.setattr(order_limits, "MAX_SYNCED_CERTIFICATES", 2)
     waiting = ["b.test", "c.test", "d.test"]
     host.statuses = dict.fromkeys(waiting, status)
     for name in (*waiting, "e.test", "f.test", "g.test"):

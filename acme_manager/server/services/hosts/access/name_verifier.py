@@ -48,7 +48,7 @@ from acme_manager.server.services.runtime.dependencies import NodeDeps
 
 CHALLENGE_LIFETIME_SECONDS = 60.0
 VERIFICATION_LIFETIME_SECONDS = 900.0
-NAME_BURST_PER_TOKEN = 3000
+NAME_BURST_PER_TOKEN = 5000  # the largest sync has each of its MAX_SYNCED_NAMES verified twice
 _NAMES_PER_SECOND_PER_TOKEN = 5
 _NAME_BURST_PER_SERVER = 30_000
 _NAMES_PER_SECOND_PER_SERVER = 50
