@@ -392,6 +392,7 @@ def compute_bulk_requirements(
         for operation in pending
         if operation.revokes  # a replacement hides the certificate from an operation that was going to delete it
     ]
+    leaks = [operation for operation in pending if operation.reason is RevocationReason.keyCompromise]
     earliest = min(renewing, key=lambda operation: operation.compute_scheduled_time(certificate), default=None)
     if earliest is None or hold_reason:
         force_reason = ""
@@ -409,6 +410,7 @@ def compute_bulk_requirements(
         new_key=awaiting_key.id if awaiting_key else "",
         # A CA revokes only once, so prefer the reason that marks the key as untrusted.
         revoke=min(reasons, key=lambda reason: reason is not RevocationReason.keyCompromise, default=None),
+        leak_reported_at=min((operation.started_at for operation in leaks), default=0),
         move_to=next((operation.to for operation in renewing if operation.kind is BulkOperationKind.MOVE), ""),
         new_key_type=next((operation.new_key_type for operation in renewing if operation.new_key_type), ""),
     )

@@ -231,7 +231,7 @@ def _check_issuer_missing(inputs: ConditionInputs, now: datetime) -> Certificate
     due = inputs.plan is not None and inputs.plan.due <= now
     return CertificateCondition(
         code=ConditionCode.NO_ISSUER,
-        severity=Severity.BAD if due or inputs.disclosed else Severity.WARN,
+        severity=Severity.BAD if due or inputs.disclosed or inputs.awaits_key_replacement else Severity.WARN,
         sentence=f"The issuer '{inputs.issuer}' is not configured, so the certificate will not be renewed.",
         remedy=ConditionRemedy.ISSUER,
         steps=load_runbook_entries()["no_issuer"].with_files(inputs.defining_files).steps,
@@ -311,12 +311,19 @@ def _check_chain_rejected(inputs: ConditionInputs, _now: datetime) -> Certificat
     return condition if inputs.has_acme_client else _advise_replacement(condition, inputs)  # the steps cover clients
 
 
-def _check_key_disclosed(inputs: ConditionInputs, _now: datetime) -> CertificateCondition | None:
-    is_replacement_failing = inputs.awaits_key_replacement and bool(inputs.renewal.error)
-    if not inputs.disclosed and not is_replacement_failing:
+def _check_key_disclosed(inputs: ConditionInputs, now: datetime) -> CertificateCondition | None:
+    """Report a leaked key from stored state alone, because a restart forgets failures, and an order can hang."""
+    is_reported = inputs.awaits_key_replacement and not inputs.is_renewed_manually  # an import has its own condition
+    if not inputs.disclosed and not is_reported:
         return None
     sentence = "The certificate's private key was reported as compromised, or was pasted into a request."
-    return _build_new_key_required_condition(ConditionCode.KEY_DISCLOSED, sentence, inputs)
+    condition = _build_new_key_required_condition(ConditionCode.KEY_DISCLOSED, sentence, inputs)
+    order = _check_renewal_in_progress(inputs, now)
+    if order is not None:
+        step = AdviceStep("Follow the order", "on the certificate's page", "acme-manager certificate show CERTIFICATE")
+        return replace(condition, sentence=f"{sentence} {order.sentence}", remedy=ConditionRemedy.NONE, steps=(step,))
+    hold = None if inputs.disclosed else _check_renewal_on_hold(inputs, now)
+    return condition if hold is None else _combine_with_failure(condition, hold)
 
 
 def _build_new_key_required_condition(
@@ -517,8 +524,8 @@ _RULES: tuple[Callable[[ConditionInputs, datetime], CertificateCondition | None]
     _check_renewal_failing,
     _check_revoked_by_ca,
     _check_issuer_missing,
-    _check_renewal_in_progress,
     _check_key_disclosed,
+    _check_renewal_in_progress,
     _check_unrenewable,
     _check_manual_renewal_due,
     _check_expiring_while_paused,

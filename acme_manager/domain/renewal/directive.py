@@ -58,6 +58,7 @@ class RenewalRequirements(msgspec.Struct, frozen=True, kw_only=True):
     held_by: str = ""  # the ID of the directive behind `hold_reason`
     new_key: str = ""  # the ID of the directive that waits for the host to create a new key
     revoke: RevocationReason | None = None  # the reason for revoking the old certificate after its replacement
+    leak_reported_at: int = 0  # when the first directive for a compromised key started, in Unix milliseconds
     move_to: str = ""  # the issuer of this and all later renewals
     new_key_type: str = ""  # of the next key, if the server generates it
 

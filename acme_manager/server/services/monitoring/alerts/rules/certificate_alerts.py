@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from datetime import timedelta
 
 from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.alerts.advice import AdviceStep, Steps, fill_arguments, format_advice
@@ -21,6 +22,7 @@ from acme_manager.domain.orders.causes import CHALLENGE, FailureRecovery
 from acme_manager.domain.orders.validation_advice import format_failing_names
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.text.name_lists import format_truncated_name_list
+from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.server.services.monitoring.alerts.compatibility import (
     build_certificate_notification_key,
     build_reminder_key,
@@ -36,6 +38,7 @@ from acme_manager.server.services.monitoring.alerts.node_state import NodeState
 from acme_manager.server.services.monitoring.alerts.rules.revocations import list_serials_awaiting_deletion
 
 _TRANSIENT_FAILURE_THRESHOLD = 3  # consecutive failures before an alert; that takes two hours
+_KEY_REPLACEMENT_TIME = timedelta(minutes=2)  # a replacement that succeeds within this time notifies nobody
 # The user who caused these conditions already knows about them.
 _USER_CAUSED_CODES = frozenset({ConditionCode.REQUEST_FAILED, ConditionCode.HELD})
 
@@ -84,9 +87,18 @@ def _build_problem(case: CertificateCase, fix: Fix, state: NodeState) -> Problem
         facts=case,
         describe=_describe,
         needs_person=case.has_certificate and _needs_person(case.condition),
+        awaits_retry=_is_key_replacement_new(case, state),
         notified_as=build_certificate_notification_key(case),
         supersedes=tuple(lesser_keys),
     )
+
+
+def _is_key_replacement_new(case: CertificateCase, state: NodeState) -> bool:
+    """Return True if the replacement of a leaked key has just started, and is not known to have failed."""
+    if case.condition.code is not ConditionCode.KEY_DISCLOSED or case.condition.error:
+        return False
+    reported_at = state.cluster_state.directives.get_requirements(case.about).leak_reported_at
+    return abs(state.now - from_unix_milliseconds(reported_at)) < _KEY_REPLACEMENT_TIME
 
 
 def _collect_arguments(case: CertificateCase, state: NodeState) -> dict[str, str]:

@@ -9,6 +9,7 @@ import attrs
 import pytest
 
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
+from acme_manager.domain.orders.causes import clear_renewal_failures
 from acme_manager.server.services.monitoring.notifications import silences
 from tests.unit.server.services.monitoring.notifications.site import (
     ADMINISTRATORS,
@@ -153,6 +154,28 @@ async def test_leaked_key_ends_the_silence_of_a_failing_renewal(level: int, monk
         (alert,) = await site.call("GET", "alerts?q=shop.test")
         assert (alert["severity"], alert["title"]) == ("critical", "Key exposed: a.shop.test")
         assert "no zone" in str(alert)
+
+
+@pytest.mark.parametrize("has_failed", [False, True])
+async def test_leaked_key_needs_no_recorded_failure(has_failed: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with open_site(monkeypatch) as site:
+        await site.set_level("alice", "a.shop.test", FAILING)
+        state = site.api.harness.state
+        certificate = state.certificates.get("alice/test/a.shop.test")
+        failure = state.get_renewal_state(certificate)
+        forgotten = clear_renewal_failures(failure)
+        state.publish_renewal_state(certificate.key, failure if has_failed else forgotten)
+        selection = {"owners": ["alice"], "revoke": True, "reason": "keyCompromise"}
+        await site.call("POST", "operations/replace", status=202, **selection)
+        assert (("alice", "shop.test") in await site.dispatch(minutes=1)) == has_failed
+
+        state.publish_renewal_state(certificate.key, forgotten)  # as after a restart
+        await site.restart()
+        await site.dispatch()
+        (alert,) = await site.call("GET", "alerts?q=shop.test")
+        assert (alert["severity"], alert["title"]) == ("critical", "Key exposed: a.shop.test")
+        assert (("alice", "shop.test") in await site.dispatch(minutes=30)) != has_failed
+        assert not any(message.over for _, message in site.sent)
 
 
 async def test_owner_learns_only_the_expiry_of_an_administrators_silence(monkeypatch: pytest.MonkeyPatch) -> None:
