@@ -547,6 +547,9 @@ class AcmeProblemDocument(msgspec.Struct, frozen=True):
 class IssuanceFailed(AcmeManagerError):
     """The order ended without a certificate. `problem` is the CA's problem document, if there is one."""
 
+    certificate_key: str = ""
+    """The key of the ordered certificate, if known."""
+
     def __init__(self, message: str, problem: AcmeProblemDocument | None = None) -> None:
         super().__init__(message)
         self.problem = problem

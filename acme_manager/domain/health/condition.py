@@ -212,6 +212,7 @@ class ConditionInputs(msgspec.Struct, frozen=True, kw_only=True):
     is_renewed_manually: bool = False  # a person has to import the next version
     was_renewed: bool = False
     diagnosis: ValidationDiagnosis | None = None  # of the renewal's failure
+    request_diagnosis: ValidationDiagnosis | None = None  # of the failure of `attempt`
     renewal_note: str = ""  # for that person
     expires_with_ca: bool = False  # `validity` ends with the CA certificate, before the leaf's own expiry
     is_paused: bool = False  # a user has paused automatic renewal, and nothing overrides the pause

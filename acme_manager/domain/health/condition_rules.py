@@ -28,7 +28,7 @@ from acme_manager.domain.health.condition import (
     IssuanceAttempt,
 )
 from acme_manager.domain.health.served_elsewhere import SERVED_ELSEWHERE_KEY, rate_as_unused
-from acme_manager.domain.orders.validation_advice import describe_other_names
+from acme_manager.domain.orders.validation_advice import LOST_NAME_FAULTS, ValidationDiagnosis, describe_other_names
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.text.sentences import append_error
 from acme_manager.domain.times import format_utc_time
@@ -76,7 +76,10 @@ def select_condition(
 
 
 def evaluate_failed_request(
-    attempt: IssuanceAttempt, now: datetime, defining_files: DefiningFiles = NO_FILES
+    attempt: IssuanceAttempt,
+    now: datetime,
+    defining_files: DefiningFiles = NO_FILES,
+    diagnosis: ValidationDiagnosis | None = None,
 ) -> CertificateCondition | None:
     """Return the condition after a failed request, with or without a certificate; None if the failure is too old.
 
@@ -97,11 +100,13 @@ def evaluate_failed_request(
             runbook_key="removed from storage",
         )
     runbook_key = _choose_runbook_key(attempt.runbook_key, attempt.cause)
+    if diagnosis is not None:
+        runbook_key = diagnosis.runbook_key or runbook_key
     if attempt.outcome == "failed":
         sentence = f"The last request failed: {LEADER_LOG_HINT}"
         if attempt.error:
             sentence = _describe_failure("The last request failed.", runbook_key, attempt.issuer, attempt.error)
-        steps = _get_failed_request_steps(runbook_key, defining_files)
+        steps = _get_failed_request_steps(runbook_key, defining_files, diagnosis)
     else:
         sentence = "The last request failed: it was interrupted because a node stopped"
         steps = build_text_steps("Request the certificate again.")
@@ -116,6 +121,7 @@ def evaluate_failed_request(
         runbook_key=runbook_key,
         cause=attempt.cause,
         error=attempt.error,
+        diagnosis=diagnosis,
     )
 
 
@@ -133,13 +139,16 @@ def _choose_runbook_key(specific_key: str, cause: str) -> str:
     return next((key for key in (specific_key, cause) if key in load_runbook_entries()), "")
 
 
-def _get_failed_request_steps(runbook_key: str, defining_files: DefiningFiles) -> Steps:
+def _get_failed_request_steps(
+    runbook_key: str, defining_files: DefiningFiles, diagnosis: ValidationDiagnosis | None
+) -> Steps:
     """Return the advice for a failed request, which is not retried automatically."""
     entry = load_runbook_entries().get(runbook_key)
     if entry is None:
         return build_text_steps("Try again.")
-    entry = entry.with_files(defining_files)
-    return entry.steps if entry.includes_retry else (*entry.steps, AdviceStep("Then try again."))
+    steps = entry.with_files(defining_files).steps if diagnosis is None else diagnosis.steps
+    removes_name = diagnosis is not None and runbook_key in LOST_NAME_FAULTS  # which places a new order
+    return steps if entry.includes_retry or removes_name else (*steps, AdviceStep("Then try again."))
 
 
 def _get_remedy_for_cause(cause: str) -> ConditionRemedy:
@@ -321,7 +330,7 @@ def _check_key_disclosed(inputs: ConditionInputs, now: datetime) -> CertificateC
     order = _check_renewal_in_progress(inputs, now)
     if order is not None:
         step = AdviceStep("Follow the order", "on the certificate's page", "acme-manager certificate show CERTIFICATE")
-        return replace(condition, sentence=f"{sentence} {order.sentence}", remedy=ConditionRemedy.NONE, steps=(step,))
+        return replace(condition, sentence=f"{sentence} {order.sentence}", steps=(step,))
     hold = None if inputs.disclosed else _check_renewal_on_hold(inputs, now)
     return condition if hold is None else _combine_with_failure(condition, hold)
 
@@ -441,7 +450,7 @@ def _check_request_failed(inputs: ConditionInputs, now: datetime) -> Certificate
     restored = inputs.attempt is not None and inputs.attempt.outcome == "removed"
     if inputs.attempt is None or due or restored:
         return None
-    condition = evaluate_failed_request(inputs.attempt, now, inputs.defining_files)
+    condition = evaluate_failed_request(inputs.attempt, now, inputs.defining_files, inputs.request_diagnosis)
     is_failed_edit = inputs.attempt.reason == REQUEST_REASON and inputs.attempt.outcome == "failed"
     if condition is None or not is_failed_edit or inputs.has_acme_client:
         return condition

@@ -16,6 +16,7 @@ from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.hosts.sites import ReportedSite, SiteStatus
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 
+_WORD = re.compile(r"[\w*-]+(?:\.[\w-]+)*")
 _REMOVE_NAME_OPTION = "--remove-domain NAME"
 _NAME_PLACEHOLDER = re.compile(r"(?:(?<=the site )for )?\bthe name\b(?!'| server)")
 _HOST_PLACEHOLDER = re.compile("the host that answers|the host to which the name points|the former host")
@@ -65,6 +66,11 @@ class ValidationDiagnosis(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     hosts: tuple[str, ...]
     other_names: tuple[str, ...]
     steps: Steps
+
+
+def find_names_in_error(error: str) -> set[str]:
+    """Return the words of an error message, among which are all names that the message mentions."""
+    return set(_WORD.findall(error))
 
 
 def format_failing_names(diagnoses: Sequence[ValidationDiagnosis]) -> str:

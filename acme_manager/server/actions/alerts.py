@@ -30,6 +30,7 @@ from acme_manager.server.actions.access.approvals import to_approval_participant
 from acme_manager.server.actions.access.permissions import Viewer
 from acme_manager.server.http_server.requests.request import current_request, current_services
 from acme_manager.server.services.features.bulk_operations.progress import BulkOperationProgress
+from acme_manager.server.services.hosts.name_lookup import list_served_names
 from acme_manager.server.services.hosts.status.faults import HostFault
 from acme_manager.server.services.limits.ca_budgets import IssuerBudget, report_issuer_budgets
 from acme_manager.server.services.monitoring.alerts.fixes.certificate_fix import is_dismissible
@@ -205,22 +206,23 @@ async def explain_first_outage(viewer: Viewer, visible: VisibleAlerts) -> FirstP
 
 
 def _list_failing_names(outage: PredictedOutage) -> Sequence[str]:
-    """Return the names that an outage on one host is limited to; empty if the host's agent names no site."""
+    """Return the names that an outage on one host affects; empty if the host's agent names no site."""
     reason = outage.reason
     code = reason.code if reason else ""
     host_name = reason.host if reason and code in _CODES_OF_SERVICE_FAULTS else outage.host
     services = current_services()
     certificate = services.state.certificates.get(outage.certificate)
-    if certificate is None or not host_name:
+    if not outage.certificate or not host_name:
         return ()
-    for host, installed in services.hosts.reports.hosts_with_certificate(certificate.id):
+    for host, installed in services.hosts.reports.hosts_with_certificate(CertificateId.from_key(outage.certificate)):
         if host.report.host != host_name:
             continue
-        if code == ReasonCode.NAME_NOT_COVERED:
+        if code == ReasonCode.NAME_NOT_COVERED and certificate is not None:
             return services.hosts.reports.list_uncovered_names(host, installed, certificate)
         served = installed.served
-        if served is not None:
-            return served.names_without_chain if code == ReasonCode.CHAIN_NOT_SERVED else served.names_with_faults
+        if served is not None and code == ReasonCode.CHAIN_NOT_SERVED:
+            return served.names_without_chain
+        return (served.names_with_faults if served else ()) or list_served_names(host, installed)
     return ()
 
 

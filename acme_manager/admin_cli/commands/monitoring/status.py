@@ -17,6 +17,7 @@ from acme_manager.admin_cli.parsing.command import command
 from acme_manager.admin_cli.parsing.object_names import format_id
 
 _MAX_PRINTED_ALERTS = 10
+_MAX_PRINTED_NAMES = 5
 _MIN_DATED_OUTAGE_AGE = timedelta(minutes=1)  # the server reports the present for an unknown start
 
 
@@ -130,7 +131,9 @@ def _describe_outage(outage: JsonObject | None, server_time: str) -> Colored | N
         return None
     subject = format_id(outage["certificate"]["id"]) if outage["certificate"] else outage.get("subject")
     if outage.get("names"):  # a server of an earlier release sends no names
-        subject = ", ".join(outage["names"])
+        subject = ", ".join(outage["names"][:_MAX_PRINTED_NAMES])
+        if len(outage["names"]) > _MAX_PRINTED_NAMES:
+            subject += f" and {len(outage['names']) - _MAX_PRINTED_NAMES} more"
     if outage["crl_issuer"]:
         subject = f"the CRL of {outage['crl_issuer']}"
     if outage["host"]:

@@ -14,14 +14,17 @@ from typing import Any
 
 import msgspec
 import structlog
+from msgspec.structs import replace
 from quart import Response, current_app
 from werkzeug.exceptions import HTTPException, MethodNotAllowed, NotFound
 from werkzeug.http import quote_etag
 
 from acme_manager.common import errors
 from acme_manager.common.util.concurrency import flatten_exception_group
-from acme_manager.domain.alerts.advice import Steps
+from acme_manager.domain.alerts.advice import Steps, format_advice
+from acme_manager.domain.alerts.runbook import select_steps
 from acme_manager.domain.limits.sizes import truncate_keeping_final_link, truncate_text
+from acme_manager.domain.orders.causes import classify_issuance_error
 from acme_manager.domain.text.go_json import encode_go_json
 from acme_manager.server.http_server.requests.request import ApiRequest, current_services, redact_request_credentials
 from acme_manager.server.http_server.responses.problem_kinds import PROBLEM_KINDS, HttpProblemKind, get_problem_kind
@@ -77,7 +80,7 @@ class ProblemDocument(msgspec.Struct, frozen=True, kw_only=True):
 def build_problem_response(error: BaseException, request: ApiRequest) -> Response:
     """Return the response to a failed request. Unexpected errors are logged here, once, and not shown."""
     error = flatten_exception_group(error)[0]
-    kind = get_problem_kind(error, find_installation_files(current_services().settings.config))
+    kind = choose_problem_kind(error)
     if kind is PROBLEM_KINDS[Exception]:
         _log.error(
             "request failed unexpectedly; please report this as a bug", request_id=request.request_id, exc_info=error
@@ -106,6 +109,30 @@ def build_problem_response(error: BaseException, request: ApiRequest) -> Respons
     response = Response(encode_go_json(document) + b"\n", kind.status, content_type="application/problem+json")
     response.headers.extend(_build_error_headers(error, request))
     return response
+
+
+def choose_problem_kind(error: BaseException) -> HttpProblemKind:
+    """Return an error's kind with the advice for this installation. A failed validation gets the step of its alert."""
+    services = current_services()
+    kind = get_problem_kind(error, find_installation_files(services.settings.config))
+    if not isinstance(error, errors.IssuanceFailed) or not error.certificate_key:
+        return kind
+    certificate = services.state.certificates.get(error.certificate_key)
+    if certificate is None:
+        return kind
+    cause = classify_issuance_error(error)
+    catalogue = services.monitoring.catalogue.certificates
+    diagnosis = catalogue.diagnose_failed_request(certificate, cause.runbook_key or cause.name, str(error))
+    if diagnosis is None:
+        return kind
+    steps = select_steps(diagnosis.runbook_key, is_admin=False, specific_steps=diagnosis.steps)
+    return replace(
+        kind,
+        remedy=format_advice(steps),
+        steps=steps,
+        admin_remedy=format_advice(diagnosis.steps),
+        admin_steps=diagnosis.steps,
+    )
 
 
 def has_unstripped_proxy_prefix(path: str) -> bool:

@@ -16,10 +16,12 @@ import msgspec
 from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.access.filter import CertificateAccessFilter, Owner
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
+from acme_manager.domain.hosts.host_report import InstalledCertificate
 from acme_manager.domain.hosts.sites import ReportedSite, SiteStatus
 from acme_manager.server.services.activity.fetches import CertificateFetchLog
 from acme_manager.server.services.hosts.reports.record import HostReport
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
+from acme_manager.server.services.hosts.reports.verified_sites import parse_verified_sites
 from acme_manager.server.services.hosts.reports.visibility import select_visible_certificates
 from acme_manager.server.services.hosts.token_users import TokenUsers
 from acme_manager.server.services.state.state import ClusterState
@@ -121,6 +123,14 @@ def collect_sites_by_host(reports: HostReportRegistry, certificate: Certificate)
         for host, _ in reports.hosts_with_certificate(certificate.id)
         if not host.report.delivering_host
     }
+
+
+def list_served_names(host: HostReport, installed: InstalledCertificate) -> list[str]:
+    """Return the names of a host's sites that use a certificate; empty if the agent reports no such site."""
+    key = installed.build_certificate_key(host.owner)
+    sites = (site for site in host.report.sites or () if f"{host.owner}/{site.certificate}" == key)
+    names = [name for site in sites if site.status != SiteStatus.REMOVED for name in site.names]
+    return list(dict.fromkeys(names or (site.host for site in parse_verified_sites(installed))))
 
 
 def _select_sites(host: HostReport, names: Collection[str]) -> dict[str, ReportedSite]:

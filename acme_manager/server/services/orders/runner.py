@@ -9,6 +9,7 @@ from acme_manager.common.errors import (
     AcmeManagerError,
     CertificateRejected,
     InputRejected,
+    IssuanceFailed,
 )
 from acme_manager.common.ports.issuance import PlacedOrder
 from acme_manager.domain.certificates.certificate import StoredCertificate
@@ -105,6 +106,8 @@ class OrderRunner:
                     await revoke_rejected(self.deps, self.revocations, order.record, error.chain)
                 if isinstance(error, InputRejected):  # the issuer or DNS provider of a resumed order may be gone
                     self.open_orders.queue_txt_record_removal(order.record)
+                if isinstance(error, IssuanceFailed):
+                    error.certificate_key = order.record.certificate.key
                 failure = await self.fallback.add_diagnosis(error, order.record.ordered)
             if first_failure is None:
                 first_failure = failure

@@ -42,7 +42,7 @@ from acme_manager.server.http_server.requests.request import (
 )
 from acme_manager.server.http_server.responses.json import json_response
 from acme_manager.server.http_server.responses.problem_kinds import get_problem_kind
-from acme_manager.server.services.issuers.defining_files import find_installation_files
+from acme_manager.server.http_server.responses.problems import choose_problem_kind
 from acme_manager.server.services.runtime.readiness import get_write_unavailable_error
 from acme_manager.server.web.access.viewer import get_current_viewer
 from acme_manager.server.web.rendering.menu import build_navigation, get_manual_link
@@ -151,7 +151,7 @@ async def render_error_page(failure: BaseException, problem_document: Response) 
         query = request.query_string.decode("latin-1")
         name = request.path.rpartition("/")[2]
         return redirect_to("login", next=f"{name or './'}?{query}" if query else name)
-    kind = get_problem_kind(error, find_installation_files(current_services().settings.config))
+    kind = choose_problem_kind(error)
     subpath_match = _PATH_BELOW_PAGE.fullmatch(request.path)
     if subpath_match and kind.slug == "no-such-page" and not request.url_rule and request.method in {"GET", "HEAD"}:
         # A slash after a page's name leads here. Links are relative to /ui/ and would break, so redirect to the page.
@@ -196,7 +196,7 @@ def format_error_for_template(error: BaseException) -> dict[str, Any]:
             "remedy": "",
             "unconfirmed_addresses": error.addresses,
         }
-    kind = get_problem_kind(error, find_installation_files(current_services().settings.config))
+    kind = choose_problem_kind(error)
     title = kind.title
     remedy = kind.render_remedy(is_admin=current_request().is_from_admin)
     if isinstance(error, StillStarting):

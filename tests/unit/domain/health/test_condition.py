@@ -112,7 +112,7 @@ def attempt(outcome: str, began: datetime, **facts: Any) -> IssuanceAttempt:
             EARLY,
             ConditionCode.KEY_DISCLOSED,
             Severity.BAD,
-            ConditionRemedy.NONE,
+            ConditionRemedy.RENEW,
         ),
         ({"disclosed": True}, EARLY, ConditionCode.KEY_DISCLOSED, Severity.BAD, ConditionRemedy.RENEW),
         ({"revoked": True, "disclosed": True}, EARLY, ConditionCode.REVOKED, Severity.BAD, ConditionRemedy.RENEW),

@@ -250,7 +250,7 @@ def _build_deletion_fault(host: HostStatus, deployment: HostDeployment) -> HostF
         severity=deployment.severity,
         label=deployment.label,
         deployment=deployment,
-        outage_at=deployment.until,
+        outage_at=host.reported if deployment.revoked else deployment.until,
         details=(deployment.runbook_key, deployment.id.key),
         rank=deployment.severity.rank,
     )

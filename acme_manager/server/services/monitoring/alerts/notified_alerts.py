@@ -61,7 +61,8 @@ async def select_notified_alerts(
     A problem that was sent or silenced before its cause was known stays apart from the cause. So the problem is neither
     reported as resolved, nor sent again as part of the cause. If both become worse together, they share a notification,
     unless the receiver has opened separate `incidents` for them.
-    An automatic endpoint stays with its cause while other endpoints keep the sent alert open.
+    An automatic endpoint stays with its cause while other endpoints keep the sent alert open. So does a deployment,
+    if its stopped agent has the same notification key.
     """
     reader = Reader(owner_filter=owner_filter, is_receiver=True, is_admin=owner_filter is None)
     keys_of_roots = {
@@ -77,7 +78,13 @@ async def select_notified_alerts(
     def stands_alone(problem: Problem) -> bool:
         is_automatic = isinstance(problem.facts, EndpointStatus) and problem.facts.endpoint.is_automatic
         is_key_of_others = is_automatic and problem.notification_key in keys_of_roots
-        if problem.notification_key in sent_keys and not is_key_of_others:
+        is_sent_with_agent = any(
+            isinstance(cause.facts, HostFault)
+            and cause.facts.is_agent_stopped
+            and cause.notification_key == problem.notification_key
+            for cause in problems.list_causes(problem)
+        )
+        if problem.notification_key in sent_keys and not is_key_of_others and not is_sent_with_agent:
             return True
         subjects = problems.iter_silence_subjects([replace(problem, caused_by="")]) if silences else ()
         return find_covering_silence(subjects, silences) is not None

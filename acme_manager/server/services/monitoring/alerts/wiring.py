@@ -135,7 +135,7 @@ def build_alert_services(  # noqa: PLR0913, PLR0917 one parameter for each sourc
             catalogue.certificates.add_reason_source(rule.reasons(alerts))
     verifier = EndpointVerifier(endpoints=endpoints, renewal_tests=core.orders.renewal_tests, reports=core.host_reports)
     catalogue.certificates.set_endpoint_verifier(verifier.verify_certificate)
-    catalogue.certificates.set_failure_diagnoser(failed_renewal_tests.diagnose_failed_renewal)
+    catalogue.certificates.set_failure_diagnoser(failed_renewal_tests.diagnose_failed_order)
     obstacles = RenewalObstacleTracker(
         find_blocking_problems=alerts.list_blocking_problems,
         context=alert_context,

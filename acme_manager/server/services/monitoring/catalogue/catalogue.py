@@ -44,6 +44,7 @@ from acme_manager.domain.health.places import CertificatePlaces
 from acme_manager.domain.health.reasons import FAILED_RENEWAL_CODES
 from acme_manager.domain.health.status import choose_unverified_label
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus
+from acme_manager.domain.orders.validation_advice import ValidationDiagnosis, find_names_in_error
 from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.times import parse_timestamp
@@ -321,6 +322,13 @@ class CatalogueRowCache:
         blocker = None if is_paused else self.renewability.find_blocker(certificate)
         attempt = self.attempts.get(certificate.id.key)
         needs_advice = renewal.error or blocker or (attempt and attempt.error)
+        diagnosis = None
+        if renewal.error:
+            diagnosis = self.health.failure_diagnoser(certificate, renewal.runbook_key or renewal.cause, renewal.error)
+        request_diagnosis = None
+        if attempt is not None and attempt.error:
+            runbook_key = attempt.runbook_key or attempt.cause
+            request_diagnosis = self.diagnose_failed_request(certificate, runbook_key, attempt.error)
         return ConditionInputs(
             validity=get_validity_period(certificate),
             plan=self.plans.plan_renewal_or_none(certificate, now),
@@ -331,7 +339,8 @@ class CatalogueRowCache:
             is_paused=is_paused,
             has_acme_client=certificate.renewer is Renewer.CLIENT,
             is_renewed_manually=certificate.renewer is Renewer.PERSON and not requirements.move_to,
-            diagnosis=self.health.failure_diagnoser(certificate, renewal) if renewal.error else None,
+            diagnosis=diagnosis,
+            request_diagnosis=request_diagnosis,
             was_renewed=certificate.renewal_count > 0,
             renewal_note=certificate.renewal_note,
             expires_with_ca=certificate.expires_with_ca,
@@ -346,6 +355,17 @@ class CatalogueRowCache:
             client_activity=self._acme_orders.judge(certificate, now),
             attempt=attempt,
         )
+
+    def diagnose_failed_request(
+        self, certificate: Certificate, runbook_key: str, error: str
+    ) -> ValidationDiagnosis | None:
+        """Return the diagnosis of a failed edit or manual renewal; None unless the error is about a current name."""
+        if certificate.renewer is Renewer.CLIENT:  # the client chooses the names
+            return None
+        diagnosis = self.health.failure_diagnoser(certificate, runbook_key, error)
+        if diagnosis is None or not diagnosis.steps or find_names_in_error(error).isdisjoint(diagnosis.names):
+            return None
+        return diagnosis
 
     def list_visible_rows(self, access: CertificateAccessFilter) -> list[CatalogueRow]:
         """Return the visible rows, in the order of their keys."""
@@ -372,6 +392,7 @@ class CertificateCatalogue:
         self._reports = reports
         self.watch_state = rows.watch_state
         self.is_rebuilding = rows.is_rebuilding
+        self.diagnose_failed_request = rows.diagnose_failed_request
         self._facets: dict[CertificateAccessFilter, tuple[int, FilterFacets]] = {}
         self._by_expiry: dict[CertificateAccessFilter, tuple[int, list[CatalogueRow]]] = {}
         self._searched_at = math.inf  # monotonic time of the last search; infinity once the search cache is freed

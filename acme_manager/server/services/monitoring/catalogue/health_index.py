@@ -19,14 +19,13 @@ from acme_manager.domain.health.health import HealthLevel, HealthReason, evaluat
 from acme_manager.domain.health.reasons import list_certificate_reasons
 from acme_manager.domain.health.served_elsewhere import SERVED_ELSEWHERE_KEY
 from acme_manager.domain.orders.validation_advice import ValidationDiagnosis
-from acme_manager.domain.renewal.plan import RenewalState
 from acme_manager.server.services.hosts.status.index import HostIndex
 from acme_manager.server.services.hosts.status.indexes import HostIndexes
 from acme_manager.server.services.monitoring.catalogue.row import CatalogueRow
 from acme_manager.server.services.runtime.queues import DelayQueue
 from acme_manager.server.services.state.tables import ObservableTable
 
-FailureDiagnoser = Callable[[Certificate, RenewalState], ValidationDiagnosis | None]
+FailureDiagnoser = Callable[[Certificate, str, str], ValidationDiagnosis | None]  # takes the runbook key and the error
 
 
 class ReasonSource(Protocol):
@@ -65,7 +64,7 @@ class CertificateHealthIndex:
         self.reason_sources: list[ReasonSource] = []
         self.obstacle_sources: list[ObstacleSource] = []
         self.endpoint_verifier: Callable[[Certificate], EndpointEvidence] = lambda _: EndpointEvidence.NONE
-        self.failure_diagnoser: FailureDiagnoser = lambda _certificate, _renewal: None
+        self.failure_diagnoser: FailureDiagnoser = lambda _certificate, _runbook_key, _error: None
         self._rows = rows
         self._hosts = hosts
         self._host_index: HostIndex | None = None

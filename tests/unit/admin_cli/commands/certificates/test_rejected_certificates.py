@@ -12,7 +12,6 @@ from msgspec.structs import replace
 from acme_manager.admin_cli.api.client import ApiClient
 from acme_manager.admin_cli.commands.certificates import revocation as certificate_revocation
 from acme_manager.domain.access.token import Scope
-from acme_manager.domain.alerts.runbook import get_runbook_entry
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
 from acme_manager.domain.times import format_rfc3339
@@ -60,7 +59,8 @@ async def test_revocation_ends_the_grace_period_of_hosts(monkeypatch):
 
         await cli.run("certificate revoke shop/mx --earlier-versions --yes")
         assert await show(cli) == ("outage", {"mx1": "Revoked on host"})
-        assert "CRITICAL: Expired or revoked certificates are still in use on mx1" in await cli.text("status", expect=4)
+        status = await cli.text("status", expect=4)
+        assert "CRITICAL: Expired or revoked certificates are still in use for mx on mx1" in status
         monkeypatch.setattr(recovery, "_MAX_DEPLOYMENT_TIME", timedelta(0))
         assert "mx1 serves a revoked certificate" in await cli.text("status", expect=4)
 
@@ -135,7 +135,10 @@ async def test_revoked_certificate_on_a_host_is_not_offered_for_restoring():
         collector = cli.scene.services.monitoring.alerts.collector
         (alert,) = (await compute_notified_alerts(collector, "shop".__eq__)).values()
         assert (alert.title, alert.deleted) == ("mx1 serves a revoked and deleted certificate for mx", "")
-        assert alert.detail == get_runbook_entry("revoked_in_use").advice
+        assert alert.runbook_key == "revoked_in_use"
+        assert alert.reason == "Clients of mx get errors if they check revocation."
+        assert alert.steps[0].command.startswith("acme-manager host add --domain ")
+        assert alert.by <= cli.scene.acme_test_server.harness.base.clock.now()
         assert "restore" not in str(await cli.json("host show mx1"))
         assert "serves the revoked certificate mx" in await cli.text("health")
 

@@ -107,6 +107,17 @@ async def test_error_of_the_ca_names_the_name_if_there_are_no_renewal_tests():
         assert f"remove the site {WWW}" in notified.detail
 
 
+async def test_manual_renewal_has_the_diagnosis_in_its_error_and_its_alert():
+    async with open_world() as world:
+        await lose_name(world, WWW, [STRANGER], [build_site(DOMAIN), build_site(WWW)])
+        error = await world.fail_renewal(message=f"{WWW}: 404")
+        (alert,) = [alert for alert in await world.fetch_api_alerts() if alert["title"].startswith("Request failed")]
+        assert alert["title"] == f"Request failed: {WWW} on web1"
+        for text in (error, alert["remedy"]):
+            assert f"On web1, remove the site {WWW}" in text
+            assert "--remove-domain" not in text
+
+
 @pytest.mark.parametrize("has_tests", [True, False])
 async def test_renewals_that_fail_with_the_same_404_have_one_reason(has_tests):
     async with open_world(common=CommonConfig(renewal_tests=has_tests)) as world:

@@ -80,11 +80,11 @@ class World:
         error.runbook_key = diagnosis
         self.api.services.renewal.scheduler._record_failure(certificate, error)
 
-    async def fail_renewal(self, problem_type="unauthorized"):
+    async def fail_renewal(self, problem_type="unauthorized", message="failed"):
         async def fail_validation(step):
             if step == "validate":
                 problem = AcmeProblemDocument(type=f"urn:ietf:params:acme:error:{problem_type}", detail="")
-                raise DomainValidationFailed("failed", problem)
+                raise DomainValidationFailed(message, problem)
 
         with mock.patch.object(self.api.harness.ca, "_before", fail_validation):
             return await self.host.run_cli(f"certificate renew {KEY}")

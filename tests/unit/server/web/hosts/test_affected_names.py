@@ -6,11 +6,13 @@ from datetime import timedelta
 
 import attrs
 import pytest
+from msgspec.structs import replace
 
 from acme_manager.domain.access.token import FULL_ACCESS_SCOPES
 from acme_manager.domain.hosts.facts import ServiceFault, ServiceFaultCode
 from acme_manager.domain.hosts.host_report import ServedCertificateProbe
 from acme_manager.domain.hosts.sites import SYNC_COMMAND, SiteStatus
+from acme_manager.server.services.monitoring.alerts.notified_alerts import select_notified_alerts
 from tests.unit.server.api.harness import ADMIN
 from tests.unit.server.services.harness import token_params
 from tests.unit.server.web.browser import administrator
@@ -81,6 +83,26 @@ async def test_offline_host_names_its_own_sites(host):
     (alert,) = await list_alerts(host)
     assert CLUB in alert["detail"]
     assert DOMAIN not in alert["detail"]
+
+
+@pytest.mark.exhaustive
+async def test_revoked_version_on_a_host_with_a_stopped_agent_has_one_effect_and_one_step(host):
+    host.report([CLUB_SITE])
+    await host.run_cli(f"certificate renew {host.certificate.key}")
+    await host.run_cli(f"certificate revoke {host.certificate.key} --earlier-versions --yes")
+    (deploying,) = await list_alerts(host)
+    assert f"for {CLUB} on web1" in deploying["title"]
+    assert (await read(host, "status"))["outage"]["names"] == [CLUB]
+
+    reports = host.api.services.hosts.reports
+    report = reports.all_reports()["alice/web1"]
+    reports.publish_report(replace(report, keeps_stream=True, disconnected_at=report.at))
+    host.clock.at += timedelta(hours=1)
+    problems = await host.api.services.monitoring.alerts.collector.list_all_problems(lambda _owner: True)
+    (first,) = (await select_notified_alerts(problems, None)).alerts.values()
+    (again,) = (await select_notified_alerts(problems, None, {first.key})).alerts.values()
+    assert (again.title, again.detail) == (first.title, first.detail)
+    assert first.reason == f"Clients of {CLUB} get errors if they check revocation."
 
 
 async def test_printed_command_readmits_a_host_whose_token_has_expired(host):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from datetime import datetime
@@ -30,10 +29,11 @@ from acme_manager.domain.orders.validation_advice import (
     ValidationDiagnosis,
     build_validation_steps,
     describe_other_names,
+    find_names_in_error,
     format_failing_names,
 )
 from acme_manager.domain.refs import ObjectKind, Ref
-from acme_manager.domain.renewal.plan import RenewalState, get_validity_period
+from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.domain.renewal.renewal_tests import HTTP01_CHECK, FailedCheck
 from acme_manager.domain.text.sentences import format_as_sentence
 from acme_manager.server.services.hosts.name_lookup import collect_sites_by_host
@@ -45,7 +45,6 @@ from acme_manager.server.services.runtime.dependencies import NodeDeps
 
 _RUNBOOK_KEY = "renewal test"
 _UNSPECIFIC_VALIDATION_KEYS = frozenset({CHALLENGE, "CA lookup"})  # the CA's error doesn't say what to fix
-_WORD = re.compile(r"[\w*-]+(?:\.[\w-]+)*")
 
 
 class PredictedFailure(msgspec.Struct, ProblemFacts, frozen=True):
@@ -123,12 +122,13 @@ class FailedRenewalTests:
             for failure in _merge_by_cause(failures)
         ]
 
-    def diagnose_failed_renewal(self, certificate: Certificate, renewal: RenewalState) -> ValidationDiagnosis | None:
-        """Return which names have failed a renewal's validation, and why; None if that is unknown.
+    def diagnose_failed_order(
+        self, certificate: Certificate, runbook_key: str, error: str
+    ) -> ValidationDiagnosis | None:
+        """Return which names have failed an order's validation, and why; None if that is unknown.
 
         The last test knows best, even before its failure repeats. Without a test, the CA's error may name the name.
         """
-        runbook_key = renewal.runbook_key or renewal.cause
         result = self.results.get(certificate) if self.results.is_enabled else None
         for failure in _merge_by_cause(
             failure for failure in (result.failures if result else ()) if failure.is_credible
@@ -140,7 +140,7 @@ class FailedRenewalTests:
             return None
         names = [str(identifier) for identifier in certificate.identifiers]
         if len(names) > 1:
-            names = list(set(names).intersection(_WORD.findall(renewal.error)))
+            names = list(set(names).intersection(find_names_in_error(error)))
         if len(names) != 1:  # a second name may only be the target of a redirect
             return None
         return self._build_diagnosis(certificate, runbook_key, names, hosts=())

@@ -158,7 +158,7 @@ def format_group_title(group: CertificateCaseGroup) -> str:
     label = "Manual replacement needed" if condition.needs_replacement else get_condition_label(condition.code)
     cases = [case for case in group.cases if case.condition.code is condition.code]
     diagnoses = [case.condition.diagnosis for case in cases if case.condition.diagnosis is not None]
-    if condition.code is ConditionCode.FAILING and len(diagnoses) == len(cases):
+    if condition.code in {ConditionCode.FAILING, ConditionCode.REQUEST_FAILED} and len(diagnoses) == len(cases):
         title = f"{label}: {format_failing_names(diagnoses)}"
     else:
         title = f"{label}: {format_truncated_name_list((case.title for case in cases), len(cases))}"

@@ -137,7 +137,8 @@ def _separate_recovery(state: NodeState, host: HostStatus, outdated: Sequence[Pr
             problem,
             code=_RECOVERY_CODE,
             group=_RECOVERY_CODE,
-            names=(host.name,),
+            names=(format_names_for_title(list_affected_names([problem.facts])), host.name),
+            reason=describe_failed_deployments([problem.facts], 1)[1],
             fix=Fix("hosts"),
             describe=None,
             needs_person=False,
@@ -289,8 +290,21 @@ def _format_affected_names(group: _HostGroup) -> str:
 
 def _describe_risk(group: _HostGroup) -> str:
     """Say which names depend on the hosts that get no renewed certificates; empty if the hosts have only CRLs."""
-    names = format_truncated_name_list(list_affected_names(group.faults))
-    return f"Clients of {names} get errors once the installed certificates expire." if names else ""
+    outages = [fault for host in group.hosts for fault in list_host_faults(host) if _is_rejected_predecessor(fault)]
+    sentences = [describe_failed_deployments(outages, group.count)[1]] if outages else []
+    failing_names = set(list_affected_names(outages))
+    names = format_truncated_name_list(name for name in list_affected_names(group.faults) if name not in failing_names)
+    if names:
+        sentences.append(f"Clients of {names} get errors once the installed certificates expire.")
+    return " ".join(sentences)
+
+
+def _is_rejected_predecessor(fault: HostFault) -> bool:
+    """Return True if the host has an earlier version that is revoked, untrusted or expired."""
+    deployment = fault.deployment
+    if fault.kind is not HostFaultKind.OUTDATED or deployment is None:
+        return False
+    return deployment.is_rejected or deployment.is_expired_predecessor
 
 
 def _describe_outdated(code: str, group: _HostGroup) -> AlertText:
@@ -326,7 +340,10 @@ def _get_first_deployment(group: _HostGroup) -> HostDeployment:
 def _describe_deleted_certificate(code: str, group: _HostGroup) -> AlertText:
     deployment = _get_first_deployment(group)
     sentences = []
-    if deployment.until:
+    if deployment.revoked:
+        names_in_use = format_truncated_name_list(list_affected_names(group.faults))
+        sentences.append(f"Clients of {names_in_use} get errors if they check revocation.")
+    elif deployment.until:
         sentences.append(f"Clients get errors after the certificate's expiry on {format_utc_time(deployment.until)}.")
     if group.count > 1:
         sentences.append(f"Affected hosts: {_format_names(group)}.")

@@ -117,7 +117,7 @@ async def test_agents_get_five_minutes_to_replace_an_expired_certificate(monkeyp
             host_report = AgentHostReport(host=host, certificates=certificates)
             site.api.services.hosts.reports.accept_report("alice", host_report)
         assert [(alert["severity"], alert["title"]) for alert in await site.call("GET", "alerts?q=web", "alice")] == [
-            ("critical", "Expired or revoked certificates are still in use on web1, web2"),
+            ("critical", "Expired or revoked certificates are still in use for shop.test on web1, web2"),
             ("warning", "web1 serves an old certificate for blog.test"),
         ]
         await site.dispatch()

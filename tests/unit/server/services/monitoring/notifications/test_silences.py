@@ -156,6 +156,7 @@ async def test_leaked_key_ends_the_silence_of_a_failing_renewal(level: int, monk
         assert "no zone" in str(alert)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("has_failed", [False, True])
 async def test_leaked_key_needs_no_recorded_failure(has_failed: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     async with open_site(monkeypatch) as site:
