@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import datetime
-from shlex import quote
+from shlex import join, quote
 
 import trio
 from msgspec.structs import replace
@@ -29,12 +29,13 @@ from acme_manager.domain.hosts.facts import ServiceFault, ServiceFaultCode
 from acme_manager.domain.hosts.legacy_reports import REMOVED_NAME_ERROR
 from acme_manager.domain.hosts.sites import SYNC_COMMAND
 from acme_manager.domain.hosts.verification import ServedNameStatus, shares_name
-from acme_manager.domain.text.name_lists import format_truncated_name_list
+from acme_manager.domain.text.name_lists import MAX_LISTED_NAMES, format_truncated_name_list
 from acme_manager.domain.times import format_utc_time
 
 RELOAD_COMMAND = "systemctl reload"
 _SYSTEMCTL_TIMEOUT_SECONDS = 10.0
 _FIX_FAILED_RELOAD = "keep the service running, and correct the error that made post_cmd_run fail"
+_APACHE_PROGRAMS = frozenset({"apache2", "httpd"})
 _USE_FILES_IN = "configure it to use the files in"
 _ADD_HOOK = "For renewals, post_cmd_run must reload this service too"
 _FINISH_SETUP = "To finish an install command, run `acme-manager-client setup --retry`"
@@ -58,7 +59,7 @@ async def combine_observations_into_result(
     if faults:
         results.append(await _combine_faults(faults, current, installed, reload_failed=reload_failed))
     if current:
-        results.append(_combine_successes(current, installed, now))
+        results.append(await _combine_successes(current, installed, now))
     if messages[GapKind.UNVERIFIED]:
         results.append(make_unverified_result("; ".join(messages[GapKind.UNVERIFIED])))
     if not results:
@@ -69,7 +70,7 @@ async def combine_observations_into_result(
     return replace(result, notes=tuple(message for message in skipped if message not in reported))
 
 
-def _combine_successes(
+async def _combine_successes(
     observations: Sequence[ServedCertificateObservation], installed: LeafCertificate, now: datetime
 ) -> TlsProbeResult:
     if installed.client_only:
@@ -80,7 +81,8 @@ def _combine_successes(
     faults = []
     for (leaf, service), group in by_answer.items():
         names = format_truncated_name_list(sorted({observation.name for observation in group}))
-        message = installed.describe_missing_chain(leaf, f"for {names}, {service}", now)
+        fix = await _advise_on_missing_chain(group) if leaf.chain_fault else ""
+        message = installed.describe_missing_chain(leaf, f"for {names}, {service}", now, fix=fix)
         if message:
             faults.append(_build_fault(ServiceFaultCode.MISSING_CHAIN, group, message))
     sites = {
@@ -98,6 +100,19 @@ def _combine_successes(
         faults=tuple(faults),
         verified_sites=tuple(sorted(sites)),
     )
+
+
+async def _advise_on_missing_chain(group: Sequence[ServedCertificateObservation]) -> str:
+    """Return the fix for the sites of one service that lack the chain, although the installed files have it."""
+    first = group[0]
+    names = sorted({member.name for member in group if member.sync_command and member.site_match is SiteMatch.LISTED})
+    if names:
+        command = f"{SYNC_COMMAND} {join(names[:MAX_LISTED_NAMES])}"
+        return f"The site uses {first.other_file}. To switch to the agent's files, run `{command}` on this host"
+    fix = f"Use the certificate file in {first.folder}, which includes the chain with `bundle: true`"
+    if first.listener.program in _APACHE_PROGRAMS:
+        fix += ", and remove any SSLCertificateChainFile"
+    return f"{fix}. Then load the change: {await get_reload_instruction(first.listener)}"
 
 
 def _build_fault(code: ServiceFaultCode, group: Sequence[ServedCertificateObservation], message: str) -> ServiceFault:

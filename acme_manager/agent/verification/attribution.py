@@ -78,7 +78,7 @@ def add_advice_facts(
     is_installed_entry = bool(services) and bool(services[0].certificate.install)
 
     def add_facts(observation: ServedCertificateObservation) -> ServedCertificateObservation:
-        if observation.is_current:
+        if observation.is_current and not observation.other_file:
             return observation
         listener = observation.listener
         is_local_web_server = listener.program in WEB_SERVER_PROGRAMS and not listener.service.container

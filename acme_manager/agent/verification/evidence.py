@@ -157,7 +157,10 @@ class CertificateEvidence(msgspec.Struct, frozen=True, kw_only=True, omit_defaul
         """Return the result for this host, given the result of the ports that have answered. None: not seen."""
         for endpoint, port in self.ports.items():
             if port.serials and port.is_closed_web_port(unix_now):
-                message = f"{port.program} no longer listens on {endpoint}: start {port.program}"
+                fix = f"run `sudo systemctl start {port.program}`"
+                if CONTAINER_SEPARATOR in endpoint:
+                    fix = f"start {port.program} in its container"
+                message = f"{port.program} no longer listens on {endpoint}: {fix}"
                 fault = ServiceFault(code=ServiceFaultCode.OTHER, service=port.program, message=message, has_fix=True)
                 return TlsProbeResult(ok=False, message=message, faults=(fault,))
         lost = self._describe_lost_sites()

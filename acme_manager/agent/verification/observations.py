@@ -166,7 +166,7 @@ class PortAnswers:
             site_match=self.sites.match_site(name),
             shadowing=self.sites.explain_shadowing(name, leaf) if status is ServedNameStatus.FOREIGN else "",
             folder=str(self.installed.folder or _FOLDER_SETTING),
-            other_file=self._find_other_file(leaf) if is_other_for_name else "",
+            other_file=self._find_other_file(leaf) if is_other_for_name or (is_current and verdict.chain_fault) else "",
             is_current=is_current,
             hides_installed=hides_installed,
         )

@@ -20,10 +20,9 @@ from acme_manager.domain.hosts.verification import CertificateProperties
 RSA = "RSA"
 ECDSA = "ECDSA"
 _KEY_TYPE_BY_OID = {Key.RSAES_PKCS1_v1_5: RSA, Key.RSASSA_PSS: RSA, Key.EC_PUBLIC_KEY: ECDSA}
-_MISSING_CHAIN_MESSAGE = (
-    f"{MISSING_CHAIN_WARNING}, so many clients reject the connection. Use the certificate file in certificate_dir, "
-    "which includes the chain with `bundle: true`, remove any separate chain file such as Apache's "
-    "SSLCertificateChainFile, and reload the service"
+_GENERAL_CHAIN_ADVICE = (
+    "Use the certificate file in certificate_dir, which includes the chain with `bundle: true`, remove any separate "
+    "chain file such as Apache's SSLCertificateChainFile, and reload the service"
 )
 _CHAIN_NOT_INSTALLED_MESSAGE = (
     f"{MISSING_CHAIN_WARNING}, so many clients reject the connection. The installed files lack that CA certificate "
@@ -78,16 +77,23 @@ class LeafCertificate(CertificateProperties, frozen=True):
         return is_name_covered(self.names, name) and not (self.self_signed or self.client_only)
 
     def describe_missing_chain(
-        self, served: LeafCertificate, server: object, now: datetime, *, is_device: bool = False
+        self, served: LeafCertificate, server: object, now: datetime, *, is_device: bool = False, fix: str = ""
     ) -> str:
-        """Describe the `chain_fault` with which `server` serves this installed certificate; empty without a fault."""
+        """Describe the `chain_fault` with which `server` serves this installed certificate; empty without a fault.
+
+        `fix` replaces the general advice for a service that doesn't send the installed chain.
+        """
         if served.chain_fault is None or self.not_after <= now:  # an expired certificate needs a renewal first
             return ""
         if is_device and self.chain_pem:
             return f"{server} {MISSING_CHAIN_WARNING} ({served.chain_fault.reason}). {_DEVICE_CHAIN_ADVICE}"
         if served.chain_fault.code is VerdictCode.CHAIN_EXPIRED:
             return f"{server} {_EXPIRED_CHAIN_MESSAGE}"
-        return f"{server} {_MISSING_CHAIN_MESSAGE if self.chain_pem else _CHAIN_NOT_INSTALLED_MESSAGE}"
+        if not self.chain_pem:
+            return f"{server} {_CHAIN_NOT_INSTALLED_MESSAGE}"
+        return (
+            f"{server} {MISSING_CHAIN_WARNING}, so many clients reject the connection. {fix or _GENERAL_CHAIN_ADVICE}"
+        )
 
 
 def _extract_certificate_names(certificate: x509.Certificate) -> frozenset[str]:

@@ -70,6 +70,11 @@ def translate_manual_step(message: str) -> ManualStep:
     return ManualStep(code=code, certificate=certificate, action=action, topic=subject, message=message)
 
 
+def shorten_failed_reload(step: ManualStep) -> str:
+    """Return only the cause and the fix of a failed reload, which all certificates with the same hook share."""
+    return step.message.removeprefix(f"{step.certificate}: ").replace(f"{FAILED_RELOAD_ERROR}, because ", "")
+
+
 def identify_step(step: ManualStep) -> str:
     """Return the facts that identify a step, limited to the facts that a translation yields too.
 

@@ -59,11 +59,14 @@ from acme_manager.admin_cli.resources.impact import describe_impact, is_notewort
 from acme_manager.admin_cli.resources.status import merge_status_columns, merge_status_fields
 
 _WEB_SERVER_TARGET = "web-server"
+_NOT_VERIFIED_LABEL = "Not verified"
 
 
 def _format_state(host: JsonObject) -> Colored:
     if host["refused"]:
         return color_by_severity("refused", host["severity"])
+    if host["status"] == "ok" and host.get("display_status", {}).get("label") == _NOT_VERIFIED_LABEL:
+        return color_by_severity("not verified", host["display_status"]["severity"])
     is_disconnected = host["disconnected_at"] and host["status"] != "offline"
     return color_by_severity("disconnected" if is_disconnected else host["status"], host["severity"])
 

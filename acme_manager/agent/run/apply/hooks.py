@@ -19,7 +19,7 @@ from acme_manager.agent.config.services import LocalService, list_local_services
 from acme_manager.agent.context import RunContext
 from acme_manager.agent.files.install import InstallRefused, roll_back_to_previous_version
 from acme_manager.agent.hooks.command import HookCommand, run_hook_command
-from acme_manager.agent.hooks.reload_advice import describe_failed_reload
+from acme_manager.agent.hooks.reload_advice import describe_failed_reload, read_failed_unit_log
 from acme_manager.agent.host.identity import get_reported_host_name
 from acme_manager.agent.run.plan.model import PlannedStep, StepAction
 from acme_manager.agent.run.plan.safety_checks import ROLLBACK_RETRY_DELAY_SECONDS
@@ -54,6 +54,7 @@ class _PostCommandError:
     message: str
     keys: Collection[str]
     is_timeout: bool = False
+    unit_log: str = ""
 
 
 @attrs.define(kw_only=True, eq=False)
@@ -188,7 +189,7 @@ class HookRunner:
         if errors:
             is_timeout = errors[0].startswith(command.timeout_message)
             message = f"{errors[0]}. {_TIMEOUT_ADVICE}" if is_timeout else errors[0]
-            error = _PostCommandError(message, hooks_by_key.keys(), is_timeout)
+            error = _PostCommandError(message, hooks_by_key.keys(), is_timeout, await read_failed_unit_log(message))
         await self.save_deployments(
             {key: self._conclude_attempt(previous[key], hooks, command, error) for key, hooks in hooks_by_key.items()}
         )
@@ -210,7 +211,8 @@ class HookRunner:
             return deployment.with_timeout(
                 hooks, f"{FAILED_RELOAD_ERROR}, because {cause}. {_TIMEOUT_ADVICE}", unix_now
             )
-        reason = f"{FAILED_RELOAD_ERROR}, because {describe_failed_reload(command.text, error.message)}"
+        cause = describe_failed_reload(command.text, error.message, error.unit_log)
+        reason = f"{FAILED_RELOAD_ERROR}, because {cause}"
         return deployment.with_failure(reason, unix_now, back_off=is_restart_hook(command.text))
 
     async def _roll_back_and_retry_command(

@@ -76,10 +76,16 @@ async def test_outdated_certificate_has_exit_code_4_and_its_remedy_below_the_tab
 @pytest.mark.parametrize(
     ("command", "failed_step", "advice"),
     [
-        ("agent setup -reload=nginx", "nginx -t", "nginx's configuration is invalid: run `nginx -t`"),
-        ("agent setup --reload=haproxy", "haproxy -c -f /etc/haproxy/haproxy.cfg", "is invalid: run `haproxy -c -f"),
-        ("agent setup -reload=nginx", "nginx -s reload", "code 1: test the configuration with `nginx -t`"),
-        ("systemctl reload apache2", "job", "code 1: test the configuration with `apachectl -t`"),
+        ("agent setup -reload=nginx", "nginx -t", "nginx's configuration is invalid: run `sudo nginx -t`"),
+        (
+            "agent setup --reload=haproxy",
+            "haproxy -c -f /etc/haproxy/haproxy.cfg",
+            "is invalid: run `sudo haproxy -c -f",
+        ),
+        ("agent setup -reload=nginx", "nginx -s reload", "code 1: test the configuration with `sudo nginx -t`"),
+        ("systemctl reload apache2", "job", "code 1: test the configuration with `sudo apachectl -t`"),
+        ("systemctl reload apache2", "apache2.service is not active, cannot reload.", "`sudo systemctl start apache2`"),
+        ("systemctl reload nginx", "Job for nginx.service failed", "(unknown directive"),
         ("custom", "nginx -t", "code 1: see the agent's log"),
     ],
 )
@@ -88,6 +94,8 @@ async def test_failed_reload_is_explained_without_its_output_or_advice_to_restar
 ):
     run_command = AsyncMock(return_value="")
     monkeypatch.setattr("acme_manager.agent.run.apply.hooks.run_hook_command", run_command)
+    unit_log = 'nginx: [emerg] unknown directive "gzipp" in /etc/nginx/nginx.conf:3' if "Job" in failed_step else ""
+    monkeypatch.setattr("acme_manager.agent.run.apply.hooks.read_failed_unit_log", AsyncMock(return_value=unit_log))
     host.configure(WWW, cmd_enabled=True, post_cmd_run=command)
     await host.run()
     serve_installed_version(host, monkeypatch)
@@ -99,7 +107,6 @@ async def test_failed_reload_is_explained_without_its_output_or_advice_to_restar
     assert "hunter2" not in report
     for text in (report, (await status(host, capsys))[1]):
         assert advice in text
-        assert ("run a new install command instead" in text) is (command != "custom")
         assert "serves an outdated certificate" in text
         assert "restart" not in text
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from datetime import timedelta
+from unittest.mock import Mock
 
 import attrs
 import pytest
@@ -16,18 +17,20 @@ from acme_manager.agent.config_file.load import load_agent_config
 from acme_manager.agent.host.listeners import LocalServiceId, TcpListener
 from acme_manager.agent.verification import services
 from acme_manager.agent.verification.advice import combine_observations_into_result
-from acme_manager.agent.verification.attribution import add_export_folders
+from acme_manager.agent.verification.attribution import add_advice_facts, add_export_folders
 from acme_manager.agent.verification.evidence import CertificateEvidence, KnownPort
 from acme_manager.agent.verification.installed import InstalledCertificateIndex
+from acme_manager.agent.verification.observations import PortAnswers
 from acme_manager.agent.verification.probe import TlsProbeResult
 from acme_manager.agent.verification.results import DeploymentVerificationResult, convert_probe_result_for_report
 from acme_manager.agent.verification.services import LocalServiceProber
-from acme_manager.agent.verification.sites import HostSites, PortSites
+from acme_manager.agent.verification.sites import HostSites, PortSites, SiteMatch
 from acme_manager.common.tls_probe import sampling
 from acme_manager.common.tls_probe.leaf import LeafCertificate
 from acme_manager.common.tls_probe.starttls import TlsHandshakeRefused, TlsUnavailable
 from acme_manager.common.tls_probe.target import ProbeTarget
 from acme_manager.domain.hosts.legacy_reports import translate_probe_message
+from acme_manager.domain.hosts.sites import SYNC_COMMAND
 from acme_manager.domain.hosts.verification import ServedNameStatus
 from tests.fakes.hierarchy import to_pem
 from tests.fakes.offline_ca import INTERMEDIATE, ROOT
@@ -601,3 +604,24 @@ async def test_fix_names_the_export_for_all_ports_of_its_service(host: Host, tmp
     assert [observation.folder for observation in observed] == [f"{tmp_path}/mail"] * 2
     message = (await combine_observations_into_result(observed, ours, NOW)).message
     assert ("setup --retry" in message, "post_cmd_run" in message) == (True, False)
+
+
+@pytest.mark.parametrize(
+    ("other_file", "fix"),
+    [("/etc/leaf.pem", f"run `{SYNC_COMMAND} {SHOP}`"), ("", "certificate file in /certificates,")],
+)
+async def test_fix_for_a_missing_chain_has_its_command_or_folder(host: Host, monkeypatch, other_file, fix) -> None:
+    monkeypatch.setattr(PortAnswers, "_find_other_file", lambda *_: other_file)
+    pem = to_pem(INTERMEDIATE.issue(SHOP))
+    ours = LeafCertificate.from_pem_chain(pem + to_pem(INTERMEDIATE.certificate))
+    served = LeafCertificate.from_pem_chain(pem)
+    now = ours.not_before + timedelta(days=1)
+    host.site_names[443] = {SHOP}
+    host.serve(NGINX, 443, **{"": served})
+    index = InstalledCertificateIndex({"ours": ours}, {}, now)
+    observations = (await host.sights.probe_services(index))["ours"]
+    observations = [replace(seen, folder="/certificates", site_match=SiteMatch.LISTED) for seen in observations]
+    observations = add_advice_facts([Mock()], observations, ())
+    (fault,) = (await combine_observations_into_result(observations, ours, now)).faults
+    assert fix in fault.message
+    assert "SSLCertificateChainFile" not in fault.message

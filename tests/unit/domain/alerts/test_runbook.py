@@ -90,6 +90,7 @@ TESTED_ELSEWHERE = {
     "unit/server/services/monitoring/alerts/test_causes.py": ["hook failed", "broken web server"],
     "unit/server/services/monitoring/catalogue/test_catalogue.py": ["no_issuer", "held"],
     "unit/server/services/monitoring/notifications/test_heartbeat.py": ["heartbeat"],
+    "unit/server/services/monitoring/notifications/test_host_notifications.py": ["reload failed"],
     "unit/server/services/monitoring/notifications/test_lasting_alerts.py": [
         "messages",
         "leaked_key",

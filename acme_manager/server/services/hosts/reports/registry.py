@@ -392,13 +392,17 @@ class HostReportRegistry:
         ):
             return CountedDeployment(host=host.report.host, status=HostDeploymentStatus.UNSEEN, is_unknown=True)
         status = self.deployment_state(host, installed, certificate)
+        is_site_removed = status is HostDeploymentStatus.INSTALLED and host.report.is_site_removed(installed)
+        has_known_service = bool(installed.check) and not (host.report.redelivers or is_site_removed)
+        if status is HostDeploymentStatus.INSTALLED and has_known_service:
+            status = HostDeploymentStatus.UNSEEN  # the service is silent, and other hosts can't vouch for this host
         is_outdated = self.is_outdated(installed, certificate)
         return CountedDeployment(
             host=host.report.host,
             status=status,
             is_outdated=is_outdated and not self._is_host_down_since_renewal(host, installed, certificate),
             is_not_served=status is not HostDeploymentStatus.ARRIVING and self.is_not_served(installed, certificate),
-            is_site_removed=status is HostDeploymentStatus.INSTALLED and host.report.is_site_removed(installed),
+            is_site_removed=is_site_removed,
             faults=self._find_faults(host, installed, certificate, status),
             predecessor_expiry=installed.expiry_in_use if status.is_outdated else None,
         )

@@ -260,6 +260,29 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
         return any(step.code == ManualStepCode.WEB_SERVER_BROKEN for step in self.manual_steps)
 
     @property
+    def failed_reloads(self) -> Sequence[ManualStep]:
+        """The failed hooks of the host's certificates."""
+        failed = [step for step in self.manual_steps if step.code == ManualStepCode.RELOAD_FAILED]
+        identities = {deployment.installed.id_without_owner for deployment in self.certificates} if failed else ()
+        return [step for step in failed if step.certificate in identities]
+
+    @property
+    def deployments_with_failed_reload(self) -> Sequence[HostDeployment]:
+        """The certificates whose hook has failed."""
+        identities = {step.certificate for step in self.failed_reloads}
+        return [deployment for deployment in self.certificates if deployment.installed.id_without_owner in identities]
+
+    def is_fault_of_deployment(self, step: ManualStep) -> bool:
+        """Return True if a step only repeats a missing chain or a deletion, which has its own alert."""
+        if step.code == ManualStepCode.MISSING_CHAIN:
+            deployments = self.deployments_without_chain
+        elif step.code == ManualStepCode.NOT_LISTED:
+            deployments = self.deleted
+        else:
+            return False
+        return any(step.certificate == deployment.installed.id_without_owner for deployment in deployments)
+
+    @property
     def expiring_crls(self) -> Sequence[HostCrl]:
         """The installed CRLs that expire soon or have expired."""
         return [crl for crl in self.crls if crl.expiring]

@@ -17,6 +17,7 @@ from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 from acme_manager.domain.hosts.legacy_reports import identify_step
 from acme_manager.server.services.hosts.status.evaluator import HostDeployment, HostStatus
 
+FAILED_RELOAD_CODE = "reload failed"
 _MAX_STEPS_IN_KEY = 3  # never change this number, because silences store the key
 
 
@@ -293,13 +294,24 @@ def _iter_uncovered_name_faults(host: HostStatus) -> Iterator[HostFault]:
         )
 
 
+def _classify_manual_steps(host: HostStatus) -> tuple[str, str]:
+    """Return the runbook code and the label for the work that a host's agent has left."""
+    if host.has_broken_web_server:
+        return "broken web server", "Won't survive a restart"
+    if host.failed_reloads:
+        return FAILED_RELOAD_CODE, "Reload failed"
+    return "undone", "Manual step needed"
+
+
 def _iter_agent_faults(host: HostStatus) -> Iterator[HostFault]:
-    if host.manual_step_messages:  # hosts with one configuration have the same mistakes
+    if not all(map(host.is_fault_of_deployment, host.manual_steps)):
+        code, label = _classify_manual_steps(host)
         yield HostFault(
             host=host,
             kind=HostFaultKind.MANUAL_STEPS,
-            code="broken web server" if host.has_broken_web_server else "undone",
-            label="Won't survive a restart" if host.has_broken_web_server else "Manual step needed",
+            code=code,
+            label=label,
+            # Hosts with one configuration have the same mistakes.
             details=tuple(sorted(map(identify_step, host.manual_steps[:_MAX_STEPS_IN_KEY]))),
             silence_parts=tuple(map(identify_step, host.manual_steps[_MAX_STEPS_IN_KEY:])),
         )

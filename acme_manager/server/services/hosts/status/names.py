@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from acme_manager.domain.hosts.sites import SiteStatus
 from acme_manager.server.services.hosts.reports.verified_sites import parse_verified_sites
 from acme_manager.server.services.hosts.status.evaluator import HostDeployment, HostStatus
-from acme_manager.server.services.hosts.status.faults import HostFault, HostFaultKind
+from acme_manager.server.services.hosts.status.faults import FAILED_RELOAD_CODE, HostFault, HostFaultKind
 
 
 def list_affected_names(faults: Iterable[HostFault]) -> list[str]:
@@ -37,6 +37,8 @@ def _list_affected_deployments(fault: HostFault) -> Sequence[HostDeployment]:
         return fault.host.unreported
     if fault.kind is HostFaultKind.UNVERIFIABLE:
         return fault.host.unverifiable_certificates
+    if fault.code == FAILED_RELOAD_CODE:
+        return fault.host.deployments_with_failed_reload
     return fault.host.managed_deployments
 
 

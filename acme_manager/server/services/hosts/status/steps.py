@@ -7,11 +7,13 @@ from collections.abc import Sequence
 
 from acme_manager.domain.alerts.advice import AdviceStep, Steps, build_text_steps, fill_argument, fill_arguments
 from acme_manager.domain.alerts.runbook import get_runbook_entry
+from acme_manager.domain.hosts.host_report import HostDeploymentStatus
+from acme_manager.domain.hosts.legacy_reports import shorten_failed_reload
 from acme_manager.domain.hosts.sites import SiteStatus
 from acme_manager.domain.text.sentences import punctuate
 from acme_manager.server.services.hosts.reports.verified_sites import list_site_names
 from acme_manager.server.services.hosts.status.evaluator import HostDeployment, HostStatus
-from acme_manager.server.services.hosts.status.faults import HostFault, HostFaultKind
+from acme_manager.server.services.hosts.status.faults import FAILED_RELOAD_CODE, HostFault, HostFaultKind
 from acme_manager.server.services.hosts.status.sites import HostSite, are_uncovered_names_proposed
 from acme_manager.server.services.hosts.status.summary import HostSummary
 
@@ -32,8 +34,20 @@ def choose_next_steps(summary: HostSummary, *, may_name_token: bool) -> Steps:
         return ()
     if fault.kind is HostFaultKind.UNMANAGED_EXPIRED:
         return build_text_steps(_EXPIRED_UNMANAGED_ADVICE)
-    fix = next((reported.message for reported in fault.service_faults if reported.has_fix), "")
+    fixes = (reported.message for reported in fault.service_faults if reported.has_fix)
+    fix = _find_failed_reload(fault) or next(fixes, "")
     return build_text_steps(punctuate(fix)) if fix else choose_steps(fault, may_name_token=may_name_token)
+
+
+def _find_failed_reload(fault: HostFault) -> str:
+    """Return the cause and the fix of the failed reload that is the fault or its cause; else empty."""
+    reloads = fault.host.failed_reloads
+    deployment = fault.deployment
+    if fault.kind is HostFaultKind.OUTDATED and deployment and deployment.use is HostDeploymentStatus.OLD_SERVED:
+        reloads = [step for step in reloads if step.certificate == deployment.installed.id_without_owner]
+    elif fault.code != FAILED_RELOAD_CODE:
+        return ""
+    return shorten_failed_reload(reloads[0]) if reloads else ""
 
 
 def choose_group_steps(faults: Sequence[HostFault], *, may_name_token: bool) -> Steps:

@@ -7,8 +7,9 @@ from collections.abc import Callable, Iterable, Sequence
 from operator import attrgetter
 from typing import NamedTuple
 
-from acme_manager.domain.hosts.facts import ManualStep, ServiceFault
+from acme_manager.domain.hosts.facts import ServiceFault
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus
+from acme_manager.domain.hosts.legacy_reports import shorten_failed_reload
 from acme_manager.domain.text.name_lists import format_names_for_title, format_truncated_name_list
 from acme_manager.domain.text.sentences import append_error, punctuate
 from acme_manager.domain.times import format_utc_time
@@ -158,14 +159,18 @@ def format_service_faults(hosts: Sequence[HostStatus], faults: Sequence[HostFaul
     reported = defaultdict[str, list[ServiceFault]](list)
     for fault in faults:
         reported[fault.host.alert_key] += fault.service_faults
-    return format_faults(hosts, lambda host: reported[host.alert_key])
+    return _format_host_messages(hosts, lambda host: (fault.message for fault in reported[host.alert_key]))
 
 
-def format_faults(
-    hosts: Sequence[HostStatus], select: Callable[[HostStatus], Iterable[ServiceFault | ManualStep]]
-) -> str:
-    """Return a line for each selected fault or step."""
-    return _format_host_messages(hosts, lambda host: (fault.message for fault in select(host)))
+def format_manual_steps(hosts: Sequence[HostStatus]) -> str:
+    """Return a line for each step that no other alert covers. Failed reloads come first."""
+    return _format_host_messages(hosts, _list_manual_step_messages)
+
+
+def _list_manual_step_messages(host: HostStatus) -> list[str]:
+    reloads = host.failed_reloads
+    others = (step for step in host.manual_steps if step not in reloads and not host.is_fault_of_deployment(step))
+    return [*map(shorten_failed_reload, reloads), *(step.message for step in others)]
 
 
 def describe_unverified_reasons(hosts: Sequence[HostStatus]) -> str:

@@ -266,6 +266,9 @@ class DeploymentCauses:
             if error and step.code == ManualStepCode.ORDER_FAILED:
                 return key
         problem = self._deployments[certificate_key].get(host.name)
+        if step.code == ManualStepCode.RELOAD_FAILED and problem and isinstance(problem.facts, HostFault):
+            # A stopped service can't be reloaded. Its alert stands for both only if that alert has a fix.
+            return self._find_stopped_service(certificate_key, host.name) if problem.facts.service_faults else ""
         if problem is not None and lacks_chain and self._get_deployment(host, certificate_key).installed.served:
             return problem.key
         return ""

@@ -6,7 +6,6 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from operator import attrgetter
 
 import msgspec
 from msgspec.structs import replace
@@ -33,6 +32,7 @@ from acme_manager.server.services.hosts.status.evaluator import (
     HostStatus,
 )
 from acme_manager.server.services.hosts.status.faults import (
+    FAILED_RELOAD_CODE,
     STOPPED_AGENT_KINDS,
     HostFault,
     HostFaultKind,
@@ -52,7 +52,7 @@ from acme_manager.server.services.hosts.status.texts import (
     append_probe_errors,
     describe_failed_deployments,
     describe_unverified_reasons,
-    format_faults,
+    format_manual_steps,
     format_service_faults,
 )
 from acme_manager.server.services.monitoring.alerts.compatibility import (
@@ -372,7 +372,12 @@ def _describe_cloned(code: str, group: _HostGroup) -> AlertText:
 
 
 def _describe_manual_steps(code: str, group: _HostGroup) -> AlertText:
-    lines = format_faults(group.hosts, attrgetter("manual_steps"))
+    lines = format_manual_steps(group.hosts)
+    if code == FAILED_RELOAD_CODE:
+        text = build_runbook_text(
+            code, _format_affected_names(group), _format_names(group), page=_build_group_url(group)
+        )
+        return text.with_fixes(get_runbook_entry(code).summary, lines)
     text = build_runbook_text(code, _format_names(group), reason=lines, page=_build_group_url(group))
     if any(step.has_fix for host in group.hosts for step in host.manual_steps):
         return text.with_fixes(get_runbook_entry(code).summary, lines)

@@ -207,7 +207,7 @@ async def test_deletion_is_one_alert_unless_the_agent_reports_something_else() -
         report(api, "web1", ServedCertificateProbe(ok=True), step)
         report(api, "web2", ServedCertificateProbe(ok=True), step, "the disk is full")
         api.services.clock.at += timedelta(minutes=70)
-        assert await list_subjects(api) == [["web1", "web2", "web1"], ["web2"]]
+        assert await list_subjects(api) == [["web1", "web2"], ["web2"]]
 
 
 async def test_expired_certificate_explains_only_hosts_that_serve_it_or_report_its_failed_order() -> None:

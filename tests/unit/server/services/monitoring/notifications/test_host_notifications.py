@@ -9,8 +9,9 @@ from itertools import permutations
 import pytest
 
 from acme_manager.domain.alerts.severity import Severity
+from acme_manager.domain.hosts.facts import ServiceFault, ServiceFaultCode
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
-from acme_manager.domain.hosts.legacy_reports import MISSING_CHAIN_WARNING
+from acme_manager.domain.hosts.legacy_reports import FAILED_RELOAD_ERROR, MISSING_CHAIN_WARNING
 from acme_manager.domain.notifications.state import NotificationState, TrackedAlert
 from acme_manager.domain.times import format_rfc3339
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
@@ -200,3 +201,43 @@ async def test_failed_reload_is_one_alert_and_one_notification(monkeypatch):
         assert message.title.startswith("web serves an expired certificate for shop.test. Cause: ")
         assert "'nginx' exited" in message.text
         assert [alert["severity"] for alert in await site.call("GET", "alerts?q=web", "alice")] == ["critical"]
+
+
+@pytest.mark.parametrize("is_overdue", [False, True])
+async def test_failed_reload_names_the_site_and_has_the_same_step_on_the_host(is_overdue, monkeypatch):
+    fix = "nginx's configuration is invalid: run `sudo nginx -t`"
+    fault = ServiceFault(code=ServiceFaultCode.OUTDATED, message="correct the error", has_fix=True)
+    old = ServedCertificateProbe(serial="1", not_after=format_rfc3339(NOW + timedelta(days=60)), faults=(fault,))
+    async with open_site(monkeypatch) as site:
+        shop = await install(site, "shop.test", served=old if is_overdue else None)
+        blog = await install(site, "blog.test")
+        (message,) = await report(site, shop, blog, undone=(f"test/shop.test: {FAILED_RELOAD_ERROR}, because {fix}",))
+        assert message.title == "The reload for shop.test on web has failed"
+        (alert,) = await site.call("GET", "alerts?q=web", "alice")
+        (host,) = await site.call("GET", "hosts", "alice")
+        assert alert["remedy"] == host["remedy"] == f"{fix}."
+
+
+async def test_stopped_service_explains_its_failed_reload(monkeypatch):
+    fault = ServiceFault(code=ServiceFaultCode.OTHER, message="run `sudo systemctl start nginx`", has_fix=True)
+    async with open_site(monkeypatch) as site:
+        shop = await install(site, "shop.test", served=ServedCertificateProbe(why=fault.message, faults=(fault,)))
+        await report(site, shop, undone=(f"test/shop.test: {FAILED_RELOAD_ERROR}",))
+        (alert,) = await site.call("GET", "alerts?q=web", "alice")
+        assert alert["remedy"] == f"{fault.message}."
+
+
+async def test_missing_chain_is_not_repeated_as_a_manual_step(monkeypatch):
+    async with open_site(monkeypatch) as site:
+        (message,) = await report(site, await install(site, "shop.test", served=OUTAGES["chain"]), undone=(CHAIN_STEP,))
+        assert "manual action" not in message.text
+        (resolution,) = await report(site, await install(site, "shop.test"))
+        assert resolution.title == f"Resolved: {message.title}"
+
+
+async def test_silent_service_of_one_host_leaves_the_deployment_unverified_without_an_alert(monkeypatch):
+    async with open_site(monkeypatch) as site:
+        await report(site, await install(site, "shop.test", served=ServedCertificateProbe(ok=True)), host="web2")
+        assert await report(site, await install(site, "shop.test", check="127.0.0.1:443")) == []
+        (certificate,) = await site.call("GET", "certificates?q=shop.test", "alice")
+        assert certificate["display_status"]["label"] == "Not verified"

@@ -155,7 +155,7 @@ async def test_specific_steps_replace_the_general_advice(monkeypatch):
     async with open_site(monkeypatch) as site:
         for steps, remedy in (
             ([], "reload nginx.\nreload dovecot."),
-            ([step("reload_failed", "run `nginx -t`")], "test/shop.test: run `nginx -t`."),
+            ([step("reload_failed", "run `nginx -t`")], "run `nginx -t`."),
             ([step("stale_mount", "restart the container")], "test/shop.test: restart the container."),
         ):
             await send(site, await build_report(site, steps, served=served))
