@@ -125,10 +125,16 @@ def find_redirect_to_http(directives: Iterable[Directive], names: Collection[str
     return None
 
 
+def is_apache_proxy_rule(directive: Directive) -> bool:
+    """Return True if a directive of Apache names a backend to which requests are passed."""
+    if directive.name == "rewriterule":
+        return bool(_PROXY_FLAG.search(directive.words[-1]))
+    return directive.name in {"proxypass", "proxypassmatch", "balancermember"}
+
+
 def _list_redirect_targets(directives: Iterable[Directive]) -> Iterator[tuple[Directive, str]]:
     for directive in directives:
-        is_proxy_rule = directive.name == "rewriterule" and _PROXY_FLAG.search(directive.words[-1])
-        if directive.name in _REDIRECT_DIRECTIVES and not is_proxy_rule:
+        if directive.name in _REDIRECT_DIRECTIVES and not is_apache_proxy_rule(directive):
             yield from ((directive, word) for word in directive.words[1:])
 
 

@@ -28,6 +28,7 @@ from acme_manager.agent.setup.web_servers.change import (
     merge_edits,
 )
 from acme_manager.agent.setup.web_servers.key_types import NewCertificate
+from acme_manager.agent.setup.web_servers.local_proxies import find_apache_proxied_names
 from acme_manager.agent.setup.web_servers.name_planner import NamePlanner
 from acme_manager.agent.setup.web_servers.redirect_files import FOLDER_NAME, RedirectFiles
 from acme_manager.agent.setup.web_servers.redirects import RedirectContext, RedirectPlanner, describe_missing_redirect
@@ -282,6 +283,7 @@ def _build_redirect_context(
         inherited=inherited,
         index_sites=index_sites,
         find_redirect_to_http=search_site,
+        find_proxied_names=partial(find_apache_proxied_names, sites, inherited),
         find_closed_host=partial(_find_host_without_port_443, inherited),
     )
 

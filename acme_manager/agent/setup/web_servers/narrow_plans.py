@@ -70,6 +70,7 @@ class NarrowPlanner:
             self._sites_by_file[site.block.path].append(site)
             for name in (*site.names, *site.redirect.names, *site.redirect.waiting_names):
                 self._files_by_name[name].add(site.block.path)
+        self._proxied_names = context.find_proxied_names().keys()
         groups = group_by_address(context.sites)
         self._https_hosts = {host for host, port in groups if port == HTTPS_PORT}
         site_blocks = {id(site.block) for site in context.sites}
@@ -88,6 +89,8 @@ class NarrowPlanner:
         outdated_files = {edit.path for edit in earlier_edits[self._indexed_edit_count :]}
         has_all_names = {name for site in own_sites for name in site.names}.issuperset(new.names)
         if not (has_all_names and all(map(self._is_new_site, own_sites)) and own_files.isdisjoint(outdated_files)):
+            return None
+        if not self._proxied_names.isdisjoint(new.names):  # the proxy's site may be in any file
             return None
         related_files = self._find_files(name for site in own_sites for name in site.names)
         self._readings.show_only(related_files)

@@ -24,6 +24,7 @@ from acme_manager.agent.setup.web_servers.change import (
 )
 from acme_manager.agent.setup.web_servers.host_files import is_chain_of
 from acme_manager.agent.setup.web_servers.key_types import NewCertificate
+from acme_manager.agent.setup.web_servers.local_proxies import find_nginx_proxied_names
 from acme_manager.agent.setup.web_servers.name_planner import NamePlanner
 from acme_manager.agent.setup.web_servers.redirect_files import FOLDER_NAME, RedirectFiles
 from acme_manager.agent.setup.web_servers.redirects import RedirectContext, RedirectPlanner
@@ -112,6 +113,22 @@ def _walk_with_includes(files: ConfigFiles, folder: Path, directives: Sequence[D
             for path in set(files.expand(join_path(folder, directive.words[-1]))) - visited:
                 visited.add(path)
                 pending += parse_nginx_config(files.read_text(path), path)
+
+
+def _apply_includes(
+    files: ConfigFiles, folder: Path, directives: Sequence[Directive], including_files: Collection[Path] = ()
+) -> Sequence[Directive]:
+    """Return some directives with the included directives in place of each `include`. Nested blocks are unchanged."""
+    applied = []
+    for directive in directives:
+        if directive.name != "include":
+            applied.append(directive)
+            continue
+        for path in files.expand(join_path(folder, directive.words[-1])):
+            if path not in including_files:
+                included = parse_nginx_config(files.read_text(path), path)
+                applied += _apply_includes(files, folder, included, {*including_files, path})
+    return applied
 
 
 def _list_code_files(files: ConfigFiles) -> Iterator[Path]:
@@ -301,6 +318,7 @@ def _build_redirect_context(
         inherited=http,
         index_sites=index_sites,
         find_redirect_to_http=search_site,
+        find_proxied_names=partial(find_nginx_proxied_names, sites, http, partial(_apply_includes, files, folder)),
     )
 
 

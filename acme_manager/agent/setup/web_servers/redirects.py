@@ -41,6 +41,7 @@ class RedirectContext:
     """What the redirects depend on in one configuration. `inherited` are the directives around the sites.
 
     `find_redirect_to_http` returns a file with a rule that sends a site's visitors back to HTTP, if there is any.
+    `find_proxied_names` returns the names that the sites request from this host over HTTP, each with its rule's file.
     `find_closed_host` returns an address behind a site's address at which the web server opens port 80, but not 443.
     """
 
@@ -49,6 +50,7 @@ class RedirectContext:
     inherited: Sequence[Directive]
     index_sites: SiteIndexer
     find_redirect_to_http: Callable[[EditableSite, Collection[str]], Path | None]
+    find_proxied_names: Callable[[], Mapping[str, Path]]
     find_closed_host: Callable[[str], str] = lambda _host: ""
 
 
@@ -124,10 +126,10 @@ class RedirectPlanner:
             ]
             if not names:
                 continue
-            loop = self._explain_loop(site, names)
+            harm = self._explain_harm(site, names)
             names_by_obstacle = defaultdict[str, list[str]](list)
             for name in names:
-                names_by_obstacle[loop or self._explain_missing_listener(site, name)].append(name)
+                names_by_obstacle[harm or self._explain_missing_listener(site, name)].append(name)
             for obstacle, group in names_by_obstacle.items():
                 yield MissingRedirect(site=site, names=group, obstacle=obstacle)
 
@@ -218,6 +220,10 @@ class RedirectPlanner:
         return {find_default_site(group, address) for address, group in self._http_groups.items()}
 
     @cached_property
+    def _proxied_names(self) -> Mapping[str, Path]:
+        return self._context.find_proxied_names()
+
+    @cached_property
     def _file_users(self) -> Counter[Path]:
         return Counter(site.redirect.file for site in self._sites if site.redirect.file)
 
@@ -270,9 +276,9 @@ class RedirectPlanner:
             ]
             if not any(has_redirect or name in site.rejected_names for name in added):
                 continue
-            loop = self._explain_loop(site, added)
-            if loop:
-                self.notes.append(describe_missing_redirect(added, loop))
+            harm = self._explain_harm(site, added)
+            if harm:
+                self.notes.append(describe_missing_redirect(added, harm))
             else:
                 yield site, added
 
@@ -338,6 +344,13 @@ class RedirectPlanner:
             return f"{subject} has its own redirect, and the two could form a loop"
         if any(name.startswith("~") for name in site.names):
             return f"{subject} has a regular expression as a name, whose captures the redirect would reset"
+        return self._explain_harm(site, names)
+
+    def _explain_harm(self, site: EditableSite, names: Sequence[str]) -> str:
+        """Return which rule, in any site, a redirect of these names would break; empty if there is no such rule."""
+        for name, file in self._proxied_names.items():
+            if is_name_covered(names, name):
+                return f"a rule in {file} proxies to {name} over HTTP, and would pass the redirect on to its visitors"
         return self._explain_loop(site, names)
 
     def _explain_loop(self, site: EditableSite, names: Sequence[str]) -> str:

@@ -134,3 +134,14 @@ def test_work_for_a_further_new_site_does_not_depend_on_the_other_sites(kind, tm
         return count_visited_sites(other_count, new_count + 10) - count_visited_sites(other_count, new_count)
 
     assert count_for_ten_further_sites(40, 20) == count_for_ten_further_sites(4, 2)
+
+
+def test_narrow_plan_does_not_overlook_a_site_that_proxies_to_the_new_site(tmp_path, monkeypatch):
+    host = Host("nginx", tmp_path, monkeypatch)
+    host.add_site("a", ["a.test"], has_tls=True)
+    for name in ("b", "c", "d", "e"):
+        host.add_site(name, [f"{name}.test"])
+    (tmp_path / "sites/f.conf").write_text("server { server_name f.test; location / { proxy_pass http://e.test; } }")
+    plans = host.plan([["b.test"], ["c.test"], ["d.test"], ["e.test"]])
+    assert plans[2].narrow_planner is not None
+    assert [list(plan.change.redirected_names) for plan in plans] == [["b.test"], ["c.test"], ["d.test"], []]
