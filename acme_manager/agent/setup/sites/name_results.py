@@ -5,17 +5,13 @@ from __future__ import annotations
 import enum
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
-from pathlib import Path
 
 import msgspec
 
 from acme_manager.agent.setup.sites.switching import SiteSwitch
 from acme_manager.agent.setup.web_servers.key_types import NewCertificate
 from acme_manager.agent.setup.web_servers.routing import REPLACE_ADVICE, NameOutcome
-from acme_manager.agent.web_config.model import ANY_ADDRESS
 from acme_manager.domain.certificates.wildcards import get_covering_wildcard
-
-_IPV6_NOTE = ", but IPv6 clients get another site. If the name has an AAAA record, make its site listen on IPv6 too."
 
 
 class NameStatus(enum.StrEnum):
@@ -77,7 +73,6 @@ def _judge_name(
     new = plan.certificate
     if name in plan.change.left_out:
         return _build_unserved_result(name, plan.change.left_out[name], server)
-    ipv6_note = _IPV6_NOTE if _is_missing_over_ipv6(outcomes, new.file) else ""
     outcomes = [outcome for outcome in outcomes if outcome.has_tls and outcome.has_own_site] or outcomes
     for outcome in outcomes:
         exact_file = outcome.find_overriding_file(new.read_certificate(new.file))
@@ -86,7 +81,7 @@ def _judge_name(
     ports = sorted({outcome.address[1] for outcome in outcomes if outcome in confirmed})
     if ports:
         label = "port" if len(ports) == 1 else "ports"
-        place = f" by {server} on {label} {', '.join(map(str, ports))}{ipv6_note}"
+        place = f" by {server} on {label} {', '.join(map(str, ports))}"
         return NameResult(name, NameStatus.SERVED, _add_browser_choice(place, outcomes, new, confirmed))
     planned_ports = {outcome.address[1] for outcome in outcomes if outcome.gets_file(new.file)}
     if planned_ports == {0}:
@@ -117,15 +112,6 @@ def _add_browser_choice(
             "`sudo sh -s -- --replace`."
         )
     return place
-
-
-def _is_missing_over_ipv6(outcomes: Sequence[NameOutcome], file: Path) -> bool:
-    """Return True if a name gets a certificate only over IPv4, although the same port is open over IPv6."""
-    addresses = {outcome.address for outcome in outcomes if outcome.gets_file(file)}
-    if any(":" in host or host == ANY_ADDRESS for host, _ in addresses):
-        return False
-    ipv6_ports = {outcome.address[1] for outcome in outcomes if ":" in outcome.address[0]}
-    return any(port in ipv6_ports for _, port in addresses)
 
 
 def _build_unserved_result(name: str, reason: str, server: str) -> NameResult:

@@ -36,19 +36,11 @@ def test_caddy_serves_a_name_only_through_a_site(judge_www, addresses):
     assert result.status is (NameStatus.NOT_SERVED if addresses == "a.test" else NameStatus.SERVED)
 
 
-@pytest.mark.parametrize(
-    ("own_listen", "other_listen", "has_note"),
-    [
-        ("", "listen [::]:443 ssl;", True),
-        ("listen [::]:80;", "listen [::]:443 ssl;", False),
-        ("", "listen [::]:8443 ssl;", False),
-    ],
-)
-def test_result_says_if_ipv6_clients_get_another_site(judge_www, own_listen, other_listen, has_note):
-    other = f"server {{ listen 443 ssl; {other_listen} server_name b.test; ssl_certificate old.pem; }}"
-    result = judge_www(nginx, f"http {{ {other} server {{ listen 80; {own_listen} server_name www.a.test; }} }}")
-    assert result.status is NameStatus.SERVED
-    assert ("IPv6" in result.details) == has_note
+def test_site_without_ipv6_gets_no_warning_from_the_configuration_alone(judge_www):
+    """Deployment verification reports such a site if its name has an AAAA record for this host."""
+    other = "server { listen 443 ssl; listen [::]:443 ssl; server_name b.test; ssl_certificate old.pem; }"
+    result = judge_www(nginx, f"http {{ {other} server {{ listen 80; server_name www.a.test; }} }}")
+    assert (result.status, result.details) == (NameStatus.SERVED, " by nginx on port 443")
 
 
 def test_name_is_left_out_if_both_ports_have_a_site_for_the_same_pattern(judge_www):
