@@ -42,8 +42,8 @@ class VisitComparer:
         plain_url = f"http://{outcome.name}/"
         url = _format_url(outcome)
         had_loop = _is_loop(plain_url if outcome.gains_site else url, self._pages_before)
-        if _is_loop(url, self._pages_after) and not had_loop:
-            return f"the site redirects in a loop ({after.response})"
+        if after.is_redirect and _is_loop(url, self._pages_after) and not had_loop:
+            return self._describe_loop(outcome)
         if outcome.changes_redirect and after.status:  # the redirect may have hidden an error of the site
             return ""
         if outcome.gains_site and not outcome.was_covered:  # another name's site has answered before, or none
@@ -141,6 +141,17 @@ class VisitComparer:
             yield f"{after.response} instead of {before.response}"
         if after.requests_client_certificate and not before.requests_client_certificate:
             yield "the site now requests a client certificate"
+
+    def _describe_loop(self, outcome: NameOutcome) -> str:
+        """Return the loss for a new redirect loop, with the step to take if the planned redirect closes that loop."""
+        secure_page = self._pages_after.get(f"https://{outcome.name}/", Visit())
+        gains_redirect = any(other.name == outcome.name and other.changes_redirect for other in self._after)
+        if gains_redirect and secure_page.location.startswith("http://"):
+            return (
+                f"the site redirects in a loop, because it sends HTTPS visitors back to {secure_page.location}. "
+                "To get HTTPS without the redirect from HTTP, add --no-redirect"
+            )
+        return f"the site redirects in a loop ({self._after[outcome].response})"
 
     def _list_lost_key_types(self, outcome: NameOutcome) -> list[str]:
         """Return the key types that a name no longer gets, while the name still gets a certificate."""

@@ -23,6 +23,23 @@ def test_redirect_back_to_plain_http_is_reported_without_a_rollback(scheme: str)
     assert any(comparer.list_differences(outcome)) == (scheme == "http")
 
 
+def test_loop_through_the_new_redirect_names_its_cause_and_omits_addresses_without_a_redirect() -> None:
+    site = {"name": "a.test", "before": (), "after": ()}
+    plain = NameOutcome(**site, address=("0.0.0.0", 80), has_tls=False, has_own_site=True, changes_redirect=True)
+    secure = NameOutcome(**site, address=("0.0.0.0", 443), has_own_site=True, gains_site=True)
+    other_site = NameOutcome(**site, address=("::", 443))
+    page = Visit(status=200)
+    after = {
+        plain: Visit(status=301, location="https://a.test/"),
+        secure: Visit(status=301, location="http://a.test/"),
+        other_site: page,
+    }
+    comparer = VisitComparer(dict.fromkeys(after, page), after, Mock(), {})
+    assert "back to http://a.test/" in comparer.find_loss(secure)
+    assert "--no-redirect" in comparer.find_loss(plain)
+    assert not comparer.find_loss(other_site)
+
+
 @pytest.mark.parametrize("keeps_certificate", [False, True])
 def test_refused_handshake_can_be_accepted_only_if_the_plan_removes_the_certificate(keeps_certificate: bool) -> None:
     files = (SiteCertificate(path=Path("www.pem"), names=frozenset({"www.a.test"})),)
