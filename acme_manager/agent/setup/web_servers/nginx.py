@@ -394,12 +394,10 @@ class _BlockEditor(msgspec.Struct, frozen=True):
             text = self._set_directives(text, "server_name", [self._spell_names(self.edit.site_names)])
         if self.edit.copy_names:
             return f"{text}\n\n{self._set_files(self._copy_block(original), pairs)}"
-        text = self._set_files(text, pairs)
-        return (
-            text
-            if site.tls_addresses
-            else self._insert_lines(text, _derive_tls_listen_lines(site, self.edit.https_hosts))
-        )
+        if site.tls_addresses:
+            return self._set_files(text, pairs)
+        text = self._set_files(self._spread_directives(text), pairs)
+        return self._insert_lines(text, _derive_tls_listen_lines(site, self.edit.https_hosts))
 
     def edit_snippet(self, snippet: Path, pairs: Sequence[Sequence[str]]) -> Replacement:
         """Return the new text of the included file that has the site's certificate."""
@@ -486,11 +484,31 @@ class _BlockEditor(msgspec.Struct, frozen=True):
                 replacements.append(Replacement(directive.start, directive.end, indented + ending))
         return apply_replacements(text, replacements)
 
+    def _spread_directives(self, text: str) -> str:
+        """Return the block with one directive on each line, if its first directive is on the line of the brace."""
+        block = self._parse_block(text)
+        if not block.children or "\n" in text[block.body_start : block.children[0].start]:
+            return text
+        file_text = self.files.read_text(block.path)
+        line_start = file_text.rfind("\n", 0, self.edit.site.block.start) + 1
+        line = file_text[line_start : self.edit.site.block.body_start]
+        outer = line.removesuffix(line.lstrip(" \t"))
+        inner = outer + ("\t" if "\n\t" in file_text else "    ")
+        gap_starts = [block.body_start, *(directive.end for directive in block.children)]
+        gap_ends = [*((directive.start, inner) for directive in block.children), (block.end - 1, outer)]
+        replacements = [
+            Replacement(start, end, f"\n{indentation}")
+            for start, (end, indentation) in zip(gap_starts, gap_ends, strict=True)
+            if not text[start:end].strip()  # a comment keeps its place
+        ]
+        return apply_replacements(text, replacements)
+
     def _insert_lines(self, text: str, lines: Sequence[str]) -> str:
-        """Return the block with these lines below its last `listen`, or at its top if no `listen` ends a line."""
+        """Return the block with these lines below its last `listen` or `server_name`, or else at its top."""
         block = self._parse_block(text)
         listen_ends = [directive.end for directive in block.children if directive.name == "listen"]
-        line_ends = (_REST_OF_LINE.match(text, end) for end in (*listen_ends[-1:], block.body_start))
+        name_ends = [directive.end for directive in block.children if directive.name == "server_name"]
+        line_ends = (_REST_OF_LINE.match(text, end) for end in (*(listen_ends or name_ends)[-1:], block.body_start))
         offset = next((line_end.end() for line_end in line_ends if line_end), block.body_start)
         indentation = get_body_indentation(text, block)
         return text[:offset] + "".join(f"\n{indentation}{line}" for line in lines) + text[offset:]

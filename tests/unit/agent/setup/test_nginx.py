@@ -56,6 +56,16 @@ def test_the_default_site_gets_tls_where_it_listens_and_stays_otherwise_as_it_is
     assert check == "127.0.0.1:443"
 
 
+@pytest.mark.parametrize("route", ["", "    include challenge-route*.conf;\n"])
+@pytest.mark.parametrize("listen", ["", " listen 80;"])
+def test_block_on_one_line_gets_one_line_for_each_directive(change, route: str, listen: str) -> None:
+    after, _ = change(f"  server {{{route}{listen} server_name a.test; location / {{ root /a; }} }}\n", "a.test")
+    tls = ["listen 80;", "listen 443 ssl;", "ssl_certificate /certs/new.pem;", "ssl_certificate_key /certs/new.key;"]
+    lines = [*tls, "server_name a.test;"] if listen else ["server_name a.test;", *tls]
+    body = "".join(f"      {line}\n" for line in (route.strip(), *lines, "location / { root /a; }") if line)
+    assert after == f"  server {{\n{body}  }}\n"
+
+
 def test_a_block_with_tls_gets_the_new_files_and_its_redirect_none(change) -> None:
     text = """\
 upstream a { server 10.0.0.1; }
