@@ -37,6 +37,10 @@ class FilesWithoutMarkedLines(PlannedConfigFiles):
         """The names that have a route of release 0.5.0 now."""
         return {name for text in self.texts_on_disk.values() for name in read_marked_names(text)}
 
+    def read_complete_text(self, path: Path) -> str:
+        """Return a file's planned text with its marked lines."""
+        return self._complete_files.read_text(path)
+
     def exists(self, path: Path) -> bool:
         """Return True if a file or folder exists, or is planned."""
         return self._complete_files.exists(path)

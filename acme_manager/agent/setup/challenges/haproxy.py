@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Sequence
 from itertools import starmap
+from pathlib import Path
 
 from acme_manager.agent.setup.challenges.files import FilesWithoutMarkedLines
 from acme_manager.agent.setup.challenges.model import (
@@ -18,6 +19,7 @@ from acme_manager.agent.setup.challenges.model import (
     RELAY_UPSTREAM,
     RoutePlacement,
     RouteRequest,
+    find_marked_offset,
 )
 from acme_manager.agent.setup.web_servers import haproxy
 from acme_manager.agent.setup.web_servers.change import WebServerRefused, explain_generated_file, get_body_indentation
@@ -102,9 +104,18 @@ def place_route(files: FilesWithoutMarkedLines, request: RouteRequest) -> RouteP
         offset = _find_rule_offset(frontend, {"use_backend", "use-server"})
         placement.insert(path, text, offset, _mark([_BACKEND_RULE]), indentation)
     indentation = get_body_indentation(texts[frontends[0].path], frontends[0])
-    text = texts[backend_file]
-    placement.insert(backend_file, text, len(text), _mark(_format_backend(RELAY_UPSTREAM, indentation)))
+    offset = _find_backend_offset(files, backend_file)
+    placement.insert(backend_file, texts[backend_file], offset, _mark(_format_backend(RELAY_UPSTREAM, indentation)))
     return placement
+
+
+def _find_backend_offset(files: FilesWithoutMarkedLines, path: Path) -> int:
+    """Return the backend's present place in a file, unless that place is within a section; otherwise the file's end."""
+    offset = find_marked_offset(files.read_complete_text(path), f"backend {_NAME}")
+    sections = (section for section in haproxy.read_sections(files) if section.path == path)
+    if offset is None or any(section.start < offset <= line.start for section in sections for line in section.children):
+        return len(files.read_text(path))
+    return offset
 
 
 def _mark(lines: Sequence[str]) -> Sequence[str]:

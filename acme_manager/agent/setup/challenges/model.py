@@ -86,6 +86,14 @@ def strip_marked_lines(text: str) -> str:
     return _MARKED_LINES.sub("", text) if BEGIN_MARKER in text else text
 
 
+def find_marked_offset(text: str, line: str) -> int | None:
+    """Return where the marked block that has a line belongs in the text without marked lines; None if none has it."""
+    for block in _MARKED_LINES.finditer(text):
+        if line in map(str.strip, block[0].splitlines()):
+            return len(strip_marked_lines(text[: block.start()]))
+    return None
+
+
 def strip_routes(text: str) -> str:
     """Return a file's text without the marked lines and the include lines."""
     return INCLUDE_LINE.sub("", strip_marked_lines(text))

@@ -115,3 +115,13 @@ def test_running_service_takes_precedence_over_its_unit(main_file: Path) -> None
         process.communicate("\n", timeout=60)
     assert paths == [main_file, Path("/srv/a.cfg")]
     assert find_service_config_paths(main_file) == [main_file, main_file.parent / "conf.d"]
+
+
+@pytest.mark.parametrize(("added", "stays"), [(f"\n{BACKEND}", True), ("  maxconn 10\n", False)])
+def test_backend_of_the_route_keeps_its_place_unless_it_splits_a_section(main_file: Path, added: str, stays: bool):
+    main_file.write_text(DEFAULTS + FRONTEND)
+    files = FilesWithoutMarkedLines(haproxy.WEB_SERVER)
+    placement = haproxy_route.place_route(files, RouteRequest(add=["a.test"], needs_relay=True))
+    (route,) = build_file_edits(files, placement.replacements)
+    main_file.write_text(route.after + added)
+    assert are_routes_in_place(haproxy.WEB_SERVER, ["a.test"]) == stays
