@@ -94,7 +94,7 @@ def _take_step(world: World, host: Host, step: Step) -> None:
         host.install_agent(install_command.strip().replace("sudo ", ""))
     elif step.command:
         step.run_command(host.machine)
-        host.is_agent_running |= "systemctl start" in step.command
+        host.is_agent_running |= "systemctl start acme-manager-client" in step.command
         host.has_tls_settings |= step.command.endswith(" sync")
     else:
         (file,) = step.search(r"stop the agent, set a unique host name, delete (\S+) in the agent's `certificate_dir`")
