@@ -24,7 +24,6 @@ from acme_manager.agent.setup.sites.editing import (
     restore_unchanged_text,
 )
 from acme_manager.agent.setup.sites.originals import ChangedSite, DeletedSite, SiteOriginals
-from acme_manager.agent.setup.web_servers.apache_early_includes import reconcile_early_includes
 from acme_manager.agent.setup.web_servers.change import (
     ConfigFileEdit,
     Replacement,
@@ -91,7 +90,6 @@ def plan_site_restoration(
     former_https_names = _select_https_names([*endpoints_before, *added, *deleted])
     lost_names = former_https_names - _select_https_names(_count_endpoints(configuration.list_sites()))
     _remove_stranded_redirects(configuration, lost_names.union(names_without_https))
-    configuration.update(reconcile_early_includes(configuration.texts))
     unused_files = list_unused_redirect_files(configuration.texts, configuration.texts.values())
     configuration.update(dict.fromkeys(unused_files, ""))
     edits = [
@@ -169,6 +167,9 @@ class _Reversal:
                 self._insert_deleted_site(deleted)
         self._configuration.update({path: text for path, text in restored_texts.items() if text})
         self._apply_replacements()
+        created_files = [path for path, text in restored_texts.items() if not (text or is_redirect_file(path))]
+        if self._facts.web_server == "apache":  # a copy in its own file gives its names back to its source
+            self._delete_unused_files(created_files)
         try:
             self._restore_other_sites(restored_texts.keys())
         except SiteRefused as refusal:  # without this site, a name would have no site, or two
@@ -176,7 +177,7 @@ class _Reversal:
             self._configuration.update({path: texts.get(path, "") for path in self._configuration.texts})
             return
         self._apply_replacements()
-        self._delete_unused_files(path for path, text in restored_texts.items() if not (text or is_redirect_file(path)))
+        self._delete_unused_files(created_files)
 
     def _refuse_sites_of_killed_command(self) -> None:
         saved = self._command.saved

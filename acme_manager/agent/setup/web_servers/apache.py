@@ -13,10 +13,8 @@ from typing import TypeVar
 
 import msgspec
 
-from acme_manager.agent.setup.web_servers.apache_early_includes import add_guard, list_early_includes
 from acme_manager.agent.setup.web_servers.apache_placement import CopyPlacer
 from acme_manager.agent.setup.web_servers.change import (
-    ConfigFileEdit,
     Replacement,
     WebServerConfigChange,
     WebServerDriver,
@@ -25,7 +23,6 @@ from acme_manager.agent.setup.web_servers.change import (
     build_file_edits,
     explain_generated_file,
     get_body_indentation,
-    merge_edits,
 )
 from acme_manager.agent.setup.web_servers.key_types import NewCertificate
 from acme_manager.agent.setup.web_servers.local_proxies import find_apache_proxied_names
@@ -57,6 +54,7 @@ from acme_manager.agent.web_config.model import (
     HTTP_PORT,
     HTTPS_PORT,
     Directive,
+    FileReference,
     list_arguments,
     split_host_and_port,
     walk_directives,
@@ -240,25 +238,13 @@ def _plan_edits(files: ConfigFiles, new: NewCertificate) -> WebServerConfigChang
     redirect_edits = context.redirect_files.plan_file_edits(redirects.values())
     if "rewrite" in modules:
         warnings.append(REWRITE_MODULE_WARNING.format(purpose="the redirect to HTTPS"))
-    file_edits = _guard_included_files(files, build_file_edits(files, replacements))
     return msgspec.structs.replace(
         change,
-        edits=[*file_edits, *redirect_edits],
+        edits=[*build_file_edits(files, replacements), *redirect_edits],
         modules=modules,
         redirected_names=planner.list_redirected_names() if redirects else (),
         warnings=warnings,
     )
-
-
-def _guard_included_files(files: ConfigFiles, edits: Sequence[ConfigFileEdit]) -> Sequence[ConfigFileEdit]:
-    """Return the edits, extended by an include guard for each file that the edited files load early."""
-    texts = {edit.path: edit.after for edit in edits}
-    guards = []
-    for path in dict.fromkeys(path for edit in edits for path in list_early_includes(edit.after)):
-        if files.exists(path):
-            text = texts.get(path) or files.read_text(path)
-            guards.append(ConfigFileEdit(path=path, before=text, after=add_guard(path, text)))
-    return merge_edits([*edits, *(guard for guard in guards if guard.after != guard.before)])
 
 
 def read_redirect_context(files: ConfigFiles) -> RedirectContext:
@@ -377,7 +363,7 @@ class _VirtualHostEditor(msgspec.Struct, frozen=True):
             edits,
             self.new,
             file_directives=_FILE_DIRECTIVES,
-            list_references=lambda: _read_with_start_options(read_apache_configuration, self.files).references,
+            list_references=self._list_references,
         )
         finished_sites = set[EditableSite]()
         for snippet, users in snippets.items():
@@ -387,6 +373,9 @@ class _VirtualHostEditor(msgspec.Struct, frozen=True):
         for edit in edits:
             if edit.site not in finished_sites:
                 yield from self._edit_site(edit)
+
+    def _list_references(self) -> Sequence[FileReference]:
+        return _read_with_start_options(read_apache_configuration, self.files).references
 
     def _edit_snippet(self, snippet: Path, edit: SiteEdit) -> Sequence[Replacement]:
         """Return the changes in the included file that has a site's certificate; none if the file is a template."""
@@ -422,8 +411,8 @@ class _VirtualHostEditor(msgspec.Struct, frozen=True):
         elif edit.site_names != site.names:
             yield block.path, Replacement(block.body_start, body_end, self._set_names(body, block, edit.site_names))
         new_body = self._set_names(new_body, block, names)  # also drops a port, which Apache would use in redirects
-        placer = CopyPlacer(self.files, self.global_directives, self.sites)
-        yield block.path, placer.place(f"{start_tag}{new_body}{tag_indentation}</VirtualHost>\n", edit, names)
+        placer = CopyPlacer(self.files, self.global_directives, self.sites, self._list_references)
+        yield placer.place(f"{start_tag}{new_body}{tag_indentation}</VirtualHost>\n", edit, names)
 
     def _format_file_lines(self, edit: SiteEdit) -> str:
         block = edit.site.block

@@ -1,26 +1,26 @@
-"""Places the copy of a virtual host in the file of its source, so that disabling the site disables both."""
+"""Places the copy of a virtual host so that all sites keep their requests, and disabling the site disables both."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
+import re
+from collections.abc import Callable, Iterable, Sequence
 from fnmatch import fnmatchcase
 from pathlib import Path
 
 import attrs
 
-from acme_manager.agent.setup.web_servers.apache_early_includes import (
-    format_early_includes,
-    has_guard,
-    strip_early_loading,
-)
 from acme_manager.agent.setup.web_servers.change import Replacement, WebServerRefused
 from acme_manager.agent.setup.web_servers.sites import EditableSite, SiteEdit, group_by_address
-from acme_manager.agent.web_config.apache import is_name_pattern, parse_apache_config
+from acme_manager.agent.web_config.apache import is_name_pattern
 from acme_manager.agent.web_config.files import ConfigFiles
-from acme_manager.agent.web_config.model import HTTPS_PORT, Directive, walk_directives
+from acme_manager.agent.web_config.model import HTTPS_PORT, Directive, FileReference, walk_directives
 
-_ORDER_DEPENDENT_DIRECTIVES = frozenset({"define", "undefine", "macro", "use"})
-_ADDITIVE_DIRECTIVES = frozenset({"listen", "define"})
+_SEPARATE_FILE = """\
+# HTTPS for the site in {source}, while that site is enabled.
+# Apache prefers the first site, so this file must be loaded after {predecessor}.
+<IfFile "{source}">
+{copy}</IfFile>
+"""
 
 
 @attrs.frozen
@@ -30,12 +30,13 @@ class CopyPlacer:
     files: ConfigFiles
     directives: Sequence[Directive]
     sites: Sequence[EditableSite]
+    list_references: Callable[[], Iterable[FileReference]]
 
-    def place(self, copy: str, edit: SiteEdit, names: Sequence[str]) -> Replacement:
-        """Return the insertion of a copy with these names into its source's file. Raises WebServerRefused.
+    def place(self, copy: str, edit: SiteEdit, names: Sequence[str]) -> tuple[Path, Replacement]:
+        """Return the insertion of a copy with these names, and its file. Raises WebServerRefused.
 
         The copy precedes the wildcards that would hide it. It follows the default site, and the sites that its own
-        wildcards would hide. If those sites are in later files, the insertion loads these files early.
+        wildcards would hide. The copy is in its source's file, unless those sites are in later files.
         """
         source = edit.site
         path = source.block.path
@@ -55,19 +56,33 @@ class CopyPlacer:
                     )
                 self._require_earlier_defaults(defaults, site, names[0])
                 self._require_same_variables(copy, source, site)
-                return Replacement(site.block.start, site.block.start, f"{copy}\n")
+                return path, Replacement(site.block.start, site.block.start, f"{copy}\n")
+        if predecessors and self.sites.index(predecessors[-1]) > self.sites.index(anchor):
+            file = self._name_separate_file(source, predecessors[-1], neighbors, names)
+            self._require_same_variables(copy, source, predecessors[-1], file_end=True)
+            text = _SEPARATE_FILE.format(source=path, predecessor=predecessors[-1].block.path.name, copy=copy)
+            return file, Replacement(0, 0, text)
         self._require_same_variables(copy, source, anchor)
-        later_files = dict.fromkeys(site.block.path for site in predecessors if self._may_load_later(site, anchor))
-        for file in later_files:
-            obstacle = self._explain_fixed_position(file, anchor, later_files)
-            if obstacle:
-                raise WebServerRefused(
-                    f"an HTTPS site in {path} would take requests from the site in {file}, which can't be loaded "
-                    f"earlier, because {obstacle}: have Apache load {path} later, such as by renaming that file"
-                )
         ends_line = self.files.read_text(path).endswith("\n", 0, anchor.block.end)
-        lines = f"{format_early_includes(later_files)}\n{copy}"
-        return Replacement(anchor.block.end, anchor.block.end, lines if ends_line else f"\n{lines}")
+        return path, Replacement(anchor.block.end, anchor.block.end, f"\n{copy}" if ends_line else f"\n\n{copy}")
+
+    def _name_separate_file(
+        self, source: EditableSite, predecessor: EditableSite, neighbors: Sequence[EditableSite], names: Sequence[str]
+    ) -> Path:
+        """Return a file for a copy that Apache loads right after the predecessor's file. Raises WebServerRefused."""
+        earlier_file = predecessor.block.path
+        label = re.sub(r"[^\w.-]", "_", names[0], flags=re.ASCII)
+        file = earlier_file.with_stem(f"{earlier_file.stem}_then_{label}")  # `_` sorts after the suffix's dot
+        patterns = (reference.path for reference in self.list_references() if not reference.site_block)
+        is_included = any(pattern == file.parent or file.match(str(pattern)) for pattern in patterns)
+        wildcard_files = (site.block.path for site in neighbors if _hides_any_name(set(site.names) - set(names), names))
+        is_hidden = any(other.parent != file.parent or other.name < file.name for other in wildcard_files)
+        if is_hidden or not is_included:
+            raise WebServerRefused(
+                f"an HTTPS site in {source.block.path} would take requests from the site in {earlier_file}: have "
+                f"Apache load {source.block.path} later, such as by renaming that file"
+            )
+        return file
 
     def _require_earlier_defaults(self, defaults: Sequence[EditableSite], wildcard: EditableSite, name: str) -> None:
         """Raise WebServerRefused if a copy directly before a site with a wildcard would become a default site."""
@@ -79,62 +94,19 @@ class CopyPlacer:
                     "separate <VirtualHost> that follows the default site"
                 )
 
-    def _may_load_later(self, site: EditableSite, anchor: EditableSite) -> bool:
-        """Return True if a site follows the anchor, or would follow once the site that loads it early is disabled."""
-        path = site.block.path
-        own_path = anchor.block.path
-        if self.sites.index(site) > self.sites.index(anchor):
-            return True
-        if path == own_path or not has_guard(self.files.read_text(path)):
-            return False
-        return path.parent != own_path.parent or path.name > own_path.name
-
-    def _require_same_variables(self, copy: str, source: EditableSite, anchor: EditableSite) -> None:
-        """Raise WebServerRefused if a variable of the copy has another value beside the anchor than in the source."""
-        variable = _find_defined_variable(copy, self._list_between(source, anchor))
+    def _require_same_variables(
+        self, copy: str, source: EditableSite, anchor: EditableSite, *, file_end: bool = False
+    ) -> None:
+        """Raise WebServerRefused if a variable of the copy has another value beside the anchor, or after its file."""
+        directives = [*self._list_between(source, anchor)]
+        if file_end:
+            directives += (directive for directive in self.directives if directive.path == anchor.block.path)
+        variable = _find_defined_variable(copy, directives)
         if variable:
             raise WebServerRefused(
                 f"the HTTPS site can't stand beside its source in {source.block.path}, and elsewhere {variable} has "
                 "another value: give each site's variables their own names"
             )
-
-    def _explain_fixed_position(self, file: Path, anchor: EditableSite, moved_files: Collection[Path]) -> str:
-        """Return why loading one of the `moved_files` directly after the anchor is unsafe; empty if it is safe."""
-        moved = [site for site in self.sites if site.block.path == file]
-        obstacle = next((site.obstacle for site in moved if site.obstacle), "")
-        if obstacle:
-            return obstacle
-        text = strip_early_loading(self.files.read_text(file))
-        own_directives = parse_apache_config(text, file)
-        has_includes = any(directive.name.startswith("include") for directive in own_directives)
-        if has_includes or any(item.name in _ORDER_DEPENDENT_DIRECTIVES for item in walk_directives(own_directives)):
-            return "that file has includes, macros or variables"
-        if self.sites.index(moved[0]) < self.sites.index(anchor):  # another site already loads the file early
-            return ""
-        overtaken = [item for item in self._list_between(anchor, moved[0]) if item.path not in moved_files]
-        variable = _find_defined_variable(text, overtaken)
-        if variable:
-            return f"that file uses {variable}"
-        settings = {item.name for item in self.directives if item.path == file and not item.body_start}
-        for directive in overtaken:
-            if directive.name in settings - _ADDITIVE_DIRECTIVES:
-                return f"that file overrides `{directive.words[0]}` in {directive.path}"
-        rival = self._find_overtaken_rival(moved, anchor, moved_files)
-        return f"that file would then take requests from the site in {rival.block.path}" if rival else ""
-
-    def _find_overtaken_rival(
-        self, moved: Sequence[EditableSite], anchor: EditableSite, moved_files: Collection[Path]
-    ) -> EditableSite | None:
-        """Return a site that would lose a name, or its role as the default, if some sites came after the anchor."""
-        between = self.sites[self.sites.index(anchor) + 1 : self.sites.index(moved[-1])]
-        overtaken = {site for site in between if site.block.path not in moved_files}
-        for group in group_by_address(self.sites).values():
-            for site in (site for site in moved if site in group):
-                for rival in (rival for rival in group[: group.index(site)] if rival in overtaken):
-                    shares_name = not set(site.names).isdisjoint(rival.names)
-                    if rival is group[0] or shares_name or _hides_any_name(site.names, rival.names):
-                        return rival
-        return None
 
     def _list_between(self, site: EditableSite, other: EditableSite) -> Sequence[Directive]:
         """Return the top-level directives from the earlier of two sites up to the later one."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
 from difflib import unified_diff
+from fnmatch import fnmatchcase
 from functools import partial
 from pathlib import Path
 from typing import TypeVar
@@ -146,8 +147,14 @@ class PlannedConfigFiles(ConfigFiles):
         return self.read_once(("is folder", path), partial(super().is_folder, path))
 
     def list_folder(self, folder: Path, pattern: str = "*") -> list[Path]:
-        """Return the sorted entries that match a pattern, as far as the readings show them."""
+        """Return the sorted entries that match a pattern, as far as the readings show them.
+
+        A new file counts only beside other matches. The files of redirects and routes each have their own pattern.
+        """
         entries = self.read_once(("entries", folder, pattern), partial(super().list_folder, folder, pattern))
+        new_files = self._readings.get_planned_files(folder) - set(entries) if entries else set()
+        if new_files:
+            entries = sorted([*entries, *(file for file in new_files if fnmatchcase(file.name, pattern))], key=str)
         return list(self._readings.select_visible(entries))
 
     def expand(self, pattern: Path) -> list[Path]:

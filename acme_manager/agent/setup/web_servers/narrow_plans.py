@@ -14,7 +14,6 @@ from pathlib import Path
 from msgspec.structs import astuple, replace
 
 from acme_manager.agent.setup.web_servers import apache, nginx
-from acme_manager.agent.setup.web_servers.apache_early_includes import list_early_includes
 from acme_manager.agent.setup.web_servers.change import (
     ConfigFileEdit,
     PlannedConfigFiles,
@@ -140,7 +139,7 @@ def _stays_within_own_sites(change: WebServerConfigChange, new: NewCertificate, 
     if change.left_out or change.previous or not change.edits:
         return False
     for edit in change.edits:
-        if not (edit.path in own_files or is_redirect_file(edit.path)) or any(list_early_includes(edit.after)):
+        if not (edit.path in own_files or is_redirect_file(edit.path)):
             return False
     return not any(
         outcome.is_new_address or (outcome.is_changing and outcome.name not in new.names) for outcome in change.outcomes

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
+from collections.abc import Set as AbstractSet
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -23,13 +24,22 @@ class ConfigReadings:
         self._users = defaultdict[Hashable, set[Hashable]](set)  # of each result, and of each file's planned text
         self._running: list[Hashable] = []
         self._planned_texts: Mapping[Path, str] = {}
+        self._planned_files = defaultdict[Path, set[Path]](set)  # by folder
 
     def use_planned_texts(self, texts: Mapping[Path, str]) -> None:
         """Make some texts the planned texts, and drop the results that depend on a different text."""
         previous = self._planned_texts
         if texts is not previous:
             self._drop_users(path for path, _ in previous.items() ^ texts.items())
+            for path in previous.keys() ^ texts.keys():
+                self._planned_files[path.parent] ^= {path}
+                self._drop_users([path.parent])
             self._planned_texts = texts
+
+    def get_planned_files(self, folder: Path) -> AbstractSet[Path]:
+        """Return the files of a folder that have a planned text."""
+        self._record_use(folder)
+        return self._planned_files[folder]
 
     def get_planned_text(self, path: Path) -> str | None:
         """Return the planned text of a file; None if the file has no edit."""

@@ -1,7 +1,8 @@
-"""An Apache site's HTTPS block is in the site's own file, and the other sites keep their requests."""
+"""An Apache site's HTTPS block is disabled with the site, and the other sites keep their requests."""
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
@@ -25,11 +26,29 @@ def test_default_site_stays_first_whichever_sites_are_disabled(host: ApacheHost)
     for name in ("alpha", "blog", "wiki"):
         host.install(f"{name}.test")
     assert host.list_https_files() == ["ssl", "alpha", "blog", "wiki"]
-    assert "Include" not in host.read()["wiki"]
+    assert ":443" in host.read()["wiki"]
     (host.sites / "alpha.conf").unlink()
     assert host.list_https_files() == ["ssl", "blog", "wiki"]
     (host.sites / "ssl.conf").unlink()
     assert host.list_https_files() == ["blog", "wiki"]
+
+
+def test_files_can_be_copied_disabled_and_enabled_again(host: ApacheHost) -> None:
+    shop = plain_site("shop.test", *host.tls_lines("shop.test"), address="*:443")
+    (host.sites / "ssl.conf").unlink()
+    host.write(blog=plain_site("blog.test"), shop=shop)
+    host.install("blog.test")
+    host.write(wiki=host.read()["shop"].replace("ServerName shop", "ServerName wiki"))
+    assert host.list_https_files() == ["shop", "blog", "wiki"]
+    disabled = (host.sites / "blog.conf").rename(host.folder / "blog.conf")
+    assert host.list_https_files() == ["shop", "wiki"]
+    disabled.rename(host.sites / "blog.conf")
+    assert host.list_https_files() == ["shop", "blog", "wiki"]
+
+
+def test_plan_predicts_the_certificate_of_a_copy_in_its_own_file(host: ApacheHost) -> None:
+    host.write(blog=plain_site("blog.test"))
+    assert host.plan("blog.test").newly_covered_names == ["blog.test"]
 
 
 @pytest.mark.parametrize("edit", ["", "# edited\n"])
@@ -40,7 +59,7 @@ def test_undo_in_any_order_keeps_the_default_and_leaves_no_line(
     host.write(alpha=plain_site("alpha.test"), blog=plain_site("blog.test"))
     original = host.read()
     records = {name: host.install(f"{name}.test") for name in ("alpha", "blog")}
-    host.write(**{name: edit + text for name, text in host.read().items()})
+    host.write(**{name: edit + text for name, text in host.read().items() if name in original})
     host.undo(records[first])
     assert host.list_https_files() == ["ssl", second]
     host.undo(records[second])
@@ -68,7 +87,7 @@ def test_wildcard_copy_follows_the_sites_that_it_would_hide(host: ApacheHost) ->
     shop = plain_site("shop.a.test", *host.tls_lines("shop.a.test"), address="*:443")
     host.write(all=plain_site("a.test", "ServerAlias *.a.test"), tshop=shop)
     host.install("a.test", "*.a.test")
-    assert host.list_https_files() == ["ssl", "tshop", "all"]
+    assert host.list_https_files() == ["ssl", "tshop", "a"]
 
 
 def test_copy_gets_the_variables_of_its_source(host: ApacheHost) -> None:
@@ -79,21 +98,15 @@ def test_copy_gets_the_variables_of_its_source(host: ApacheHost) -> None:
     assert host.read()["web"].split("Define dir b")[0].count("ServerName a.test") == 2
 
 
-@pytest.mark.parametrize(
-    ("start", "other_file", "reason"),
-    [
-        ("# Ansible managed\n", "", "another program generates"),
-        ("Define dir default\n", "", "has includes, macros or variables"),
-        ("ServerAdmin ${admin}\n", "Define admin a@a.test\n", r"uses \${admin}"),
-        ("SSLProtocol TLSv1.3\n", "SSLProtocol all\n", "overrides `SSLProtocol`"),
-        (plain_site("a.test", "ServerAlias *.a.test"), plain_site("x.a.test"), "would then take requests"),
-    ],
-)
-def test_site_is_refused_if_the_default_site_cannot_be_loaded_earlier(
-    host: ApacheHost, start: str, other_file: str, reason: str
-) -> None:
-    host.write(blog=plain_site("blog.test"), other=other_file, ssl=start + host.read()["ssl"])
-    with pytest.raises(WebServerRefused, match=f"{reason}.* renaming that file"):
+@pytest.mark.parametrize("obstacle", ["variable", "fixed include"])
+def test_site_is_refused_if_its_copy_cannot_follow_the_default_site(host: ApacheHost, obstacle: str) -> None:
+    host.write(blog="Define dir blog\n" + plain_site("blog.test", "DocumentRoot /${dir}"))
+    if obstacle == "variable":
+        host.write(ssl=host.read()["ssl"] + "Define dir other\n")
+    else:
+        includes = [f"IncludeOptional {host.sites}/{name}.conf\n" for name in ("blog", "ssl", "zblog")]
+        host.config.write_text(re.sub("IncludeOptional .*", "".join(includes), host.config.read_text()))
+    with pytest.raises(WebServerRefused, match=r"\${dir} has another value|renaming that file"):
         host.plan("blog.test")
     (host.sites / "blog.conf").rename(host.sites / "zblog.conf")
     host.install("blog.test")
