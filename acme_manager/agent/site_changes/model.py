@@ -111,7 +111,7 @@ class ComparedSite(msgspec.Struct, frozen=True, kw_only=True):
     identity: str = ""
     foreign_files: Sequence[Path] = ()
     uncovered_names: Sequence[str] = ()  # that get a managed certificate which does not cover them
-    names_without_tls: Sequence[str] = ()  # that redirect to HTTPS, but are missing from the TLS block in `file`
+    names_without_tls: Sequence[str] = ()  # that are on port 80, but are missing from the TLS block in `file`
     left_out_names: Sequence[str] = ()  # that a person has left out of the site's managed certificate
     own_certificate_names: Sequence[str] = ()  # that keep an unmanaged certificate, unlike the site's other names
 

@@ -146,9 +146,8 @@ class SiteExaminer:
                 any(file.identity and is_name_covered(file.names, name) for file in block.certificates)
                 for block in tls_blocks
             )
-        if not all(block.redirects_to_https for block in blocks):
+        if any(_can_get_tls(group, block) for block in blocks):
             return name in self._caught_names
-        # Such a block can't get TLS, because the block would then redirect to itself.
         candidates = (*self._by_name.get(name, ()), *self._by_name.get(get_covering_wildcard(name), ()))
         return any(
             certificate.identity in self._served_identities and is_name_covered(certificate.names, name)
@@ -156,12 +155,12 @@ class SiteExaminer:
         )
 
     def _lacks_tls_block(self, group: BlockGroup, name: str) -> bool:
-        """Return True if a name of a site with TLS only redirects to HTTPS, where no certificate will cover the name.
+        """Return True if a name of a site with TLS is only on port 80, and no certificate will cover the name.
 
         The setup adds no name to a TLS block. Regular expressions are not evaluated, and may match any name.
         """
         blocks = group.blocks_by_name[name]
-        if any(block.has_tls or not block.redirects_to_https for block in blocks) or not group.blocks[0].has_tls:
+        if any(block.has_tls or _can_get_tls(group, block) for block in blocks) or not group.blocks[0].has_tls:
             return False
         answering_blocks = (
             block
@@ -197,6 +196,12 @@ def _describe_site(group: BlockGroup, uncovered_names: Sequence[str]) -> Compare
         foreign_files=list(dict.fromkeys(file.path for file in files if not file.identity)),
         uncovered_names=uncovered_names,
     )
+
+
+def _can_get_tls(group: BlockGroup, block: SiteBlock) -> bool:
+    """Return False for a block that would redirect to itself, or that has a name of one of the site's TLS blocks."""
+    namesakes = (other for name in block.names for other in group.blocks_by_name.get(name, ()))
+    return not block.redirects_to_https and (block.has_tls or not any(other.has_tls for other in namesakes))
 
 
 def _is_uncovered(group: BlockGroup, name: str) -> bool:

@@ -124,8 +124,8 @@ def describe_unchanged_sites(comparison: SiteComparison, options: SyncOptions) -
         is_selected = not options.site_names or not set(options.site_names).isdisjoint(site.names)
         if site.names_without_tls and is_selected:
             message = (
-                "redirects to HTTPS, where clients get another site's certificate, because the site's TLS block lacks "
-                f"the name. Add the name to the TLS block in {site.file}, and reload the web server."
+                "gets another site's certificate on HTTPS, because only the site's block for port 80 has the name. "
+                f"Add the name to the TLS block in {site.file}, and reload the web server."
             )
             yield SyncNotice(subjects=site.names_without_tls, message=message)
         has_wrong_files = site.status is SiteStatus.OTHER_FILES and site.uncovered_names

@@ -241,6 +241,13 @@ def test_name_that_only_redirects_needs_a_tls_block(blocks: list[SiteBlock], exp
     assert [name for site in comparison.sites for name in site.names_without_tls] == expected
 
 
+def test_alias_in_the_http_block_alone_is_reported_instead_of_repaired() -> None:
+    blocks = [OTHER_FALLBACK, tls("a.test", A), plain(BOTH)]
+    comparison = compare(blocks, [A, B])
+    assert [name for site in comparison.sites for name in site.names_without_tls] == ["www.a.test"]
+    assert not summarize_changes(comparison)
+
+
 @pytest.mark.parametrize(("option", "expected"), [("", "a.test"), ("default_server", "b.test")])
 def test_https_fallback_is_the_declared_or_else_the_first_site(option: str, expected: str, tmp_path: Path) -> None:
     file = tmp_path / "nginx.conf"
