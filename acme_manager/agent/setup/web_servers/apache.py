@@ -402,8 +402,8 @@ class _VirtualHostEditor(msgspec.Struct, frozen=True):
         if not site.tls_addresses:
             hosts = (f"[{host}]" if ":" in host else host for host in edit.https_hosts)
             start_tag = f"{tag_indentation}<VirtualHost {' '.join(f'{host}:{HTTPS_PORT}' for host in hosts)}>\n"
-            new_body = self._remove_directives(new_body, block.path, {"sslengine"})
-            new_body += self._indent(["SSLEngine on"], block)
+            other_lines = self._remove_directives(new_body, block.path, {"sslengine"})
+            new_body = self._indent(["SSLEngine on"], block) + other_lines
             names = self.new.names if site.is_catch_all and edit.site_names == site.names else edit.site_names
         elif not names:
             yield block.path, Replacement(block.body_start, body_end, new_body)
@@ -443,6 +443,14 @@ class _VirtualHostEditor(msgspec.Struct, frozen=True):
         # Only an alias can be a pattern, and without a ServerName, the virtual host would take the machine's name.
         server_name = next((name for name in names if not is_name_pattern(name)), re.sub(r"[*?]", "wildcard", names[0]))
         lines = [f"ServerName {server_name}", *(f"ServerAlias {name}" for name in names if name != server_name)]
+        directives = [directive for directive in block.children if directive.name in _NAME_DIRECTIVES]
+        listed_names = list_server_names(block)
+        if set(listed_names) <= set(names) and any(directive.path != block.path for directive in directives):
+            # The include stays, so that its later edits apply to both ports. The last ServerName wins.
+            has_port = any(":" in name for name in list_arguments(directives, "servername"))
+            lines = [f"ServerName {server_name}"] if has_port else []
+            lines += [f"ServerAlias {name}" for name in names if name not in listed_names]
+            return body + self._indent(lines, block)
         return self._indent(lines, block) + self._remove_directives(body, block.path, _NAME_DIRECTIVES)
 
     def _remove_directives(self, text: str, path: Path, names: Collection[str]) -> str:

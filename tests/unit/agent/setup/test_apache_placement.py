@@ -90,6 +90,17 @@ def test_wildcard_copy_follows_the_sites_that_it_would_hide(host: ApacheHost) ->
     assert host.list_https_files() == ["ssl", "tshop", "a"]
 
 
+@pytest.mark.parametrize(("port", "last_line"), [("", ""), (":80", "    ServerName wiki.test\n")])
+def test_copy_keeps_the_include_that_has_its_names(host: ApacheHost, port: str, last_line: str) -> None:
+    snippet = host.folder / "wiki.inc"
+    snippet.write_text(f"ServerName wiki.test{port}\n")
+    host.write(wiki=f"<VirtualHost *:80>\n    Include {snippet}\n</VirtualHost>\n")
+    host.install("wiki.test")
+    assert "<VirtualHost *:443>\n    SSLEngine on\n    SSLCertificateFile " in host.read()["wiki"]
+    assert host.read()["wiki"].endswith(f".key\n    Include {snippet}\n{last_line}</VirtualHost>\n")
+    assert host.list_https_files() == ["ssl", "wiki"]
+
+
 def test_copy_gets_the_variables_of_its_source(host: ApacheHost) -> None:
     sites = [f"Define dir {name}\n{plain_site(f'{name}.test', 'DocumentRoot /${dir}')}" for name in ("a", "b")]
     host.write(web="".join(sites))
