@@ -98,6 +98,13 @@ Listen ADDRESS:443
     RewriteCond %{SERVER_NAME} =shop.example.test
     RewriteRule ^ https://%{SERVER_NAME}%{REQUEST_URI} [END,NE,R=permanent]
     ProxyPass / http://127.0.0.1:1/
+    <Proxy *>
+        Order allow,deny
+        Deny from all
+    </Proxy>
+    <Proxy http://127.0.0.1:1/*>
+        Allow from all
+    </Proxy>
 </VirtualHost>
 <VirtualHost ADDRESS:443>
     ServerName shop.example.test
@@ -134,7 +141,10 @@ Listen ADDRESS:443
 """
 APACHE_MODULES = "".join(
     f"LoadModule {name}_module /usr/lib/apache2/modules/mod_{name}.so\n"
-    for name in "mpm_prefork authz_core authz_user authn_core auth_basic alias ssl rewrite proxy proxy_http".split()  # noqa: SIM905
+    for name in (
+        *("mpm_prefork", "authz_core", "authz_user", "authn_core", "auth_basic", "access_compat"),
+        *("alias", "ssl", "rewrite", "proxy", "proxy_http"),
+    )
 )
 HAPROXY = """defaults
     mode http

@@ -61,11 +61,17 @@ _RULES = f"""\
     <If "%{{REQUEST_FILENAME}} -strmatch 'proxy:{_RELAY_URL}*'">
         RewriteEngine off
         Require all granted
+        <IfModule mod_access_compat.c>
+            Allow from all
+        </IfModule>
         ProxyErrorOverride off
     </If>
     <ElseIf "{_IS_CHALLENGE} && %{{IS_SUBREQ}} == 'true'">
         RewriteEngine off
         Require all granted
+        <IfModule mod_access_compat.c>
+            Allow from all
+        </IfModule>
     </ElseIf>
     <ElseIf "{_IS_CHALLENGE} && -z %{{QUERY_STRING}} && ! -f '{_WEBROOT_FILE}'">
         RewriteEngine on
@@ -91,6 +97,9 @@ def format_direct_forwarding(names: Sequence[str], upstream: str) -> Sequence[st
         f"<If \"%{{REQUEST_FILENAME}} -strmatch 'proxy:{target}*'\">",
         "    RewriteEngine off",
         "    Require all granted",
+        "    <IfModule mod_access_compat.c>",
+        "        Allow from all",
+        "    </IfModule>",
         "    ProxyErrorOverride off",
         "</If>",
         f'<ElseIf "{_IS_CHALLENGE} && %{{HTTP_HOST}} =~ m#{host_pattern}#i">',
