@@ -11,7 +11,7 @@ import attrs
 
 from acme_manager.agent.setup.web_servers.change import Replacement, WebServerRefused
 from acme_manager.agent.setup.web_servers.sites import EditableSite, SiteEdit, group_by_address
-from acme_manager.agent.web_config.apache import is_name_pattern
+from acme_manager.agent.web_config.apache import is_name_pattern, parse_apache_config
 from acme_manager.agent.web_config.files import ConfigFiles
 from acme_manager.agent.web_config.model import HTTPS_PORT, Directive, FileReference, walk_directives
 
@@ -77,7 +77,9 @@ class CopyPlacer:
         is_included = any(pattern == file.parent or file.match(str(pattern)) for pattern in patterns)
         wildcard_files = (site.block.path for site in neighbors if _hides_any_name(set(site.names) - set(names), names))
         is_hidden = any(other.parent != file.parent or other.name < file.name for other in wildcard_files)
-        if is_hidden or not is_included:
+        directives = walk_directives(parse_apache_config(self.files.read_text(earlier_file), earlier_file))
+        has_macro = any(directive.name == "macro" for directive in directives)  # whose sites may be loaded much later
+        if is_hidden or has_macro or not is_included:
             raise WebServerRefused(
                 f"an HTTPS site in {source.block.path} would take requests from the site in {earlier_file}: have "
                 f"Apache load {source.block.path} later, such as by renaming that file"

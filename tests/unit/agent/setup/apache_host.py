@@ -61,7 +61,9 @@ class ApacheHost:
     def list_https_files(self) -> list[str]:
         """Return the files of the sites on port 443, in Apache's order. A copy's own file counts as its site's."""
         report = self.run("-t", "-D", "DUMP_VHOSTS")
-        return re.findall(r"(?:port 443 namevhost|^\*:443) +\S+ \(\S+/(?:\S+_then_)?(\w+)[\w.]*\.conf:", report, re.MULTILINE)
+        return re.findall(
+            r"(?:port 443 namevhost|^\*:443) +\S+ \(\S+/(?:\S+_then_)?(\w+)[\w.]*\.conf:", report, re.MULTILINE
+        )
 
     def plan(self, *names: str) -> WebServerConfigChange:
         agent_folder = self.folder / "agent"
