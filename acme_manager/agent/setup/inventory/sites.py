@@ -10,6 +10,7 @@ import attrs
 
 from acme_manager.agent.setup.inventory.model import FileUser
 from acme_manager.agent.setup.web_servers import apache
+from acme_manager.agent.setup.web_servers.apache_placement import is_copy_of_disabled_site
 from acme_manager.agent.setup.web_servers.change import ConfigFileEdit, PlannedConfigFiles, WebServerDriver
 from acme_manager.agent.setup.web_servers.key_types import NewCertificate
 from acme_manager.agent.setup.web_servers.processes import list_running_config_files
@@ -61,6 +62,9 @@ def read_web_server_sites(name: str, server: WebServerDriver, edits: Sequence[Co
     }
     loaded_files = [*server.list_code_files(files), *files.accessed_paths, *files.read_paths]
     loaded_files += [path for paths in list_running_config_files(server.process_names) for path in paths]
+    disabled_files = [
+        path for path in list(files.read_paths) if name == "apache" and is_copy_of_disabled_site(files, path)
+    ]
     main_file = server.locate_main_file()
     has_own_folder = main_file.parent.name in {*server.process_names, "conf"}
     return WebServerSites(
@@ -70,7 +74,7 @@ def read_web_server_sites(name: str, server: WebServerDriver, edits: Sequence[Co
         covered_names=_list_covered_names(listeners.values(), has_own_acme_client=name == "caddy"),
         mod_md_names=_list_mod_md_names(files, listeners.values()) if name == "apache" else (),
         folder=main_file.parent if has_own_folder else main_file,
-        loaded_files=set(map(os.path.realpath, loaded_files)),
+        loaded_files=set(map(os.path.realpath, loaded_files)) - set(map(os.path.realpath, disabled_files)),
     )
 
 

@@ -15,12 +15,21 @@ from acme_manager.agent.web_config.apache import is_name_pattern, parse_apache_c
 from acme_manager.agent.web_config.files import ConfigFiles
 from acme_manager.agent.web_config.model import HTTPS_PORT, Directive, FileReference, walk_directives
 
+_SEPARATE_FILE_INFIX = "_then_"  # `_` sorts after the dot of the preceding file's suffix
 _SEPARATE_FILE = """\
 # HTTPS for the site in {source}, while that site is enabled.
 # Apache prefers the first site, so this file must be loaded after {predecessor}.
 <IfFile "{source}">
 {copy}</IfFile>
 """
+
+
+def is_copy_of_disabled_site(files: ConfigFiles, path: Path) -> bool:
+    """Return True for a copy's own file that has no effect, although Apache reads it. Raises WebConfigUnreadable."""
+    return _SEPARATE_FILE_INFIX in path.name and all(
+        section.name == "iffile" and section.words[-1].startswith("/") and not files.exists(Path(section.words[-1]))
+        for section in parse_apache_config(files.read_text(path), path)
+    )
 
 
 @attrs.frozen
@@ -72,7 +81,7 @@ class CopyPlacer:
         """Return a file for a copy that Apache loads right after the predecessor's file. Raises WebServerRefused."""
         earlier_file = predecessor.block.path
         label = re.sub(r"[^\w.-]", "_", names[0], flags=re.ASCII)
-        file = earlier_file.with_stem(f"{earlier_file.stem}_then_{label}")  # `_` sorts after the suffix's dot
+        file = earlier_file.with_stem(f"{earlier_file.stem}{_SEPARATE_FILE_INFIX}{label}")
         patterns = (reference.path for reference in self.list_references() if not reference.site_block)
         is_included = any(pattern == file.parent or file.match(str(pattern)) for pattern in patterns)
         wildcard_files = (site.block.path for site in neighbors if _hides_any_name(set(site.names) - set(names), names))
