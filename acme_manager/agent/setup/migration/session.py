@@ -78,7 +78,8 @@ class MigrationSession(RequestSession):
         inventory = take_inventory(places)
         request.candidates = choose_candidates(inventory, preview.given_names)
         if not request.candidates:
-            message = "this host has no site or certificate to propose: add a site, and run the same command again"
+            # The Ansible module `host_migration` recognizes these words.
+            message = "this host has no site or certificate to migrate: add a site, and run the same command again"
             raise Conflict("\n".join([message, *describe_unproposed_certificates(inventory), *inventory.problems]))
         request.may_use_port_80 = HostFacts(places).web_servers.on_port_80 is None
         proposed = request.candidates
