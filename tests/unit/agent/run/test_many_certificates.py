@@ -59,7 +59,7 @@ async def test_first_installations_share_writes_of_the_state_file(host: Host, mo
     with monkeypatch.context() as patch:
         patch.setattr(state_file.AgentStateFile, "write_deferred_changes", Mock(side_effect=EOFError))
         if is_killed:
-            with pytest.raises((EOFError, ExceptionGroup)):
+            with pytest.RaisesGroup(EOFError, allow_unwrapped=True, flatten_subgroups=True):
                 await host.run()
             assert host.text(f"{IDENTITIES[-1]}.crt")
             assert (await read_state(host)).certificates.keys() == set(IDENTITIES[:6])
