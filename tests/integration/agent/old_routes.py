@@ -2,6 +2,7 @@
 
 # ruff: noqa: E501 recorded lines
 
+END_OF_FILE = ""
 OLD_ROUTES = {
     "nginx": {
         "    listen ADDRESS:80;\n    server_name plain": """# Names: plain.example.test
@@ -28,7 +29,7 @@ RewriteRule ^/[.]well-known/acme-challenge/([A-Za-z0-9_-]+)$ http://127.0.0.1:40
 http-request allow if { path_beg /.well-known/acme-challenge/ } acme-manager-challenge
 """,
         "    use_backend certbot": "use_backend acme-manager-challenge if { path_beg /.well-known/acme-challenge/ } acme-manager-challenge\n",
-        "backend certbot\n    server": """# Names: plain.example.test
+        END_OF_FILE: """# Names: plain.example.test
 backend acme-manager-challenge
     mode http
     server responder 127.0.0.1:402 no-check no-ssl no-send-proxy no-send-proxy-v2

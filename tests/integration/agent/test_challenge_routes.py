@@ -15,7 +15,7 @@ from acme_manager.agent.setup.sites.restore import plan_site_restoration
 from acme_manager.agent.setup.web_servers.detection import get_web_server_name
 from acme_manager.agent.web_config.files import ConfigFiles
 from acme_manager.common.net.http01 import ACME_CHALLENGE_PATH, PROBE_TOKEN
-from tests.integration.agent.old_routes import OLD_ROUTES
+from tests.integration.agent.old_routes import END_OF_FILE, OLD_ROUTES
 from tests.integration.agent.routed_host import (
     ALIAS,
     CHALLENGE,
@@ -41,7 +41,7 @@ def add_old_route(kind):
     config = CONFIGS[kind]
     for successor, lines in OLD_ROUTES[kind].items():
         marked = f"# BEGIN acme-manager challenge route\n{lines}# END acme-manager challenge route\n"
-        config = config.replace(successor, marked + successor, 1)
+        config = config + marked if successor == END_OF_FILE else config.replace(successor, marked + successor, 1)
     return config
 
 
