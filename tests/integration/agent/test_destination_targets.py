@@ -140,7 +140,7 @@ async def test_target_of_an_earlier_release_is_kept_through_every_change(host, d
     for edit in ({"issuer": "other", "san": "news.example.com"}, {"name": "site"}):  # on the server, then in the entry
         before = destination.read()
         fields = certificate_to_json(host.server.stored.pop("web").certificate)
-        await host.server.create_certificate({**fields, **edit})
+        host.server.add_certificate({**fields, **edit})
         entry = {**entry, **edit}
         assert not await destination.deliver(entry), edit
         assert destination.read() != before, edit

@@ -1,13 +1,12 @@
-"""An in-memory server and a temporary host for agent tests. A test CA issues certificates immediately."""
+"""A temporary host for agent tests. The fixture `host` connects its agent to the fake server."""
 
 from __future__ import annotations
 
-import base64
 import errno
 import os
-from collections.abc import AsyncIterator, Collection, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -15,11 +14,6 @@ from typing import Any
 import attrs
 import pytest
 import yaml
-from cryptography import x509
-from cryptography.hazmat.primitives import hashes
-from cryptography.hazmat.primitives.asymmetric import ec
-from cryptography.hazmat.primitives.serialization import Encoding
-from msgspec.structs import replace
 from prometheus_client import CollectorRegistry
 
 from acme_manager.agent.cli.certificate_delete import list_possible_uses
@@ -29,26 +23,12 @@ from acme_manager.agent.monitoring.metrics import AgentMetrics
 from acme_manager.agent.operations import access_release
 from acme_manager.agent.run import runner as runner_module
 from acme_manager.agent.run.runner import AgentRunner, AgentRunResult
-from acme_manager.agent.server.client import EabCredentials
-from acme_manager.agent.server.errors import OrderFailed, ServerRejectedRequest, ServerUnavailable
-from acme_manager.agent.server.offered_trust import OfferedTrust
 from acme_manager.agent.setup.enrollment import installed as installed_enrollments
-from acme_manager.agent.state.model import AgentState, CertificateStateEntry, serialize_state_file
-from acme_manager.common.errors import OrderInProgress
+from acme_manager.agent.state.model import AgentState, serialize_state_file
 from acme_manager.common.storage import vault
 from acme_manager.domain.access.token import encode_bearer_token
-from acme_manager.domain.certificates.certificate import (
-    Certificate,
-    StoredCertificate,
-    certificate_from_json,
-    certificate_to_json,
-)
-from acme_manager.domain.certificates.keys import build_x509_name, hash_pem_text, parse_leaf_certificate
-from acme_manager.domain.private_ca.retired_root import RetiredRoot
-from acme_manager.domain.times import format_go_time
 from tests.fakes.storage import MemoryStorage
-
-START = datetime(2026, 1, 1, tzinfo=UTC)
+from tests.unit.agent.fake_server import START, Server
 
 
 @attrs.define
@@ -59,178 +39,6 @@ class Hands:
 
     def now(self) -> datetime:
         return self.at
-
-
-@attrs.define(kw_only=True)
-class Server:
-    """An in-memory `ServerClient`. `away`, `failing` and `losing_answers` inject failures."""
-
-    stored: dict[str, StoredCertificate] = attrs.field(factory=dict)
-    calls: list[str] = attrs.field(factory=list)  # that changed something
-    revoked: list[str] = attrs.field(factory=list)  # domains whose previous certificate an update revoked
-    dismissed: list[str] = attrs.field(factory=list)  # domains of failed requests
-    recalled: set[str] = attrs.field(factory=set)  # fingerprints of revoked certificates
-    released: set[str] = attrs.field(factory=set)  # UIDs of the certificates that the host can no longer read
-    release_error: Exception | None = None
-    reports_versions: bool = True  # the Go program does not
-    issues_client_certificates: bool = False  # as a private CA
-    away: bool = False
-    failing: bool = False  # to issue
-    slow: bool = False  # to issue
-    refusing: bool = False  # preflight checks fail
-    losing_answers: bool = False  # requests succeed, but their responses are lost
-    _key: ec.EllipticCurvePrivateKey = attrs.field(factory=lambda: ec.generate_private_key(ec.SECP256R1()))
-    reports: list[Mapping[str, Any]] = attrs.field(factory=list)
-    others: Mapping[str, str] | Exception = attrs.field(factory=dict)  # fingerprints on other hosts, by host name
-    discovery_report: Mapping[str, Any] = attrs.field(factory=dict)  # the last discovery report
-    trust_bundle: tuple[str, str] = ("", "")  # roots and CRLs, in PEM
-    retired_roots: tuple[RetiredRoot, ...] = ()
-    intermediates: str = ""
-    renewal_due: bool = False
-    configured_url: str = ""
-    node_urls: None = None
-    list_version: str = ""
-    ahead: timedelta = timedelta()  # the CA's clock
-    server_time: datetime | None = None
-    issued: int = int(START.timestamp() * 1000)  # when the last certificate was, in milliseconds
-
-    async def list_certificates(self) -> Sequence[Certificate]:
-        if self.away:
-            raise ServerUnavailable("no server answered")
-        certificates = (stored.certificate for stored in self.stored.values())
-        return [certificate for certificate in certificates if certificate.ref.uid not in self.released]
-
-    async def list_issuers(self) -> Sequence[str]:
-        return ["ca"]
-
-    async def fetch_eab_credentials(self) -> EabCredentials:
-        return EabCredentials("https://acme.test/acme/directory", "id", "secret", ("*.shop.example",))
-
-    async def fetch_certificate(self, certificate: Certificate) -> StoredCertificate:
-        return self.stored[_identity(certificate)]
-
-    async def is_version_revoked(self, _entry: CertificateStateEntry, fingerprint: str) -> bool | None:
-        return fingerprint in self.recalled if self.reports_versions else None
-
-    async def list_hosts_using_certificate(
-        self, certificate: Certificate, *, outdated: bool = False
-    ) -> Mapping[str, str]:
-        if isinstance(self.others, Exception):
-            raise self.others
-        current = self.stored[_identity(certificate)].certificate.fingerprint if outdated else ""
-        return {host: seen for host, seen in self.others.items() if not outdated or seen != current}
-
-    async def list_hosts_with_certificate(self, certificate: Certificate) -> Collection[str]:
-        return (await self.list_hosts_using_certificate(certificate)).keys()
-
-    async def list_preflight_failures(self, params: Mapping[str, Any]) -> Sequence[str]:
-        return [f"{params['domain']}: port 80 leads elsewhere"] if self.refusing else []
-
-    async def create_certificate(
-        self, params: Mapping[str, Any], *, refuse_revoked_key: bool = False
-    ) -> StoredCertificate:
-        self.calls.append("create")
-        stored = self._issue(params)
-        if _identity(stored.certificate) in self.stored:
-            raise ServerRejectedRequest("certificate already exists", 409)
-        return self._answered(stored)
-
-    async def update_certificate(self, params: Mapping[str, Any]) -> StoredCertificate:
-        self.calls.append("update")
-        if params.get("revoke"):
-            self.revoked.append(params["domain"])
-        old = self.stored[params.get("name") or f"{params['issuer']}/{params['domain']}"]
-        if params.get("csr", "") == old.certificate.csr:
-            facts = {name: params.get(name, "") for name in ("labels", "renewal_days")}
-            return self._answered(attrs.evolve(old, certificate=replace(old.certificate, **facts)))
-        return self._answered(self._issue(params))
-
-    async def deletion_revokes_by_default(self, certificate: Certificate) -> bool:
-        return self.issues_client_certificates
-
-    async def delete_certificate(self, certificate: Certificate, *, revoke: bool) -> None:
-        self.calls.append("revoke" if revoke else "delete")
-        del self.stored[_identity(certificate)]
-
-    async def release_certificates(self, uids: Collection[str], _host: str) -> None:
-        if self.release_error:
-            raise self.release_error
-        self.released.update(uids)
-
-    async def dismiss_failed_request(self, certificate: CertificateStateEntry) -> None:
-        self.dismissed.append(certificate.domain)
-
-    async def fetch_roots_and_crls(self, issuer: str) -> OfferedTrust:
-        if self.away:
-            raise ServerUnavailable(f"no server answered GET /issuers/{issuer}/trust")
-        roots, crls = self.trust_bundle
-        return OfferedTrust(
-            roots_pem=roots, crl_bundle=crls, retired_roots=self.retired_roots, intermediates_pem=self.intermediates
-        )
-
-    async def report_discovered_certificates(self, document: Mapping[str, Any]) -> None:
-        self.discovery_report = document
-
-    async def send_host_report(self, document: Mapping[str, Any]) -> None:
-        self.reports.append(document)
-
-    async def renew_certificate(self, certificate: Certificate) -> StoredCertificate:
-        self.calls.append("renew")
-        return self._answered(self._issue(certificate_to_json(certificate)))
-
-    def renew_by_itself(self, identity: str) -> StoredCertificate:
-        """Renew a certificate on the server, with the stored CSR."""
-        return self._answered(self._issue(certificate_to_json(self.stored[identity].certificate)), lose=False)
-
-    def _answered(self, stored: StoredCertificate, *, lose: bool | None = None) -> StoredCertificate:
-        self.stored[_identity(stored.certificate)] = stored
-        if self.losing_answers if lose is None else lose:
-            raise ServerUnavailable("its outcome is unknown")
-        return stored
-
-    def _issue(self, params: Mapping[str, Any]) -> StoredCertificate:
-        if self.failing:
-            raise OrderFailed("the CA is away")
-        if self.slow:
-            raise OrderInProgress("the CA is still working on it")
-        self.issued += 1
-        ca, upper_ca, root = map(build_x509_name, ("CA", "Upper CA", "Root"))
-        request = x509.load_pem_x509_csr(base64.b64decode(params["csr"]))
-        certificate = self._signed(request.subject, request.public_key(), ca, request.extensions)
-        chain = self._signed(ca, self._key.public_key(), upper_ca) + self._signed(
-            upper_ca, self._key.public_key(), root
-        )
-        if params.get("bundle"):
-            certificate += chain
-        return StoredCertificate(
-            certificate=certificate_from_json(
-                {
-                    **params,
-                    "fingerprint": hash_pem_text(certificate),
-                    "serial": parse_leaf_certificate(certificate).serial,
-                    "issued_at": self.issued,
-                    "owner": "alice",
-                    "expires": format_go_time(START + timedelta(days=90)),
-                }
-            ),
-            cert=certificate,
-            ca_issuer=chain,
-        )
-
-    def _signed(
-        self, subject: x509.Name, key: Any, issuer: x509.Name, extensions: Iterable[x509.Extension[Any]] = ()
-    ) -> str:
-        builder = x509.CertificateBuilder(issuer, subject, key, x509.random_serial_number())
-        builder = builder.not_valid_before(START + self.ahead)
-        builder = builder.not_valid_after(START + self.ahead + timedelta(days=90))
-        for extension in extensions:
-            builder = builder.add_extension(extension.value, extension.critical)
-        signed = builder.sign(self._key, hashes.SHA256())
-        return signed.public_bytes(Encoding.PEM).decode()
-
-
-def _identity(certificate: Certificate) -> str:
-    return certificate.name or f"{certificate.issuer}/{certificate.domain}"
 
 
 class Vault(MemoryStorage):
@@ -250,6 +58,7 @@ class Host:
     folder: Path
     server: Server = attrs.field(factory=Server)
     clock: Hands = attrs.field(factory=Hands)
+    flags: Mapping[str, Any] = attrs.field(factory=dict)  # for every runner
     vault: Vault = attrs.field(init=False)
     registry: CollectorRegistry = attrs.field(factory=CollectorRegistry)
     metrics: AgentMetrics = attrs.field(init=False)
@@ -294,6 +103,7 @@ class Host:
         given = {
             "config_path": str(self.folder / "client-config.yml"),
             "manager_token": encode_bearer_token("t", "s"),
+            **self.flags,
             **flags,
         }
         return AgentRunner(

@@ -261,7 +261,7 @@ async def test_old_and_new_files_of_a_certificate_renamed_without_uid_are_report
     monkeypatch.setattr(sampling, "fetch_served_certificate", AsyncMock(return_value=leaf))
     monkeypatch.setattr(services, "find_tcp_listeners", lambda: [listener])
     stored = host.server.stored.pop("old")
-    host.server.stored[new_name] = attrs.evolve(stored, certificate=replace(stored.certificate, name=new_name))
+    host.server.stored[new_name] = attrs.evolve(stored, certificate=replace(stored.certificate, name=new_name, uid=""))
     (host.certificates / f"{new_name}.key").write_text(host.text("old.key"))
     host.configure(WWW | {"name": new_name})
     assert (await host.run(pull_only=True)).exit_code == OK

@@ -8,7 +8,6 @@ from collections.abc import Callable
 from datetime import timedelta
 from pathlib import Path
 
-import attrs
 import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
@@ -17,7 +16,6 @@ from structlog.testing import capture_logs
 from acme_manager.agent.cli.subcommands import AgentSubcommands
 from acme_manager.agent.files.formats import build_base64_csr, generate_private_key_pem
 from acme_manager.agent.run.runner import OK, UNREACHABLE
-from acme_manager.domain.certificates.certificate import certificate_from_json, certificate_to_json
 from tests.unit.agent.harness import Host, host
 
 pytestmark = pytest.mark.exhaustive
@@ -202,27 +200,18 @@ async def test_replaced_key_outlives_its_version_unless_keys_rotate(host: Host, 
     assert [path.stat().st_mode & 0o777 for path in find_copies(host, key)] == [0o600] * copies
 
 
-def issue_with_server_key(host: Host) -> str:
-    key = generate_private_key_pem("ec256")
-    stored = host.server._issue({**WWW, "csr": build_base64_csr(key, WWW["domain"], "")})
-    metadata = certificate_from_json({**certificate_to_json(stored.certificate), "csr": ""})
-    host.server.stored["www"] = attrs.evolve(stored, certificate=metadata, private_key=key)
-    return key
-
-
 @pytest.mark.parametrize("seed", range(3))
 async def test_rotation_deletes_fetched_keys_but_no_foreign_key(host: Host, seed: int) -> None:
     chance = random.Random(seed)
     host.configure()
     foreign_keys = [place_foreign_key(host)]
-    (host.certificates / "www.crt").write_text(
-        host.server._issue({**WWW, "csr": build_base64_csr(foreign_keys[0], WWW["domain"], "")}).cert
-    )
+    foreign_leaf, _ = host.server.sign_csr(build_base64_csr(foreign_keys[0], WWW["domain"], ""))
+    (host.certificates / "www.crt").write_text(foreign_leaf)
     fetched_keys = []
     for _ in range(6):
         host.server.ahead += timedelta(seconds=1)
         host.clock.at += timedelta(seconds=1)
-        fetched_keys.append(issue_with_server_key(host))
+        fetched_keys.append(host.server.add_certificate({**WWW, "uid": "1"}).private_key)
         assert (await host.run(pull_only=True)).exit_code == OK
         assert host.text("www.key") == fetched_keys[-1]
         assert all(find_copies(host, key) for key in foreign_keys)

@@ -11,7 +11,6 @@ from msgspec.structs import asdict
 
 from acme_manager.agent.cli.subcommands import AgentSubcommands
 from acme_manager.agent.config.model import ListedCertificate
-from acme_manager.agent.files.formats import build_base64_csr, generate_private_key_pem
 from acme_manager.agent.host.service_config import SEARCH_TIMED_OUT
 from acme_manager.agent.run.runner import INCOMPLETE, OK
 from acme_manager.agent.state.matching import certificate_identity
@@ -26,15 +25,11 @@ REQUEST = {"issuer": "ca", "domain": "www.example.com", "name": "shared"}
 INSTALL = {"install": "shared"}
 
 
-async def issue(host: Host, granted_as: str = "", **fields: Any) -> str:
+def issue(host: Host, granted_as: str = "", **fields: Any) -> str:
     """Issue a certificate with a new key that the server keeps, and return the certificate's PEM text."""
-    key = generate_private_key_pem("ec256")
-    params = {**REQUEST, "uid": "1", **fields}
-    csr = build_base64_csr(key, params["domain"], params.get("san", ""))
-    stored = await host.server.create_certificate({**params, "csr": csr})
+    stored = host.server.add_certificate({**REQUEST, "uid": "1", **fields})
     listed = ListedCertificate(**asdict(stored.certificate), granted_as=granted_as)
-    host.server.stored[certificate_identity(listed)] = attrs.evolve(stored, certificate=listed, private_key=key)
-    host.server.calls.clear()
+    host.server.stored[certificate_identity(listed)] = attrs.evolve(stored, certificate=listed)
     return stored.cert
 
 
@@ -45,7 +40,7 @@ async def run_actions(host: Host, **flags: Any) -> list[str]:
 
 
 async def test_agent_has_both_kinds_and_removes_only_the_files_of_an_install_entry(host: Host) -> None:
-    pem = await issue(host)
+    pem = issue(host)
     host.configure(OWN, INSTALL, revoke_on_delete=True)
     await run_actions(host)
     assert host.text("shared.crt") == pem
@@ -78,12 +73,12 @@ async def test_request_that_becomes_an_install_entry_is_never_deleted(host: Host
 @pytest.mark.exhaustive
 @pytest.mark.parametrize(("entries", "pull_only"), [([INSTALL], False), ([REQUEST], True), ([], True)])
 async def test_files_follow_the_uid(host: Host, entries: list[dict[str, str]], pull_only: bool) -> None:
-    await issue(host)
+    issue(host)
     host.configure(*entries, certificate_deploy=False)
     await run_actions(host, pull_only=pull_only)
     host.server.stored.clear()
-    pem = await issue(host, name="renamed", issuer="other", san="shop.example.com")
-    await issue(host, uid="2", domain="stranger.example.com")
+    pem = issue(host, name="renamed", issuer="other", san="shop.example.com")
+    issue(host, uid="2", domain="stranger.example.com")
     await run_actions(host, pull_only=pull_only)
     assert host.text("shared.crt") == pem
     assert not (host.certificates / "renamed.crt").exists()
@@ -93,7 +88,7 @@ async def test_files_follow_the_uid(host: Host, entries: list[dict[str, str]], p
 
 
 async def test_empty_folder_finds_a_renamed_certificate_by_its_grant(host: Host) -> None:
-    pem = await issue(host, granted_as="shared", name="renamed")
+    pem = issue(host, granted_as="shared", name="renamed")
     host.configure(INSTALL)
     await run_actions(host)
     assert host.text("shared.crt") == pem
@@ -102,7 +97,7 @@ async def test_empty_folder_finds_a_renamed_certificate_by_its_grant(host: Host)
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("on_server", [False, True])
 async def test_entry_decides_about_the_chain(host: Host, on_server: bool) -> None:
-    await issue(host, bundle=on_server)
+    issue(host, bundle=on_server)
     for setting in ({}, {"bundle": not on_server}, {}, {"bundle": on_server}):
         host.configure(INSTALL | setting)
         await run_actions(host)
@@ -116,7 +111,7 @@ async def test_entry_decides_about_the_chain(host: Host, on_server: bool) -> Non
 
 @pytest.mark.parametrize("on_server", [False, True])
 async def test_pull_only_request_adds_a_chain_but_never_removes_one(host: Host, on_server: bool) -> None:
-    await issue(host, bundle=on_server)
+    issue(host, bundle=on_server)
     host.configure(REQUEST | {"bundle": not on_server})
     await run_actions(host, pull_only=True)
     assert host.text("shared.crt").count("BEGIN") == 3
@@ -125,7 +120,7 @@ async def test_pull_only_request_adds_a_chain_but_never_removes_one(host: Host, 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("entries", [[], [REQUEST], [REQUEST | {"bundle": False}], [INSTALL]])
 async def test_host_that_asks_for_no_bundle_has_the_chain_file(host: Host, entries: list[dict[str, Any]]) -> None:
-    pem = await issue(host, bundle=True)
+    pem = issue(host, bundle=True)
     host.configure(*entries)
     for _ in range(2):
         await run_actions(host, pull_only=True)
@@ -136,21 +131,21 @@ async def test_host_that_asks_for_no_bundle_has_the_chain_file(host: Host, entri
 
 
 async def test_installed_bundle_gets_its_chain_file_with_the_next_version(host: Host) -> None:
-    await issue(host, bundle=True)
+    issue(host, bundle=True)
     host.configure(REQUEST | {"bundle": True})  # the files that earlier releases wrote for every bundle
     await run_actions(host, pull_only=True)
     host.configure(REQUEST)
     assert await run_actions(host, pull_only=True) == ["keep"]
     assert not (host.certificates / "shared.ca.crt").exists()
     host.server.stored.clear()
-    await issue(host, bundle=True)
+    issue(host, bundle=True)
     await run_actions(host, pull_only=True)
     assert host.text("shared.ca.crt")
 
 
 @pytest.mark.exhaustive
 async def test_rolled_back_version_with_an_added_chain_is_not_installed_again(host: Host) -> None:
-    pem = await issue(host)
+    pem = issue(host)
     entry = INSTALL | {"bundle": True}
     host.configure(entry)
     await run_actions(host)
@@ -165,8 +160,8 @@ async def test_rolled_back_version_with_an_added_chain_is_not_installed_again(ho
 async def test_unreadable_or_ambiguous_certificate_is_reported_at_once(
     host: Host, capsys: pytest.CaptureFixture[str], reference: str
 ) -> None:
-    await issue(host, name="")
-    await issue(host, name="", issuer="other", uid="2")
+    issue(host, name="")
+    issue(host, name="", issuer="other", uid="2")
     host.configure({"install": reference})
     assert await AgentSubcommands(runner=host.runner(json=True)).run("status", ()) == INCOMPLETE
     (row,) = json.loads(capsys.readouterr().out)
@@ -178,7 +173,7 @@ async def test_unreadable_or_ambiguous_certificate_is_reported_at_once(
 async def test_search_timeout_keeps_the_files_and_blames_no_service(
     host: Host, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    await issue(host)
+    issue(host)
     host.configure(OWN, INSTALL)
     await run_actions(host)
     host.configure(OWN)
@@ -191,7 +186,7 @@ async def test_search_timeout_keeps_the_files_and_blames_no_service(
 
 
 async def test_subcommands_leave_the_certificate_on_the_server(host: Host) -> None:
-    await issue(host)
+    issue(host)
     host.configure(INSTALL)
     await run_actions(host)
     subcommands = AgentSubcommands(runner=host.runner(yes=True))
@@ -233,7 +228,8 @@ async def test_move_to_a_covering_certificate_is_no_error(
 ) -> None:
     host.configure(OWN)
     await run_actions(host)
-    await issue(host, domain=domain)
+    host.server.calls.clear()
+    issue(host, domain=domain)
     host.configure(INSTALL)
     for _ in range(2):
         assert (await host.run()).exit_code == exit_code
@@ -247,7 +243,7 @@ async def test_files_follow_the_replacement_of_a_renamed_certificate(host: Host)
     host.configure(INSTALL)
     for name, uid in (("shared", "1"), ("renamed", "1"), ("renamed", "2")):
         host.server.stored.clear()
-        pem = await issue(host, name=name, uid=uid)
+        pem = issue(host, name=name, uid=uid)
         await run_actions(host, pull_only=True)
         assert host.text("shared.crt") == pem
     assert not (host.certificates / "renamed.crt").exists()
@@ -255,8 +251,8 @@ async def test_files_follow_the_replacement_of_a_renamed_certificate(host: Host)
 
 @pytest.mark.parametrize("entries", [[INSTALL], []])
 async def test_both_ids_during_a_rename_get_one_set_of_files(host: Host, entries: list[dict[str, str]]) -> None:
-    await issue(host, name="renamed")
-    await issue(host)
+    issue(host, name="renamed")
+    issue(host)
     host.configure(*entries)
     for _ in range(2):
         await run_actions(host, pull_only=True)
@@ -269,7 +265,7 @@ async def test_both_ids_during_a_rename_get_one_set_of_files(host: Host, entries
     [("shared", {}), ("ca/www.example.com", {"name": ""}), ("shared", {"name": "renamed", "granted_as": "shared"})],
 )
 async def test_entry_can_have_the_id_with_the_owner(host: Host, reference: str, fields: dict[str, str]) -> None:
-    pem = await issue(host, **fields)
+    pem = issue(host, **fields)
     host.configure({"install": f"bob/{reference}"})
     assert (await host.run()).exit_code == INCOMPLETE
     host.configure({"install": f"alice/{reference}"})
@@ -285,7 +281,7 @@ async def test_reported_command_retires_a_deleted_certificate(
     host: Host, others: list[dict[str, str]], files_deleted_first: bool
 ) -> None:
     name = "a-long-name-" * 5 + "wiki"
-    await issue(host, name=name)
+    issue(host, name=name)
     host.configure({"install": name}, *others)
     await run_actions(host)
     del host.server.stored[name]

@@ -7,7 +7,8 @@ from acme_manager.agent.run.runner import OK
 from acme_manager.agent.server.errors import KeyRefused
 from acme_manager.agent.server.key_refusal import is_key_rejection_problem
 from acme_manager.domain.certificates.keys import csrs_have_same_key
-from tests.unit.agent.harness import Server, host
+from tests.unit.agent.fake_server import Server
+from tests.unit.agent.harness import host
 from tests.unit.server.services.certificates.helpers import csr_for
 from tests.unit.server.services.features.imports.buyer import open_buyer
 

@@ -19,7 +19,8 @@ from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.sync.model import SyncPlan, SyncTask
 from acme_manager.domain.access.token import encode_bearer_token
 from tests.unit.agent.conftest import cheap_files, no_services
-from tests.unit.agent.harness import Host, Server, host
+from tests.unit.agent.fake_server import Server
+from tests.unit.agent.harness import Host, host
 from tests.unit.agent.setup.recorded_changes import record_agent_files
 
 pytestmark = pytest.mark.exhaustive

@@ -17,7 +17,6 @@ import yaml
 
 from acme_manager.agent.cli import main, setup_host
 from acme_manager.agent.config_file.load import load_agent_config
-from acme_manager.agent.files.formats import build_base64_csr, generate_private_key_pem
 from acme_manager.agent.files.permissions import read_file_permissions
 from acme_manager.agent.server.errors import ServerRejectedRequest
 from acme_manager.agent.setup.apply import services as applied_services
@@ -104,10 +103,7 @@ class Machine:
 def fixture_machine(host: Host, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Machine:
     root = host.folder
     for name in ("www", "other"):
-        key = generate_private_key_pem("ec256")
-        domain = f"{name}.example.com"
-        params = {"issuer": "ca", "domain": domain, "name": name, "uid": name, "csr": build_base64_csr(key, domain, "")}
-        host.server.stored[name] = attrs.evolve(trio.run(host.server.create_certificate, params), private_key=key)
+        host.server.add_certificate({"issuer": "ca", "domain": f"{name}.example.com", "name": name, "uid": name})
     (root / "bin").mkdir()
     for name, script in PROGRAMS.items():
         (root / "bin" / name).write_text(f"#!/bin/sh\n{script.format(root=root)}\n")

@@ -15,7 +15,8 @@ from acme_manager.agent.host.service_config import UnmanagedCertificateScanner
 from acme_manager.agent.run import runner as runner_module
 from acme_manager.agent.run.runner import INCOMPLETE, OK
 from acme_manager.agent.verification import services, verifier
-from tests.unit.agent.harness import Host, Server, host
+from tests.unit.agent.fake_server import Server
+from tests.unit.agent.harness import Host, host
 
 __all__ = ["host"]
 

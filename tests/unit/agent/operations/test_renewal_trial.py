@@ -9,7 +9,8 @@ from acme_manager.agent.cli.subcommands import AgentSubcommands
 from acme_manager.agent.operations.renewal import ImportedRenewalFailed
 from acme_manager.agent.run.runner import OK
 from tests.unit.agent.certbot_files import NEW, NOW, certbot
-from tests.unit.agent.harness import START, Host, host
+from tests.unit.agent.fake_server import START
+from tests.unit.agent.harness import Host, host
 
 __all__ = ["host"]
 

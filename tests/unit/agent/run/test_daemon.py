@@ -299,7 +299,7 @@ async def test_in_pull_mode_certificates_of_acme_clients_stay_with_their_clients
     theirs = replace(
         stored.certificate, name="theirs", quoted_csr=encode_quoted_text("of its host"), acme_account="an account"
     )
-    host.server.stored["theirs"] = attrs.evolve(stored, certificate=theirs, private_key="")
+    host.server.stored["theirs"] = attrs.evolve(stored, certificate=replace(theirs, uid="theirs"))
     host.configure(certificate_dir=str(host.folder / "puller"))
     outcome = await host.run(pull_only=True)
     assert outcome.exit_code == OK

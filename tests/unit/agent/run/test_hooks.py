@@ -23,7 +23,8 @@ from acme_manager.agent.run.plan.model import StepAction
 from acme_manager.agent.run.runner import COMMAND_FAILED, INCOMPLETE, OK, UNREACHABLE
 from acme_manager.agent.server.errors import ServerUnavailable
 from acme_manager.domain.certificates.keys import hash_pem_text
-from tests.unit.agent.harness import Host, Server, fill, host
+from tests.unit.agent.fake_server import Server
+from tests.unit.agent.harness import Host, fill, host
 
 __all__ = ["host"]
 

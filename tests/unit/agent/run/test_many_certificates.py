@@ -8,7 +8,6 @@ import attrs
 import pytest
 
 from acme_manager.agent.config.model import CommonSection
-from acme_manager.agent.files.formats import build_base64_csr, generate_private_key_pem
 from acme_manager.agent.run import inspection
 from acme_manager.agent.run.runner import OK
 from acme_manager.agent.setup.web_servers.key_types import NewCertificate
@@ -26,9 +25,7 @@ async def install(host: Host, count: int) -> None:
     """Configure entries for the first certificates, which the server has with their keys."""
     for domain, identity in zip(DOMAINS[:count], IDENTITIES, strict=False):
         if identity not in host.server.stored:
-            key = generate_private_key_pem("ec256")
-            params = {"issuer": "ca", "domain": domain, "csr": build_base64_csr(key, domain, "")}
-            host.server.stored[identity] = attrs.evolve(await host.server.create_certificate(params), private_key=key)
+            host.server.add_certificate({"issuer": "ca", "domain": domain})
     host.configure(*({"install": identity} for identity in IDENTITIES[:count]))
 
 

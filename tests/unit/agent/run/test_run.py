@@ -33,8 +33,9 @@ from acme_manager.common.errors import StorageUnavailable
 from acme_manager.common.storage.keys import build_private_key_backup_path
 from acme_manager.domain.certificates.keys import hash_pem_text, parse_leaf_certificate
 from tests.unit.agent.certbot_files import NOW, certbot
+from tests.unit.agent.fake_server import Server
 from tests.unit.agent.files.jks import read_jks
-from tests.unit.agent.harness import Host, Server, host
+from tests.unit.agent.harness import Host, host
 from tests.unit.agent.sample_certificate import NAME, WWW, read_installed_pair
 
 __all__ = ["host"]
@@ -431,7 +432,7 @@ async def test_a_lost_key_comes_back_from_the_backup_also_in_pull_mode(host: Hos
 async def test_in_pull_mode_nothing_changes_on_the_server_and_names_stay_in_the_folder(host: Host) -> None:
     host.configure(WWW, backup=True)
     await host.run()
-    evil = replace(host.server.stored[NAME].certificate, name="../../evil")
+    evil = replace(host.server.stored[NAME].certificate, name="../../evil", uid="evil")
     host.server.stored["evil"] = attrs.evolve(host.server.stored[NAME], certificate=evil)
     assert (await host.run(pull_only=True)).exit_code == OK
     assert list(host.folder.parent.glob("**/evil*")) == []

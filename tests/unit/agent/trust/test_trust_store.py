@@ -20,7 +20,8 @@ from acme_manager.agent.state.state_file import AgentStateFile
 from acme_manager.domain.private_ca.retired_root import RetiredRoot
 from acme_manager.domain.times import format_rfc3339
 from tests.fakes.crl_ca import CrlCa
-from tests.unit.agent.harness import Host, Server, host
+from tests.unit.agent.fake_server import Server
+from tests.unit.agent.harness import Host, host
 
 __all__ = ["host"]
 

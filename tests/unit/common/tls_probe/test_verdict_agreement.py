@@ -13,7 +13,6 @@ import attrs
 import pytest
 import trio
 from cryptography import x509
-from msgspec.structs import replace
 
 from acme_manager.agent.destinations import delivery
 from acme_manager.agent.host.listeners import LocalServiceId, TcpListener
@@ -22,13 +21,14 @@ from acme_manager.agent.verification.sites import HostSites, PortSites
 from acme_manager.common.tls_probe import sampling
 from acme_manager.common.tls_probe.judge import CertificateJudge
 from acme_manager.common.tls_probe.target import ProbeTarget
-from acme_manager.domain.certificates.keys import hash_pem_text, key_to_pem, parse_leaf_certificate
+from acme_manager.domain.certificates.keys import key_to_pem
 from acme_manager.domain.certificates.verdict import VerdictCode
 from acme_manager.domain.hosts.legacy_reports import MISSING_CHAIN_WARNING
 from tests.fakes.hierarchy import LEAF_KEY, START, Authority, make_ca, to_pem
 from tests.fakes.offline_ca import sign_csr
 from tests.unit.agent.destinations.devices import Device, program_in
-from tests.unit.agent.harness import Host, Server, host
+from tests.unit.agent.fake_server import Server
+from tests.unit.agent.harness import Host, host
 from tests.unit.agent.verification.scripted_server import context, long_probe_timeout, server
 from tests.unit.server.services.features.endpoints.monitoring import LOOPBACK_CONFIG
 from tests.unit.server.services.features.imports.buyer import open_buyer
@@ -85,17 +85,11 @@ CASES = {
 @pytest.fixture(autouse=True)
 def public_ca(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let ISSUER sign the agent's certificates, and let the agent and the server trust ROOTS."""
-    issue = Server._issue
 
-    def issue_with_chain(self, params):
-        leaf = sign_csr(base64.b64decode(params["csr"]).decode(), ca=ISSUER).decode()
-        stored = issue(self, params)
-        record = replace(
-            stored.certificate, fingerprint=hash_pem_text(leaf), serial=parse_leaf_certificate(leaf).serial
-        )
-        return attrs.evolve(stored, certificate=record, cert=leaf, ca_issuer=format_chain(FULL_CHAIN))
+    def sign_with_issuer(_server, csr):
+        return sign_csr(base64.b64decode(csr).decode(), ca=ISSUER).decode(), format_chain(FULL_CHAIN)
 
-    monkeypatch.setattr(Server, "_issue", issue_with_chain)
+    monkeypatch.setattr(Server, "sign_csr", sign_with_issuer)
     monkeypatch.setattr("acme_manager.agent.trust.trust_store.read_system_roots", lambda: ROOTS)
     monkeypatch.setattr("acme_manager.server.services.features.endpoints.trust.read_system_roots", lambda: ROOTS)
 
