@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import stat
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager
@@ -22,6 +23,7 @@ _MAX_NESTING = 50
 _MAX_LINKS_PER_PATH = 40
 _MAX_SHARED_PATHS = 8192
 _HOST_ROOT = Path("/")
+_COMMENT_LINE = re.compile(r"^#.*\n", re.MULTILINE)
 
 
 class ConfigFiles:
@@ -31,6 +33,7 @@ class ConfigFiles:
         self._root = root
         self._is_host = root == _HOST_ROOT
         self._fingerprints: dict[Path, object] = {}
+        self._contents: dict[Path, tuple[str, int]] = {}  # each text, and its size without comment lines
         self._bytes_left = _MAX_TOTAL_BYTES
         self._steps_left = _MAX_STEPS
         self._nesting = 0
@@ -62,7 +65,21 @@ class ConfigFiles:
         return read()
 
     def read_text(self, path: Path) -> str:
-        """Return a file's text, with its line endings and any bytes that are not UTF-8. Special files are empty."""
+        """Return a file's text, with its line endings and any bytes that are not UTF-8. Special files are empty.
+
+        A file is read once, and counts towards the size limit at each use. Its comments count only once, because all
+        sites include the route's file, whose comments list all sites.
+        """
+        if path in self._contents:
+            text, size = self._contents[path]
+            self._count_step()
+            self.count_bytes(size)
+        else:
+            text = self._read_file(path)
+            self._contents[path] = text, len(_COMMENT_LINE.sub("", text))
+        return text
+
+    def _read_file(self, path: Path) -> str:
         file = self._access(path)
         try:
             status = file.stat()

@@ -197,3 +197,18 @@ def test_apache_site_has_the_tls_of_its_address(tmp_path: Path, addresses: str, 
     </VirtualHost>"""
     _, *sites = read_apache_sites(write_files(tmp_path, main=main), MAIN, server_root=MAIN.parent).tls
     assert summarize(sites) == ([({"shop.test"}, SiteAddress("*", 443))] if has_tls else [])
+
+
+def test_file_that_all_sites_include_is_read_once_and_its_comments_count_once(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr("acme_manager.agent.web_config.files._MAX_TOTAL_BYTES", 10_000)
+    opened = []
+    open_file = os.open
+    main = "http {" + "server { include shared; }" * 100 + "}"
+    files = write_files(tmp_path, main=main, shared="# a site\n" * 100 + "listen 443 ssl;")
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "open", lambda file, flags: opened.append(file.name) or open_file(file, flags))
+        assert len(read_nginx_sites(files, MAIN).tls) == 100
+    assert opened == ["main", "shared"]
+
+    with pytest.raises(WebConfigUnreadable, match="larger than"):
+        read_nginx_sites(write_files(tmp_path, shared="listen 443 ssl;" * 100), MAIN)
