@@ -47,8 +47,8 @@ class RecordedBinding(msgspec.Struct, frozen=True, kw_only=True):
 class ChangeMetadata(msgspec.Struct, frozen=True, kw_only=True):
     """The description of a change.
 
-    A command's first record has the agent's files and the bindings. The sites of each certificate have a further
-    record, so that `service remove` can restore the sites of one certificate.
+    A command's first record has the agent's files, their permissions and the bindings. The sites of each certificate
+    have a further record, so that `service remove` can restore the sites of one certificate.
     """
 
     name: str  # of the certificate or service

@@ -118,7 +118,9 @@ class CommandRecorder:
     @property
     def _template(self) -> ChangeMetadata:
         """What all records of the command have in common."""
-        return replace(self._first.metadata, own=(), bindings=(), renewal_files=(), stopped_renewal_files=())
+        return replace(
+            self._first.metadata, own=(), permissions={}, bindings=(), renewal_files=(), stopped_renewal_files=()
+        )
 
     def _save(self, metadata: ChangeMetadata) -> None:
         self._first = replace(self._first, metadata=metadata)

@@ -9,9 +9,11 @@ import pytest
 
 from acme_manager.agent.server.client import HostEnrollment
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
-from acme_manager.agent.setup.journal.changes import JOURNAL_VERSION, CommandKind
+from acme_manager.agent.setup.journal.changes import JOURNAL_VERSION, ChangeMetadata, CommandKind
+from acme_manager.agent.setup.journal.recording import CommandRecorder
 from acme_manager.agent.setup.journal.requests import HostRequest, InstallRequest
 from acme_manager.agent.setup.journal.store import Journal
+from acme_manager.agent.setup.web_servers.change import ConfigFileEdit
 from acme_manager.common.errors import Conflict
 from acme_manager.domain.hosts.migration import SelectedCertificate, SwitchOutcome, SwitchResult
 from tests.unit.agent.setup.recorded_changes import record_agent_files
@@ -88,3 +90,12 @@ def test_kind_of_command_is_derived_only_if_an_earlier_release_has_not_stored_th
     (record,) = journal.list_changes()
     assert record.metadata.kind is kind
     assert record.metadata.enrolls_host == (kind in {CommandKind.INSTALL, CommandKind.MIGRATION})
+
+
+def test_only_the_first_record_of_a_command_has_the_permissions_of_all_services(journal, tmp_path):
+    permissions = {"le/a.test": {}, "le/b.test": {}}
+    recorder = CommandRecorder(journal, ChangeMetadata(kind=CommandKind.SYNC, name="c.test", permissions=permissions))
+    edit = ConfigFileEdit(path=tmp_path / "site", before="", after="server {}")
+    with recorder.recording(), recorder.recording_site_edits("nginx", [edit]):
+        edit.path.write_text(edit.after)
+    assert [record.metadata.permissions for record in journal.list_changes()] == [{}, permissions]
