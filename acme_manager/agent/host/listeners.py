@@ -309,6 +309,8 @@ _FAN_OPEN = 0x20
 _AT_FDCWD = -100
 _EVENT_READ_INTERVAL_SECONDS = 1.0  # some services open a certificate for each connection
 _FANOTIFY_EVENT = struct.Struct("IBBHQii")  # length, version, reserved, metadata length, mask, descriptor, PID
+_EVENTS_PER_READ = 64  # the kernel opens a descriptor for each event, and a service may have only 1,024 descriptors
+_MAX_READS_PER_INTERVAL = 64
 
 
 class CertificateFileAccessMonitor:
@@ -340,7 +342,7 @@ class CertificateFileAccessMonitor:
         try:
             while True:
                 await trio.lowlevel.wait_readable(self._fanotify_descriptor)
-                for service, identity in await trio.to_thread.run_sync(lambda: set(self._read_open_events())):
+                for service, identity in await trio.to_thread.run_sync(self._collect_open_events):
                     self._on_open(service, identity)
                 await trio.sleep(_EVENT_READ_INTERVAL_SECONDS)
         finally:
@@ -359,11 +361,16 @@ class CertificateFileAccessMonitor:
                     self._fanotify_descriptor, _FAN_MARK_ADD, ctypes.c_uint64(_FAN_OPEN), _AT_FDCWD, os.fsencode(file)
                 )
 
+    def _collect_open_events(self) -> set[tuple[LocalServiceId, str]]:
+        events = set[tuple[LocalServiceId, str]]()
+        with suppress(BlockingIOError):
+            for _ in range(_MAX_READS_PER_INTERVAL):
+                events.update(self._read_open_events())
+        return events
+
     def _read_open_events(self) -> Iterator[tuple[LocalServiceId, str]]:
-        try:
-            octets = os.read(self._fanotify_descriptor, 65536)
-        except BlockingIOError:
-            return
+        """Yield the next few events. Raises BlockingIOError if there is no event."""
+        octets = os.read(self._fanotify_descriptor, _EVENTS_PER_READ * _FANOTIFY_EVENT.size)
         while octets:
             length, *_, descriptor, pid = _FANOTIFY_EVENT.unpack_from(octets)
             octets = octets[length:]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import socket
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -205,6 +206,33 @@ async def test_file_read_is_detected_under_another_path(tmp_path: Path) -> None:
         with trio.fail_after(WAIT_TIMEOUT_SECONDS):
             assert await receive.receive() == "www"
         nursery.cancel_scope.cancel()
+
+
+@pytest.mark.skipif(bool(why_no_hosts()), reason="only root can use fanotify")
+async def test_reads_of_many_certificates_take_few_descriptors(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    names = {str(number) for number in range(300)}
+    descriptor_counts = []
+
+    def count_descriptors(_pid: int) -> None:
+        descriptor_counts.append(len(list(Path("/proc/self/fd").iterdir())))
+
+    monkeypatch.setattr(listeners, "identify_service_of_process", count_descriptors)
+    send, receive = trio.open_memory_channel[str](2 * len(names))
+    readers = CertificateFileAccessMonitor(lambda _service, identity: send.send_nowait(identity))
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(readers.run)
+        await trio.testing.wait_all_tasks_blocked()
+        if not nursery.child_tasks:
+            pytest.skip("this kernel has no fanotify")
+        for name in names:
+            (tmp_path / name).touch()
+            readers.watch_certificate_files(name, [tmp_path / name])
+        # Blocks the monitor, so that all events are queued before its first read.
+        subprocess.run(["cat", *names], cwd=tmp_path, check=True, timeout=WAIT_TIMEOUT_SECONDS)  # noqa: ASYNC221
+        with trio.fail_after(WAIT_TIMEOUT_SECONDS):
+            assert {await receive.receive() for _ in names} == names
+        nursery.cancel_scope.cancel()
+    assert max(descriptor_counts) - min(descriptor_counts) < 100
 
 
 def test_kernel_reports_the_same_listening_sockets_as_proc(monkeypatch: pytest.MonkeyPatch) -> None:
