@@ -476,9 +476,9 @@ class _BlockEditor(msgspec.Struct, frozen=True):
         for directive in directives:
             if directive.name != "include":
                 continue
-            included = "\n".join(map(self.files.read_text, self.files.expand(self.folder / directive.words[-1])))
-            included = self._inline_includes(included, parse_nginx_config(included, directive.path), name)
-            if list_arguments(parse_nginx_config(included, directive.path), name):
+            if list_arguments(_apply_includes(self.files, self.folder, [directive]), name):
+                included = "\n".join(map(self.files.read_text, self.files.expand(self.folder / directive.words[-1])))
+                included = self._inline_includes(included, parse_nginx_config(included, directive.path), name)
                 indented = included.strip().replace("\n", f"\n{_get_indentation(text, directive.start)}")
                 ending = "" if text.startswith("\n", directive.end) else "\n"  # the text may end in a comment
                 replacements.append(Replacement(directive.start, directive.end, indented + ending))
