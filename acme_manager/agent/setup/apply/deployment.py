@@ -203,11 +203,14 @@ class Deployment:
         """
         self._places.write_config(config)
         plans = [result.plan for result in results if not result.binding.requires_all_sites]
+        left_out = []
         for switch in (switch for plan in plans for switch in plan.switches):
-            left_out = switch.certificate.names
+            names = switch.certificate.names
             if confirmed is not None:
-                left_out = list_unserved_names(list_name_results(switch, confirmed))
-            record_left_out_names(self._places, switch, left_out)
+                names = list_unserved_names(list_name_results(switch, confirmed))
+            left_out.append((switch, names))
+        if left_out:
+            record_left_out_names(self._places, left_out)
         changed = [result.plan.identity for result in self._results] if are_others_unchanged else None
         earlier_run = self._installing_run if are_others_unchanged else None
         host = attrs.evolve(self._host, changed_identities=changed, earlier_run=earlier_run)

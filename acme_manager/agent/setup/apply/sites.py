@@ -62,19 +62,24 @@ def switch_sites(
         )
 
 
-def record_left_out_names(places: AgentInstallation, switch: SiteSwitch, names: Collection[str]) -> None:
-    """Have verification report these names of a certificate until they are served. Raises OSError.
+def record_left_out_names(places: AgentInstallation, left_out: Sequence[tuple[SiteSwitch, Collection[str]]]) -> None:
+    """Have verification report some names of each switch's certificate until they are served. Raises OSError.
 
     A misrouted name already gets the certificate from another site, and so needs a site that lists the name.
     """
-    receiving = {outcome.name for outcome in switch.change.outcomes if outcome.gets_file(switch.certificate.file)}
-    misrouted = receiving.intersection(switch.change.left_out, names)
     common = places.load_config(pull_only=True).common
     store = EvidenceStore()
-    known = store.load(common).get(switch.entry.identity, NO_EVIDENCE)
-    updated = replace(known, left_out_names=frozenset(names), misrouted_names=frozenset(misrouted))
-    if updated != known:
-        store.save(common, {switch.entry.identity: updated})
+    stored = store.load(common)
+    updated = {}
+    for switch, names in left_out:
+        receiving = {outcome.name for outcome in switch.change.outcomes if outcome.gets_file(switch.certificate.file)}
+        misrouted = receiving.intersection(switch.change.left_out, names)
+        identity = switch.entry.identity
+        known = stored.get(identity, NO_EVIDENCE)
+        updated[identity] = replace(known, left_out_names=frozenset(names), misrouted_names=frozenset(misrouted))
+    changes = {identity: known for identity, known in updated.items() if known != stored.get(identity, NO_EVIDENCE)}
+    if changes:
+        store.save(common, changes)
 
 
 def restore_sites(
