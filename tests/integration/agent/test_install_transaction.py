@@ -17,6 +17,7 @@ from acme_manager.agent.setup.transaction.apply import ChangeRolledBack, WebServ
 from acme_manager.agent.setup.transaction.interruption import defer_interruption
 from acme_manager.agent.setup.web_servers import change, nginx
 from acme_manager.agent.setup.web_servers.key_types import SiteCertificate
+from acme_manager.agent.setup.web_servers.readings import ConfigReadings
 from acme_manager.agent.setup.web_servers.routing import NameOutcome
 from acme_manager.common.errors import Conflict
 from acme_manager.domain.certificates.client_validation import TrustStore
@@ -175,6 +176,8 @@ def test_port_that_the_web_server_has_for_another_purpose_gets_no_site(monkeypat
         address = stream_server.getsockname()
         monkeypatch.setattr(addresses, "list_listening_addresses", lambda _: [address])
         outcome = NameOutcome(name=NAME, address=address, before=(), after=(SiteCertificate(path=tmp_path),))
-        addresses.require_ports_available(nginx.WEB_SERVER, [outcome])
+        addresses.require_ports_available(nginx.WEB_SERVER, [outcome], ConfigReadings())
         with pytest.raises(change.WebServerRefused, match="could not start"):
-            addresses.require_ports_available(nginx.WEB_SERVER, [replace(outcome, is_new_address=True)])
+            addresses.require_ports_available(
+                nginx.WEB_SERVER, [replace(outcome, is_new_address=True)], ConfigReadings()
+            )

@@ -239,7 +239,7 @@ def _plan_narrowly(
     if change is None:
         return plan
     try:
-        require_ports_available(server, change.outcomes)
+        require_ports_available(server, change.outcomes, readings)
     except WebServerRefused:  # the full plan leaves the names out
         return plan
     return replace(plan, change=change, narrow_planner=planner)
@@ -255,7 +255,7 @@ def _plan_web_server_change(
     earlier_edits = [edit for plan in earlier for edit in plan.change.edits]
     try:
         change = server.plan_change(new, earlier_edits, readings)
-        require_ports_available(server, change.outcomes)
+        require_ports_available(server, change.outcomes, readings)
     except WebServerRefused as error:
         return _leave_out_all_names(new, error)
     certificate = new.read_certificate(new.file)

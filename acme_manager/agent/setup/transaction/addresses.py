@@ -6,10 +6,12 @@ import errno
 import socket
 from collections.abc import Collection, Sequence
 from contextlib import suppress
+from functools import partial
 from ipaddress import ip_address
 
 from acme_manager.agent.setup.web_servers.change import WebServerDriver, WebServerRefused
 from acme_manager.agent.setup.web_servers.processes import list_listening_addresses
+from acme_manager.agent.setup.web_servers.readings import ConfigReadings
 from acme_manager.agent.setup.web_servers.routing import ANY_HOSTS, Address, NameOutcome
 from acme_manager.agent.web_config.model import ANY_ADDRESS, ANY_IPV4_ADDRESS, ANY_IPV6_ADDRESS
 
@@ -55,7 +57,7 @@ def is_address_in_use(address: Address) -> bool:
     return False
 
 
-def require_ports_available(server: WebServerDriver, outcomes: Sequence[NameOutcome]) -> None:
+def require_ports_available(server: WebServerDriver, outcomes: Sequence[NameOutcome], readings: ConfigReadings) -> None:
     """Raise WebServerRefused if the web server could not start with the changed sites.
 
     No configuration test notices a port that is in use. nginx even reloads if its own `stream` server has the port.
@@ -63,7 +65,8 @@ def require_ports_available(server: WebServerDriver, outcomes: Sequence[NameOutc
     existing = {outcome.address for outcome in outcomes if outcome.has_tls and not outcome.is_new_address}
     changed = {outcome.address for outcome in outcomes if outcome.after != outcome.before and outcome.address[1]}
     for host, port in sorted(filter(is_address_in_use, changed)):
-        own_hosts = {bound for bound, own_port in list_listening_addresses(server.process_names) if own_port == port}
+        listening = readings.read_once("listening addresses", partial(list_listening_addresses, server.process_names))
+        own_hosts = {bound for bound, own_port in listening if own_port == port}
         if not own_hosts:
             raise WebServerRefused(f"another process uses port {port}: find the process with `ss -ltnp`")
         is_site_port = (host, port) in existing or all((bound, port) in existing for bound in own_hosts)

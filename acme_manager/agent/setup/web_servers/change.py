@@ -151,11 +151,12 @@ class PlannedConfigFiles(ConfigFiles):
 
         A new file counts only beside other matches. The files of redirects and routes each have their own pattern.
         """
-        entries = self.read_once(("entries", folder, pattern), partial(super().list_folder, folder, pattern))
-        new_files = self._readings.get_planned_files(folder) - set(entries) if entries else set()
-        if new_files:
-            entries = sorted([*entries, *(file for file in new_files if fnmatchcase(file.name, pattern))], key=str)
-        return list(self._readings.select_visible(entries))
+        list_on_disk = super().list_folder
+        entries = self.read_once(("entries", folder, pattern), lambda: frozenset(list_on_disk(folder, pattern)))
+        if entries:
+            new_files = self._readings.get_planned_files(folder) - entries
+            entries |= {file for file in new_files if fnmatchcase(file.name, pattern)}
+        return sorted(self._readings.select_visible(entries), key=str)
 
     def expand(self, pattern: Path) -> list[Path]:
         """Return the sorted paths that match a shell pattern."""

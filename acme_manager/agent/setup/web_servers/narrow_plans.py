@@ -43,7 +43,7 @@ _EXACT_NAME = re.compile(r"[a-z0-9][a-z0-9.-]*")
 def create_narrow_planner(
     server: WebServerDriver, edits: Sequence[ConfigFileEdit], readings: ConfigReadings
 ) -> NarrowPlanner | None:
-    """Return the planner for the files after some edits; None for other web servers. Raises WebConfigUnreadable."""
+    """Return the planner for the files after some edits; None for other web servers. Raises AcmeManagerError."""
     read_context = _CONTEXT_READERS.get(server.program)
     return NarrowPlanner(server, read_context, edits, readings) if read_context else None
 
@@ -60,7 +60,7 @@ class NarrowPlanner:
     ) -> None:
         self._server = server
         self._read_context = read_context
-        self._indexed_edit_count = len(edits)
+        server.require_safe_once(readings)
         context = read_context(PlannedConfigFiles(edits, readings))
         self._positions = {site: position for position, site in enumerate(context.sites)}
         self._sites_by_file = defaultdict[Path, list[EditableSite]](list)
@@ -80,30 +80,40 @@ class NarrowPlanner:
             *(group[0].block.path for group in groups.values()),
         }
         self._readings = NarrowReadings(self._sites_by_file.keys() - self._essential_files)
+        for edit in edits:
+            self._readings.accept_text(edit.path, edit.after)
+        self._accepted_edit_count = len(edits)
+        self._outdated_files = set[Path]()  # that were edited after the indexing
 
     def plan(self, new: NewCertificate, earlier_edits: Sequence[ConfigFileEdit]) -> WebServerConfigChange | None:
         """Return the change, with the outcomes of only the certificate's names; None if a full plan is needed."""
+        self._accept_further_edits(earlier_edits)
         own_files = self._find_files(new.names)
         own_sites = self._list_sites(own_files)
-        outdated_files = {edit.path for edit in earlier_edits[self._indexed_edit_count :]}
         has_all_names = {name for site in own_sites for name in site.names}.issuperset(new.names)
-        if not (has_all_names and all(map(self._is_new_site, own_sites)) and own_files.isdisjoint(outdated_files)):
+        if not (has_all_names and all(map(self._is_new_site, own_sites))) or own_files & self._outdated_files:
             return None
         if not self._proxied_names.isdisjoint(new.names):  # the proxy's site may be in any file
             return None
         related_files = self._find_files(name for site in own_sites for name in site.names)
         self._readings.show_only(related_files)
         try:
-            if not self._reads_same_sites((related_files | self._essential_files) - outdated_files, earlier_edits):
+            if not self._reads_same_sites((related_files | self._essential_files) - self._outdated_files):
                 return None
-            change = self._server.plan_change(new, earlier_edits, self._readings)
-            change = add_option_copies(self._server, change, new.file, earlier_edits, self._readings)
+            change = self._server.plan_change(new, (), self._readings)
+            change = add_option_copies(self._server, change, new.file, (), self._readings)
         except AcmeManagerError:  # a full plan has the right reason
             return None
         if not _stays_within_own_sites(change, new, own_files):
             return None
         outcomes = [outcome for outcome in change.outcomes if outcome.name in {UNKNOWN_NAME, *new.names}]
         return replace(change, outcomes=outcomes)
+
+    def _accept_further_edits(self, earlier_edits: Sequence[ConfigFileEdit]) -> None:
+        for edit in earlier_edits[self._accepted_edit_count :]:
+            self._readings.accept_text(edit.path, edit.after)
+            self._outdated_files.add(edit.path)
+        self._accepted_edit_count = len(earlier_edits)
 
     def _find_files(self, names: Iterable[str]) -> set[Path]:
         return {file for name in names for file in self._files_by_name.get(name, ())}
@@ -119,9 +129,9 @@ class NarrowPlanner:
             return False
         return bool(site.http_addresses) and self._https_hosts.issuperset(host for host, _ in site.http_addresses)
 
-    def _reads_same_sites(self, files: Collection[Path], edits: Sequence[ConfigFileEdit]) -> bool:
+    def _reads_same_sites(self, files: Collection[Path]) -> bool:
         """Return False if an omitted file changes the sites in these files, as with a variable or a socket option."""
-        sites = self._read_context(PlannedConfigFiles(edits, self._readings)).sites
+        sites = self._read_context(PlannedConfigFiles(readings=self._readings)).sites
         visible = [astuple(site) for site in sites if site.block.path in files]
         return visible == [astuple(site) for site in self._list_sites(files)]
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterable, Mapping
 from collections.abc import Set as AbstractSet
 from pathlib import Path
 from typing import Any, TypeVar
@@ -58,7 +58,7 @@ class ConfigReadings:
         result: _Result = self._results[key]
         return result
 
-    def select_visible(self, entries: Sequence[Path]) -> Sequence[Path]:
+    def select_visible(self, entries: frozenset[Path]) -> frozenset[Path]:
         """Return the entries of a folder that belong to the configuration."""
         return entries
 
@@ -81,16 +81,34 @@ class NarrowReadings(ConfigReadings):
 
     def __init__(self, optional_files: Collection[Path]) -> None:
         super().__init__()
+        self.is_safe_to_run = True  # `NarrowPlanner` checks all files, also the hidden files
         self._optional_files = frozenset(optional_files)
         self._hidden_files = self._optional_files
+        self._accepted_texts: dict[Path, str] = {}
+        self._accepted_files = defaultdict[Path, set[Path]](set)  # by folder
 
     def show_only(self, files: Collection[Path]) -> None:
         """Hide all other optional files, and drop the results that depend on the earlier selection."""
         self._hidden_files = self._optional_files.difference(files)
         self._drop_users([_SHOWN_FILES])
 
-    def select_visible(self, entries: Sequence[Path]) -> Sequence[Path]:
+    def accept_text(self, path: Path, text: str) -> None:
+        """Give a file a text in all further plans, so that no plan has to list the edits of all earlier plans."""
+        self._accepted_texts[path] = text
+        self._accepted_files[path.parent].add(path)
+        self._drop_users([path, path.parent])
+
+    def get_planned_files(self, folder: Path) -> AbstractSet[Path]:
+        """Return the files of a folder that have a planned or an accepted text."""
+        return super().get_planned_files(folder) | self._accepted_files[folder]
+
+    def get_planned_text(self, path: Path) -> str | None:
+        """Return the planned text of a file, or else its accepted text; None if the file has no edit."""
+        text = super().get_planned_text(path)
+        return self._accepted_texts.get(path) if text is None else text
+
+    def select_visible(self, entries: frozenset[Path]) -> frozenset[Path]:
         """Return the entries of a folder that are not hidden."""
         if not self._optional_files.isdisjoint(entries):
             self._record_use(_SHOWN_FILES)
-        return [entry for entry in entries if entry not in self._hidden_files]
+        return entries - self._hidden_files

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Sequence
+from itertools import count
 from pathlib import Path
 
 import pytest
@@ -13,6 +14,7 @@ from acme_manager.agent.setup.enrollment.enrolled_entry import EnrolledEntry
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.sites import switching
 from acme_manager.agent.setup.sites.switching import SiteSwitch, SwitchOptions, plan_site_switch
+from acme_manager.agent.setup.transaction import addresses
 from acme_manager.agent.setup.web_servers import apache, change, name_planner, nginx, sites
 from acme_manager.agent.setup.web_servers.readings import ConfigReadings
 from acme_manager.agent.setup.web_servers.routing import merge_outcomes
@@ -44,16 +46,16 @@ class Host:
         certificate = self._folder / f"{file}.pem"
         if has_tls:
             write_certificate(certificate, "ECDSA", list(names))
-        addresses = [f"{host}:{443 if has_tls else 80}" for host in hosts]
+        places = [f"{host}:{443 if has_tls else 80}" for host in hosts]
         if self._kind == "nginx":
-            lines = [f"listen {address}{' ssl' if has_tls else ''};" for address in addresses]
+            lines = [f"listen {address}{' ssl' if has_tls else ''};" for address in places]
             lines += [f"server_name {' '.join(names)};", f"root /srv/{file};"]
             lines += [f"ssl_certificate {certificate};", f"ssl_certificate_key {certificate};"] if has_tls else []
             lines = ["server {", *lines, "}"]
         else:
             lines = [f"ServerName {names[0]}", *(f"ServerAlias {name}" for name in names[1:])]
             lines += ["SSLEngine on", f"SSLCertificateFile {certificate}"] if has_tls else []
-            lines = [f"<VirtualHost {' '.join(addresses)}>", *lines, "</VirtualHost>"]
+            lines = [f"<VirtualHost {' '.join(places)}>", *lines, "</VirtualHost>"]
         with (self._folder / f"sites/{file}.conf").open("a") as stream:
             stream.writelines(f"{line}\n" for line in lines)
 
@@ -134,6 +136,40 @@ def test_work_for_a_further_new_site_does_not_depend_on_the_other_sites(kind, tm
         return count_visited_sites(other_count, new_count + 10) - count_visited_sites(other_count, new_count)
 
     assert count_for_ten_further_sites(40, 20) == count_for_ten_further_sites(4, 2)
+
+
+@pytest.mark.parametrize("kind", WEB_SERVERS)
+def test_further_new_site_looks_up_no_path_of_the_earlier_plans(kind, tmp_path):
+    def count_lookups(new_count: int) -> int:
+        lookups = count()
+        compute_hash = Path.__hash__
+
+        def count_lookup(path: Path) -> int:
+            next(lookups)
+            return compute_hash(path)
+
+        with pytest.MonkeyPatch.context() as monkeypatch:
+            host = Host(kind, tmp_path / str(new_count), monkeypatch)
+            for number in range(new_count):
+                host.add_site(f"n{number}", [f"n{number}.test"])
+            monkeypatch.setattr(Path, "__hash__", count_lookup)
+            host.plan([[f"n{number}.test"] for number in range(new_count)])
+        return next(lookups)
+
+    assert count_lookups(70) - count_lookups(60) < 1.1 * (count_lookups(20) - count_lookups(10))
+
+
+def test_plans_of_one_observation_search_the_sockets_once(tmp_path, monkeypatch):
+    host = Host("nginx", tmp_path, monkeypatch)
+    searches = []
+    monkeypatch.setattr(switching, "require_ports_available", addresses.require_ports_available)
+    monkeypatch.setattr(addresses, "is_address_in_use", lambda _address: True)
+    monkeypatch.setattr(addresses, "list_listening_addresses", lambda names: searches.append(names) or {("::", 443)})
+    host.add_site("a", ["a.test"], has_tls=True)
+    for name in "bcde":
+        host.add_site(name, [f"{name}.test"])
+    assert all(plan.reloads_web_server for plan in host.plan([[f"{name}.test"] for name in "bcde"]))
+    assert len(searches) == 1
 
 
 def test_narrow_plan_does_not_overlook_a_site_that_proxies_to_the_new_site(tmp_path, monkeypatch):
