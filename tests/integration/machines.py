@@ -13,7 +13,12 @@ import attrs
 import pytest
 
 from scripts.packages.system import DebianContainer
-from tests.integration.agent.booted_machine import ROOT, SHOW_CHECKOUT_SCRIPT, booted_machine
+from tests.integration.agent.booted_machine import (
+    ROOT,
+    SHOW_CHECKOUT_SCRIPT,
+    booted_machine,
+    booted_machine_with_preloaded_agent,
+)
 from tests.support.namespace_hosts import open_hosts, why_no_hosts
 from tests.support.network_location import Place
 from tests.support.program import WAIT_TIMEOUT_SECONDS, new_folder
@@ -44,7 +49,8 @@ class Machine:
 
     def run_on_terminal(self, command: str, answer: str = "") -> str:
         """Run a command on a terminal, and give the same answer to all questions. Raises Failed."""
-        return self.run(f"yes '{answer}' | head | script --quiet --return --command {shlex.quote(command)} /dev/null")
+        script = f"script --quiet --return --command {shlex.quote(command)} /dev/null"
+        return self.run(f"yes '{answer}' | head | PATH=/usr/bin:$PATH {script}")  # a preloaded agent has no terminal
 
     def wait_for(self, command: str) -> None:
         """Repeat a command until the command succeeds. Raises Failed, with the machine's journal."""
@@ -89,13 +95,19 @@ async def open_machines(folder: Path, dns_names: Mapping[str, str]) -> AsyncIter
 
 
 @contextmanager
-def boot_machine(folder: Path, place: Place, hosts_lines: str = "") -> Iterator[Machine]:
-    """Boot a machine in the network namespace of a place. `hosts_lines` go into /etc/hosts."""
+def boot_machine(
+    folder: Path, place: Place, hosts_lines: str = "", *, preloads_agent: bool = False
+) -> Iterator[Machine]:
+    """Boot a machine in the network namespace of a place. `hosts_lines` go into /etc/hosts.
+
+    `preloads_agent` saves the imports of the agent's commands, which then can't get another clock or release.
+    """
     options = [
         f"--machine={place.name}-{os.getpid()}",
         f"--network-namespace-path=/proc/{os.getpid()}/fd/{place.namespace}",
     ]
-    with booted_machine(new_folder(folder, place.name), "systemd-nspawn", nspawn_options=options) as container:
+    boot = booted_machine_with_preloaded_agent if preloads_agent else booted_machine
+    with boot(new_folder(folder, place.name), "systemd-nspawn", nspawn_options=options) as container:
         machine = Machine(place.name, place.address, container)
         machine.run(f"hostname {place.name}; systemctl stop '*.timer'")
         machine.run(f"rm -f /etc/hosts; echo '{hosts_lines}127.0.0.1 localhost' >/etc/hosts")

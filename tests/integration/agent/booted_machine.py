@@ -32,7 +32,7 @@ done
 _AGENT_PROGRAM = Path(sys.executable).with_name("acme-manager-client")
 _AGENT_IMPORTS = """
 import cryptography.hazmat.backends.openssl, httpcore
-from acme_manager.agent.cli import main, service_main, setup_host
+from acme_manager.agent.cli import main, service_main, setup_host, sync
 from acme_manager.agent.cli import subcommands
 """
 
@@ -74,12 +74,14 @@ def booted_machine(tmp_path: Path, *programs: str, nspawn_options: Sequence[str]
 
 
 @contextmanager
-def booted_machine_with_preloaded_agent(tmp_path: Path, *programs: str) -> Iterator[DebianContainer]:
+def booted_machine_with_preloaded_agent(
+    tmp_path: Path, *programs: str, nspawn_options: Sequence[str] = ()
+) -> Iterator[DebianContainer]:
     """Like `booted_machine`, but the test's scripts fork the agent's commands from a preloaded process.
 
     These commands have no terminal. Services still start the real program.
     """
-    with booted_machine(tmp_path, *programs, nspawn_options=[f"--bind={tmp_path}"]) as machine:
+    with booted_machine(tmp_path, *programs, nspawn_options=[f"--bind={tmp_path}", *nspawn_options]) as machine:
         # As an orphan in the container, the preloaded process exits with the container.
         via = (*machine.nsenter_command, "env", "-C", str(ROOT), "setsid", "--fork")
         with preloaded(tmp_path, _AGENT_PROGRAM, _AGENT_IMPORTS, via=via) as stand_in:

@@ -100,11 +100,11 @@ def add_nginx_site(machine: Machine, *names: str, directives: str = "") -> None:
 
 @asynccontextmanager
 async def open_lab(
-    folder: Path, machine_names: Sequence[str], *, server_command: tuple[str, ...] = ()
+    folder: Path, machine_names: Sequence[str], *, server_command: tuple[str, ...] = (), preloads_agent: bool = False
 ) -> AsyncIterator[Lab]:
     """Start the lab, which needs root. The machines trust the CA, and their certbot uses the CA by default.
 
-    `server_command` starts another server than the one of this checkout.
+    `server_command` starts another server than the one of this checkout. See `boot_machine` for `preloads_agent`.
     """
     async with open_hosts(folder, ["server", *machine_names]) as network, AsyncExitStack() as stack:
         server_place, *places = network.hosts
@@ -115,7 +115,10 @@ async def open_lab(
         root_pem = (await ca.root()).decode()
         roots = folder / "roots.pem"
         roots.write_text(root_pem + ca.ca_pem.read_text())
-        machines = {place.name: stack.enter_context(boot_machine(folder, place)) for place in places}
+        machines = {
+            place.name: stack.enter_context(boot_machine(folder, place, preloads_agent=preloads_agent))
+            for place in places
+        }
         for machine in machines.values():
             connect_machine(machine, dns, ca, roots)
         issuer = {"ca_dir_url": ca.directory, "ca_bundle": str(ca.ca_pem), "http_challenge": "builtin"}

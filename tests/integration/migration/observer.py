@@ -16,7 +16,7 @@ from tests.support.network_location import Place
 from tests.support.program import WAIT_TIMEOUT_SECONDS
 
 SMTP_PORT = 25
-_PAUSE_SECONDS = 0.1  # between two handshakes
+_PAUSE_SECONDS = 0.25  # between two handshakes, which take CPU time for as long as a test runs
 
 
 class Endpoint(NamedTuple):
