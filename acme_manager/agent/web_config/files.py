@@ -34,6 +34,7 @@ class ConfigFiles:
         self._is_host = root == _HOST_ROOT
         self._fingerprints: dict[Path, object] = {}
         self._contents: dict[Path, tuple[str, int]] = {}  # each text, and its size without comment lines
+        self._matches: dict[Path, list[Path]] = {}  # by pattern, because all sites may have the same include
         self._bytes_left = _MAX_TOTAL_BYTES
         self._steps_left = _MAX_STEPS
         self._nesting = 0
@@ -111,6 +112,11 @@ class ConfigFiles:
 
     def expand(self, pattern: Path) -> list[Path]:
         """Return the sorted paths that match a shell pattern. A path without wildcards need not exist."""
+        if pattern not in self._matches:
+            self._matches[pattern] = self._find_matches(pattern)
+        return list(self._matches[pattern])
+
+    def _find_matches(self, pattern: Path) -> list[Path]:
         if not _has_wildcard(str(pattern)):
             return [pattern]
         paths = [Path()]

@@ -160,7 +160,7 @@ class PlannedConfigFiles(ConfigFiles):
 
     def expand(self, pattern: Path) -> list[Path]:
         """Return the sorted paths that match a shell pattern."""
-        return list(self.read_once(("matches", pattern), partial(super().expand, pattern)))
+        return list(self.read_once(("matches", pattern), partial(self._find_matches, pattern)))
 
     def read_text(self, path: Path) -> str:
         """Return a file's planned text."""

@@ -212,3 +212,13 @@ def test_file_that_all_sites_include_is_read_once_and_its_comments_count_once(tm
 
     with pytest.raises(WebConfigUnreadable, match="larger than"):
         read_nginx_sites(write_files(tmp_path, shared="listen 443 ssl;" * 100), MAIN)
+
+
+def test_pattern_that_all_sites_include_lists_its_folder_once(tmp_path, monkeypatch) -> None:
+    listed = []
+    list_folder = os.listdir
+    files = write_files(tmp_path, main="http {" + "server { include shar*; }" * 10 + "}", shared="listen 443 ssl;")
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "listdir", lambda folder: listed.append(folder) or list_folder(folder))
+        assert len(read_nginx_sites(files, MAIN).tls) == 10
+    assert listed == [tmp_path]
