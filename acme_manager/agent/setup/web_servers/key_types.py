@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import enum
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from datetime import datetime
 from functools import cached_property, lru_cache
 from pathlib import Path
@@ -93,6 +93,10 @@ class NewCertificate:
     def _certificate(self) -> SiteCertificate:
         return self.read_certificate(self.file)
 
+    @cached_property
+    def _earlier_by_file(self) -> Mapping[Path, NewCertificate]:
+        return {file: earlier for earlier in self.earlier for file in (earlier.file, *earlier.installed_files)}
+
     def is_planned_file(self, file: Path) -> bool:
         """Return True if the change installs this certificate file."""
         return any(file == certificate.file for certificate in (self, *self.earlier))
@@ -145,9 +149,11 @@ class NewCertificate:
     def _load_certificate(self, file: Path) -> SiteCertificate:
         if self._has_file(file):
             return SiteCertificate(path=file, algorithm=self.algorithm, names=tuple(self.names), managed=True)
-        for certificate in reversed(self.earlier):  # which have read most files already; too many for a recursion
-            if not certificate.earlier or certificate.knows_file(file):
-                return certificate.read_certificate(file)
+        if self.earlier:  # which have read most files already; too many for a recursion
+            source = self.earlier[-1]
+            if not source.knows_file(file):
+                source = self._earlier_by_file.get(file, self.earlier[0])
+            return source.read_certificate(file)
         managed = self.managed_folder is not None and file.is_relative_to(self.managed_folder)
         leaf = _summarize_certificate_file(file, get_file_fingerprints(file))
         if leaf is None:

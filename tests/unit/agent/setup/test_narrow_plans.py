@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from acme_manager.agent.server.client import HostEnrollment
+from acme_manager.agent.setup.apply.sites import _combine_changes
 from acme_manager.agent.setup.enrollment.enrolled_entry import EnrolledEntry
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.sites import switching
@@ -153,7 +154,8 @@ def test_further_new_site_looks_up_no_path_of_the_earlier_plans(kind, tmp_path):
             for number in range(new_count):
                 host.add_site(f"n{number}", [f"n{number}.test"])
             monkeypatch.setattr(Path, "__hash__", count_lookup)
-            host.plan([[f"n{number}.test"] for number in range(new_count)])
+            plans = host.plan([[f"n{number}.test"] for number in range(new_count)])
+            _combine_changes(plans[-1].server, plans)
         return next(lookups)
 
     assert count_lookups(70) - count_lookups(60) < 1.1 * (count_lookups(20) - count_lookups(10))
