@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from prometheus_client import CollectorRegistry
 
 from acme_manager.agent.config.model import AgentConfig, CommonSection
-from acme_manager.agent.config.services import ServiceChangeTracker
+from acme_manager.agent.config.services import ServiceChangeTracker, list_local_services
 from acme_manager.agent.config_file.load import (
     LastValidConfigCache,
     LoadedAgentConfig,
@@ -584,10 +584,14 @@ class AgentRunner:
         context = prepared.context
         plan_input = replace(prepared.plan_input, record=context.state_file.entries)
         if deployed or any(step.action is not StepAction.KEEP for step in prepared.steps):
+            untouched = dict(prepared.unchanged_certificates)
+            for service in list_local_services(context.config):
+                if service.key in deployed:
+                    untouched.pop(service.identity, None)
             plan_input = replace(
                 plan_input,
                 disk=await run_folder_io_in_thread(
-                    HostReportSender, inspect_installed_files, plan_input, {}, timeout=math.inf
+                    HostReportSender, inspect_installed_files, plan_input, untouched, timeout=math.inf
                 ),
             )
         self.trust_files.record_failed_exports(context.config.trust_exports, manual_steps)

@@ -47,6 +47,16 @@ async def test_second_run_inspects_only_changed_certificates(host: Host, monkeyp
         assert (prepared.plan_input.disk, prepared.steps) == (thorough.plan_input.disk, thorough.steps)
 
 
+async def test_report_inspects_only_the_changed_certificates_again(host: Host, monkeypatch) -> None:
+    await install(host, 3)
+    await host.run()
+    await install(host, 4)
+    inspect = Mock(wraps=inspection.inspect_certificate_files)
+    monkeypatch.setattr(inspection, "inspect_certificate_files", inspect)
+    assert (await host.run()).exit_code == OK
+    assert [call.args[1].identity for call in inspect.call_args_list] == [*IDENTITIES[:4], IDENTITIES[3]]
+
+
 @pytest.mark.parametrize("is_killed", [False, True])
 async def test_first_installations_share_writes_of_the_state_file(host: Host, monkeypatch, is_killed: bool) -> None:
     monkeypatch.setattr(state_file, "_ENTRIES_PER_DEFERRED_CHANGE", 1)
