@@ -49,6 +49,7 @@ def _import_and_run_program(program_name: str, module_name: str) -> int:
             gc.freeze()
             gc.enable()
             exit_code = int(program.main())
+            gc.freeze()  # Python's last collections would take a twentieth of a short command's time
     except KeyboardInterrupt:  # during the imports
         return EXIT_INTERRUPTED
     except BrokenPipeError:  # the reader of the version or help text closed the pipe

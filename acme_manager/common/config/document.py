@@ -187,7 +187,7 @@ def _load_shared_content(text: str) -> Any:
     return None if node is None else SingleDocumentLoader("").construct_document(node)
 
 
-@lru_cache(1)  # parsing is slow, and an edit reads the values and the positions of each text
+@lru_cache(3)  # parsing is slow, and a setup reads the values and the positions of up to three texts in turn
 def compose_yaml_text(text: str) -> yaml.Node | None:
     """Return the nodes of a configuration file's text, which callers must not change. Raises YAMLError."""
     return SingleDocumentLoader(text).get_single_node()

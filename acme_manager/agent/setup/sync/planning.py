@@ -57,18 +57,18 @@ def plan_sync(
 ) -> SyncPlan:
     """Return the tasks that make the certificates follow the sites. Raises AcmeManagerError and OSError.
 
-    `plan_ahead` gets the plan's `wanted_names`, and is called before the wait for the server's check of the names.
+    `plan_ahead` gets the plan's `wanted_names`, and is called before any wait for the busy server.
     """
     with ThreadPoolExecutor() as executor:
+        presence = PresenceCheck(partial(verify_names, host, only_presence=True), list_expected_names(facts, options))
         configuration_tests = ConfigurationTests(facts, executor)
         configuration_tests.start_for_running_servers()
-        presence = PresenceCheck(partial(verify_names, host, only_presence=True), list_expected_names(facts, options))
         comparison = compare_host_sites(facts, left_out_names=list_left_out_names(facts), named=options.site_names)
         configuration_tests.start_remaining(comparison)
+        plan_ahead(list_wanted_names(comparison))
         tasks = list_tasks(comparison, trio.run(host.fetch_installed_enrollments), options)
         names = [name for task in tasks if not task.is_unused for name in task.names]
         hidden_names = _select_hidden_names(comparison, names)
-        plan_ahead(list_wanted_names(comparison))
         check_names = partial(
             _check_names,
             facts,
