@@ -127,7 +127,7 @@ def place_route(files: FilesWithoutMarkedLines, request: RouteRequest) -> RouteP
             _place_in_main_server(files, directives, placement, request.add)
     else:
         placement = sites.place_route(request)
-        sites.restore_lines(placement, earlier, [edit.path for edit in files.edits])
+        sites.restore_lines(placement, earlier, {edit.path for edit in files.edits})
     placement.route_file_edits = _describe_route_file().plan_edits(
         files, placement.edited_sites, is_needed=request.needs_relay
     )

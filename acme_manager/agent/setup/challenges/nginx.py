@@ -83,7 +83,7 @@ def place_route(files: FilesWithoutMarkedLines, request: RouteRequest) -> RouteP
     sites = _read_sites(files)
     placement = sites.place_route(request)
     if files.edits:
-        sites.restore_lines(placement, _read_sites(PlannedConfigFiles()), [edit.path for edit in files.edits])
+        sites.restore_lines(placement, _read_sites(PlannedConfigFiles()), {edit.path for edit in files.edits})
     placement.route_file_edits = _describe_route_file().plan_edits(
         files, placement.edited_sites, is_needed=request.needs_relay
     )

@@ -11,6 +11,7 @@ import pytest
 
 from acme_manager.agent.server.client import HostEnrollment
 from acme_manager.agent.setup.apply.sites import _combine_changes
+from acme_manager.agent.setup.challenges.routes import are_routes_in_place
 from acme_manager.agent.setup.enrollment.enrolled_entry import EnrolledEntry
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.sites import switching
@@ -159,6 +160,28 @@ def test_further_new_site_looks_up_no_path_of_the_earlier_plans(kind, tmp_path):
         return next(lookups)
 
     assert count_lookups(70) - count_lookups(60) < 1.1 * (count_lookups(20) - count_lookups(10))
+
+
+@pytest.mark.parametrize("kind", WEB_SERVERS)
+def test_check_of_the_routes_compares_no_site_with_every_edited_file(kind, tmp_path):
+    def count_comparisons(site_count: int) -> int:
+        comparisons = count()
+        are_equal = Path.__eq__
+
+        def count_comparison(path: Path, other: object) -> bool:
+            next(comparisons)
+            return are_equal(path, other)
+
+        with pytest.MonkeyPatch.context() as monkeypatch:
+            host = Host(kind, tmp_path / str(site_count), monkeypatch)
+            for number in range(site_count):
+                host.add_site(f"n{number}", [f"n{number}.test"])
+            plans = host.plan([[f"n{number}.test"] for number in range(site_count)])
+            monkeypatch.setattr(Path, "__eq__", count_comparison)
+            are_routes_in_place(plans[0].server, (), [edit for plan in plans for edit in plan.change.edits])
+        return next(comparisons)
+
+    assert count_comparisons(40) < 5 * count_comparisons(10)
 
 
 def test_plans_of_one_observation_search_the_sockets_once(tmp_path, monkeypatch):
