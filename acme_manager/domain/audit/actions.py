@@ -63,6 +63,7 @@ AUDIT_ACTIONS: Mapping[str, AuditActionDescription] = {
     "certificate.forget_copy": AuditActionDescription("Dismissed a downloaded file", _CERTIFICATE, "the location"),
     ISSUE_ACTION: AuditActionDescription("Issued a certificate", _CERTIFICATE, _SERIAL_DETAIL),
     "certificate.import": AuditActionDescription("Imported a certificate", _CERTIFICATE, "the accepted warnings"),
+    "certificate.host_csr": AuditActionDescription("Sent the CSR for a host's key", _CERTIFICATE, "the host"),
     "certificate.csr": AuditActionDescription("Requested a CSR", _CERTIFICATE),
     "certificate.cancel_csr": AuditActionDescription("Canceled a CSR", _CERTIFICATE),
     "certificate.automate": AuditActionDescription("Switched to automatic renewal", _CERTIFICATE),

@@ -264,7 +264,7 @@ class BulkOperation:
 
     def should_skip_key_type_change(self, certificate: Certificate) -> bool:
         """Return True if a certificate can't get the new key type, because its host or ACME client creates the key."""
-        has_external_key = not certificate.is_key_on_server
+        has_external_key = not certificate.has_managed_key
         return bool(self.new_key_type) and has_external_key and self.reason is not RevocationReason.keyCompromise
 
     def should_skip_imported(self, certificate: Certificate) -> bool:
@@ -291,6 +291,8 @@ class BulkOperation:
 
     def is_unfulfilled_by(self, new_certificate: Certificate) -> bool:
         """Return True if a certificate that was ordered without regard to the operation does not fulfill it."""
+        if self.requires_new_keys and new_certificate.key_token:  # its key may be from before the operation
+            return True
         return self.kind is BulkOperationKind.MOVE or self.new_key_type not in {"", get_key_type(new_certificate)}
 
     def find_serials_awaiting_renewal(self, certificate: Certificate, now: int) -> AbstractSet[str]:
@@ -373,7 +375,7 @@ def compute_bulk_requirements(
         and (operation.state is BulkOperationState.RUNNING or _awaits_import_after_leak(operation, certificate))
     ]
     awaiting_key = next(
-        (operation for operation in pending if operation.requires_new_keys and not certificate.is_key_on_server), None
+        (operation for operation in pending if operation.requires_new_keys and not certificate.has_managed_key), None
     )
     revoking = next((operation for operation in pending if operation.kind is BulkOperationKind.REVOKE), None)
     holding = revoking or awaiting_key

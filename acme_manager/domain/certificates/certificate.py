@@ -18,7 +18,13 @@ import attrs
 import msgspec
 from msgspec.structs import fields, force_setattr, replace
 
-from acme_manager.domain.certificates.custody import CertificateAction, KeyHolder, Renewer, is_action_permitted
+from acme_manager.domain.certificates.custody import (
+    MANAGED_KEY_HOLDERS,
+    CertificateAction,
+    KeyHolder,
+    Renewer,
+    is_action_permitted,
+)
 from acme_manager.domain.certificates.names import (
     Identifier,
     clean_pasted_name,
@@ -72,6 +78,7 @@ _INTERNED_FIELDS = frozenset(
         "key_type",
         "profile",
         "ca",
+        "key_token",
     )
 )
 
@@ -160,7 +167,7 @@ class Certificate(
     others: str = ""  # other certificates issued for this record: `serial:issued:expires[:replaced],…` (issued.py)
     leaf_sha256: str = ""  # the SHA-256 fingerprint as browsers show it; empty if unknown
     acme_not_after: int = 0  # the expiry that its ACME client has requested, which `days` approximates; 0: none
-    reuse_key: bool = False  # renewals keep the key that the server generated
+    reuse_key: bool = False  # renewals keep a managed key
     imported: bool = False  # a person has imported this version, and has to import the next version too
     renewal_note: str = ""  # how to obtain the next version of an imported certificate
     expires_with_ca: bool = False  # imported, and `expires` is that of its CA certificate, which the leaf outlives
@@ -168,6 +175,9 @@ class Certificate(
     primary_ca: str = ""  # if a fallback issued this version: the ID of the CA to which renewals may return
     uid: str = ""  # empty only in requests, and in responses of the Go server
     renewal_paused: bool = False  # no request sets this field: each version inherits it from the previous version
+    # The ID of the token whose host holds the key; until that host has a token, the ID of its migration. A request
+    # with this field may lack the CSR, which the order then gets from the host.
+    key_token: str = ""
     # Only in the request of an edit that changes the ID: the current key, which identifies the request and its order.
     edited_key: str = ""
 
@@ -219,12 +229,24 @@ class Certificate(
         """Who has the private key."""
         if self.renewer is Renewer.CLIENT:
             return KeyHolder.CLIENT
+        if self.key_token:
+            return KeyHolder.AGENT
         return KeyHolder.SERVER if self.quoted_csr is msgspec.UNSET else KeyHolder.HOST
 
     @property
     def is_key_on_server(self) -> bool:
         """Whether the server is the key holder."""
         return self.key_holder is KeyHolder.SERVER
+
+    @property
+    def is_key_on_host(self) -> bool:
+        """Whether a host has the key, whoever decides when the key is replaced."""
+        return self.key_holder in {KeyHolder.AGENT, KeyHolder.HOST}
+
+    @property
+    def has_managed_key(self) -> bool:
+        """Whether the server decides the key's type, and when the key is replaced."""
+        return self.key_holder in MANAGED_KEY_HOLDERS
 
     @property
     def has_supplied_key(self) -> bool:
@@ -274,8 +296,9 @@ class CertificateParams:
     - `san`: additional names, separated by commas, semicolons, spaces or line breaks.
     - `name`: an optional identifier for the certificate, which lets you change `issuer` and `domain` later.
     - `csr`: a CSR in PEM, optionally base64-encoded, with exactly these names. Without it, the server generates a key.
-    - `key_type`: the type of a server-generated key: `rsa2048`, `rsa3072`, `rsa4096`, `ec256` or `ec384`.
-    - `reuse_key`: keep the server-generated key at renewals. A PUT without this field keeps the current setting.
+      If an agent holds the key (`key_token`), omit the CSR: the key stays on that host.
+    - `key_type`: the type of a generated key: `rsa2048`, `rsa3072`, `rsa4096`, `ec256` or `ec384`.
+    - `reuse_key`: keep the generated key at renewals. A PUT without this field keeps the current setting.
     - `bundle`: include the whole chain in `cert`.
     - `days`: the lifetime to request, if the CA offers a choice.
     - `renewal_days`: how many days before expiry to renew: `N` or `MIN-MAX`.

@@ -21,7 +21,8 @@ class KeyHolder(enum.Enum):
     """Who has the private key of a certificate, and supplies the next key."""
 
     SERVER = enum.auto()
-    HOST = enum.auto()  # an agent, script or person that has sent a CSR
+    AGENT = enum.auto()  # an agent that sends a CSR whenever the server asks for one (`Certificate.key_token`)
+    HOST = enum.auto()  # an agent, script or person that has sent a CSR, and decides when to send another
     CLIENT = enum.auto()  # the client that also renews the certificate
 
 
@@ -41,19 +42,21 @@ class CertificateAction(enum.Enum):
     DECLARE = enum.auto()  # manage in a declarative file
 
 
+MANAGED_KEY_HOLDERS = frozenset({KeyHolder.SERVER, KeyHolder.AGENT})
+"""The holders for whose keys the server decides the type and the time of replacement."""
 _ANY_KEY_HOLDER = set(KeyHolder)
 _PERMITTED_FOR: Mapping[CertificateAction, tuple[set[Renewer], set[KeyHolder]]] = {
     CertificateAction.RENEW: ({Renewer.SERVER}, _ANY_KEY_HOLDER),
     CertificateAction.PAUSE: ({Renewer.SERVER}, _ANY_KEY_HOLDER),
     CertificateAction.MOVE: ({Renewer.SERVER}, _ANY_KEY_HOLDER),
     CertificateAction.REISSUE: ({Renewer.SERVER, Renewer.PERSON}, _ANY_KEY_HOLDER),
-    CertificateAction.IMPORT: ({Renewer.SERVER, Renewer.PERSON}, _ANY_KEY_HOLDER),
+    CertificateAction.IMPORT: ({Renewer.SERVER, Renewer.PERSON}, _ANY_KEY_HOLDER - {KeyHolder.AGENT}),
     CertificateAction.AUTOMATE: ({Renewer.PERSON}, _ANY_KEY_HOLDER),
     CertificateAction.TRANSFER: ({Renewer.SERVER, Renewer.PERSON}, _ANY_KEY_HOLDER),
     CertificateAction.RESTORE_UNDER_NEW_NAME: ({Renewer.SERVER, Renewer.PERSON}, _ANY_KEY_HOLDER),
-    CertificateAction.RENAME: ({Renewer.SERVER, Renewer.PERSON}, {KeyHolder.SERVER}),
+    CertificateAction.RENAME: ({Renewer.SERVER, Renewer.PERSON}, set(MANAGED_KEY_HOLDERS)),
     CertificateAction.SHARE: ({Renewer.SERVER, Renewer.PERSON}, {KeyHolder.SERVER}),
-    CertificateAction.DECLARE: ({Renewer.SERVER}, {KeyHolder.SERVER}),
+    CertificateAction.DECLARE: ({Renewer.SERVER}, set(MANAGED_KEY_HOLDERS)),
 }
 
 

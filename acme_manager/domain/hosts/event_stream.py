@@ -23,6 +23,7 @@ class StreamEvent(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     time: int  # the server's clock, in Unix seconds
     list_version: str = ""  # of the caller's whole list; empty: the caller can't reuse any list
     redeliver: dict[str, int] = {}
+    csr_asked_at: int = 0  # Unix milliseconds of the latest request for a CSR that an order waits for; 0: none
     report_due: bool = False  # only a report can show that another machine has not replaced the caller's machine
     reconnect_within: int = 0  # seconds over which clients spread their next requests if the stream is interrupted
     final: bool = False  # the digest has changed, or the time is over; without this event, the stream was interrupted

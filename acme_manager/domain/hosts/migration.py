@@ -11,6 +11,8 @@ import enum
 import attrs
 import msgspec
 
+from acme_manager.domain.hosts.key_exchange import CsrRequest
+
 MIGRATION_FLAG = "migrate"
 """The flag of `acme-manager-client setup` that the install script sets for a command without a certificate."""
 STOP_OLD_CLIENT_FLAG = "stop-old-client"
@@ -89,6 +91,7 @@ class ProposedCertificate:
     - `requires_profile`: true if the old client accepts no other profile.
     - `current_ca`: is compared with the issuer's CA, and is not stored.
     - `stops`: the renewals and hooks that will stop.
+    - `key_sha256`: the hash of the public key that the host has generated for the certificate, as in a TLSA record.
     - `changed_uid`: only from `sync`: the UID of the host's existing certificate that gets `names`.
     """
 
@@ -105,6 +108,7 @@ class ProposedCertificate:
     current_ca: CurrentCa | None = None
     stops: tuple[str, ...] = ()
     changed_uid: str = ""
+    key_sha256: str = ""
 
     @property
     def is_migration(self) -> bool:
@@ -118,11 +122,13 @@ class HostProposal:
 
     - `searched`: where the host has searched for other users of the current certificates' files.
     - `notes`: other changes to the host that the confirmation covers.
+    - `holds_keys`: true if the agent can hold the keys of its certificates. Other agents get keys from the server.
     """
 
     certificates: tuple[ProposedCertificate, ...] = ()
     searched: tuple[str, ...] = ()
     notes: tuple[str, ...] = ()
+    holds_keys: bool = False
 
 
 @attrs.frozen(kw_only=True)
@@ -158,9 +164,13 @@ class MigrationStatusParams(MigrationCredentials):
 
 @attrs.frozen(kw_only=True)
 class MigrationOrderParams(MigrationCredentials):
-    """The `id` and `secret` of a migration, and the `keys` of the selected certificates to order."""
+    """The `id` and `secret` of a migration, and the `keys` of the selected certificates to order.
+
+    `csrs` has the answer to each certificate's `csr_request`, as PEM in base64, by key.
+    """
 
     keys: tuple[str, ...] = ()
+    csrs: dict[str, str] = attrs.field(factory=dict)
 
 
 @attrs.frozen(kw_only=True)
@@ -184,8 +194,10 @@ class SelectedCertificate(msgspec.Struct, frozen=True, kw_only=True):
 
     - `names`: without the names that the person has dropped.
     - `route_names`: the names whose HTTP-01 challenges the host has to pass to the server.
-    - `reused`: true if the host receives an existing certificate and its key.
+    - `reused`: true if the host receives an existing certificate: with its key, or reissued for the host's key.
+    - `csr_request`: the CSR to send with the order, or (`is_awaited`) that the running order of a change waits for.
     - `error`: why the order has failed or waits for approval, with the fix.
+    - `is_key_refused`: true if the order has failed because of the CSR's key, so that another order needs a new key.
     - `needs_route`: true if the certificate is issued, and the built-in HTTP-01 responder validates its names. Unlike
       `route_names`, this also applies to names whose challenges already reach the server.
     - `previous_names`: the names from before a sync has changed the certificate; empty once an undo has restored them.
@@ -198,12 +210,14 @@ class SelectedCertificate(msgspec.Struct, frozen=True, kw_only=True):
     reused: bool = False
     order: OrderState = OrderState.NOT_ORDERED
     error: str = ""
+    is_key_refused: bool = False
     uid: str = ""
     key_type: str = ""
     reuse_key: bool = False
     entry: dict[str, str | int | bool] = {}
     needs_route: bool = False
     previous_names: tuple[str, ...] = ()
+    csr_request: CsrRequest | None = None
 
 
 class MigrationStatus(msgspec.Struct, frozen=True, kw_only=True):

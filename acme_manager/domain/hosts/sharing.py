@@ -13,6 +13,14 @@ def is_shareable(certificate: Certificate) -> bool:
     return certificate.permits(CertificateAction.SHARE) and certificate.owner != SERVER_OWNER
 
 
+def format_key_move_advice(certificate: Certificate) -> str:
+    """Return how to return a certificate whose key an agent holds to a key on the server."""
+    return (
+        "To reissue the certificate with a key on the server, run "
+        f"`acme-manager certificate move-key {shlex.quote(certificate.key)} --to server`"
+    )
+
+
 def explain_unshareable(certificate: Certificate) -> str:
     """Return why no host can be added to a certificate, and what to do; empty if a host can be added."""
     if is_shareable(certificate):
@@ -23,6 +31,11 @@ def explain_unshareable(certificate: Certificate) -> str:
             "host: request a separate certificate for another owner"
         )
     reason = "the server does not have this certificate's private key, so no other host can install the certificate"
+    if certificate.key_token:
+        return (
+            f"{reason}. To give another host its own certificate, run `acme-manager host add` without a certificate. "
+            f"{format_key_move_advice(certificate)}"
+        )
     owner = shlex.quote(certificate.owner)
     if certificate.renewer is Renewer.CLIENT:
         names = shlex.join(name.value for name in certificate.identifiers)

@@ -250,7 +250,7 @@ def record_renewal_failure(
     """Return the renewal state after another failed attempt, with the error and the time of the next retry."""
     state = state.without_future_attempts(now)
     # The server generates a new key for the next attempt.
-    if cause.name == REFUSED_KEY and certificate.is_key_on_server:
+    if cause.name == REFUSED_KEY and certificate.has_managed_key:
         cause = replace(cause, cure=FailureRecovery.TIME, runbook_key="generated key")
     failures = state.failures + 1 if cause.counted else state.failures
     validity = get_validity_period(certificate)

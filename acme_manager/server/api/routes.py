@@ -44,6 +44,7 @@ from acme_manager.server.api.endpoints import agent_checks
 from acme_manager.server.api.endpoints import management as endpoint_management
 from acme_manager.server.api.hosts import (
     agents,
+    host_csrs,
     management,
     migrating_agents,
     migrations,
@@ -90,6 +91,7 @@ API_BLUEPRINTS = (
     migrating_agents.routes,
     name_verification.routes,
     syncing_agents.routes,
+    host_csrs.routes,
     issuers.routes,
     issuer_settings.routes,
     crls.routes,

@@ -39,7 +39,7 @@ def determine_who_generates_key(certificate: Certificate) -> Literal["server", "
     """Return who generates the key of a certificate."""
     if certificate.key_holder is KeyHolder.CLIENT:
         return "acme_client"
-    return "host" if certificate.key_holder is KeyHolder.HOST else "server"
+    return "host" if certificate.is_key_on_host else "server"
 
 
 async def start_key_replacement(

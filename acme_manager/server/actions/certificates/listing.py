@@ -24,6 +24,7 @@ from acme_manager.domain.certificates.names import (
     normalize_for_search,
     normalize_name,
 )
+from acme_manager.domain.hosts.key_exchange import CsrRequest
 from acme_manager.domain.text.go_json import JsonFragments
 from acme_manager.domain.text.search import parse_search_terms
 from acme_manager.domain.times import parse_go_time
@@ -97,12 +98,16 @@ class ListedCertificate(Certificate, frozen=True, kw_only=True):
       appended if an ACME client has reported that it replaced the version.
     - `lookalikes`: other certificates whose names differ only in spaces, case or Unicode normalization.
     - `granted_as`: after a rename, the ID without the owner under which the caller's token got the certificate.
+    - `is_key_holder`: true if the caller's host holds the key.
+    - `csr_request`: the CSR that the server wants from the caller's host. See POST `/api/v1/host-csr`.
     - `versions`: with `versions=true`, the latest stored versions and all valid versions, newest first.
     """
 
     renewal: RenewalPlanResponse
     key_disclosed: bool = False
     granted_as: str = ""
+    is_key_holder: bool = False
+    csr_request: CsrRequest | None = None
     lookalikes: Sequence[str] = ()
     versions: Sequence[CertificateVersion] = ()
 
@@ -316,13 +321,18 @@ class CertificateListRequest:
 
 
 def encode_certificate_metadata(
-    certificates: Iterable[Certificate], access: CertificateAccessFilter
+    certificates: Iterable[Certificate], access: CertificateAccessFilter, token_id: str = ""
 ) -> Iterator[JsonFragments]:
-    """Yield the metadata of each certificate as encoded JSON."""
+    """Yield the metadata of each certificate as encoded JSON, with the CSRs that the server wants from a token."""
     services = current_services()
 
     def get_extra_fields(certificate: Certificate) -> Mapping[str, Any]:
         fields = dict(services.certificates.actions.get_warning_fields(certificate, access=access))
+        csr_request = services.orders.host_csrs.find_request(certificate, token_id) if token_id else None
+        if token_id and certificate.key_token == token_id:
+            fields["is_key_holder"] = True
+        if csr_request is not None:
+            fields["csr_request"] = msgspec.to_builtins(csr_request)
         binding = access.find_binding(certificate)
         if binding and binding.granted_id != certificate.key.partition("/")[2]:
             fields["granted_as"] = binding.granted_id

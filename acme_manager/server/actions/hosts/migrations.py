@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 import attrs
 import msgspec
@@ -142,11 +142,6 @@ def require_right_to_order(viewer: Viewer, owner: str) -> None:
 
 async def _require_issuer(viewer: Viewer, owner: str, requested: str, names: Sequence[str]) -> str:
     choices = await list_allowed_migration_choices(viewer, owner)
-    if not choices.server_keys:
-        raise InvalidRequest(
-            "an install command needs keys that the server generates: set `common.server_managed_keys: true`, or "
-            "create an agent token for an agent that keeps its own keys"
-        )
     available = [issuer.name for issuer in choices.issuers]
     if not available:
         raise InvalidRequest(
@@ -240,14 +235,14 @@ async def _complete_confirmation(migration: Migration, confirmer: InstallCommand
     return await _choose_challenges(migration, migration.selections)
 
 
-async def start_orders(migration_id: str, keys: Collection[str]) -> Migration:
+async def start_orders(migration_id: str, keys: Collection[str], csrs: Mapping[str, str]) -> Migration:
     """As the leader, start a host's orders. A failed order can use DNS credentials that were added since."""
     migrations = current_services().features.migrations
     async with migrations.store.lock(migration_id) as stored:
         failed = [selection for selection in stored.selections if selection.key in keys and selection.error]
         if failed and not stored.uses_permission:
             await migrations.store.save(await _choose_challenges(stored, failed))
-    return await migrations.orders.start(migration_id, keys)
+    return await migrations.orders.start(migration_id, keys, csrs)
 
 
 async def _choose_challenges(migration: Migration, selections: Sequence[Selection]) -> Migration:

@@ -487,7 +487,7 @@ async def list_certificates() -> Response:
     query = CertificateListRequest(parameters)
     list_version = await compute_list_version(access, parameters)
     page = await query.select_page(current_services().certificates.actions, access)
-    lines = encode_certificate_metadata(page.certificates, access)
+    lines = encode_certificate_metadata(page.certificates, access, viewer.token.id if viewer.token else "")
     if query.versions:
         versions = await current_services().certificates.actions.list_versions_of_many(
             [certificate.id for certificate in page.certificates]

@@ -124,7 +124,7 @@ async def order_host_certificates() -> Response:
     params = await read_json_body(MigrationOrderParams)
     migration = await _authenticate_host(params)
     current_request().audit_detail = ", ".join(migration.get_selection(key).names[0] for key in params.keys)
-    return json_response(build_migration_status(await start_orders(params.id, params.keys)))
+    return json_response(build_migration_status(await start_orders(params.id, params.keys, params.csrs)))
 
 
 @routes.post("/token")
@@ -232,8 +232,14 @@ def _convert_selection(migration: Migration, selection: Selection) -> SelectedCe
         reused=bool(selection.reused_uid),
         order=selection.order,
         error=selection.error,
+        is_key_refused=selection.is_key_refused,
         previous_names=migration.get_changed(selection.changed_uid).names if selection.has_changed_names else (),
     )
+    if selection.has_host_key:
+        selected = replace(selected, csr_request=migration.build_csr_request(selection))
+    elif selection.order is OrderState.ORDERING:
+        orders = current_services().features.migrations.orders
+        selected = replace(selected, csr_request=orders.find_awaited_csr(migration, selection))
     if selection.order is not OrderState.ISSUED:
         return selected
     certificate = current_services().features.migrations.rights.find_certificate(migration, selection)

@@ -365,10 +365,12 @@ class CertificateAuthorizer:
 
 def _certifies_another_key(requested: Certificate, existing: Certificate) -> bool:
     """Return True if a request changes who holds the key. An ACME account may renew its certificate with a new key."""
-    if requested.csr == existing.csr:
+    if (requested.csr, requested.key_token) == (existing.csr, existing.key_token):
         return False
     if requested.acme_account and requested.acme_account == existing.acme_account:
         return False  # also for a new order, which has no CSR yet
+    if requested.key_token and not requested.csr:
+        return requested.key_token != existing.key_token
     if not requested.csr:  # the server would generate the key, and return it to the caller
         return True
     return not existing.csr or not csrs_have_same_key(requested.csr, existing.csr)

@@ -93,6 +93,7 @@ class CertificateLongPoll:
         self._waits = ChangeWaiters[_WaitKey]()
         self.close_when = self._waits.close_on_shutdown
         self.wake_all = self._waits.notify_all
+        self.wake_token = self._waits.notify_change
         self._preparing = trio.Lock()
         self._wakeups = BurstLimiter()  # one renewal can end thousands of polls
 

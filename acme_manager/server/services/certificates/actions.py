@@ -571,7 +571,7 @@ class CertificateService(CertificateReader):
                 "is replacing. An agent generates the new key at its next run"
             )
             raise NewKeyRequired(f"{message}. {_NEW_KEY_ADVICE}")
-        if not current.is_key_on_server and current.revoked_at:
+        if not current.has_managed_key and current.revoked_at:
             message = (
                 "the certificate can't be renewed with its current key, because it was revoked and the key may be "
                 "compromised. An agent generates a new key at its next run"
@@ -647,6 +647,7 @@ class CertificateService(CertificateReader):
         reason: str = REQUEST_REASON,
         quiet: bool = False,
         accepted_flaws: frozenset[FlawKind] = frozenset(),
+        confirmed_key: str = "",
     ) -> CertificateJobSpec[StoredCertificate]:
         """Return the work that orders a validated certificate. Without a `caller`, no limits apply.
 
@@ -657,6 +658,7 @@ class CertificateService(CertificateReader):
             reason=reason,
             revoke=revoke,
             accepted_flaws=accepted_flaws,
+            confirmed_key=confirmed_key,
             previous=self._state.certificates.get(requested.id.key),
             directive_ids=list_open_directive_ids(self._state.directives),
         )

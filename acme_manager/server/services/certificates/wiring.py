@@ -21,6 +21,7 @@ from acme_manager.server.services.certificates.deleted_list import DeletedCertif
 from acme_manager.server.services.certificates.deletion import DeletionService
 from acme_manager.server.services.certificates.disclosures import KeyDisclosures
 from acme_manager.server.services.certificates.former_ids import FormerIds
+from acme_manager.server.services.certificates.host_keys import HostKeyActions
 from acme_manager.server.services.certificates.identity_scan import schedule_identity_scan
 from acme_manager.server.services.certificates.leaked_keys import LeakedKeyTracker
 from acme_manager.server.services.certificates.leaked_versions import LeakedVersionFinder
@@ -50,6 +51,7 @@ class CertificateServices:
 
     authorization: CertificateAuthorizer
     actions: CertificateService
+    host_keys: HostKeyActions
     deletion: DeletionService
     restoration: RestorationService
     deleted: DeletedCertificateList
@@ -130,6 +132,13 @@ def build_certificate_services(  # noqa: PLR0913 one parameter for each dependen
     return CertificateServices(
         authorization=authorization,
         actions=certificates,
+        host_keys=HostKeyActions(
+            deps=deps,
+            certificates=certificates,
+            authorization=authorization,
+            exchange=orders.host_csrs,
+            token_users=token_users,
+        ),
         deletion=removal,
         restoration=RestorationService(
             version_checker=orders.version_checker,

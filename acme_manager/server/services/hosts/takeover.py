@@ -40,7 +40,7 @@ class TakeoverGuard:
         own_hosts = set(self.token_users.list_hosts(caller))
         if not own_hosts:
             return
-        is_requester = not current.is_key_on_server and not self._has_other_requester(current, own_hosts)
+        is_requester = not current.has_managed_key and not self._has_other_requester(current, own_hosts)
         if is_requester and is_key_compromised:
             return
         installers = self._list_installers(current, caller)

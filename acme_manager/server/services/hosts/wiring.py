@@ -134,5 +134,15 @@ def build_host_services(  # noqa: PLR0913 one parameter for each dependency
         token_users=core.token_users,
         catalogue=catalogue,
         presence=presence,
-        streams=build_agent_streams(deps, core.activity, access, reports, renames, presence, catalogue, isolation),
+        streams=build_agent_streams(
+            deps,
+            core.activity,
+            access,
+            reports,
+            renames,
+            presence,
+            catalogue,
+            isolation,
+            host_csrs=core.orders.host_csrs.store,
+        ),
     )

@@ -212,11 +212,7 @@ def _iter_issuer_refusals(certificate: Certificate, issuer: IssuerConfig) -> Ite
     if days and capabilities.takes_lifetime is False:
         setting = "the certificate's 'days'" if own_days else "the issuer's 'default_days' and 'max_days'"
         yield f"{subject} rejects orders that set a lifetime: remove {setting}"
-    if (
-        not certificate.is_key_on_server
-        and capabilities.keys
-        and certificate.encryption not in {"", *capabilities.keys}
-    ):
+    if not certificate.has_managed_key and capabilities.keys and certificate.encryption not in {"", *capabilities.keys}:
         yield f"{subject} does not accept keys of type {certificate.encryption}"
     profile = issuer.choose_profile(certificate.profile)
     limits = capabilities.profiles.get(profile)

@@ -30,13 +30,19 @@ def fields_requiring_reissue(current: Certificate, requested: Certificate, move_
     `move_to` is the edit's parameter. `requested.moved_to` may come from a directive, which places its own order.
     """
     fields = ["domain"] if current.identifiers[0] != requested.identifiers[0] else []
-    fields += [field for field in REISSUE_FIELDS if getattr(current, field) != getattr(requested, field)]
+    fields += [field for field in REISSUE_FIELDS if _is_field_changed(current, requested, field)]
     if is_move(current, move_to):
         fields.append("move_to")
-    keeps_key_on_server = current.is_key_on_server and requested.is_key_on_server
-    if keeps_key_on_server and _effective_key_type(current) != _effective_key_type(requested):
+    keeps_managed_key = current.has_managed_key and requested.has_managed_key
+    if keeps_managed_key and _effective_key_type(current) != _effective_key_type(requested):
         fields.append("key_type")
     return fields if _has_same_names(current, requested) or "domain" in fields else [*fields, "san"]
+
+
+def _is_field_changed(current: Certificate, requested: Certificate, field: str) -> bool:
+    if field == "csr" and (current.key_token or requested.key_token):  # the order chooses the CSR of the key's holder
+        return current.key_token != requested.key_token
+    return bool(getattr(current, field) != getattr(requested, field))
 
 
 def is_move(current: Certificate, move_to: str) -> bool:
@@ -49,9 +55,8 @@ def iter_changed_fields(current: Certificate, requested: Certificate) -> Iterato
     for field in _USER_SETTABLE_FIELDS:
         if field == "san" and _has_same_names(current, requested):
             continue
-        current_value = getattr(current, field)
-        if current_value != getattr(requested, field):
-            yield ChangedField(field=field, now=str(current_value))
+        if _is_field_changed(current, requested, field):
+            yield ChangedField(field=field, now=str(getattr(current, field)))
 
 
 def copy_editable_metadata(source: Certificate, target: Certificate) -> Certificate:
@@ -62,9 +67,10 @@ def copy_editable_metadata(source: Certificate, target: Certificate) -> Certific
 def normalize_for_comparison(requested: Certificate) -> Certificate:
     """Normalize a request, so that equivalent requests are equal even if the caller has signed the CSR again.
 
-    An ACME client may even have another key: the CA gets the latest CSR.
+    An ACME client or an agent that holds the key may even have another key: the CA gets the latest CSR.
     """
-    content = "" if requested.renewer is Renewer.CLIENT else extract_csr_signed_content(requested.csr)
+    has_exchangeable_key = requested.renewer is Renewer.CLIENT or requested.key_token
+    content = "" if has_exchangeable_key else extract_csr_signed_content(requested.csr)
     return replace(
         requested,
         quoted_csr=encode_quoted_text(content),
@@ -107,7 +113,7 @@ def refresh_unchanged_metadata(requested: Certificate, before: Certificate, curr
 def describe_update(current: Certificate, requested: Certificate) -> str:
     """Describe the changes of an update, for the audit log."""
     return describe_field_changes(_fields_for_audit(current), _fields_for_audit(requested)) + (
-        "; key: another CSR" if current.csr != requested.csr else ""
+        "; key: another CSR" if _is_field_changed(current, requested, "csr") else ""
     )
 
 
@@ -117,7 +123,7 @@ def _fields_for_audit(certificate: Certificate) -> Mapping[str, Any]:
     names = split_comma_list(f"{fields.pop('domain')},{fields.pop('san')}")
     labels = fields.pop("labels").split(",")
     days = fields.pop("days")
-    if not certificate.has_supplied_key:
+    if certificate.key_token or not certificate.has_supplied_key:
         fields["key_type"] = _effective_key_type(certificate).lower()
     return {
         "names": names,
@@ -140,7 +146,7 @@ def apply_required_key_type(
     requested: Certificate, current: Certificate, requirements: RenewalRequirements
 ) -> Certificate:
     """Apply the key type that a directive requires, unless the request has a CSR or changes the type itself."""
-    keeps_key_type = requested.is_key_on_server and _effective_key_type(requested) == _effective_key_type(current)
+    keeps_key_type = requested.has_managed_key and _effective_key_type(requested) == _effective_key_type(current)
     return (
         replace(requested, key_type=requirements.new_key_type)
         if keeps_key_type and requirements.new_key_type
@@ -152,6 +158,7 @@ def build_reissue_request(current: Certificate) -> Certificate:
     """Return the request that reissues the same certificate."""
     return replace(
         current,
+        quoted_csr=encode_quoted_text("") if current.key_token else current.quoted_csr,
         expires="",
         renewal_date="",
         fingerprint="",

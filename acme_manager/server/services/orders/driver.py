@@ -167,10 +167,11 @@ class ActiveOrder:
     async def save_placed_order(self, placed: PlacedOrder) -> None:
         """Store the placed order, so that any process can resume it from here on."""
         self.record = attrs.evolve(self.record, order=placed)
-        await self._write_record()
+        await self.save_record()
         self._stage = self._stage or _STAGE_PRESENTING
 
-    async def _write_record(self) -> None:
+    async def save_record(self) -> None:
+        """Store the order's record."""
         async with self._write_lock:
             await self.open_orders.write(self.record)
 
@@ -206,7 +207,7 @@ class ActiveOrder:
         requested = self.open_orders.latest_client_requests.get(placed.id.key, placed)
         if requested.csr != placed.csr and changes.differs_only_in_metadata(placed, requested):
             self.record = attrs.evolve(self.record.with_latest_csr(requested), certificate=requested)
-            await self._write_record()
+            await self.save_record()
 
     def report_step(self, step: IssuanceStep) -> None:
         """Publish that the order has reached a step, and update the interim response."""

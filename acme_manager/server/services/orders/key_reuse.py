@@ -75,7 +75,11 @@ class KeyReusePolicy:
 
     def is_pinned(self, certificate: Certificate) -> bool:
         """Return True if the certificate's settings or one of its hosts ask to keep the key."""
-        return certificate.reuse_key or bool(self._find_hosts_keeping_key(certificate))
+        return certificate.reuse_key or self.is_kept_by_host(certificate)
+
+    def is_kept_by_host(self, certificate: Certificate) -> bool:
+        """Return True if one of the certificate's hosts has `key_renewal: keep`."""
+        return bool(self._find_hosts_keeping_key(certificate))
 
     def predict_for_renewal(self, current: Certificate) -> KeyDecision:
         """Return whether the next renewal keeps a certificate's key, whoever generated the key."""
@@ -84,7 +88,7 @@ class KeyReusePolicy:
             return KeyDecision(keep=False, reason=reason)
         if current.key_holder is KeyHolder.CLIENT:
             return KeyDecision(keep=True, reason="unless the ACME client sends a new key")
-        if not current.is_key_on_server:
+        if not current.has_managed_key:
             return KeyDecision(keep=True, reason="renewals use the CSR that the host sent")
         key_type = self._state.directives.get_requirements(current).new_key_type or current.key_type
         return self._decide_for_order(msgspec.structs.replace(current, key_type=key_type), current)
@@ -94,7 +98,7 @@ class KeyReusePolicy:
         hosts = self._find_hosts_keeping_key(current)
         if not (requested.reuse_key or hosts):
             return KeyDecision(keep=False, reason="key reuse is off")
-        if not current.is_key_on_server:
+        if requested.key_holder is not current.key_holder:
             return KeyDecision(keep=False, reason="the server doesn't have the current key")
         reason = self.find_reason_to_replace_key(current)
         if reason:

@@ -3,14 +3,21 @@
 from __future__ import annotations
 
 import attrs
+from msgspec.structs import replace
 
 from acme_manager.common.ports.issuance import PlacedOrder
-from acme_manager.domain.certificates.certificate import Certificate, CertificateId, StoredCertificate
+from acme_manager.domain.certificates.certificate import (
+    Certificate,
+    CertificateId,
+    StoredCertificate,
+    encode_quoted_text,
+)
 from acme_manager.domain.certificates.keys import (
     create_csr,
     key_to_pem,
     parse_csr,
 )
+from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.server.services.activity.attempts import IssuanceAttemptLog
 from acme_manager.server.services.audit.certificates import CertificateAudit
 from acme_manager.server.services.audit.context import (
@@ -19,6 +26,7 @@ from acme_manager.server.services.audit.context import (
 from acme_manager.server.services.certificate_store.store import CertificateStore
 from acme_manager.server.services.orders import changes
 from acme_manager.server.services.orders.fallback import IssuerFailover
+from acme_manager.server.services.orders.host_csrs import HostCsrExchange
 from acme_manager.server.services.orders.key_reuse import KeyReusePolicy
 from acme_manager.server.services.orders.open_orders import OpenOrders
 from acme_manager.server.services.orders.records import OrderRecord
@@ -35,6 +43,7 @@ class OrderPreparer:
     attempts: IssuanceAttemptLog
     open_orders: OpenOrders
     key_reuse: KeyReusePolicy
+    host_csrs: HostCsrExchange
     fallback: IssuerFailover
 
     async def read_current_certificate(self, id: CertificateId) -> tuple[StoredCertificate | None, int]:
@@ -56,7 +65,7 @@ class OrderPreparer:
         requested = request.certificate
         if request.previous is not None and current is not None:
             requested = changes.refresh_unchanged_metadata(requested, request.previous, current.certificate)
-        recovered = await self._recover_interrupted_order(requested, current, version)
+        recovered = await self._recover_interrupted_order(requested, current, version, request.revoke)
         if isinstance(recovered, StoredCertificate):
             return recovered
         record = recovered or await self._create_order_record(requested, current, version, request)
@@ -65,10 +74,11 @@ class OrderPreparer:
             revoke=request.revoke,
             reason=record.reason or request.reason,
             accepted_flaws=record.accepted_flaws | request.accepted_flaws,
+            confirmed_key=request.confirmed_key,
         )
 
     async def _recover_interrupted_order(
-        self, requested: Certificate, current: StoredCertificate | None, version: int
+        self, requested: Certificate, current: StoredCertificate | None, version: int, revoke: RevocationReason | None
     ) -> OrderRecord | StoredCertificate | None:
         """Return the resumable order of an earlier process for the same request, or its certificate, or None."""
         record = self.open_orders.get_record(requested.id)
@@ -94,20 +104,37 @@ class OrderPreparer:
                     return current
             case RecoveryAction.ABANDON:
                 await self.open_orders.abandon(record)
-            case RecoveryAction.RESUME:  # keeps the order's key; labels may differ
-                # `replaces` is not in the record, see OrderRecord.
-                replaces = (
-                    find_replaced_leaf(requested, current) if record.ordered.issuer == requested.next_issuer else ""
-                )
-                return attrs.evolve(record.with_latest_csr(requested), certificate=requested, replaces=replaces)
+            case RecoveryAction.RESUME:
+                return await self._resume(record, requested, current, revoke)
         return None
+
+    async def _resume(
+        self,
+        record: OrderRecord,
+        requested: Certificate,
+        current: StoredCertificate | None,
+        revoke: RevocationReason | None,
+    ) -> OrderRecord | None:
+        """Return the record of an order for the same request, which keeps its key. Labels may differ."""
+        if current is not None and self.host_csrs.is_csr_outdated(record, current.certificate, revoke):
+            await self.open_orders.abandon(record)
+            return None
+        if requested.key_token and not requested.csr:
+            requested = replace(requested, quoted_csr=record.certificate.quoted_csr)
+        # `replaces` is not in the record, see OrderRecord.
+        replaces = find_replaced_leaf(requested, current) if record.ordered.issuer == requested.next_issuer else ""
+        return attrs.evolve(record.with_latest_csr(requested), certificate=requested, replaces=replaces)
 
     async def _create_order_record(
         self, requested: Certificate, current: StoredCertificate | None, version: int, request: IssuanceRequest
     ) -> OrderRecord:
+        if requested.key_token and not requested.csr:
+            replaced = current.certificate if current else None
+            supplied_csr = self.host_csrs.choose_supplied_csr(requested, replaced, request.revoke)
+            requested = replace(requested, quoted_csr=encode_quoted_text(supplied_csr))
         csr = parse_csr(requested.csr).der if requested.csr else b""
         private_key = ""
-        if not csr:
+        if requested.is_key_on_server:
             key = await self.key_reuse.choose_key(requested, current, request.revoke)
             csr = create_csr(key, requested.identifiers)
             private_key = key_to_pem(key)

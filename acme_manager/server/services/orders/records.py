@@ -35,6 +35,7 @@ from acme_manager.domain.certificates.certificate import (
     CertificateId,
     certificate_from_json,
     certificate_to_json,
+    encode_quoted_text,
     strip_pasted_private_keys,
 )
 from acme_manager.domain.certificates.keys import parse_csr
@@ -51,7 +52,7 @@ class OrderRecord:
     """An order, and what to do with its certificate."""
 
     certificate: Certificate  # as requested: no fingerprint, no dates
-    csr: bytes = attrs.field(repr=False)  # DER
+    csr: bytes = attrs.field(repr=False)  # DER; empty while the order waits for the CSR of a host
     private_key: str = attrs.field(default="", repr=False)  # PEM, if the server created it
     expected: int  # the secret's version before the new certificate is stored
     revoke: RevocationReason | None = None  # why to revoke the certificate of that version once the new one is stored
@@ -61,6 +62,7 @@ class OrderRecord:
     origin: AuditOrigin = SYSTEM_ORIGIN  # who has requested the certificate
     reason: str = ""  # why the certificate was requested
     accepted_flaws: frozenset[FlawKind] = frozenset()  # by the person who has requested a renewal
+    confirmed_key: str = ""  # as in the request; not stored, because only an order that is not placed yet needs it
     order: PlacedOrder
 
     @property
@@ -89,6 +91,11 @@ class OrderRecord:
             replace(self.fallback_request, quoted_csr=requested.quoted_csr) if self.fallback_request else None
         )
         return attrs.evolve(self, csr=parse_csr(requested.csr).der, fallback_request=fallback_request)
+
+    def with_host_csr(self, csr: str) -> OrderRecord:
+        """Return a copy with the CSR of the host that holds the key."""
+        requested = replace(self.certificate, quoted_csr=encode_quoted_text(csr))
+        return attrs.evolve(self.with_latest_csr(requested), certificate=requested)
 
 
 class OrderRecordStore:

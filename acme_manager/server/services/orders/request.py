@@ -16,5 +16,6 @@ class IssuanceRequest(msgspec.Struct, frozen=True, kw_only=True):
     reason: str  # for the log
     revoke: RevocationReason | None = None  # the reason for revoking the replaced certificate
     accepted_flaws: frozenset[FlawKind] = frozenset()
+    confirmed_key: str = ""  # the SHA-256 hash of the key that may replace a pinned key
     previous: Certificate | None = None  # labels that were edited since are preserved, unless the request changes them
     directive_ids: tuple[str, ...] = ()  # of the open directives; only copied to the order's record

@@ -21,7 +21,10 @@ from acme_manager.server.services.orders.ca_order import RECORD_DELETE_TIMEOUT_S
 from acme_manager.server.services.orders.cancellation import OrderCancellation
 from acme_manager.server.services.orders.driver import ActiveOrder
 from acme_manager.server.services.orders.fallback import FailoverHistory, IssuerFailover
+from acme_manager.server.services.orders.host_csrs import HostCsrExchange
+from acme_manager.server.services.orders.key_reuse import KeyReusePolicy
 from acme_manager.server.services.orders.open_orders import OpenOrders
+from acme_manager.server.services.orders.pinned_keys import require_confirmed_key
 from acme_manager.server.services.orders.records import OrderRecord
 from acme_manager.server.services.orders.rejected import revoke_rejected
 from acme_manager.server.services.revocation.revocation import RevocationService
@@ -43,6 +46,8 @@ class OrderRunner:
     cancellation: OrderCancellation
     progress: IssuanceStepPublisher
     revocations: RevocationService
+    host_csrs: HostCsrExchange
+    key_reuse: KeyReusePolicy
 
     async def run(
         self, record: OrderRecord, current: StoredCertificate | None, job: Job[StoredCertificate]
@@ -60,7 +65,7 @@ class OrderRunner:
         )
         if current is not None:
             last_resort.clear_defect_if_started(self.deps, current)
-        accepted = await self.cancellation.run_cancellable(order, self._order_with_fallback)
+        accepted = await self.cancellation.run_cancellable(order, self._get_csr_and_order)
         job.set_interim_response(None)
         return order, accepted
 
@@ -72,6 +77,12 @@ class OrderRunner:
             if validity
             else _MAX_BACKGROUND_SECONDS
         )
+
+    async def _get_csr_and_order(self, order: ActiveOrder) -> AcceptedChain:
+        if order.record.certificate.key_token and not order.record.csr:
+            await self.host_csrs.wait_for_csr(order)
+        await require_confirmed_key(order, self.key_reuse)
+        return await self._order_with_fallback(order)
 
     async def _order_with_fallback(self, order: ActiveOrder) -> AcceptedChain:
         """Order from the certificate's own CA, then from its fallback CAs. Raises the error of the first CA.

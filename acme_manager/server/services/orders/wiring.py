@@ -9,6 +9,7 @@ from acme_manager.server.services.activity.attempts import IssuanceAttemptLog
 from acme_manager.server.services.activity.wiring import ActivityServices
 from acme_manager.server.services.audit.certificates import CertificateAudit
 from acme_manager.server.services.audit.log import AuditLog
+from acme_manager.server.services.certificate_store.host_csrs import HostCsrStore
 from acme_manager.server.services.certificate_store.pending_csrs import PendingCsrStore
 from acme_manager.server.services.certificate_store.store import BeforeCreateHook, CertificateStore
 from acme_manager.server.services.certificate_store.take_over import CertificateTakeOver
@@ -22,6 +23,7 @@ from acme_manager.server.services.orders.acceptance import OrderAcceptance
 from acme_manager.server.services.orders.ca_order import CaOrderRunner
 from acme_manager.server.services.orders.cancellation import OrderCancellation
 from acme_manager.server.services.orders.fallback import IssuerFailover
+from acme_manager.server.services.orders.host_csrs import HostCsrExchange
 from acme_manager.server.services.orders.issuing import IssuanceService
 from acme_manager.server.services.orders.key_reuse import KeyReusePolicy
 from acme_manager.server.services.orders.open_orders import OpenOrders, OrphanedTxtRecords
@@ -50,6 +52,7 @@ class OrderServices:
     attempts: IssuanceAttemptLog
     cancellation: OrderCancellation
     key_reuse: KeyReusePolicy
+    host_csrs: HostCsrExchange
     version_checker: VersionChecker
     name_uses: NameUseFinder
     acceptance: OrderAcceptance
@@ -109,6 +112,9 @@ def build_order_services(  # noqa: PLR0913 one parameter for each dependency
     dns_status = DnsStatusRecords(deps.collections, deps.ring, deps.settings, deps.clock)
     cancellation = OrderCancellation(deps, open_orders, orphaned_txt_records)
     key_reuse = KeyReusePolicy(deps.state, reports, revocation.revoked)
+    host_csr_store = HostCsrStore(deps, activity.changes)
+    deps.tasks.add_subscriptions(host_csr_store.subscribed)
+    host_csrs = HostCsrExchange(store=host_csr_store, deps=deps, reports=reports, key_reuse=key_reuse)
     acceptance = OrderAcceptance(deps, version_checker, store)
     renewal_tests = RenewalTestResults(deps, activity.attempts)
     responders = ChallengeResponders(
@@ -132,6 +138,7 @@ def build_order_services(  # noqa: PLR0913 one parameter for each dependency
         attempts=activity.attempts,
         open_orders=open_orders,
         key_reuse=key_reuse,
+        host_csrs=host_csrs,
         fallback=fallback,
     )
     runner = OrderRunner(
@@ -143,6 +150,8 @@ def build_order_services(  # noqa: PLR0913 one parameter for each dependency
         cancellation=cancellation,
         progress=activity.progress,
         revocations=revocation.actions,
+        host_csrs=host_csrs,
+        key_reuse=key_reuse,
     )
     writer = IssuedCertificateWriter(
         deps=deps,
@@ -175,6 +184,7 @@ def build_order_services(  # noqa: PLR0913 one parameter for each dependency
         attempts=activity.attempts,
         cancellation=cancellation,
         key_reuse=key_reuse,
+        host_csrs=host_csrs,
         version_checker=version_checker,
         name_uses=name_uses,
         acceptance=acceptance,

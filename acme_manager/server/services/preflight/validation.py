@@ -9,6 +9,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from ipaddress import IPv6Address
 
+import attrs
 from msgspec.structs import replace
 
 from acme_manager.common.config.model import CommonConfig
@@ -42,6 +43,7 @@ from acme_manager.domain.certificates.names import (
     validate_names_share_challenge_type,
 )
 from acme_manager.domain.certificates.validation import check_csr_for_private_ca
+from acme_manager.domain.hosts.sharing import format_key_move_advice
 from acme_manager.domain.limits.sizes import (
     KIB,
     MAX_CERTIFICATE_KEY_BYTES,
@@ -87,9 +89,13 @@ def check_certificate_params(
         raise InvalidRequest(
             "missing 'issuer' and/or 'domain' parameter: set both fields", "issuer" if not params.issuer else "domain"
         )
+    key_token = stored.key_token if stored else ""
     errors = ValidationErrorCollector()
     ordering_issuer = stored.next_issuer if stored and stored.issuer == params.issuer else params.issuer
     ordering_issuer = params.move_to or ordering_issuer
+    if stored is not None and key_token:
+        _check_key_stays_on_host(params, stored, is_manual_issuer=issuers.is_manual(ordering_issuer))
+        params = attrs.evolve(params, csr="")
     errors.run_and_collect(issuers.get, ordering_issuer)
     errors.run_and_collect(check_certificate_name, params.name)
     domain = errors.run_and_collect(parse_identifier, params.domain)
@@ -103,7 +109,10 @@ def check_certificate_params(
     labels_unchanged = stored is not None and stored.labels == params.labels
     errors.run_and_collect(parse_labels if labels_unchanged else validate_labels, params.labels)
     if domain is not None and not errors.has_error_for("san"):
-        errors.run_and_collect(check_csr_or_key_type, params, (domain, *san), common)
+        if key_token:
+            errors.run_and_collect(parse_key_type, params.key_type or DEFAULT_KEY_TYPE)
+        else:
+            errors.run_and_collect(check_csr_or_key_type, params, (domain, *san), common)
         errors.run_and_collect(check_spiffe_ids, (domain, *san), stored)
         errors.run_and_collect(check_name_spellings, (domain,), stored, "domain")
         errors.run_and_collect(check_name_spellings, san, stored, "san")
@@ -116,6 +125,7 @@ def check_certificate_params(
     fields["reuse_key"] = _resolve_reuse_key(params, stored)
     fields["renewal_note"] = _resolve_renewal_note(params, stored)
     fields["uid"] = stored.uid if stored else ""
+    fields["key_token"] = key_token
     requested = Certificate(owner=caller.username, quoted_csr=encode_quoted_text(params.csr), **fields)
     if stored is None:
         check_new_certificate_id(requested.id)
@@ -123,6 +133,15 @@ def check_certificate_params(
     reject_installed_certificate(caller, requested.key)
     check_token_restrictions(caller, params.issuer, requested.identifiers)
     return requested
+
+
+def _check_key_stays_on_host(params: CertificateParams, stored: Certificate, *, is_manual_issuer: bool) -> None:
+    """Raise InvalidRequest if an edit would take the key from the agent that holds it. Clients may repeat the CSR."""
+    advice = format_key_move_advice(stored)
+    if params.csr not in {"", stored.csr}:
+        raise InvalidRequest(f"an agent holds the key of {stored.key}, and sends its CSRs: omit 'csr'. {advice}", "csr")
+    if is_manual_issuer:
+        raise InvalidRequest(f"an agent holds the key of {stored.key}, so it needs a CA as issuer. {advice}", "issuer")
 
 
 def reject_move_outside_update(params: CertificateParams) -> None:
@@ -140,7 +159,7 @@ def check_token_may_modify(caller: Token, existing: Certificate) -> None:
 
 
 def _resolve_reuse_key(params: CertificateParams, stored: Certificate | None) -> bool:
-    """Return the value of `reuse_key` to store. The setting applies only to keys that the server generates."""
+    """Return the value of `reuse_key` to store. The setting applies only to managed keys."""
     if params.csr:
         return False  # renewals use the same CSR, and so keep the key anyway
     if params.reuse_key is None:

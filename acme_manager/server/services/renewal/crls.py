@@ -34,7 +34,6 @@ from acme_manager.common.util.concurrency import (
     run_in_thread_if,
 )
 from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.domain.certificates.custody import KeyHolder
 from acme_manager.domain.private_ca.crl_bundle import CRL_PEM_BLOCK
 from acme_manager.domain.renewal.plan import (
     AriRenewalWindow,
@@ -416,7 +415,7 @@ class CrlRevocationChecker:
         state = self.deps.state
         window = AriRenewalWindow(start=revoked_at, end=revoked_at + timedelta(seconds=1), revoked=True)
         state.publish_renewal_state(revoked.key, replace(state.get_renewal_state(revoked), ari=window))
-        if self.deps.issuers.is_private_ca(revoked.actual_issuer) and revoked.key_holder is KeyHolder.HOST:
+        if self.deps.issuers.is_private_ca(revoked.actual_issuer) and revoked.is_key_on_host:
             require_new_key(self.deps, revoked, "the private CA has revoked the certificate")
 
     async def _replace_leaked_key(self, key: str) -> None:
@@ -438,5 +437,5 @@ class CrlRevocationChecker:
         reason = "the CA revoked an earlier certificate with the same key for key compromise"
         if current.is_key_on_server:
             state.publish_renewal_state(current.key, replace(state.get_renewal_state(current), forced=reason))
-        elif current.key_holder is KeyHolder.HOST:
+        elif current.is_key_on_host:
             require_new_key(self.deps, current, reason)

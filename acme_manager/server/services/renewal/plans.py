@@ -264,7 +264,7 @@ def _build_renewal_json(
         )
         view |= {"code": "no_issuer", "reason": reason}
     if requirements.new_key or (
-        not certificate.is_key_on_server and (certificate.revoked_at or state.cause == REFUSED_KEY)
+        not certificate.has_managed_key and (certificate.revoked_at or state.cause == REFUSED_KEY)
     ):
         view["new_key_wanted"] = True
     if state.ari is not None and not state.ari.revoked:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from acme_manager.common.errors import InvalidRequest
 from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
-from acme_manager.domain.certificates.custody import KeyHolder
 from acme_manager.domain.certificates.keys import csrs_have_same_key
 from acme_manager.domain.orders.causes import classify_issuance_error, record_renewal_failure
 from acme_manager.server.services.certificate_store.versions import RevokedSerials
@@ -34,7 +33,7 @@ def prevent_key_reuse(
     current = deps.state.certificates.get(certificate.key)
     if leaked and current is not None and current.serial == certificate.serial:
         reset_order_count(batch, deps.collections, certificate.id)  # the rate limit must not delay its replacement
-    if certificate.key_holder is not KeyHolder.HOST:
+    if not certificate.is_key_on_host:
         return
     if current is None or current.serial == certificate.serial:
         revoked.retire_key(batch, stored)

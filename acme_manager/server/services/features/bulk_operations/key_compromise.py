@@ -87,7 +87,7 @@ class KeyCompromiseActions:
             return running
         if enforce_limits:
             self._check_key_replacement_limits(draft)
-        with_host_keys = [certificate for certificate in certificates if not certificate.is_key_on_server]
+        with_host_keys = [certificate for certificate in certificates if not certificate.has_managed_key]
         operation = await self.operations.start_emergency(draft, before_start)
         for certificate in with_host_keys:
             await self._wake_agents(certificate)

@@ -20,6 +20,7 @@ from acme_manager.server.services.access.tokens.service import Tokens
 from acme_manager.server.services.audit.change import record_system_change
 from acme_manager.server.services.audit.log import AuditLog
 from acme_manager.server.services.certificates.deletion import DeletionService
+from acme_manager.server.services.certificates.host_keys import HostKeyActions
 from acme_manager.server.services.features.migrations.orders import MigrationOrders
 from acme_manager.server.services.features.migrations.record import Migration, Selection
 from acme_manager.server.services.features.migrations.removals import SyncRemovals
@@ -46,6 +47,7 @@ class MigrationGrants:
     orders: MigrationOrders
     sync_rules: SyncRules
     removals: SyncRemovals
+    host_keys: HostKeyActions
     enrollment: HostEnrollment
     tokens: Tokens
     deletion: DeletionService
@@ -63,18 +65,27 @@ class MigrationGrants:
             issued = self._find_authorized_certificates(migration)
             if not issued:  # a token without certificates and patterns could read everything
                 raise Conflict("the host gets no token, because none of its certificates is issued: repeat the orders")
-            known_token = self.deps.state.tokens.get(migration.token_id)
-            sent_id = host.token.id if host.token else ""
-            if known_token is not None and _is_created_by(migration, known_token):
-                bearer = ""
-                if sent_id != known_token.id:
-                    known_token, bearer = await self._replace_lost_secret(known_token)
-                return await self._extend_token(migration, EnrollingHost(host.name, known_token), issued), bearer
-            if known_token is not None and sent_id != known_token.id:
-                raise _build_other_token_error(known_token)
-            if host.needs_new_token(migration.owner):
-                return await self._create_token(migration, host, issued)
-            return await self._extend_token(migration, host, issued), ""
+            token, bearer = await self._grant_to_enrolling_host(migration, host, issued)
+            for certificate in _list_distinct(issued.values()):
+                if certificate.key_token == migration.key_token:
+                    await self.host_keys.assign_token(certificate, token.id)
+            return token, bearer
+
+    async def _grant_to_enrolling_host(
+        self, migration: Migration, host: EnrollingHost, issued: Mapping[Selection, Certificate]
+    ) -> tuple[Token, str]:
+        known_token = self.deps.state.tokens.get(migration.token_id)
+        sent_id = host.token.id if host.token else ""
+        if known_token is not None and _is_created_by(migration, known_token):
+            bearer = ""
+            if sent_id != known_token.id:
+                known_token, bearer = await self._replace_lost_secret(known_token)
+            return await self._extend_token(migration, EnrollingHost(host.name, known_token), issued), bearer
+        if known_token is not None and sent_id != known_token.id:
+            raise _build_other_token_error(known_token)
+        if host.needs_new_token(migration.owner):
+            return await self._create_token(migration, host, issued)
+        return await self._extend_token(migration, host, issued), ""
 
     async def _grant_to_syncing_host(self, migration: Migration, host: EnrollingHost) -> Token:
         """Extend the token that has submitted a sync. That token already reads the changed certificates."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from http import HTTPStatus
@@ -28,9 +28,11 @@ from acme_manager.domain.access.token import Scope, Token
 from acme_manager.domain.alerts.advice import format_advice
 from acme_manager.domain.alerts.runbook import select_steps
 from acme_manager.domain.audit.entries import AuditOrigin
-from acme_manager.domain.certificates.certificate import Certificate, CertificateParams
+from acme_manager.domain.certificates.certificate import Certificate, CertificateParams, StoredCertificate
+from acme_manager.domain.certificates.keys import csrs_have_same_key
+from acme_manager.domain.hosts.key_exchange import CsrRequest
 from acme_manager.domain.hosts.migration import MigrationState, OrderState
-from acme_manager.domain.orders.causes import classify_issuance_error
+from acme_manager.domain.orders.causes import REFUSED_KEY, classify_issuance_error
 from acme_manager.domain.orders.validation_advice import Http01Fault
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.server.services.access.issuance_policy import CertificateAuthorizer
@@ -38,6 +40,7 @@ from acme_manager.server.services.audit.context import acting_for
 from acme_manager.server.services.audit.log import AuditLog
 from acme_manager.server.services.certificates.actions import CertificateService
 from acme_manager.server.services.certificates.deletion import DeletionService
+from acme_manager.server.services.certificates.host_keys import HostKeyActions
 from acme_manager.server.services.features.migrations.attempts import finish_or_dismiss, require_no_dns_fault
 from acme_manager.server.services.features.migrations.changes import MigrationChangeFinder
 from acme_manager.server.services.features.migrations.name_changes import NameChanges
@@ -47,8 +50,9 @@ from acme_manager.server.services.features.migrations.rights import MigrationRig
 from acme_manager.server.services.features.migrations.store import MigrationStore
 from acme_manager.server.services.features.migrations.sync_rules import SyncRules
 from acme_manager.server.services.features.migrations.validation import clean_host_text
+from acme_manager.server.services.orders.host_csrs import validate_requested_csr
 from acme_manager.server.services.preflight.check import PreflightChecker
-from acme_manager.server.services.runtime.jobs import Job, JobRunner
+from acme_manager.server.services.runtime.jobs import CertificateJobSpec, Job, JobRunner
 
 _SelectionJob = Callable[[Migration, Selection, Job[None]], Awaitable[None]]
 
@@ -84,25 +88,29 @@ class MigrationOrders:
     name_changes: NameChanges
     jobs: JobRunner
     certificates: CertificateService
+    host_keys: HostKeyActions
     authorization: CertificateAuthorizer
     deletion: DeletionService
     preflight: PreflightChecker
     audit: AuditLog
 
-    async def start(self, migration_id: str, keys: Collection[str]) -> Migration:
-        """Start the orders that neither run nor have succeeded. Raises AccessDenied, Conflict, InvalidRequest."""
+    async def start(self, migration_id: str, keys: Collection[str], csrs: Mapping[str, str]) -> Migration:
+        """Start the orders that neither run nor have succeeded. Raises AccessDenied, Conflict, InvalidRequest.
+
+        `csrs` has the CSR of each selection with a host key.
+        """
         await self.certificates.wait_until_all_current()
         async with self.store.lock(migration_id) as stored:
             migration = self._reset_lost_orders(stored)
             self.rights.get_caller(migration)
             migration = self.planner.replace_taken_ids(migration)
             started = [
-                replace(selection, order=OrderState.ORDERING, error="", outcome=None, detail="")
+                replace(selection, order=OrderState.ORDERING, error="", is_key_refused=False, outcome=None, detail="")
                 for selection in map(migration.get_selection, dict.fromkeys(keys))
                 if selection.order not in {OrderState.ORDERING, OrderState.ISSUED}
             ]
             migration = await self.store.save(migration.with_selections(started))
-            self._start_jobs(migration, started, self._order_and_save)
+            self._start_jobs(migration, started, partial(self._order_and_save, csrs))
             return migration
 
     def start_undoing(self, migration: Migration, selections: Sequence[Selection]) -> None:
@@ -124,14 +132,27 @@ class MigrationOrders:
         while True:
             async with self.store.lock(migration_id) as stored:
                 changed = self.store.changed
+                request_stated = self.host_keys.exchange.request_stated
                 migration = self._reset_lost_orders(stored)
             running = [selection for selection in migration.selections if selection.order is OrderState.ORDERING]
             if trio.current_time() >= deadline or not (running or migration.state is MigrationState.PROPOSED):
                 return migration
+            if any(self.find_awaited_csr(migration, selection) for selection in running):
+                return migration
             with trio.move_on_at(deadline):
-                await changed.wait()
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(_cancel_when_set, request_stated, nursery.cancel_scope)
+                    await changed.wait()
+                    nursery.cancel_scope.cancel()
                 for selection in running:
-                    await self.jobs.wait_until_finished(_build_job_key(migration, selection))
+                    if not selection.changed_uid:  # the order of a change may need the host's answer
+                        await self.jobs.wait_until_finished(_build_job_key(migration, selection))
+
+    def find_awaited_csr(self, migration: Migration, selection: Selection) -> CsrRequest | None:
+        """Return the CSR that the running order of a change waits for."""
+        certificate = self.rights.find_issued(migration, selection) if selection.changed_uid else None
+        request = self.host_keys.exchange.find_request(certificate, migration.token_id) if certificate else None
+        return request if request is not None and request.is_awaited else None
 
     def _reset_lost_orders(self, migration: Migration) -> Migration:
         """Let the host repeat the orders that a former leader has started, or whose certificates are gone."""
@@ -151,14 +172,21 @@ class MigrationOrders:
         if selection.order is OrderState.ORDERING and not self._is_lost(migration, selection):
             raise Conflict(f"the order for {selection.names[0]} is still running: wait for its result, and try again")
 
-    async def _order_and_save(self, migration: Migration, selection: Selection, _job: Job[None]) -> None:
+    async def _order_and_save(
+        self, csrs: Mapping[str, str], migration: Migration, selection: Selection, _job: Job[None]
+    ) -> None:
         try:
-            result = await self._order(migration, selection)
+            result = await self._order(migration, selection, csrs.get(selection.key, ""))
         except OutcomeUnknown:  # the host repeats the order
             raise
         except AcmeManagerError as error:
             state = OrderState.AWAITING_APPROVAL if isinstance(error, ApprovalPending) else OrderState.FAILED
-            result = replace(selection, order=state, error=_explain_failure(error, migration, selection))
+            result = replace(
+                selection,
+                order=state,
+                error=_explain_failure(error, migration, selection),
+                is_key_refused=selection.has_host_key and classify_issuance_error(error).name == REFUSED_KEY,
+            )
             self._audit_failure(migration, result)
         async with self.store.lock(migration.id) as current:
             await self.store.save(current.with_selections([result]))
@@ -178,7 +206,7 @@ class MigrationOrders:
             current = stored.with_selections([result])
             await self.store.save(current.with_warning(result.error) if result.error else current)
 
-    async def _order(self, migration: Migration, selection: Selection) -> Selection:
+    async def _order(self, migration: Migration, selection: Selection, csr: str) -> Selection:
         if selection.is_used_up:
             raise Conflict(
                 f"the confirmation for {selection.names[0]} is used up, because the certificate was already deployed "
@@ -186,13 +214,19 @@ class MigrationOrders:
             )
         if selection.changed_uid:
             return await self.name_changes.apply(migration, selection)
-        certificate = await self._obtain_certificate(migration, selection)
+        if selection.has_host_key:
+            if not csr:
+                raise InvalidRequest(f"the key of {selection.names[0]} stays on the host: send its CSR", "csrs")
+            validate_requested_csr(migration.build_csr_request(selection), csr)
+        certificate = await self._obtain_certificate(migration, selection, csr if selection.has_host_key else "")
         return replace(selection, order=OrderState.ISSUED, issued_uid=certificate.ref.uid)
 
-    async def _obtain_certificate(self, migration: Migration, selection: Selection) -> Certificate:
+    async def _obtain_certificate(self, migration: Migration, selection: Selection, csr: str) -> Certificate:
         obstacle = self.planner.describe_obstacle(migration, migration.get_proposed(selection.key))
         if obstacle:  # the issuer may have been edited
             raise Conflict(obstacle)
+        if selection.reused_uid and selection.has_host_key:
+            return await self._take_over(migration, selection, csr)
         if selection.reused_uid:
             certificate = self.rights.find_certificate(migration, selection)
             if certificate is None or not self.planner.is_usable(certificate):
@@ -205,13 +239,42 @@ class MigrationOrders:
         if missing_challenge and not migration.uses_permission:  # a permission covers no wildcard
             raise InvalidRequest(missing_challenge)
         profile = await self.changes.choose_profile(migration.get_proposed(selection.key), migration.issuer)
-        params = attrs.evolve(migration.build_request(selection), profile=profile)
+        params = attrs.evolve(migration.build_request(selection), profile=profile, csr=csr)
         # An order of a former leader, or of an identical selection, can finish at any time.
         if not self.rights.find_certificate(migration, selection):
             await self._check_request(self._authorize_order(migration, selection), params)
         if not self.rights.find_certificate(migration, selection):
-            certificate_id = await self.certificates.begin_request(self._authorize_order(migration, selection), params)
+            caller = self._authorize_order(migration, selection)
+            if selection.has_host_key:
+                certificate_id = await self.host_keys.begin_request(caller, params, migration.key_token)
+            else:
+                certificate_id = await self.certificates.begin_request(caller, params)
             await finish_or_dismiss(self.jobs, self.deletion, certificate_id)
+        return self._get_certificate(migration, selection)
+
+    async def _take_over(self, migration: Migration, selection: Selection, csr: str) -> Certificate:
+        """Reissue an existing certificate for the host's key, unless an earlier request has done that."""
+
+        def build_work() -> CertificateJobSpec[StoredCertificate]:
+            current = self._get_certificate(migration, selection)
+            if not self.planner.can_take_over(migration, current):
+                raise _build_changed_error(migration, selection)
+            return self.host_keys.build_key_move(
+                self._authorize_order(migration, selection),
+                current.id,
+                migration.key_token,
+                csr=csr,
+                confirmed_key=migration.get_proposed(selection.key).key_sha256,
+            )
+
+        certificate = self._get_certificate(migration, selection)
+        is_holder = certificate.key_token in {migration.key_token, migration.token_id}
+        if not (is_holder and csrs_have_same_key(certificate.csr, csr)):
+            certificate_id = await self.certificates.validate_and_start(certificate.id, build_work)
+            await finish_or_dismiss(self.jobs, self.deletion, certificate_id)
+        return self._get_certificate(migration, selection)
+
+    def _get_certificate(self, migration: Migration, selection: Selection) -> Certificate:
         certificate = self.rights.find_certificate(migration, selection)
         if certificate is None:
             raise _build_changed_error(migration, selection)
@@ -244,6 +307,11 @@ class MigrationOrders:
             error=selection.error,
             detail=f"for the {'migration' if migration.replaces_certificates else 'sites'} of {migration.host}",
         )
+
+
+async def _cancel_when_set(event: trio.Event, scope: trio.CancelScope) -> None:
+    await event.wait()
+    scope.cancel()
 
 
 def _build_job_key(migration: Migration, selection: Selection) -> str:

@@ -13,11 +13,12 @@ from msgspec.structs import replace
 from acme_manager.common.errors import AcmeManagerError, InvalidRequest, NameNotAllowed
 from acme_manager.common.util.concurrency import CooperativeIterator, map_concurrently
 from acme_manager.domain.access.restrictions import build_administrator_token
-from acme_manager.domain.access.token import Token
+from acme_manager.domain.access.token import Token, has_token_expired
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId, CertificateParams
 from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.certificates.keys import encryption_to_key_type
 from acme_manager.domain.certificates.names import collect_certificate_names, domain_to_file_name, parse_identifier
+from acme_manager.domain.cluster import formats
 from acme_manager.domain.hosts.migration import ProposedCertificate
 from acme_manager.domain.hosts.sharing import is_shareable
 from acme_manager.domain.renewal.plan import get_validity_period
@@ -68,7 +69,23 @@ class MigrationPlanner:
                 f"a staging certificate from '{migration.issuer}' can't replace the trusted certificate of "
                 f"{proposed.names[0]}: create an install command with a production issuer"
             )
+        if not (
+            self.deps.settings.common.server_managed_keys or self._can_hold_keys(migration) or proposed.changed_uid
+        ):
+            return (
+                f"{proposed.names[0]} needs a key on the host, because this server generates no keys "
+                "(common.server_managed_keys): upgrade the host's agent and all nodes of the server"
+            )
         return ""
+
+    def _can_hold_keys(self, migration: Migration) -> bool:
+        return migration.proposal.holds_keys and self.deps.ring.get_data_format() >= formats.RELEASE_0_7
+
+    def gets_host_key(self, migration: Migration, names: Sequence[str]) -> bool:
+        """Return True if a new certificate's key stays on the host. Many hosts share a wildcard, and its key."""
+        prefers_server_key = migration.uses_server_keys or any(name.startswith("*.") for name in names)
+        gets_server_key = prefers_server_key and self.deps.settings.common.server_managed_keys
+        return self._can_hold_keys(migration) and not gets_server_key
 
     def predict_refusal(self, migration: Migration, proposed: ProposedCertificate) -> str:
         """Return the team's limit or the approval that would hold back a certificate's order, whoever confirms."""
@@ -113,12 +130,29 @@ class MigrationPlanner:
         reusable = {}
         async for certificate in CooperativeIterator(certificates):
             names = frozenset(collect_certificate_names(certificate.domain, certificate.san)) - {""}
-            if names in wanted and certificate.issuer == migration.issuer and self.is_usable(certificate):
+            if names not in wanted or certificate.issuer != migration.issuer:
+                continue
+            if self.is_usable(certificate) or self.can_take_over(migration, certificate):
                 key_type = encryption_to_key_type(certificate.encryption)
-                reusable[names, key_type] = ReusableCertificate(
-                    key=certificate.key, uid=certificate.ref.uid, names=tuple(sorted(names)), key_type=key_type
+                has_host_key = bool(certificate.key_token)
+                reusable[names, key_type, has_host_key] = ReusableCertificate(
+                    key=certificate.key,
+                    uid=certificate.ref.uid,
+                    names=tuple(map(str, certificate.identifiers) if has_host_key else sorted(names)),
+                    key_type=key_type,
+                    has_host_key=has_host_key,
                 )
-        return tuple(reusable.values())
+        return tuple(sorted(reusable.values(), key=lambda candidate: not candidate.has_host_key))
+
+    def can_take_over(self, migration: Migration, certificate: Certificate) -> bool:
+        """Return True if a host may become the holder of a host key, because no other host can still use it.
+
+        That is so after a rebuild. While the holder's token is valid, another host gets its own certificate.
+        """
+        if not certificate.key_token:
+            return False
+        holder = self.deps.state.tokens.get(certificate.key_token)
+        return holder is None or holder.id == migration.key_token or has_token_expired(holder, self.deps.clock.now())
 
     def is_usable(self, certificate: Certificate) -> bool:
         """Return True if a managed certificate is valid and renewed, and its key may be sent to a host."""
@@ -182,7 +216,8 @@ class MigrationPlanner:
         missing_names = set(migration.missing_names)
         kept_names = set[str]()
         for selection in migration.selections:
-            if not (selection.reused_uid or missing_names.issuperset(selection.names)):
+            needs_no_order = selection.reused_uid and not selection.has_host_key
+            if not (needs_no_order or missing_names.issuperset(selection.names)):
                 kept_names |= missing_names.intersection(selection.route_names)
         still_missing = await self._find_missing_names(kept_names)
         if still_missing:
@@ -230,10 +265,12 @@ class MigrationPlanner:
             )
             return replace(migration, selections=(*migration.selections, selection))
         reused = migration.find_reusable(names, proposed.key_type) if may_reuse else None
+        is_taken_over = reused is not None and reused.has_host_key
         selection = Selection(
             key=proposed.key,
-            names=names,
-            key_type=proposed.key_type,
+            names=reused.names if reused and is_taken_over else names,
+            key_type=reused.key_type if reused and is_taken_over else proposed.key_type,
+            has_host_key=is_taken_over if reused else self.gets_host_key(migration, names),
             certificate_key=reused.key if reused else self._choose_certificate_key(migration, names, proposed.key_type),
             reused_uid=reused.uid if reused else "",
         )

@@ -15,6 +15,7 @@ from acme_manager.domain.access.binding import BindingGrant
 from acme_manager.domain.access.sync_permission import SyncPermission
 from acme_manager.domain.audit.subjects import build_owned_subject
 from acme_manager.domain.certificates.certificate import REQUEST_FIELDS, Certificate, CertificateId, CertificateParams
+from acme_manager.domain.hosts.key_exchange import CsrRequest, resolve_key_type
 from acme_manager.domain.hosts.migration import (
     HostProposal,
     MigrationState,
@@ -65,13 +66,17 @@ def _build_edit(current: Certificate, names: Sequence[str]) -> CertificateParams
     return CertificateParams(**settings)
 
 
-class ReusableCertificate(msgspec.Struct, frozen=True, kw_only=True):
-    """A managed certificate whose key the host would receive, as it was shown to the person who decides."""
+class ReusableCertificate(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A managed certificate that the host would receive, as it was shown to the person who decides.
+
+    The host gets the certificate's key, or (`has_host_key`) a new version for a key of its own.
+    """
 
     key: str
     uid: str
     names: tuple[str, ...]
     key_type: str
+    has_host_key: bool = False
 
 
 class Selection(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -87,12 +92,14 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     key_type: str = ""
     dns_challenge: str = ""
     route_names: tuple[str, ...] = ()
+    has_host_key: bool = False  # the order needs a CSR from the host; false for a change, whose order asks for one
     reused_uid: str = ""
     changed_uid: str = ""
     has_changed_names: bool = False  # this selection, and not another edit, has changed the names; false after an undo
     issued_uid: str = ""  # of the ordered or reused certificate, once the order has succeeded
     order: OrderState = OrderState.NOT_ORDERED
     error: str = ""
+    is_key_refused: bool = False
     outcome: SwitchOutcome | None = None
     detail: str = ""
     is_used_up: bool = False  # the certificate was migrated or undone, so another order needs another confirmation
@@ -131,6 +138,7 @@ class Migration(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     issuer: str
     expires_at: datetime
     has_team: bool = False
+    uses_server_keys: bool = False  # a person has chosen keys on the server for the whole host
     given_names: tuple[tuple[str, ...], ...] = ()
     reusable: tuple[ReusableCertificate, ...] = ()
     host: str = ""
@@ -175,6 +183,11 @@ class Migration(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     def grant_id(self) -> str:
         """What stands for the migration in labels and bindings. No host can choose that ID."""
         return self.sync.grant_id if self.sync else self.id
+
+    @property
+    def key_token(self) -> str:
+        """The `Certificate.key_token` of orders. Only the grant shows which token an install command's host uses."""
+        return self.token_id if self.sync else self.id
 
     @property
     def restart_advice(self) -> str:
@@ -242,6 +255,10 @@ class Migration(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
             labels=_build_label(self.grant_id),
         )
 
+    def build_csr_request(self, selection: Selection) -> CsrRequest:
+        """Return the CSR that the order of a selection with a host key needs."""
+        return CsrRequest(id=selection.key, names=selection.names, key_type=resolve_key_type(selection.key_type))
+
     def build_update(self, selection: Selection, current: Certificate) -> CertificateParams:
         """Return the edit that gives a certificate the names of a selection."""
         params = _build_edit(current, selection.names)
@@ -283,7 +300,8 @@ class Migration(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     def find_reusable(self, names: Collection[str], key_type: str) -> ReusableCertificate | None:
         """Return the managed certificate with identical names and, unless that is empty, with this key type."""
         for certificate in self.reusable:
-            if set(certificate.names) == set(names) and key_type in {"", certificate.key_type}:
+            is_offered = self.proposal.holds_keys or not certificate.has_host_key
+            if is_offered and set(certificate.names) == set(names) and key_type in {"", certificate.key_type}:
                 return certificate
         return None
 

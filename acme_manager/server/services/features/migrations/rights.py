@@ -94,9 +94,11 @@ class MigrationRights:
     def find_certificate(self, migration: Migration, selection: Selection) -> Certificate | None:
         """Return the certificate of a selection, if it exists as it was confirmed. A rename changes nothing."""
         certificate = self.find_issued(migration, selection) or self.state.certificates.get(selection.certificate_key)
-        if certificate and is_shareable(certificate) and migration.is_confirmed_certificate(selection, certificate):
-            return certificate
-        return None
+        if certificate is None or not migration.is_confirmed_certificate(selection, certificate):
+            return None
+        if certificate.key_token:
+            return certificate if selection.has_host_key or selection.changed_uid else None
+        return certificate if is_shareable(certificate) and not selection.has_host_key else None
 
     def find_issued(self, migration: Migration, selection: Selection) -> Certificate | None:
         """Return the certificate that a selection's order has yielded, unless that was deleted or transferred."""

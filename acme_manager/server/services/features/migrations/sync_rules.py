@@ -68,7 +68,9 @@ class SyncRules:
                 "the certificate was deleted, or no install command has given it to this host: run a new install "
                 "command on the host"
             )
-        if certificate.renewer is not Renewer.SERVER or not is_shareable(certificate):
+        if certificate.key_token not in {"", host.token.id}:
+            raise Conflict(f"another host holds the key of {shorten_id(certificate.key)}: change the names there")
+        if certificate.renewer is not Renewer.SERVER or not (certificate.key_token or is_shareable(certificate)):
             raise Conflict(
                 f"the server doesn't order {shorten_id(certificate.key)} with a key of its own: change the names "
                 "where that certificate is ordered"

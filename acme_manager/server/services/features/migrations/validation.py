@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Sequence
 
 import attrs
@@ -24,6 +25,7 @@ from acme_manager.domain.hosts.sync import REMOVAL_KEY_PREFIX
 from acme_manager.domain.limits.sizes import truncate_text
 from acme_manager.domain.text.comma_lists import split_comma_list
 
+_KEY_HASH = re.compile("([0-9a-f]{64})?")
 _MAX_UID_CHARACTERS = 64
 
 
@@ -50,6 +52,7 @@ def normalize_proposal(proposal: HostProposal) -> HostProposal:
         certificates=tuple(map(_normalize_certificate, proposal.certificates)),
         searched=tuple(map(clean_host_text, proposal.searched)),
         notes=tuple(map(clean_host_text, proposal.notes)),
+        holds_keys=proposal.holds_keys,
     )
 
 
@@ -107,6 +110,8 @@ def _check_size(content: object, name_lists: Sequence[Sequence[str]], field: str
 
 
 def _normalize_certificate(proposed: ProposedCertificate) -> ProposedCertificate:
+    if not _KEY_HASH.fullmatch(proposed.key_sha256):
+        raise InvalidRequest("'key_sha256' must be empty, or have 64 lowercase hexadecimal digits", "proposal")
     ca = proposed.current_ca
     return attrs.evolve(
         proposed,

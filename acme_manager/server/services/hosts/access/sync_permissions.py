@@ -76,8 +76,6 @@ class SyncPermissions:
 
     def list_issuers(self, caller: Token) -> list[str]:
         """Return the issuers for which a person with these rights can grant the permission."""
-        if not self.deps.settings.common.server_managed_keys:
-            return []
         return [
             name
             for name, issuer in self.deps.settings.issuers.items()
@@ -90,8 +88,8 @@ class SyncPermissions:
         if issuer not in issuers:
             advice = f"choose one of {', '.join(issuers)}" if issuers else f"'{caller.username}' has no such issuer"
             raise InvalidRequest(
-                "the permission to get certificates needs an ACME issuer with the built-in HTTP-01 responder, and keys "
-                f"that the server generates: {advice}",
+                "the permission to get certificates needs an ACME issuer with the built-in HTTP-01 responder: "
+                f"{advice}",
                 "issuer",
             )
         issuer_uid = self.identities.get(ObjectKind.ISSUER, issuer).uid

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Collection
 from contextlib import suppress
+from datetime import datetime
 from functools import partial
 from typing import NamedTuple
 
@@ -20,9 +21,11 @@ from acme_manager.common.util.concurrency import WakeupEvent
 from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.access.token import Token
 from acme_manager.domain.hosts.event_stream import HEARTBEAT_INTERVAL_SECONDS, StreamEvent
+from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.server.services.access.freshness import AccessFreshness
 from acme_manager.server.services.access.tokens.service import Tokens
 from acme_manager.server.services.activity.long_poll import CertificateLongPoll
+from acme_manager.server.services.certificate_store.host_csrs import HostCsrStore
 from acme_manager.server.services.hosts.reports.machines import Agent
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.server.services.hosts.status.catalogue import HostCatalogue
@@ -55,6 +58,7 @@ class _Snapshot(NamedTuple):
     digest: str
     list_version: str
     token: Token | None
+    csr_asked_at: datetime | None
     is_closed: bool
 
 
@@ -70,6 +74,7 @@ class AgentStreams:
     _reports: HostReportRegistry
     _hosts: HostCatalogue
     _isolation: IsolationMonitor
+    _host_csrs: HostCsrStore
     open_count: int = attrs.field(default=0, init=False)
     _stream_opened: WakeupEvent = attrs.field(factory=WakeupEvent, init=False)
     _is_cut_off: bool = attrs.field(default=False, init=False)
@@ -146,6 +151,7 @@ class AgentStreams:
             self._changes.get_digest(request.access, request.watched_keys),
             self._changes.get_list_version(request.access),
             self._deps.state.tokens.get(request.token.id),
+            self._host_csrs.find_latest_request_time(request.token.id),
             self._is_closed,
         )
 
@@ -157,6 +163,7 @@ class AgentStreams:
             time=int(self._deps.clock.now().timestamp()),
             list_version="" if is_renewal_due else snapshot.list_version,
             redeliver=dict(self._reports.pending_redeliveries(token.username, is_visible, request.agent.host)),
+            csr_asked_at=to_unix_milliseconds(snapshot.csr_asked_at) if snapshot.csr_asked_at else 0,
             report_due=self._reports.machines.is_report_due(request.agent),
             reconnect_within=self.open_count // (_RECONNECTS_PER_SECOND_AND_NODE * max(self._other_node_count, 1)),
             final=is_final,

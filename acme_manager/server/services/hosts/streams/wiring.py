@@ -6,6 +6,7 @@ from prometheus_client import Gauge
 
 from acme_manager.server.services.access.wiring import AccessServices
 from acme_manager.server.services.activity.wiring import ActivityServices
+from acme_manager.server.services.certificate_store.host_csrs import HostCsrStore
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.server.services.hosts.reports.renames import HostRenames
 from acme_manager.server.services.hosts.status.catalogue import HostCatalogue
@@ -16,7 +17,7 @@ from acme_manager.server.services.node_checks.isolation import IsolationMonitor
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
 
-def build_agent_streams(
+def build_agent_streams(  # noqa: PLR0913 one parameter for each dependency
     deps: NodeDeps,
     activity: ActivityServices,
     access: AccessServices,
@@ -25,6 +26,8 @@ def build_agent_streams(
     presence: HostPresence,
     hosts: HostCatalogue,
     isolation: IsolationMonitor,
+    *,
+    host_csrs: HostCsrStore,
 ) -> AgentStreams:
     """Create the service that generates the event streams of agents."""
     streams = AgentStreams(
@@ -36,6 +39,7 @@ def build_agent_streams(
         reports=reports,
         hosts=hosts,
         isolation=isolation,
+        host_csrs=host_csrs,
     )
     open_streams = Gauge(
         "acme_manager_event_streams",

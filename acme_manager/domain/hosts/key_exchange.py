@@ -1,0 +1,55 @@
+"""The exchange for certificates whose key is on a host: the server states which CSR it wants, and the host supplies it.
+
+The host takes only names and a key type from a request, so no request can make the host reveal or accept a key.
+"""
+
+from __future__ import annotations
+
+import attrs
+import msgspec
+
+from acme_manager.domain.certificates.keys import DEFAULT_KEY_TYPE
+from acme_manager.domain.limits.sizes import MAX_CSR_BYTES, limited_text_field
+
+HOST_CSR_API_PATH = "/host-csr"
+
+
+class CsrRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A CSR that the server wants from a host.
+
+    - `id`: identifies the request. The host generates one key for each request, and can repeat its answer.
+    - `names`: the primary name comes first.
+    - `key_type`: such as `ec256`.
+    - `keeps_key`: true if the CSR must be for the certificate's current key.
+    - `is_awaited`: true if an order waits for the CSR. Otherwise, the next renewal uses the CSR.
+    """
+
+    id: str
+    names: tuple[str, ...]
+    key_type: str
+    keeps_key: bool = False
+    is_awaited: bool = False
+
+
+@attrs.frozen(kw_only=True)
+class HostCsrParams:
+    """A `csr` (PEM in base64) for the certificate with a `uid`, whose current version has the number `serial`.
+
+    - `request_id`: of the answered `csr_request`. Without an ID, the host can't use the current version, and asks for
+      a version with this CSR.
+    - `has_current_key`: true if the host has the key of the current version.
+    - `host`, `machine_id`: as in the host's reports.
+    """
+
+    uid: str = ""
+    serial: str = ""
+    request_id: str = ""
+    csr: str = limited_text_field(MAX_CSR_BYTES)
+    has_current_key: bool = False
+    host: str = ""
+    machine_id: str = ""
+
+
+def resolve_key_type(key_type: str) -> str:
+    """Return a certificate's `key_type` as a request for a CSR states it."""
+    return (key_type or DEFAULT_KEY_TYPE).lower()

@@ -1,0 +1,107 @@
+"""Stores the CSRs that hosts have supplied for their next renewals, and the requests for which orders wait.
+
+A restore erases both kinds of entry, so that no CSR from before a key compromise returns. The server then asks again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from datetime import datetime
+from zlib import crc32
+
+import msgspec
+
+from acme_manager.common.storage import keys
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.cluster import formats
+from acme_manager.domain.hosts.key_exchange import CsrRequest
+from acme_manager.domain.relations import STANDALONE
+from acme_manager.server.services.activity.long_poll import CertificateLongPoll
+from acme_manager.server.services.collections.declaration import Declaration, Retention, ShareValues
+from acme_manager.server.services.collections.layouts import Grouped, RecordPerKey
+from acme_manager.server.services.runtime.dependencies import NodeDeps
+
+_STORAGE_SHARDS = 4096  # a new leader reads every record
+
+
+class NextCsr(msgspec.Struct, frozen=True, kw_only=True):
+    """The CSR for the successor of the version with `serial`, from the machine with `machine_id`."""
+
+    serial: str
+    csr: str
+    machine_id: str
+    expires_at: datetime
+
+
+class AwaitedCsr(msgspec.Struct, frozen=True, kw_only=True):
+    """The request for which an order has waited since `asked_at`. Only the token with `token_id` may answer."""
+
+    token_id: str
+    request: CsrRequest
+    asked_at: datetime
+    expires_at: datetime
+
+
+NEXT_CSRS = Declaration[NextCsr](
+    kind=keys.NEXT_CSR,
+    title="CSRs of hosts for the next renewals",
+    entry_type=NextCsr,
+    layout=Grouped(lambda uid: f"{crc32(uid.encode()) % _STORAGE_SHARDS:03x}"),
+    sharing=ShareValues("next-csr/"),
+    retention=Retention("Until the certificate's version expires", lambda entry, now: entry.expires_at <= now),
+    references=STANDALONE,
+    first_format=formats.RELEASE_0_7,
+)
+AWAITED_CSRS = Declaration[AwaitedCsr](
+    kind=keys.AWAITED_CSR,
+    title="Requests for the CSRs that orders wait for",
+    entry_type=AwaitedCsr,
+    layout=RecordPerKey(),
+    sharing=ShareValues("awaited-csr/"),
+    retention=Retention("Until the host answers, or the order ends", lambda entry, now: entry.expires_at <= now),
+    references=STANDALONE,
+    first_format=formats.RELEASE_0_7,
+)
+
+
+class HostCsrStore:
+    """Both collections are keyed by the certificate's UID. Enter `subscribed` before use."""
+
+    def __init__(self, deps: NodeDeps, changes: CertificateLongPoll) -> None:
+        self.next = deps.collections.open(NEXT_CSRS)
+        self.awaited = deps.collections.open(AWAITED_CSRS)
+        self._changes = changes
+        self._token_id_by_uid: dict[str, str] = {}
+        self._asked_at_by_token: dict[str, dict[str, datetime]] = {}  # by token ID, then by UID
+
+    @contextmanager
+    def subscribed(self) -> Iterator[None]:
+        """Index the awaited requests, and wake the event streams of their hosts, while the block runs."""
+        with self.awaited.table.replay_and_watch_changes(self._index_awaited):
+            yield
+
+    def find_next(self, certificate: Certificate) -> NextCsr | None:
+        """Return the CSR that the host has supplied for the successor of the current version."""
+        entry = self.next.table.get(certificate.ref.uid)
+        return entry if entry is not None and entry.serial == certificate.serial else None
+
+    def find_awaited(self, certificate: Certificate) -> AwaitedCsr | None:
+        """Return the request for which an order of a certificate waits."""
+        return self.awaited.table.get(certificate.ref.uid) if self._token_id_by_uid else None
+
+    def find_latest_request_time(self, token_id: str) -> datetime | None:
+        """Return the time of the latest request that waits for a token's answer."""
+        return max(self._asked_at_by_token.get(token_id, {}).values(), default=None)
+
+    def _index_awaited(self, uid: str) -> None:
+        former_token_id = self._token_id_by_uid.pop(uid, None)
+        if former_token_id is not None:
+            del self._asked_at_by_token[former_token_id][uid]
+            if not self._asked_at_by_token[former_token_id]:
+                del self._asked_at_by_token[former_token_id]
+        entry = self.awaited.table.get(uid)
+        if entry is not None:
+            self._token_id_by_uid[uid] = entry.token_id
+            self._asked_at_by_token.setdefault(entry.token_id, {})[uid] = entry.asked_at
+            self._changes.wake_token(entry.token_id)

@@ -1,0 +1,265 @@
+"""Gets the CSR of an order from the host that holds the certificate's key (`Certificate.key_token`).
+
+A renewal uses the CSR that the host has supplied in advance, or else the last CSR, and never waits. An order that
+needs another CSR is stored, states its request, and waits for the answer. Like any order, it is visible, can be
+cancelled, and is resumed by the next leader. See docs/internals/host-keys.md.
+"""
+
+from __future__ import annotations
+
+import secrets
+from contextlib import suppress
+from datetime import timedelta
+
+import attrs
+import trio
+
+from acme_manager.common.errors import (
+    AcmeManagerError,
+    Conflict,
+    InvalidRequest,
+    IssuanceTimedOut,
+    NewKeyRequired,
+    OrderInProgress,
+)
+from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
+from acme_manager.domain.certificates.keys import (
+    csrs_have_same_key,
+    describe_public_key,
+    encryption_to_key_type,
+    load_der_csr,
+    parse_csr,
+    validate_csr_names,
+)
+from acme_manager.domain.certificates.names import parse_identifier
+from acme_manager.domain.hosts.key_exchange import CsrRequest, resolve_key_type
+from acme_manager.domain.hosts.machine_id import is_same_machine
+from acme_manager.domain.renewal.plan import get_validity_period
+from acme_manager.domain.request_bodies import RevocationReason
+from acme_manager.server.services.certificate_store.host_csrs import AwaitedCsr, HostCsrStore, NextCsr
+from acme_manager.server.services.hosts.reports.record import HostReport
+from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
+from acme_manager.server.services.orders.driver import ActiveOrder
+from acme_manager.server.services.orders.key_reuse import KeyReusePolicy
+from acme_manager.server.services.orders.records import OrderRecord
+from acme_manager.server.services.runtime.dependencies import NodeDeps
+from acme_manager.server.services.runtime.jobs import InterimJobResponse, Job
+
+_CALLER_WAIT_SECONDS = 10.0  # a connected agent answers sooner
+_RETRY_AFTER_SECONDS = 5.0
+_MIN_WAIT_SECONDS = 60.0
+_CLEANUP_TIMEOUT_SECONDS = 10.0
+_REQUEST_ID_BYTES = 16
+_NEW_KEY_MESSAGE = "the CSR must be for a new key: create a new key, and send a CSR for the new key"
+
+
+@attrs.define(kw_only=True, eq=False, repr=False)
+class _WaitingOrder:
+    """An order on this leader that waits for the answer to a request."""
+
+    awaited: AwaitedCsr
+    job: Job[StoredCertificate]
+    csr: str = ""
+    answered: trio.Event = attrs.field(factory=trio.Event)
+
+
+@attrs.define(kw_only=True, eq=False, repr=False)
+class HostCsrExchange:
+    """Decides which CSR the server wants next, on every node, and gives the answers to the orders, on the leader."""
+
+    store: HostCsrStore
+    _deps: NodeDeps
+    _reports: HostReportRegistry
+    _key_reuse: KeyReusePolicy
+    _waiting: dict[str, _WaitingOrder] = attrs.field(factory=dict, init=False)  # by UID
+    request_stated: trio.Event = attrs.field(factory=trio.Event, init=False)  # set and replaced for each awaited CSR
+
+    def find_request(self, certificate: Certificate, token_id: str) -> CsrRequest | None:
+        """Return the CSR that the server wants from a token for a certificate."""
+        awaited = self.store.find_awaited(certificate)
+        if awaited is not None:
+            return awaited.request if awaited.token_id == token_id else None
+        if not token_id or certificate.key_token != token_id or self.store.find_next(certificate):
+            return None
+        if self._key_reuse.is_pinned(certificate) or self._key_reuse.find_reason_to_replace_key(certificate):
+            return None
+        return _build_request(f"next-{certificate.serial}", certificate)
+
+    def choose_supplied_csr(
+        self, requested: Certificate, current: Certificate | None, revoke: RevocationReason | None
+    ) -> str:
+        """Return the CSR with which an order needs no answer from the host; empty if there is none. Raises Conflict."""
+        if current is None:
+            raise Conflict(
+                "the certificate needs a new key, and only its host can generate that key: run 'sudo "
+                "acme-manager-client sync' on the host"
+            )
+        if requested.identifiers != current.identifiers or not self._may_keep_key(requested, current, revoke):
+            return ""
+        next_csr = self.store.find_next(current)
+        if next_csr is None or self._is_key_needed(requested, current, next_csr.machine_id):
+            return current.csr
+        return next_csr.csr
+
+    def is_csr_outdated(self, record: OrderRecord, current: Certificate, revoke: RevocationReason | None) -> bool:
+        """Return True if an interrupted order has a CSR from before the current key had to be replaced."""
+        csr = record.certificate.csr if record.certificate.key_token else ""
+        return bool(csr) and self._must_replace_key(current, revoke) and self._has_known_key(csr, current)
+
+    def reject_replaced_key(self, csr: str, current: Certificate) -> None:
+        """Raise NewKeyRequired if the current key has to be replaced, and the CSR is not for a new key."""
+        if self._must_replace_key(current, None) and self._has_known_key(csr, current):
+            raise NewKeyRequired(_NEW_KEY_MESSAGE)
+
+    async def wait_for_csr(self, order: ActiveOrder) -> None:
+        """Ask the host for an order's CSR, and add the answer to the order. Raises IssuanceTimedOut, Unavailable."""
+        assert order.current is not None
+        current = order.current.certificate
+        timeout_seconds = self._compute_timeout(order, current)
+        waiting = _WaitingOrder(awaited=self._build_awaited(order.record, current, timeout_seconds), job=order.job)
+        await order.save_record()
+        uid = current.ref.uid
+        self._waiting[uid] = waiting
+        try:
+            await self.store.awaited.edit(uid, lambda _: waiting.awaited)
+            self.request_stated.set()
+            self.request_stated = trio.Event()
+            with trio.move_on_after(timeout_seconds):
+                await self._wait_for_answer(waiting)
+        finally:
+            del self._waiting[uid]
+            # An entry that stays is removed when the host answers, or when the entry expires.
+            with trio.move_on_after(_CLEANUP_TIMEOUT_SECONDS, shield=True), suppress(AcmeManagerError):
+                await self.store.awaited.delete(uid)
+        if not waiting.csr:
+            await order.open_orders.discard(order.record)
+            raise IssuanceTimedOut(
+                f"{self._describe_host(waiting.awaited.token_id)} has not sent a CSR, so nothing was ordered: check "
+                "that the host's agent runs, and repeat the request"
+            )
+        order.record = order.record.with_host_csr(waiting.csr)
+        await order.save_record()
+
+    async def _wait_for_answer(self, waiting: _WaitingOrder) -> None:
+        if not waiting.job.quiet:  # the scheduler's renewals release their slots at once
+            with trio.move_on_after(_CALLER_WAIT_SECONDS):
+                await waiting.answered.wait()
+        if not waiting.answered.is_set():
+            message = (
+                f"the order waits for a CSR from {self._describe_host(waiting.awaited.token_id)}, which the agent "
+                "sends at its next run. The order continues, so repeat the same request to get the result"
+            )
+            error = OrderInProgress(message, _RETRY_AFTER_SECONDS)
+            waiting.job.set_interim_response(InterimJobResponse(error, join_timeout=_RETRY_AFTER_SECONDS))
+            await waiting.answered.wait()
+
+    async def accept_answer(
+        self, certificate: Certificate, request: CsrRequest, csr: str, machine_id: str
+    ) -> Job[StoredCertificate] | None:
+        """Accept the CSR for a current request, and return the job of the order that has waited for the CSR.
+
+        Raises InvalidRequest, Conflict and storage errors.
+        """
+        validate_requested_csr(request, csr)
+        if request.keeps_key and not csrs_have_same_key(csr, certificate.csr):
+            raise InvalidRequest("the CSR must be for the certificate's current key: sign it with that key", "csr")
+        if not request.keeps_key and self._has_known_key(csr, certificate, includes_next=request.is_awaited):
+            raise NewKeyRequired(_NEW_KEY_MESSAGE)
+        uid = certificate.ref.uid
+        if not request.is_awaited:
+            validity = get_validity_period(certificate)
+            expires_at = validity.end if validity else self._deps.clock.now()
+            entry = NextCsr(serial=certificate.serial, csr=csr, machine_id=machine_id, expires_at=expires_at)
+            await self.store.next.edit(uid, lambda _: entry)
+            return None
+        waiting = self._waiting.get(uid)
+        if waiting is None or waiting.awaited.request != request or waiting.csr:
+            if self._deps.jobs.is_running(certificate.key):
+                raise OrderInProgress("the order no longer waits for this CSR, and continues", _RETRY_AFTER_SECONDS)
+            await self.store.awaited.delete(uid)
+            return None
+        waiting.csr = csr
+        waiting.job.set_interim_response(None)
+        waiting.answered.set()
+        return waiting.job
+
+    def list_machines(self, certificate: Certificate) -> list[HostReport]:
+        """Return the machines that install a certificate, and are not offline. A destination is no machine."""
+        hosts = (host for host, _ in self._reports.list_holdings(certificate))
+        return [host for host in hosts if not host.report.delivering_host and not self._reports.is_offline(host)]
+
+    def has_other_machine(self, certificate: Certificate, machine_id: str) -> bool:
+        """Return True if several machines install a certificate, or another machine than that with `machine_id`."""
+        hosts = self.list_machines(certificate)
+        reported_ids = [host.machine.id for host in hosts if host.machine and machine_id]
+        return len(hosts) > 1 or not all(is_same_machine(reported_id, machine_id) for reported_id in reported_ids)
+
+    def _build_awaited(self, record: OrderRecord, current: Certificate, timeout_seconds: float) -> AwaitedCsr:
+        requested = record.certificate
+        keeps_key = self._may_keep_key(requested, current, record.revoke) and self._is_key_needed(requested, current)
+        request_id = secrets.token_hex(_REQUEST_ID_BYTES)
+        now = self._deps.clock.now()
+        return AwaitedCsr(
+            token_id=requested.key_token,
+            request=_build_request(request_id, requested, keeps_key=keeps_key, is_awaited=True),
+            asked_at=now,
+            expires_at=now + timedelta(seconds=timeout_seconds),
+        )
+
+    def _may_keep_key(self, requested: Certificate, current: Certificate, revoke: RevocationReason | None) -> bool:
+        return (
+            requested.key_token == current.key_token
+            and resolve_key_type(requested.key_type) == encryption_to_key_type(current.encryption)
+            and not self._must_replace_key(current, revoke)
+        )
+
+    def _must_replace_key(self, current: Certificate, revoke: RevocationReason | None) -> bool:
+        return revoke is RevocationReason.keyCompromise or bool(self._key_reuse.find_reason_to_replace_key(current))
+
+    def _is_key_needed(self, requested: Certificate, current: Certificate, machine_id: str = "") -> bool:
+        """Return True if the current key is pinned, or if a clone of the host would lack a new key."""
+        is_pinned = requested.reuse_key or self._key_reuse.is_kept_by_host(current)
+        return is_pinned or self.has_other_machine(current, machine_id)
+
+    def _has_known_key(self, csr: str, current: Certificate, *, includes_next: bool = True) -> bool:
+        """Return True for the current key, and for the next key, which has been on the same disk."""
+        next_csr = self.store.find_next(current) if includes_next else None
+        known_csrs = filter(None, (current.csr, next_csr.csr if next_csr else ""))
+        return any(csrs_have_same_key(csr, known_csr) for known_csr in known_csrs)
+
+    def _compute_timeout(self, order: ActiveOrder, current: Certificate) -> float:
+        """Return how many seconds an order may wait, so that it leaves time for a renewal with the last CSR."""
+        validity = get_validity_period(current)
+        remaining_seconds = (validity.end - self._deps.clock.now()).total_seconds() if validity else 0.0
+        if remaining_seconds <= 0:
+            return order.max_background_seconds
+        return max(_MIN_WAIT_SECONDS, min(order.max_background_seconds, remaining_seconds / 2))
+
+    def _describe_host(self, token_id: str) -> str:
+        token = self._deps.state.tokens.get(token_id)
+        return f"the host {token.enrolled_host}" if token and token.enrolled_host else "the certificate's host"
+
+
+def _build_request(
+    request_id: str, certificate: Certificate, *, keeps_key: bool = False, is_awaited: bool = False
+) -> CsrRequest:
+    return CsrRequest(
+        id=request_id,
+        names=tuple(map(str, certificate.identifiers)),
+        key_type=resolve_key_type(certificate.key_type),
+        keeps_key=keeps_key,
+        is_awaited=is_awaited,
+    )
+
+
+def validate_requested_csr(request: CsrRequest, csr: str) -> None:
+    """Raise InvalidRequest unless a CSR has the names and the key type of a request."""
+    validate_csr_names(parse_csr(csr), [parse_identifier(name) for name in request.names])
+    key_type = read_csr_key_type(csr)
+    if key_type != request.key_type:
+        raise InvalidRequest(f"the CSR has a key of the type '{key_type}': send one for '{request.key_type}'", "csr")
+
+
+def read_csr_key_type(csr: str) -> str:
+    """Return the type of a CSR's key, such as `ec256`. Raises InvalidRequest."""
+    return encryption_to_key_type(describe_public_key(load_der_csr(parse_csr(csr).der).public_key()))
