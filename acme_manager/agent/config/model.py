@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Annotated, Any
 
 import attrs
+import msgspec
 from msgspec.structs import asdict
 
 from acme_manager.common.config import readers
@@ -38,6 +39,7 @@ from acme_manager.domain.certificates.names import (
     parse_san_leniently,
 )
 from acme_manager.domain.hosts.host_report import MAX_PENDING_TIME, validate_host_name
+from acme_manager.domain.hosts.key_exchange import CsrRequest
 from acme_manager.domain.targets.catalogue import load_targets, require_target
 from acme_manager.domain.targets.model import TargetGroup
 from acme_manager.domain.times import parse_setting_duration
@@ -61,12 +63,15 @@ class ListedCertificate(Certificate, frozen=True, kw_only=True):
 
     `new_key_wanted` is True if a bulk operation replaces the key, so the agent must generate a new one.
     `granted_as` is the identity under which the token was granted the certificate, if the identity has changed since.
+    `is_key_holder` is True if this host holds the key, and `csr_request` is the CSR that the server wants from it.
     `renewal_due` is the time of the next renewal, which starts with its date; empty if no renewal is planned.
     """
 
     new_key_wanted: bool = False
     renewal_due: str = ""
     granted_as: str = ""
+    is_key_holder: bool = False
+    csr_request: CsrRequest | None = None
 
     @classmethod
     def of(cls, document: Mapping[str, Any]) -> ListedCertificate:
@@ -80,6 +85,8 @@ class ListedCertificate(Certificate, frozen=True, kw_only=True):
             new_key_wanted=renewal.get("new_key_wanted") is True,
             renewal_due=str(renewal.get("due") or ""),
             granted_as=document.get("granted_as") or "",
+            is_key_holder=document.get("is_key_holder") is True,
+            csr_request=msgspec.convert(document["csr_request"], CsrRequest) if "csr_request" in document else None,
         )
 
 

@@ -20,6 +20,7 @@ SITE_LINKS_FOLDER_NAME = "sites"  # has a folder with links for each name, from 
 SITE_CERTIFICATE_LINK_NAME = "fullchain.pem"
 VERSIONS_FOLDER_NAME = ".acme-manager"
 RETAINED_KEYS_FOLDER_NAME = ".retained"  # in the folder of the versions
+OFFERED_KEYS_FOLDER_NAME = ".offered"  # in the folder of the versions
 CURRENT_MARKER_NAME = "current"
 COPIED_MARKER_NAME = "copied"
 
@@ -44,6 +45,7 @@ class CertificatePaths(msgspec.Struct, frozen=True, kw_only=True):
     current: Path  # link to the installed version; public paths that are links point through it
     pending_key: Path  # the key of a certificate that is being requested
     key_origins: Path  # the record of the keys that the agent has generated or fetched
+    host_key_marker: Path  # exists once the entry has had a key that this host holds for the server
     retained_keys: Path  # the folder in which keys outlast the removal of the certificate
     copied: Path  # link to the version that all plain files contain; dangling while they are written
     store: Path  # the folder with the versions of all certificates
@@ -96,6 +98,7 @@ def get_certificate_paths(common: CommonSection, identity: str) -> CertificatePa
         current=versions / CURRENT_MARKER_NAME,
         pending_key=versions / "pending.key",
         key_origins=versions / "key-origins.json",
+        host_key_marker=versions / "host-key",
         retained_keys=folder / VERSIONS_FOLDER_NAME / RETAINED_KEYS_FOLDER_NAME / f"{identity}.d",
         copied=versions / COPIED_MARKER_NAME,
         store=folder / VERSIONS_FOLDER_NAME,

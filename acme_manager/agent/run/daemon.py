@@ -280,10 +280,11 @@ async def watch_server_for_changes(
     wake: Callable[[], None],
     timings: LongPollTimings | None = None,
 ) -> None:
-    """Call `wake` whenever the server's certificates change, or a redelivery is requested. Never returns.
+    """Call `wake` whenever the server's certificates change, or it asks for a redelivery or a CSR.
 
     The agent may read the list from a different node than the one that reported the change, and that node may not know
-    about the change yet. So the agent is woken again, with backoff, until its list matches the reported digest.
+    about the change yet. So the agent is woken again, with backoff, until its list matches the reported digest. The
+    function never returns.
     """
     timings = timings or LongPollTimings()
     failures = 0
@@ -307,7 +308,7 @@ async def watch_server_for_changes(
             await trio.sleep(retry_delay)
             continue
         failures = 0
-        if event.redeliver:
+        if event.redeliver or event.is_csr_awaited:
             wake()
         if not event.changed:
             repeats = 0

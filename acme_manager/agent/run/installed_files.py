@@ -117,6 +117,7 @@ def _read_state_on_disk(common: CommonSection, subject: CertificatePlanInput) ->
         ),
         has_outdated_chain=_is_chain_outdated(subject.server_certificate, certificate_text + chain_text),
         stored_key_matches=key is FileState.MISSING and _has_stored_key_for(paths, subject.server_certificate),
+        has_host_key=paths.host_key_marker.exists(),
         link_damage=str(damage or ""),
         unrecorded=has_pending_key
         or was_restored

@@ -39,6 +39,7 @@ from acme_manager.agent.destinations.results import (
 )
 from acme_manager.agent.destinations.scheduling import DeliveryPassScheduler, RedeliveryTracker
 from acme_manager.agent.files.backup import VaultKeyBackup
+from acme_manager.agent.files.host_keys import OfferedKeys
 from acme_manager.agent.files.retained_keys import delete_expired_keys
 from acme_manager.agent.flags import AgentFlags
 from acme_manager.agent.host.identity import get_reported_host_name
@@ -59,6 +60,7 @@ from acme_manager.agent.run.inspection import (
     add_safety_checks,
     inspect_installed_files,
 )
+from acme_manager.agent.run.next_csrs import send_next_csrs
 from acme_manager.agent.run.plan.model import (
     CertificatePlanInput,
     FailedServerQuery,
@@ -173,6 +175,7 @@ class AgentRunner:
     failed_orders: dict[str, OrderRetryState] = attrs.field(factory=dict)  # by identity
     unwritten_changes: list[StateChange] = attrs.field(factory=list)  # to the state file, on a full disk
     unconfigured: Collection[str] = ()  # identities that are not verified, as `setup` has yet to configure their sites
+    sends_next_csrs: bool = True  # False: the run leaves the CSRs for the next renewals to a later run
     delivers: bool = True  # False: the run leaves the destinations alone
     unchanged: Mapping[str, CertificatePlanInput] = attrs.field(factory=dict)  # see `inspect_installed_files`
 
@@ -458,9 +461,8 @@ class AgentRunner:
             )
             with isolate_optional_task(OptionalTask.REPORTING, self.metrics, REPORT_TIMEOUT_SECONDS):
                 await self._send_host_report(prepared, verification, manual_steps, hooks.attempted, sites)
-        problems = [step.message for step in problem_steps]
-        problems += not_served
-        problems += hooks.nonfatal_errors
+        await self._send_next_csrs(prepared.context, step_results, executor)
+        problems = [*(step.message for step in problem_steps), *not_served, *hooks.nonfatal_errors]
 
         delivery_result = await self._run_delivery_pass(prepared)
         problems += delivery_result.problems
@@ -485,6 +487,12 @@ class AgentRunner:
             unverified=delivery_result.unverified,
             exit_code=exit_code,
         )
+
+    async def _send_next_csrs(
+        self, context: RunContext, results: Sequence[PlannedStepResult], executor: PlanExecutor
+    ) -> None:
+        if self.sends_next_csrs and await send_next_csrs(context, results, executor.received_certificates):
+            self.list_cache.discard()
 
     async def compare_sites(self, context: RunContext, *, read_only: bool = False) -> SiteComparison | None:
         """Return what `sync` would do, after a verification; None if that is unknown. Never raises."""
@@ -694,12 +702,16 @@ class AgentRunner:
 
 
 async def _delete_expired_retained_keys(plan_input: PlanInput, server: Mapping[str, Certificate]) -> None:
-    """Delete the retained keys that have expired by both clocks, this host's and the server's."""
+    """Delete the retained and offered keys that have expired by both clocks, this host's and the server's."""
     folder = plan_input.config.common.certificate_dir
     if folder is not None:
         today = datetime.fromtimestamp(min(plan_input.clock_readings), UTC).date()
         csrs = [certificate.csr for certificate in server.values() if certificate.csr]
         await trio.to_thread.run_sync(delete_expired_keys, folder, today, csrs)
+        uids = [certificate.ref.uid for certificate in server.values()]
+        uids += [entry.uid for entry in plan_input.record.values()]
+        with suppress(OSError):  # a later run retries
+            await trio.to_thread.run_sync(OfferedKeys(folder).delete_unused, uids, min(plan_input.clock_readings))
 
 
 def _log_planned_steps(steps: Sequence[PlannedStep]) -> None:

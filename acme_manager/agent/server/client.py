@@ -44,6 +44,7 @@ from acme_manager.domain.certificates.certificate import (
 )
 from acme_manager.domain.certificates.names import quote_domain_for_api_path
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus
+from acme_manager.domain.hosts.key_exchange import HOST_CSR_API_PATH, HostCsrParams
 from acme_manager.domain.hosts.migration import MigrationStatus
 from acme_manager.domain.hosts.service_snippets import UPGRADE_SCRIPT_PATH
 from acme_manager.domain.hosts.sync import SYNC_API_PATH
@@ -66,11 +67,13 @@ class CertificateChangeEvent(msgspec.Struct, frozen=True):
     """The server's response to a long poll: the digest of the agent's certificates, and whether it has changed.
 
     `redeliver` maps each destination that must be deployed to again to the server's time of that request.
+    `is_csr_awaited` is True if an order has begun to wait for a CSR from this host.
     """
 
     digest: str
     changed: bool
     redeliver: Mapping[str, int] = {}
+    is_csr_awaited: bool = False
 
 
 class StreamOptions(msgspec.Struct, frozen=True, kw_only=True):
@@ -324,6 +327,11 @@ class ServerClient(FailoverClient):
             stored_certificate_from_json,
             await self._send_write_request("POST", "/certificate/renew", _build_certificate_id_params(certificate)),
         )
+
+    async def send_host_csr(self, params: HostCsrParams) -> StoredCertificate | None:
+        """Send the CSR for a key that this host holds, and return any version that the server has ordered with it."""
+        document = await self._send_write_request("POST", HOST_CSR_API_PATH, attrs.asdict(params), is_idempotent=True)
+        return self._parse_response_document(stored_certificate_from_json, document) if document else None
 
     async def deletion_revokes_by_default(self, certificate: Certificate) -> bool:
         """Return True if the server revokes a certificate when a person deletes it, as a client certificate."""

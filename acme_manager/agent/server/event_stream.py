@@ -39,6 +39,7 @@ class EventStreamFollower:
     _was_interrupted: bool = False
     _reconnect_spread_seconds: int = 0
     _reader: _StreamReader | None = None
+    _csr_asked_at: int = 0  # of the latest request that has started a run
 
     @property
     def is_report_due(self) -> bool:
@@ -59,7 +60,10 @@ class EventStreamFollower:
         seconds = timeout
         if self._are_streams_unbuffered and not self._was_interrupted:
             seconds = MAX_STREAM_SECONDS * self._random.uniform(0.9, 1)
-        reader = _StreamReader(client, self._tracker, self._cache, accept_redeliveries, digest, self._tracker.followed)
+        followed = self._tracker.followed
+        reader = _StreamReader(
+            client, self._tracker, self._cache, accept_redeliveries, digest, followed, self._csr_asked_at
+        )
         self._reader = reader
         self._was_interrupted = True  # also if the request fails
         result = await client.wait_for_certificate_change(
@@ -68,6 +72,9 @@ class EventStreamFollower:
         if reader.last_event is None:  # a long poll
             self._was_interrupted = False
             return result if accept_redeliveries(result.redeliver) else msgspec.structs.replace(result, redeliver={})
+        if result.is_csr_awaited:
+            self._csr_asked_at = reader.last_event.csr_asked_at
+            self._cache.discard()
         self._was_interrupted = not reader.is_complete
         self._reconnect_spread_seconds = min(max(reader.last_event.reconnect_within, 0), _MAX_RECONNECT_SPREAD_SECONDS)
         self._are_streams_unbuffered = trio.current_time() - reader.first_event_at > timeout / 2
@@ -84,6 +91,7 @@ class _StreamReader:
     _accept_redeliveries: AcceptRedeliveries
     _digest: str
     followed: tuple[str, ...]
+    _known_csr_asked_at: int
     last_event: StreamEvent | None = None
     first_event_at: float = 0.0
     is_complete: bool = False
@@ -108,7 +116,11 @@ class _StreamReader:
         if not self.is_complete:
             self._client.switch_to_next_server()
         digest = self.last_event.digest
-        return CertificateChangeEvent(digest, digest != self._digest, self._new_redeliveries)
+        return CertificateChangeEvent(digest, digest != self._digest, self._new_redeliveries, self._has_new_csr_request)
+
+    @property
+    def _has_new_csr_request(self) -> bool:
+        return self.last_event is not None and self.last_event.csr_asked_at not in {0, self._known_csr_asked_at}
 
     def _handle_line(self, line: str) -> None:
         try:
@@ -126,6 +138,8 @@ class _StreamReader:
         if self._accept_redeliveries(event.redeliver):
             self._new_redeliveries = event.redeliver
         is_request_outdated = (self._tracker.digest, self._tracker.followed) != (self._digest, self.followed)
-        self.is_complete = event.final or is_request_outdated or bool(self._new_redeliveries)
+        self.is_complete = (
+            event.final or is_request_outdated or bool(self._new_redeliveries) or self._has_new_csr_request
+        )
         if self.is_complete and not event.final:  # after a final event, the connection can be reused
             self._scope.cancel()

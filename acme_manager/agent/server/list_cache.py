@@ -51,6 +51,10 @@ class ServerListCache:
         client.server_time = datetime.fromtimestamp(trio.current_time() + self._server_clock_offset, UTC)
         return self._certificates
 
+    def discard(self) -> None:
+        """Have the next run fetch the list: the list version doesn't cover the server's requests for CSRs."""
+        self._fetched = None
+
     def record_heartbeat(self, client: ServerClient, event: StreamEvent) -> None:
         """Record the list version and the time in an event that `client` has just received."""
         self._confirmed = _ListState.of(client, event.list_version)

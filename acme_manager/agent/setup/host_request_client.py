@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
+from contextlib import suppress
 from functools import partial
 from http import HTTPStatus
 
@@ -19,6 +20,7 @@ from acme_manager.agent.setup.enrollment.enroller import ClusterNodes, HostEnrol
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.journal.pending import SavedConnection
 from acme_manager.agent.setup.journal.requests import HostRequest
+from acme_manager.agent.setup.request_keys import RequestKeys
 from acme_manager.common.errors import AcmeManagerError, NotAuthenticated
 from acme_manager.common.portable.server_url import API_PATH
 from acme_manager.domain.hosts.migration import (
@@ -81,6 +83,11 @@ class HostRequestClient:
             HostEnroller(places=places, url=request.url, tls=tls, nodes=ClusterNodes(request.node_urls)), request
         )
 
+    @property
+    def keys(self) -> RequestKeys:
+        """The keys that this host generates for the request."""
+        return RequestKeys(self.host.places, self.request)
+
     def preview(self, enrollment_token: str, draft: HostProposal | None = None) -> MigrationStatus:
         """Return what an enrollment token is for, and what the server would not select, without using the token."""
         params = ProposalParams(code=enrollment_token, draft=draft)
@@ -93,7 +100,7 @@ class HostRequestClient:
             secret=self.request.secret,
             host=get_reported_host_name(),
             machine_id=read_machine_id(),
-            proposal=proposal,
+            proposal=self.keys.add_key_hashes(proposal),
         )
         return self.host.send_with_api_token(partial(self._send_with_client, "", params))
 
@@ -104,7 +111,7 @@ class HostRequestClient:
             secret=self.request.secret,
             host=get_reported_host_name(),
             machine_id=read_machine_id(),
-            proposal=proposal,
+            proposal=self.keys.add_key_hashes(proposal) if self.request.needs_confirmation else proposal,
             removed_uids=tuple(self.request.removed_uids.values()),
             uses_permission=not self.request.needs_confirmation,
         )
@@ -128,7 +135,7 @@ class HostRequestClient:
 
     def order(self, keys: Sequence[str]) -> MigrationStatus:
         """Order certificates of one part. Return its status once all have ended, or after ORDER_TIMEOUT_SECONDS."""
-        return trio.run(self._order, self.request.get_part_id(keys[0]), tuple(keys))
+        return trio.run(self._order, self.request.get_part_id(keys[0]), tuple(keys), self.keys.build_csrs(keys))
 
     def wait_for_orders(self, keys: Iterable[str]) -> MigrationStatus:
         """Return the status once the parts with these keys have no running order, or after ORDER_TIMEOUT_SECONDS."""
@@ -173,10 +180,10 @@ class HostRequestClient:
         if errors:
             raise errors[0]
 
-    async def _order(self, part_id: str, keys: tuple[str, ...]) -> MigrationStatus:
+    async def _order(self, part_id: str, keys: tuple[str, ...], csrs: dict[str, str]) -> MigrationStatus:
         deadline = trio.current_time() + ORDER_TIMEOUT_SECONDS
         while True:
-            params = MigrationOrderParams(id=part_id, secret=self.request.secret, keys=keys)
+            params = MigrationOrderParams(id=part_id, secret=self.request.secret, keys=keys, csrs=csrs)
             await self._send_with_retries("/orders", params)
             status = await self._poll(part_id, _have_orders_ended, deadline - trio.current_time())
             keys = tuple(_list_keys(status, OrderState.NOT_ORDERED).intersection(keys))  # lost in a server's restart
@@ -189,12 +196,25 @@ class HostRequestClient:
     ) -> MigrationStatus:
         params = MigrationStatusParams(id=part_id, secret=self.request.secret, wait=MAX_MIGRATION_WAIT_SECONDS)
         deadline = trio.current_time() + timeout_seconds
+        answered_ids = set[str]()
         while True:
             next_poll = trio.current_time() + _MIN_POLL_INTERVAL_SECONDS
             status = await self._send_with_retries("/status", params)
             if is_done(status) or trio.current_time() >= deadline:
                 return status
+            awaited_ids = _list_awaited_request_ids(status)
+            if awaited_ids - answered_ids:
+                answered_ids |= awaited_ids
+                await self._answer_awaited(awaited_ids)
+                continue
             await trio.sleep_until(next_poll)
+            if awaited_ids:
+                await self._answer_awaited(awaited_ids)
+
+    async def _answer_awaited(self, request_ids: Collection[str]) -> None:
+        with suppress(ServerUnavailable):  # the next status repeats the requests
+            async with self.host.open_server_client(self.host.places.read_existing_api_token()) as server_client:
+                await self.keys.answer_awaited(server_client, request_ids)
 
     async def _send_with_retries(self, path: str, params: object) -> MigrationStatus:
         for delay in _RETRY_DELAYS_SECONDS:
@@ -229,6 +249,11 @@ def _is_decided(status: MigrationStatus) -> bool:
 
 def _have_orders_ended(status: MigrationStatus) -> bool:
     return not _list_keys(status, OrderState.ORDERING)
+
+
+def _list_awaited_request_ids(status: MigrationStatus) -> set[str]:
+    requests = filter(None, (certificate.csr_request for certificate in status.certificates))
+    return {request.id for request in requests if request.is_awaited}
 
 
 def _list_keys(status: MigrationStatus, state: OrderState) -> set[str]:

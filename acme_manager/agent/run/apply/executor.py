@@ -16,23 +16,21 @@ from acme_manager.agent.files.install import InstallRefused
 from acme_manager.agent.files.link_repair import repair_links
 from acme_manager.agent.monitoring.manual_steps import Topic, build_general_step
 from acme_manager.agent.run.apply.fetcher import CertificateFetcher
+from acme_manager.agent.run.apply.host_keys import HostKeySteps
 from acme_manager.agent.run.apply.installer import CertificateInstaller
 from acme_manager.agent.run.apply.keys import PrivateKeyProvider
-from acme_manager.agent.run.apply.model import OlderVersionRefused, OrderRetryState
+from acme_manager.agent.run.apply.model import ORDER_BACKOFF, OlderVersionRefused, OrderRetryState
 from acme_manager.agent.run.apply.orders import CertificateOrderer
 from acme_manager.agent.run.plan.model import PlanInput, PlannedStep, StepAction
 from acme_manager.agent.server.errors import KeyRefused, OrderFailed, ServerRejectedRequest, ServerUnavailable
-from acme_manager.agent.state.local_deployments import DEPLOYMENT_BACKOFF
 from acme_manager.agent.state.state_file import collecting_state_write_errors
 from acme_manager.common.errors import AcmeManagerError, OrderInProgress
 from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.domain.clock_skew import should_wait_until
 from acme_manager.domain.hosts.facts import ManualStep, ManualStepCode
 from acme_manager.domain.times import format_approximate_duration
 
 _log = structlog.get_logger(__name__)
 ORDERING_ACTIONS = frozenset({StepAction.CREATE, StepAction.REISSUE})
-_ORDER_BACKOFF = replace(DEPLOYMENT_BACKOFF, max_delay=3600.0)  # after failed orders, since CAs rate-limit failures
 
 
 class PlannedStepResult(msgspec.Struct, frozen=True, kw_only=True):
@@ -72,7 +70,7 @@ class PlanExecutor:
         return (
             step.action in ORDERING_ACTIONS
             and not self.context.forced
-            and should_wait_until(retry_state.retry_at, self.context.unix_now, _ORDER_BACKOFF.max_delay)
+            and retry_state.is_waiting(self.context.unix_now)
         )
 
     async def repair_damaged_links(self, plan_input: PlanInput) -> None:
@@ -151,7 +149,7 @@ class PlanExecutor:
             if isinstance(error, OrderFailed):
                 attempts = self.failed_orders.get(step.identity, OrderRetryState()).attempts
                 self.failed_orders[step.identity] = OrderRetryState(
-                    problem, attempts + 1, self.context.unix_now + _ORDER_BACKOFF.get_delay(attempts)
+                    problem, attempts + 1, self.context.unix_now + ORDER_BACKOFF.get_delay(attempts)
                 )
             elif isinstance(error, ServerRejectedRequest):
                 self.failed_orders.pop(step.identity, None)
@@ -197,6 +195,7 @@ class PlanExecutor:
             StepAction.CREATE: self._orderer.create_certificate,
             StepAction.REISSUE: self._orderer.reissue_certificate,
             StepAction.CHANGE: self._fetcher.update_certificate_settings,
+            StepAction.SEND_CSR: self._host_keys.send_awaited_csr,
             StepAction.FETCH: self._fetcher.fetch_and_install,
             StepAction.RESTORE: self._fetcher.fetch_and_install,
             StepAction.REPAIR: self._installer.repair_installed_files,
@@ -235,10 +234,15 @@ class PlanExecutor:
         )
 
     @cached_property
+    def _host_keys(self) -> HostKeySteps:
+        return HostKeySteps(context=self.context, installer=self._installer, failed_orders=self.failed_orders)
+
+    @cached_property
     def _fetcher(self) -> CertificateFetcher:
         return CertificateFetcher(
             context=self.context,
             installer=self._installer,
             keys=self._keys,
             orderer=self._orderer,
+            host_keys=self._host_keys,
         )

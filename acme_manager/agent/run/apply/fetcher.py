@@ -13,6 +13,7 @@ from acme_manager.agent.files.formats import (
     key_matches_certificate,
     key_matches_csr,
 )
+from acme_manager.agent.run.apply.host_keys import HostKeySteps
 from acme_manager.agent.run.apply.installer import CertificateInstaller
 from acme_manager.agent.run.apply.keys import PrivateKeyProvider
 from acme_manager.agent.run.apply.model import OlderVersionRefused, PlannedStepFailed, require_configured_certificate
@@ -49,6 +50,7 @@ class CertificateFetcher:
     installer: CertificateInstaller
     keys: PrivateKeyProvider
     orderer: CertificateOrderer
+    host_keys: HostKeySteps
 
     async def update_certificate_settings(self, step: PlannedStep) -> None:
         """Change settings that need no order, and install the server's version if that version differs."""
@@ -80,6 +82,9 @@ class CertificateFetcher:
         """Install the server's version. If that version is older or its key is missing, order a new version."""
         assert step.server_certificate is not None
         stored = await self.context.server_client.fetch_certificate(step.server_certificate)
+        if step.server_certificate.key_token and self.context.config.only_installs(step.identity):
+            await self._install_with_host_key(step, stored)
+            return
         if await self._is_server_version_older(step, stored):
             await self._replace_older_server_version(step, stored)
             return
@@ -104,6 +109,27 @@ class CertificateFetcher:
             await self.orderer.reissue_certificate(replace(step, new_key=True))
             return
         await self._reissue_for_local_key(step, step.server_certificate)
+
+    async def _install_with_host_key(self, step: PlannedStep, stored: StoredCertificate) -> None:
+        """Install a version whose key a host holds. If this host can't use that version, get a successor."""
+        certificate = stored.certificate
+        if await self._is_server_version_older(step, stored):
+            entry = self.context.state_file.entries.get(step.identity)
+            installed = await self.installer.read_installed_files(step)
+            if find_missing_names(stored, installed.certificate) or find_lost_issuer_move(certificate, entry):
+                await self._replace_older_server_version(step, stored)  # only a person can repeat the lost edit
+            if would_renewal_be_expired(stored, server_now=self.context.server_time, now=self.context.clock.now()):
+                await self.installer.fail_if_expired_replaces_valid(step, stored)
+            await self.host_keys.recover(step, certificate, is_server_behind=True)
+            return
+        if step.action is StepAction.FETCH:
+            await self._fail_if_lost_names_are_missing(step, stored)
+        if not await self.host_keys.sender.find_key(step.identity, certificate):
+            await self.host_keys.recover(step, certificate)
+            return
+        if step.action is StepAction.FETCH:
+            await self._postpone_if_not_yet_valid(step, stored)
+        await self.host_keys.install(step, stored)
 
     async def _reissue_for_local_key(self, step: PlannedStep, server_certificate: Certificate) -> None:
         """Order a certificate for this host's key, for example after the host was restored from a backup.

@@ -269,4 +269,4 @@ def rotates_keys(configured: ConfiguredCertificate | None, metadata: Certificate
     """Return True if the certificate gets new keys routinely, so that nothing can depend on an earlier key."""
     if configured is not None and configured.key_renewal in {KeyRenewal.KEEP, KeyRenewal.RENEW}:
         return configured.key_renewal is KeyRenewal.RENEW
-    return not (metadata.csr or metadata.reuse_key)
+    return metadata.has_managed_key and not metadata.reuse_key

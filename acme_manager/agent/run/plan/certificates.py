@@ -81,6 +81,15 @@ def plan_installation(subject: CertificatePlanInput) -> PlannedStep | None:
     if server_certificate.renewer is Renewer.CLIENT:
         reason = "only the ACME client that ordered the certificate has its key: install another certificate"
         return subject.make_blocked_step(reason) if is_install_entry else None
+    request = server_certificate.csr_request if isinstance(server_certificate, ListedCertificate) else None
+    if request is not None and request.is_awaited:
+        return subject.make_step(StepAction.SEND_CSR, "the server's order waits for a CSR from this host")
+    if subject.disk.has_host_key and not server_certificate.key_token:
+        return subject.make_blocked_step(
+            "the certificate's key has been on this host, and the server's version has a key from elsewhere, which "
+            "the agent doesn't install without your consent. If you have moved the key to the server, run: "
+            f"sudo acme-manager-client accept-server-key {shlex.quote(subject.identity)}"
+        )
     step = plan_file_update(subject, server_certificate, backup_enabled=True)
     ignored = _describe_settings_ignored_in_pull_mode(configured, server_certificate) if configured else ""
     if ignored and step.action is StepAction.KEEP and not step.blocked:

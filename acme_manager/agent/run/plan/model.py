@@ -26,6 +26,7 @@ class StepAction(enum.StrEnum):
     CREATE = "create"  # create a certificate on the server, then install its files
     REISSUE = "remake"  # reissue on the server, because settings changed or the key is lost, then install the files
     CHANGE = "change"  # update renewal_days or labels on the server
+    SEND_CSR = "csr"  # send the CSR that the server's order waits for, then install the files
     FETCH = "fetch"  # fetch the server's version, then install its files
     RESTORE = "restore"  # restore the key from the backup, then install the files
     REPAIR = "repair"  # reinstall the version that is on disk
@@ -96,6 +97,7 @@ class InstalledFilesState(msgspec.Struct, frozen=True, kw_only=True):
     key_type: str = ""  # as in the configuration, in lower case
     pending_key_matches: bool = False  # a pending key matches the certificate that the server now has
     stored_key_matches: bool = False  # the key file is missing, but a stored key matches the server's certificate
+    has_host_key: bool = False  # the entry has had a key that this host holds for the server
     link_damage: str = ""  # damaged paths, which are rebuilt before any step; other fields show the repaired files
     reusable_key_type: str = ""  # of the key that was retained when the certificate was removed; empty: none
     renewed_on_server: bool = False  # the server has another version for the same key and names

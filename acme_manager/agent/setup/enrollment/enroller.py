@@ -166,7 +166,9 @@ class HostEnroller:
 
     def run_agent_once(self, unconfigured: Collection[str] = ()) -> AgentRunResult:
         """Run the agent once with this host's configuration, without verifying the `unconfigured` identities."""
-        runner = attrs.evolve(self.create_agent_runner(), unconfigured=unconfigured, delivers=self.delivers)
+        runner = attrs.evolve(
+            self.create_agent_runner(), unconfigured=unconfigured, delivers=self.delivers, sends_next_csrs=False
+        )
         if self.earlier_run:
             runner = attrs.evolve(runner, unchanged=self.earlier_run.unchanged)
         runner.verifier.prober.changed_identities = self.changed_identities

@@ -98,7 +98,9 @@ def build_proposal(
             "Propose the others with a second install command."
         )
     certificates = tuple(build_proposed_certificate(key, candidate) for key, candidate in candidates.items())
-    return HostProposal(certificates=certificates, searched=tuple(inventory.searched), notes=tuple(notes))
+    return HostProposal(
+        certificates=certificates, searched=tuple(inventory.searched), notes=tuple(notes), holds_keys=True
+    )
 
 
 def build_proposed_certificate(key: str, candidate: Candidate) -> ProposedCertificate:

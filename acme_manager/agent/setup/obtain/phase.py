@@ -140,7 +140,9 @@ class _Phase:
     def _order(self, attempts: Sequence[Attempt]) -> None:
         if not attempts:
             return
-        self._request.update(self._session.client.order([attempt.wanted.key for attempt in attempts]))
+        keys = [attempt.wanted.key for attempt in attempts]
+        self._request.update(self._session.client.order(keys))
+        self._session.client.keys.settle_first_keys(keys)
         self._session.save()
         for attempt in attempts:
             selection = self._request.selections[attempt.wanted.key]

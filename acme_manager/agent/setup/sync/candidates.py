@@ -53,4 +53,4 @@ class CandidateBuilder:
 def build_sync_proposal(candidates: Mapping[str, Candidate]) -> HostProposal:
     """Return the proposal for some candidates, by key."""
     certificates = (build_proposed_certificate(key, candidate) for key, candidate in candidates.items())
-    return HostProposal(certificates=tuple(certificates))
+    return HostProposal(certificates=tuple(certificates), holds_keys=True)

@@ -1,0 +1,129 @@
+"""Applies the steps for `install` entries whose key this host holds, or is about to hold."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from functools import cached_property
+
+import attrs
+import trio
+
+from acme_manager.agent.config.model import ListedCertificate
+from acme_manager.agent.context import RunContext
+from acme_manager.agent.files.formats import key_matches_certificate
+from acme_manager.agent.files.host_keys import has_replaced_key, record_host_key
+from acme_manager.agent.run.apply.installer import CertificateInstaller
+from acme_manager.agent.run.apply.model import OrderRetryState, PlannedStepFailed
+from acme_manager.agent.run.csr_answers import CsrSender, build_csr, get_csr_request
+from acme_manager.agent.run.plan.model import PlannedStep
+from acme_manager.agent.server.errors import KeyRefused, OrderFailed, ServerRejectedRequest
+from acme_manager.common.errors import OrderInProgress
+from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
+from acme_manager.domain.certificates.keys import parse_leaf_certificate
+from acme_manager.domain.hosts.key_exchange import resolve_key_type
+
+_RECOVERY_REQUEST_ID = "recovery"
+
+
+@attrs.frozen(kw_only=True)
+class HostKeySteps:
+    """Installs versions only with keys that this host has generated, and never returns to a replaced key."""
+
+    context: RunContext
+    installer: CertificateInstaller
+    failed_orders: Mapping[str, OrderRetryState]
+
+    @cached_property
+    def sender(self) -> CsrSender:
+        """Sends this run's CSRs."""
+        return CsrSender(self.context.server_client, self.context.common)
+
+    async def send_awaited_csr(self, step: PlannedStep) -> None:
+        """Send the CSR that an order waits for, and install the order's certificate."""
+        request = get_csr_request(step.server_certificate)
+        assert step.server_certificate is not None
+        assert request is not None
+        try:
+            stored = await self.sender.answer(step.identity, step.server_certificate, request)
+        except KeyRefused as error:
+            raise PlannedStepFailed(str(error)) from error
+        if stored is not None:
+            await self.install(step, stored)
+
+    async def install(self, step: PlannedStep, stored: StoredCertificate) -> None:
+        """Install a version that was ordered for one of this host's keys."""
+        key = await self.sender.find_key(step.identity, stored.certificate)
+        if not key:
+            raise PlannedStepFailed("the new version is for a key of another machine: a later run tries again")
+        await self.installer.store_received_certificate(step, stored, key)
+        paths = self.context.certificate_files(step.identity).paths
+        await trio.to_thread.run_sync(record_host_key, paths)
+        await trio.to_thread.run_sync(self.sender.offered_keys.delete_superseded, stored.certificate)
+
+    async def recover(self, step: PlannedStep, certificate: Certificate, *, is_server_behind: bool = False) -> None:
+        """Get and install a successor of a version that this host can't use, after a restore of the host or server."""
+        listed = step.server_certificate
+        if not (isinstance(listed, ListedCertificate) and listed.is_key_holder):
+            raise PlannedStepFailed(
+                "another host holds the certificate's key, so this host needs a certificate of its own: run "
+                "`sudo acme-manager-client sync`"
+            )
+        self._fail_during_backoff(step)
+        paths = self.context.certificate_files(step.identity).paths
+        installed = await self.installer.read_installed_files(step)
+        is_working = bool(installed.key) and key_matches_certificate(installed.key, installed.certificate)
+        is_server_behind = is_server_behind or await trio.to_thread.run_sync(has_replaced_key, paths, certificate)
+        if is_working and not is_server_behind:
+            await self._fail_while_installed_version_lasts(step, certificate, installed.certificate)
+        try:
+            stored = None
+            if is_working and is_server_behind:
+                with suppress(KeyRefused):  # for example if the server wants another key type
+                    stored = await self._order(certificate, installed.key)
+            stored = stored or await self._order_with_new_key(certificate)
+        except ServerRejectedRequest as error:  # starts the backoff
+            raise OrderFailed(
+                f"this host can't use the server's version, and gets no other version: {error}"
+            ) from error
+        if stored is None:
+            raise OrderInProgress("the server has got another version meanwhile")
+        await self.install(step, stored)
+
+    async def _order(self, certificate: Certificate, key: str) -> StoredCertificate | None:
+        return await self.sender.send(certificate, build_csr(key, [str(name) for name in certificate.identifiers]))
+
+    async def _order_with_new_key(self, certificate: Certificate) -> StoredCertificate | None:
+        offered = self.sender.offered_keys
+        request = (certificate, _RECOVERY_REQUEST_ID, resolve_key_type(certificate.key_type))
+        key = await trio.to_thread.run_sync(offered.get_or_create_for_request, *request)
+        try:
+            return await self._order(certificate, key)
+        except KeyRefused as error:
+            offered.discard_for_request(*request)
+            raise OrderFailed(str(error)) from error
+
+    def _fail_during_backoff(self, step: PlannedStep) -> None:
+        retry_state = self.failed_orders.get(step.identity)
+        if retry_state and not self.context.forced and retry_state.is_waiting(self.context.unix_now):
+            raise PlannedStepFailed(retry_state.problem.removeprefix(f"{step.action} {step.identity}: "))
+
+    async def _fail_while_installed_version_lasts(self, step: PlannedStep, certificate: Certificate, pem: str) -> None:
+        """Raise PlannedStepFailed while the installed version is as good as the server's, and has a long life left.
+
+        The server can't tell machines with the same name and machine ID apart. So that such machines don't keep
+        replacing each other's key, each first uses its own version for half of that version's lifetime.
+        """
+        installed = parse_leaf_certificate(pem)
+        half_lifetime_at = installed.not_before + (installed.not_after - installed.not_before) / 2
+        if self.context.forced or self.context.clock.now() >= half_lifetime_at:
+            return
+        entry = self.context.state_file.entries.get(step.identity)
+        if entry is None or set(installed.names) != set(certificate.identifiers):
+            return
+        if not await self.context.server_client.is_version_revoked(entry, entry.fingerprint):
+            raise PlannedStepFailed(
+                "this host lacks the key of the server's version, possibly because this host was restored from a "
+                f"backup. The installed version stays, and is replaced on {half_lifetime_at:%Y-%m-%d}, automatically. "
+                "To replace it now, run: systemctl reload acme-manager-client"
+            )
