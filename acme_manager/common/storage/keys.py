@@ -184,9 +184,9 @@ FORMER_IDS = RecordKind("former-ids/{shard}", OnRestore.REVERT)  # of renamed ce
 PENDING_MOVE = RecordKind("moves/{digest}", OnRestore.REVERT)  # a rename, transfer or restoration in progress
 PENDING_OFFBOARDING = RecordKind("pending-offboardings/{digest}", OnRestore.ERASE)
 PENDING_TEAM_DELETION = RecordKind("pending-team-deletions/{owner}", OnRestore.ERASE)
-# The CSR for an imported certificate, with its private key:
 NEXT_CSR = RecordKind("next-csrs/{shard}", OnRestore.ERASE)  # the host may have discarded the key since
 AWAITED_CSR = RecordKind("awaited-csrs/{uid}", OnRestore.ERASE)
+# The CSR for an imported certificate, with its private key:
 PENDING_CSR = RecordKind("csrs/{certificate}", OnRestore.REVIEW)
 PRIVATE_CA = RecordKind("house-ca", OnRestore.RECOVER)  # the private CA in embedded storage, with its keys
 # A certificate that any private CA has revoked:

@@ -68,7 +68,8 @@ class World:
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(run_when_asked)
-            return await self.send(method, path, expect, **body)
+            response = await self.send(method, path, expect, **body)
+        return response
 
     def read_served_key(self, host) -> bytes:
         """Return the public key that a host serves, which must be that of the server's current version."""

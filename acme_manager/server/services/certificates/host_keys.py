@@ -93,6 +93,7 @@ class HostKeyActions:
     async def get_readable_certificate(self, token: Token, uid: str) -> Certificate:
         """Return the certificate with a UID, if the token may read it. Raises CertificateNotFound, Unavailable."""
         await self.certificates.wait_until_all_current()
+        await self.deps.state.uid_index.ensure_built()
         return self._find_readable(token, uid)
 
     async def accept_csr(self, token: Token, current: Certificate, params: HostCsrParams) -> StoredCertificate | None:

@@ -13,6 +13,8 @@ ALL_ACTIONS = set(CertificateAction.__members__)
     [
         ({"csr": ""}, Renewer.SERVER, KeyHolder.SERVER, {"AUTOMATE"}),
         ({"csr": "Y3Ny"}, Renewer.SERVER, KeyHolder.HOST, {"AUTOMATE", "RENAME", "SHARE", "DECLARE"}),
+        ({"key_token": "1", "csr": "Y3Ny"}, Renewer.SERVER, KeyHolder.AGENT, {"AUTOMATE", "IMPORT", "SHARE"}),
+        ({"key_token": "1"}, Renewer.SERVER, KeyHolder.AGENT, {"AUTOMATE", "IMPORT", "SHARE"}),  # a request has no CSR
         ({"imported": True}, Renewer.PERSON, KeyHolder.SERVER, {"RENEW", "PAUSE", "MOVE", "DECLARE"}),
         (
             {"imported": True, "csr": "Y3Ny"},

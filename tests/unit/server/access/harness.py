@@ -13,7 +13,7 @@ import re
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager, suppress
 from datetime import timedelta
-from functools import cache
+from functools import cache, partial
 from ipaddress import ip_address
 from typing import Any
 from unittest import mock
@@ -28,6 +28,7 @@ from acme_manager.common.config.stored_issuer import IssuerParams
 from acme_manager.common.config.ui import OidcConfig, UiConfig
 from acme_manager.common.errors import IssuanceFailed
 from acme_manager.common.ports.issuance import TrustBundle
+from acme_manager.domain.access.restrictions import build_administrator_token
 from acme_manager.domain.access.session import OidcIdentity
 from acme_manager.domain.access.team import Team
 from acme_manager.domain.access.token import FULL_ACCESS_SCOPES, Scope, Token, encode_bearer_token, hash_secret
@@ -360,6 +361,21 @@ async def given_named_certificate(scene: Scene) -> None:
 async def given_certificate_for_csr(scene: Scene) -> None:
     params = certificate_params(name="printer", domain=DOMAIN, csr=build_api_csr(DOMAIN))
     await scene.services.certificates.actions.request(scene.plain_token, params)
+
+
+async def given_host_key(scene: Scene) -> None:
+    """The host holds the certificate's key, and has a CSR for another key."""
+    certificates = scene.services.certificates
+    id = scene.certificate.id
+    move = partial(
+        certificates.host_keys.build_key_move,
+        build_administrator_token("shop"),
+        id,
+        scene.values["host_token"],
+        csr=build_api_csr(DOMAIN),
+    )
+    stored = await certificates.actions.validate_and_run(id, move)
+    scene.values |= {"serial": stored.certificate.serial, "csr": build_api_csr(DOMAIN)}
 
 
 async def given_pending_csr(scene: Scene) -> None:

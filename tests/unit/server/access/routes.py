@@ -410,6 +410,12 @@ HOST_API = (
         changes=False,
         refused_with=429,
     ),
+    Route(
+        "POST /api/v1/host-csr",
+        Principal.HOST_TOKEN,
+        json={"uid": "{uid}", "serial": "{serial}", "csr": "{csr}", "host": HOST},
+        given=harness.given_host_key,
+    ),
     Route("POST /api/v1/sync/challenge", Principal.HOST_TOKEN, json={}, changes=False),
     Route("POST /api/v1/sync/verification", Principal.HOST_TOKEN, json={"names": ["*.new.example"]}, changes=False),
     Route("POST /api/v1/sync/examination", Principal.HOST_TOKEN, json={"removed_uids": ["{uid}"]}, changes=False),
