@@ -5,7 +5,7 @@ A restore erases both kinds of entry, so that no CSR from before a key compromis
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import datetime
 from zlib import crc32
@@ -17,7 +17,6 @@ from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.hosts.key_exchange import CsrRequest
 from acme_manager.domain.relations import STANDALONE
-from acme_manager.server.services.activity.long_poll import CertificateLongPoll
 from acme_manager.server.services.collections.declaration import Declaration, Retention, ShareValues
 from acme_manager.server.services.collections.layouts import Grouped, RecordPerKey
 from acme_manager.server.services.runtime.dependencies import NodeDeps
@@ -68,10 +67,10 @@ AWAITED_CSRS = Declaration[AwaitedCsr](
 class HostCsrStore:
     """Both collections are keyed by the certificate's UID. Enter `subscribed` before use."""
 
-    def __init__(self, deps: NodeDeps, changes: CertificateLongPoll) -> None:
+    def __init__(self, deps: NodeDeps, wake_token: Callable[[str], None]) -> None:
         self.next = deps.collections.open(NEXT_CSRS)
         self.awaited = deps.collections.open(AWAITED_CSRS)
-        self._changes = changes
+        self._wake_token = wake_token
         self._token_id_by_uid: dict[str, str] = {}
         self._asked_at_by_token: dict[str, dict[str, datetime]] = {}  # by token ID, then by UID
 
@@ -104,4 +103,4 @@ class HostCsrStore:
         if entry is not None:
             self._token_id_by_uid[uid] = entry.token_id
             self._asked_at_by_token.setdefault(entry.token_id, {})[uid] = entry.asked_at
-            self._changes.wake_token(entry.token_id)
+            self._wake_token(entry.token_id)

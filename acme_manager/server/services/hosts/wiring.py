@@ -143,6 +143,6 @@ def build_host_services(  # noqa: PLR0913 one parameter for each dependency
             presence,
             catalogue,
             isolation,
-            host_csrs=core.orders.host_csrs.store,
+            host_csrs=core.orders.host_csr_store,
         ),
     )

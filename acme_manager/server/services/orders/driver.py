@@ -175,6 +175,10 @@ class ActiveOrder:
         async with self._write_lock:
             await self.open_orders.write(self.record)
 
+    async def discard_record(self) -> None:
+        """Delete the order's record, so that no leader resumes the order."""
+        await self.open_orders.discard(self.record)
+
     async def try_cancel(self, message: str) -> bool:
         """Cancel the order from another task. Return False if a CA may have the CSR: its certificate would be lost."""
         async with self._write_lock:  # an interrupted write could reach storage after the deletion of the record

@@ -132,7 +132,7 @@ class HostCsrExchange:
             with trio.move_on_after(_CLEANUP_TIMEOUT_SECONDS, shield=True), suppress(AcmeManagerError):
                 await self.store.awaited.delete(uid)
         if not waiting.csr:
-            await order.open_orders.discard(order.record)
+            await order.discard_record()
             raise IssuanceTimedOut(
                 f"{self._describe_host(waiting.awaited.token_id)} has not sent a CSR, so nothing was ordered: check "
                 "that the host's agent runs, and repeat the request"

@@ -53,6 +53,7 @@ class OrderServices:
     cancellation: OrderCancellation
     key_reuse: KeyReusePolicy
     host_csrs: HostCsrExchange
+    host_csr_store: HostCsrStore
     version_checker: VersionChecker
     name_uses: NameUseFinder
     acceptance: OrderAcceptance
@@ -112,7 +113,7 @@ def build_order_services(  # noqa: PLR0913 one parameter for each dependency
     dns_status = DnsStatusRecords(deps.collections, deps.ring, deps.settings, deps.clock)
     cancellation = OrderCancellation(deps, open_orders, orphaned_txt_records)
     key_reuse = KeyReusePolicy(deps.state, reports, revocation.revoked)
-    host_csr_store = HostCsrStore(deps, activity.changes)
+    host_csr_store = HostCsrStore(deps, activity.changes.wake_token)
     deps.tasks.add_subscriptions(host_csr_store.subscribed)
     host_csrs = HostCsrExchange(store=host_csr_store, deps=deps, reports=reports, key_reuse=key_reuse)
     acceptance = OrderAcceptance(deps, version_checker, store)
@@ -185,6 +186,7 @@ def build_order_services(  # noqa: PLR0913 one parameter for each dependency
         cancellation=cancellation,
         key_reuse=key_reuse,
         host_csrs=host_csrs,
+        host_csr_store=host_csr_store,
         version_checker=version_checker,
         name_uses=name_uses,
         acceptance=acceptance,

@@ -50,7 +50,7 @@ from acme_manager.server.services.features.migrations.rights import MigrationRig
 from acme_manager.server.services.features.migrations.store import MigrationStore
 from acme_manager.server.services.features.migrations.sync_rules import SyncRules
 from acme_manager.server.services.features.migrations.validation import clean_host_text
-from acme_manager.server.services.orders.host_csrs import validate_requested_csr
+from acme_manager.server.services.orders.host_csrs import HostCsrExchange, validate_requested_csr
 from acme_manager.server.services.preflight.check import PreflightChecker
 from acme_manager.server.services.runtime.jobs import CertificateJobSpec, Job, JobRunner
 
@@ -89,6 +89,7 @@ class MigrationOrders:
     jobs: JobRunner
     certificates: CertificateService
     host_keys: HostKeyActions
+    host_csrs: HostCsrExchange
     authorization: CertificateAuthorizer
     deletion: DeletionService
     preflight: PreflightChecker
@@ -132,7 +133,7 @@ class MigrationOrders:
         while True:
             async with self.store.lock(migration_id) as stored:
                 changed = self.store.changed
-                request_stated = self.host_keys.exchange.request_stated
+                request_stated = self.host_csrs.request_stated
                 migration = self._reset_lost_orders(stored)
             running = [selection for selection in migration.selections if selection.order is OrderState.ORDERING]
             if trio.current_time() >= deadline or not (running or migration.state is MigrationState.PROPOSED):
@@ -151,7 +152,7 @@ class MigrationOrders:
     def find_awaited_csr(self, migration: Migration, selection: Selection) -> CsrRequest | None:
         """Return the CSR that the running order of a change waits for."""
         certificate = self.rights.find_issued(migration, selection) if selection.changed_uid else None
-        request = self.host_keys.exchange.find_request(certificate, migration.token_id) if certificate else None
+        request = self.host_csrs.find_request(certificate, migration.token_id) if certificate else None
         return request if request is not None and request.is_awaited else None
 
     def _reset_lost_orders(self, migration: Migration) -> Migration:

@@ -106,6 +106,7 @@ def build_migration_services(  # noqa: PLR0913 one parameter for each dependency
         name_changes=name_changes,
         jobs=deps.jobs,
         host_keys=core.certificates.host_keys,
+        host_csrs=core.orders.host_csrs,
         certificates=core.certificates.actions,
         authorization=authorization,
         deletion=core.certificates.deletion,
