@@ -139,6 +139,14 @@ AGENT = CliCommand(
             examples=("www.example.com",),
         ),
         _define_agent_command(
+            "accept-server-key",
+            "NAME…",
+            "Install a key from the server for a certificate whose key has been on this host.",
+            f"{_NAME_ARGUMENT_HELP} Run the command as root, after 'acme-manager certificate move-key ID --to server'.",
+            flags=("json", "dry-run"),
+            examples=("www.example.com",),
+        ),
+        _define_agent_command(
             "revoke",
             "NAME…",
             "Revoke certificates and delete them on the server.",

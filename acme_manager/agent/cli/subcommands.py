@@ -34,6 +34,7 @@ from acme_manager.agent.operations.selection import (
     open_known_certificates,
     require_certificate_names,
 )
+from acme_manager.agent.operations.server_keys import install_server_keys, select_for_server_key
 from acme_manager.agent.operations.status_rows import build_status_row
 from acme_manager.agent.run.plan.model import FailedServerQuery
 from acme_manager.agent.run.runner import COMMAND_FAILED, INCOMPLETE, OK, UNREACHABLE, AgentRunner
@@ -154,6 +155,22 @@ class AgentSubcommands(msgspec.Struct, frozen=True, kw_only=True):
         for problem in problems:
             print(problem, file=sys.stderr)
         return INCOMPLETE if problems else OK
+
+    async def accept_server_key(self, names: Names) -> int:
+        """Install the server's key for certificates whose key has been on this host."""
+        async with open_known_certificates(self.runner, read_only=True) as known:
+            identities = select_for_server_key(known, names)
+        with open_result_printer(as_json=self._flags.json) as print_result:
+            if self._flags.dry_run:
+                for identity in identities:
+                    print_result(identity, "would get the server's key", {})
+                return OK
+            outcome = await install_server_keys(self.runner, known, identities)
+            for identity in identities:
+                print_result(identity, "now gets the server's key", {})
+        for problem in outcome.problems:
+            print(problem, file=sys.stderr)
+        return outcome.exit_code
 
     async def deliver(self, names: Names) -> int:
         """Deliver certificates to these destinations now, ignoring any backoff; with --dry-run, only preview."""

@@ -144,3 +144,8 @@ def record_host_key(paths: CertificatePaths) -> None:
     """Record that an entry has a host key, so that the agent refuses a key from the server."""
     if not paths.host_key_marker.exists():
         write_text_durably(paths.host_key_marker, "")
+
+
+def forget_host_key(paths: CertificatePaths) -> None:
+    """Let the agent install a key from the server for an entry. Only a command that root runs may call this."""
+    paths.host_key_marker.unlink(missing_ok=True)

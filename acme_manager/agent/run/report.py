@@ -72,7 +72,10 @@ def build_host_report(
     ]
     certificates = _keep_one_entry_per_certificate(certificates)
     return host_report.AgentHostReport(
-        host=host, version=__version__, certificates=tuple(certificates[: host_report.MAX_REPORTED_CERTIFICATES])
+        holds_keys=True,
+        host=host,
+        version=__version__,
+        certificates=tuple(certificates[: host_report.MAX_REPORTED_CERTIFICATES]),
     )
 
 

@@ -42,6 +42,11 @@ class InstallSession(ServerSession):
         host = HostEnroller(places=places, url=request.url, tls=tls)
         return cls(host, replace(request, enrollment=host.refresh_enrollment(request.enrollment)))
 
+    @property
+    def accepts_server_keys(self) -> bool:
+        """Whether this is no retry. The certificate's key may have moved to this host since the first run."""
+        return bool(self._enrollment_token)
+
     @contextmanager
     def reporting_errors(self) -> Iterator[None]:
         """Report an error of the block to the server, for the web UI. The enrollment token stays valid."""

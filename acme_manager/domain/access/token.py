@@ -152,6 +152,7 @@ class Token:
     provenance: TokenProvenance = _PROVENANCE_WITHOUT_GRANTS
     machine: str = ""  # a MachineKind, or empty; decisions use `holder` and `rules`
     sync_permission: SyncPermission | None = None  # widens no right of the token itself
+    uses_server_keys: bool = False  # the server generates the keys of the certificates that the token's host orders
 
     @property
     def origin(self) -> CredentialOrigin:
@@ -536,6 +537,7 @@ def token_from_json(token_id: str, record: Mapping[str, Any]) -> Token:
         limits_reading=record.get("limits_reading") is True,
         bindings=msgspec.convert(record.get("bindings") or (), tuple[CertificateBinding, ...]),
         has_read_only_bindings=record.get("has_read_only_bindings") is True,
+        uses_server_keys=record.get("uses_server_keys") is True,
         renewal=renewal,
         provenance=msgspec.convert(record.get("provenance"), TokenProvenance),
         sync_permission=msgspec.convert(record.get("sync_permission"), SyncPermission | None),

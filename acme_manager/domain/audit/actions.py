@@ -64,6 +64,9 @@ AUDIT_ACTIONS: Mapping[str, AuditActionDescription] = {
     ISSUE_ACTION: AuditActionDescription("Issued a certificate", _CERTIFICATE, _SERIAL_DETAIL),
     "certificate.import": AuditActionDescription("Imported a certificate", _CERTIFICATE, "the accepted warnings"),
     "certificate.host_csr": AuditActionDescription("Sent the CSR for a host's key", _CERTIFICATE, "the host"),
+    "certificate.move_key": AuditActionDescription(
+        "Moved the key of a certificate", _CERTIFICATE, "where the new key is, and the hash of a confirmed key"
+    ),
     "certificate.csr": AuditActionDescription("Requested a CSR", _CERTIFICATE),
     "certificate.cancel_csr": AuditActionDescription("Canceled a CSR", _CERTIFICATE),
     "certificate.automate": AuditActionDescription("Switched to automatic renewal", _CERTIFICATE),
@@ -229,6 +232,9 @@ AUDIT_ACTIONS: Mapping[str, AuditActionDescription] = {
     "endpoint.check": AuditActionDescription("Requested an endpoint check", "owner and endpoint"),
     "endpoint.remove": AuditActionDescription("Removed an endpoint", "owner and endpoint", "the endpoint's settings"),
     "host.redeliver": AuditActionDescription("Requested redeployment to a destination", "owner and name of the host"),
+    "host.move_keys": AuditActionDescription(
+        "Moved keys to a host", "owner and name of the host", "the numbers of ordered and skipped certificates"
+    ),
     "host.lock_out": AuditActionDescription(
         "Locked a host out", "owner and name of the host", "the reason, and what is revoked"
     ),

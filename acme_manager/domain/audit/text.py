@@ -60,6 +60,7 @@ _INFINITIVES: Mapping[str, str] = {
     "Issued": "issue",
     "Locked": "lock",
     "Logged": "log",
+    "Moved": "move",
     "Offboarded": "offboard",
     "Opened": "open",
     "Paused": "pause",

@@ -344,6 +344,7 @@ class AgentHostReport:
     - `sites`: up to 500 sites of the host's web servers, with up to 100 names in each list. Without the field, the
       sites are unknown. The server omits the sites if it lacks the room.
     - `omitted_sites`: the number of further sites, which exceed that limit.
+    - `holds_keys`: true if the agent answers the server's requests for CSRs, so that keys can move to its host.
     """
 
     host: str = ""
@@ -357,6 +358,7 @@ class AgentHostReport:
     machine_id: str = ""
     sites: tuple[ReportedSite, ...] | None = None
     omitted_sites: int = 0
+    holds_keys: bool = False
 
     @property
     def delivering_host(self) -> str:

@@ -45,6 +45,7 @@ from acme_manager.server.api.endpoints import management as endpoint_management
 from acme_manager.server.api.hosts import (
     agents,
     host_csrs,
+    key_moves,
     management,
     migrating_agents,
     migrations,
@@ -78,6 +79,7 @@ API_BLUEPRINTS = (
     management.enrollment_routes,
     migrations.routes,
     sync_permissions.routes,
+    key_moves.routes,
     targets.routes,
     discovery.routes,
     endpoint_management.routes,

@@ -33,7 +33,7 @@ from acme_manager.server.web.access import (
 )
 from acme_manager.server.web.audit import log
 from acme_manager.server.web.certificates import deleted, details, downloads, forms, imports, key_compromise, table
-from acme_manager.server.web.hosts import install_scripts, management, migrations, sync_permissions
+from acme_manager.server.web.hosts import install_scripts, key_moves, management, migrations, sync_permissions
 from acme_manager.server.web.issuer_settings import dns_credentials
 from acme_manager.server.web.issuer_settings import issuers as issuer_setup
 from acme_manager.server.web.notifications import receivers
@@ -69,6 +69,7 @@ UI_BLUEPRINTS: tuple[Blueprint, ...] = (
     management.routes,
     migrations.routes,
     sync_permissions.routes,
+    key_moves.routes,
     install_scripts.routes,
     table.routes,
     details.routes,

@@ -13,6 +13,7 @@ from acme_manager.admin_cli.api.session import Session
 from acme_manager.admin_cli.commands.certificates import deleted as certificate_deleted
 from acme_manager.admin_cli.commands.certificates import download as certificate_download
 from acme_manager.admin_cli.commands.certificates import imports as certificate_import
+from acme_manager.admin_cli.commands.certificates import move_key as certificate_move_key
 from acme_manager.admin_cli.commands.certificates import order as certificate_order
 from acme_manager.admin_cli.commands.certificates import pause as certificate_pause
 from acme_manager.admin_cli.commands.certificates import rename as certificate_rename
@@ -367,6 +368,7 @@ for _command in (
     certificate_import.cancel_csr,
     certificate_import.automate_renewal,
     certificate_revocation.replace_key,
+    certificate_move_key.move_key,
     certificate_revocation.revoke_certificate,
     certificate_revocation.delete_certificate,
     certificate_deleted.list_deleted_certificates,

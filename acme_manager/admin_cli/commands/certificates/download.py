@@ -214,10 +214,10 @@ def _is_key_on_server(client: ApiClient, reference: CertificateRef) -> bool:
 
 
 def _check_key_availability(session: Session, reference: CertificateRef) -> bool:
-    """Return True if the private key can be downloaded. Tell an administrator why not."""
-    if _has_token_of_owner(session, reference):
-        return _is_key_on_server(session.client, reference)
-    refusal = _explain_refusal_of_api_key(session.client, reference)
+    """Return True if the private key can be downloaded. Otherwise print why not."""
+    if _has_token_of_owner(session, reference) and _is_key_on_server(session.client, reference):
+        return True
+    refusal = _explain_unavailable_key(session.client, reference)
     if refusal:
         print_note(f"The private key is not included: {refusal}.")
     return not refusal
@@ -255,8 +255,8 @@ def _has_token_of_owner(session: Session, reference: CertificateRef) -> bool:
     return bool(session.context.token) and session.token_client.get("/whoami")["owner"] == reference.owner
 
 
-def _explain_refusal_of_api_key(client: ApiClient, reference: CertificateRef) -> str:
-    """Return why the admin API key can't download the private key, or an empty string if it can."""
+def _explain_unavailable_key(client: ApiClient, reference: CertificateRef) -> str:
+    """Return why the client's credential can't download the private key, or an empty string if it can."""
     try:
         return str(client.get("/certificates/key-access", reference.query)["reason"])
     except ApiError as error:
@@ -267,11 +267,11 @@ def _explain_refusal_of_api_key(client: ApiClient, reference: CertificateRef) ->
 
 
 def _choose_client_for_key(session: Session, reference: CertificateRef, use: JsonObject) -> ApiClient:
-    if "address" in use and session.client.is_admin and not _explain_refusal_of_api_key(session.client, reference):
+    if "address" in use and session.client.is_admin and not _explain_unavailable_key(session.client, reference):
         return session.client  # a token can't confirm a LAN address
     if _has_token_of_owner(session, reference):
         return session.token_client
-    refusal = _explain_refusal_of_api_key(session.client, reference)
+    refusal = _explain_unavailable_key(session.client, reference)
     if refusal:
         raise NoAccess(refusal)
     return session.client
@@ -318,9 +318,7 @@ def _fetch_key_and_chain(session: Session, reference: CertificateRef, use: JsonO
         return _fetch_combined_file(client, reference, use)
     key, fullchain = _fetch_pair_with_token(client, reference)
     if not key:
-        raise CliError(
-            f"the server has no private key for {reference.label}", "The key is on the host that created the CSR."
-        )
+        raise CliError(_explain_unavailable_key(client, reference) or f"the server sent no key for {reference.label}")
     return key, fullchain
 
 

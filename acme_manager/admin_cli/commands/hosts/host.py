@@ -8,10 +8,11 @@ from typing import Any
 
 import click
 
-from acme_manager.admin_cli.api.client import ApiClient, JsonObject, build_path, encode_choice
+from acme_manager.admin_cli.api.client import ORDER_TIMEOUT_SECONDS, ApiClient, JsonObject, build_path, encode_choice
 from acme_manager.admin_cli.api.session import Session
 from acme_manager.admin_cli.commands.certificates.certificate import print_deployments
 from acme_manager.admin_cli.commands.certificates.lookup import find_certificate
+from acme_manager.admin_cli.commands.certificates.move_key import OLD_KEYS_NOTE
 from acme_manager.admin_cli.commands.hosts import migration
 from acme_manager.admin_cli.commands.hosts.removal import RemovalOutcome
 from acme_manager.admin_cli.commands.hosts.sites import describe_proposal, print_sites
@@ -208,6 +209,7 @@ def show_host(session: Session, name: str, owner: str | None) -> None:
             ("Reported", format_time_with_distance(host["reported_at"])),
             ("Tokens", host["token_ids"]),
             ("Sync", describe_host_permission(host)),
+            ("New keys", "generated on the server" if host.get("server_keys") else ""),
             *(("Manual step", step) for step in host["manual_steps"]),
             ("Old client", host["old_client_hint"]),
         ]
@@ -267,6 +269,11 @@ def show_host(session: Session, name: str, owner: str | None) -> None:
 )
 @click.option("--unattended", is_flag=True, help="Print a command that asks no questions.")
 @allow_sync_option("Default: a question on a terminal, otherwise no.")
+@click.option(
+    "--server-keys",
+    is_flag=True,
+    help="Generate the host's keys on the server, also in later syncs. The hosts of a pool then share certificates.",
+)
 @confirm_address_option
 @click.pass_obj
 def add_host(
@@ -288,6 +295,12 @@ def add_host(
     wait = selection.pop("wait")
     allow_sync = selection.pop("allow_sync")
     issuers = selection.pop("issuers")
+    server_keys = selection.pop("server_keys")
+    if server_keys and (selection["certificate"] is not None or target is not None):
+        raise InvalidInput(
+            "--server-keys applies only to a host that proposes its certificates",
+            "Omit --server-keys, or CERTIFICATE and --target.",
+        )
     if len(issuers) > 1 and (selection["certificate"] is not None or target is None):
         raise InvalidInput(
             "only a service that checks client certificates can have several issuers", "Give one --issuer."
@@ -311,6 +324,8 @@ def add_host(
         request = {"owner": selection["owner"], "issuer": selection["issuer"], "names": names}
         if decide_sync_permission(session, allow_sync, unattended=unattended, **request):
             request["allow_sync"] = True
+        if server_keys:
+            request["server_keys"] = True
         migration.start_migration(session, request, unattended=unattended, wait=wait)
         return
     if names or wait is not None:
@@ -493,6 +508,45 @@ def update_host(session: Session, name: str, owner: str | None, allow_sync: bool
     client.request("PUT", f"{path}/sync-permission", body={"allow_sync": allow_sync, "issuer": issuer or ""})
     updated = client.get(path)
     session.print_result(updated, f"Updated the host {name}. Sync: {describe_host_permission(updated)}.")
+
+
+@group.command("move-keys", examples="acme-manager host move-keys web-3 --dry-run\nacme-manager host move-keys web-3")
+@_host_argument
+@confirmation_options
+@click.pass_obj
+def move_host_keys(session: Session, name: str, owner: str | None, yes: bool) -> None:
+    """Reissue a host's certificates with keys that the host generates.
+
+    The command skips wildcards, pinned keys, certificates that anything else uses, and orders beyond the rate limits.
+    It also ends the effect of `host add --server-keys`. Earlier versions and backups keep their keys.
+
+    The orders wait for the next run of the host's agent. To see the progress, repeat the command with --dry-run.
+    """
+    client = session.admin_client
+    host = _find_host(client, name, owner)
+    path = build_path("hosts", host["owner"], host["name"], "move-keys")
+    plan = client.request("POST", path, body={"preview": True}, timeout_seconds=ORDER_TIMEOUT_SECONDS).json()
+    if plan["ordered"] or host["server_keys"] or session.is_dry_run:
+        objects = [*map(format_id, plan["ordered"]), *_describe_other_keys(plan)]
+        if host["server_keys"]:
+            objects.append("New certificates no longer get keys from the server.")
+        action = f"Move {format_count(len(plan['ordered']), 'key')} to {format_with_owner(host['name'], host['owner'])}"
+        confirm_action(session, action, yes=yes, warning=OLD_KEYS_NOTE, objects=objects)
+        result = client.request("POST", path, body={}, timeout_seconds=ORDER_TIMEOUT_SECONDS).json()
+    else:
+        result = plan
+    summary = f"Started {format_count(len(result['ordered']), 'order')} for keys on {name}. {OLD_KEYS_NOTE}"
+    session.print_result(result, "\n".join([summary, *_describe_other_keys(result)]))
+
+
+def _describe_other_keys(moves: JsonObject) -> list[str]:
+    """Return the lines about the keys for which `host move-keys` starts no order."""
+    lines = [f"Skipped {format_id(skipped['id'])}: {skipped['reason']}" for skipped in moves["skipped"]]
+    if moves["in_progress"]:
+        lines.append(f"In progress: {format_count(len(moves['in_progress']), 'key')}")
+    if moves["on_host"]:
+        lines.append(f"Already on the host: {format_count(len(moves['on_host']), 'key')}")
+    return lines
 
 
 @group.command("redeploy", examples="acme-manager host redeploy firewall")

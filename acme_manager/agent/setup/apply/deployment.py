@@ -122,6 +122,9 @@ class Deployment:
                 return
             self._record_entries()
             entries = [result.plan.entry for result in self._active if result.plan.entry]
+            if self._session.accepts_server_keys:
+                for entry in entries:
+                    entry.accept_server_key()
             outcome = install_certificate_files(self._host, entries, self._configs.initial)
             self._installing_run = outcome
             for result, entry in zip(self._active, entries, strict=True):

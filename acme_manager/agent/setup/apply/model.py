@@ -32,6 +32,11 @@ class ServerSession:
         self.host = host
         self.removal = removal  # has the server delete the certificates of the removed entries
 
+    @property
+    def accepts_server_keys(self) -> bool:
+        """Whether running the command is root's consent to keys from the server for the command's certificates."""
+        return False
+
     def enroll(self) -> None:
         """Get access to the plan's certificates, unless the host has that access."""
 

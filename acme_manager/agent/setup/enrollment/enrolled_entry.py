@@ -11,6 +11,7 @@ import attrs
 import trio
 
 from acme_manager.agent.config.model import AgentConfig, CommonSection
+from acme_manager.agent.files.host_keys import forget_host_key
 from acme_manager.agent.files.layout import get_certificate_paths
 from acme_manager.agent.server.client import HostEnrollment
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
@@ -50,6 +51,11 @@ class EnrolledEntry:
         }
         served_certificates = {keys.get(file, file) for file in served}
         return sorted({file for file in previous if keys.get(file, file) not in served_certificates})
+
+    def accept_server_key(self) -> None:
+        """Let the agent install a key from the server, even if this entry has had a host key. Raises OSError."""
+        if self.common.certificate_dir:
+            forget_host_key(get_certificate_paths(self.common, self.identity))
 
     def _list_files(self, identity: str) -> Iterable[Path]:
         return get_certificate_paths(self.common, identity).list_public_paths() if self.common.certificate_dir else ()

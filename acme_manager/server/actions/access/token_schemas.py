@@ -35,6 +35,7 @@ class TokenResponseFields(msgspec.Struct, frozen=True, kw_only=True):
     origin: CredentialOrigin | None = None
     granted_issuers: list[str] = []
     sync_permission: SyncPermission | None = None
+    uses_server_keys: bool = False
     lookalikes: list[str] = []
 
 
@@ -56,6 +57,7 @@ class TokenResponse(TokenResponseFields, frozen=True, kw_only=True):
     - `origin`: in which role and for which team the creator acted.
     - `granted_issuers`: the `issuers` that an administrator has chosen. Only these can grant a restricted issuer.
     - `sync_permission`: lets the token's host get certificates from this issuer for the names that it answers for.
+    - `uses_server_keys`: true if the server generates the keys of the certificates that the token's host orders.
     """
 
     tokenHash: str = ""  # noqa: N815 the JSON field's name

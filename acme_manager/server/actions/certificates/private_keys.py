@@ -9,6 +9,7 @@ from acme_manager.domain.access.token import Scope
 from acme_manager.domain.audit.certificates import build_key_download_fields
 from acme_manager.domain.certificates.certificate import SERVER_OWNER, Certificate, CertificateId, StoredCertificate
 from acme_manager.domain.certificates.chain import PemBundle, export_stored_certificate_as_pkcs12
+from acme_manager.domain.hosts.sharing import format_key_move_advice
 from acme_manager.server.actions.access.permissions import Viewer, authenticate_api_caller
 from acme_manager.server.actions.certificates.copies import PEM_CONTENT_TYPE, CopyUse, record_copy
 from acme_manager.server.http_server.requests.auth import confirm_user_key
@@ -43,10 +44,14 @@ def _explain_refusal(viewer: Viewer, owner: str) -> str:
     return ""
 
 
+def _explain_missing_key(certificate: Certificate) -> str:
+    return f"{_KEY_IS_ON_HOST}. {format_key_move_advice(certificate)}" if certificate.key_token else _KEY_IS_ON_HOST
+
+
 def explain_unavailable_key(viewer: Viewer, certificate: Certificate) -> str:
     """Return why the viewer can't download a certificate's private key, or an empty string if the viewer can."""
     if not certificate.is_key_on_server:
-        return _KEY_IS_ON_HOST
+        return _explain_missing_key(certificate)
     restricted_keys = current_services().certificates.authorization.restricted_keys
     caller = viewer.get_acting_token(certificate.owner)
     refusal = _explain_refusal(viewer, certificate.owner) or restricted_keys.explain_refusal(caller, certificate)
@@ -99,7 +104,7 @@ async def download_key_as_pem(
     """Return the private key; with `combined`, followed by the full chain. Raises AccessDenied, InvalidRequest."""
     stored = await _fetch_with_private_key(viewer, certificate_id)
     if not stored.private_key:
-        raise InvalidRequest(_KEY_IS_ON_HOST)
+        raise InvalidRequest(_explain_missing_key(stored.certificate))
     await record_copy(viewer, stored.certificate, use)
     if combined:
         content = PemBundle.from_stored_certificate(stored).combined
@@ -112,6 +117,8 @@ async def download_as_pkcs12(
 ) -> Response:
     """Return certificate, chain and private key in one password-protected file. Raises AccessDenied, InvalidRequest."""
     stored = await _fetch_with_private_key(viewer, certificate_id)
+    if stored.certificate.key_token:
+        raise InvalidRequest(_explain_missing_key(stored.certificate))
     content = export_stored_certificate_as_pkcs12(stored, password, legacy=legacy)
     await record_copy(viewer, stored.certificate, use)
     return make_certificate_download(stored, content, ".p12", "application/x-pkcs12")

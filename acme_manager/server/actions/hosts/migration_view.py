@@ -83,6 +83,7 @@ class MigrationResponse(msgspec.Struct, frozen=True, kw_only=True):
     - `notes`: other changes that the host will make.
     - `warnings`: about a staging CA, the team's limits, approvals, and the names that were given in advance.
     - `allow_sync`: true if the host also gets the permission to get certificates for the names that it answers for.
+    - `server_keys`: true if the server generates the keys of all the host's certificates.
     - `retry_command`: the command with which the host continues after an interruption, a fix or an approval.
     - `end_reason`: why the state is `ended`.
     - `decline_message`: what the state `declined` means for the host, and how to start again.
@@ -94,6 +95,7 @@ class MigrationResponse(msgspec.Struct, frozen=True, kw_only=True):
     owner: str
     issuer: str
     allow_sync: bool
+    server_keys: bool
     staging: bool
     expires_at: datetime
     given_names: tuple[tuple[str, ...], ...]
@@ -140,6 +142,7 @@ def describe_migration(migration: Migration) -> MigrationResponse:
         owner=migration.owner,
         issuer=migration.issuer,
         allow_sync=migration.sync_permission is not None,
+        server_keys=migration.uses_server_keys,
         staging=is_staging,
         expires_at=migration.expires_at.replace(microsecond=0),
         given_names=migration.given_names,

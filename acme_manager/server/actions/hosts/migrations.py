@@ -53,12 +53,15 @@ class MigrationParams:
     - `names`: confirms certificates in advance. Each element has the comma-separated names of one certificate, and
       the host gets no other certificate.
     - `allow_sync`: let the host get further certificates for the names that it answers for, without a confirmation.
+    - `server_keys`: the server generates the keys of the host's certificates, also in later syncs. Hosts with the
+      same names then share their certificates.
     """
 
     owner: str = ""
     issuer: str = ""
     names: tuple[str, ...] = ()
     allow_sync: bool = False
+    server_keys: bool = False
 
 
 class MigrationCommand(msgspec.Struct, frozen=True, kw_only=True):
@@ -106,6 +109,11 @@ async def create_migration(viewer: Viewer, params: MigrationParams) -> Migration
     check_new_owner(owner)
     if owner == SERVER_OWNER:
         raise InvalidRequest(f"the keys of '{owner}' never leave this server: choose another owner", "owner")
+    if params.server_keys and not services.settings.common.server_managed_keys:
+        raise InvalidRequest(
+            "this server generates no keys (common.server_managed_keys is false): leave the keys on the host",
+            "server_keys",
+        )
     request.owner = owner
     request.set_audit_subject(build_new_host_subject(owner))
     given_names = parse_given_names(params.names)
@@ -117,6 +125,7 @@ async def create_migration(viewer: Viewer, params: MigrationParams) -> Migration
         issuer=await _require_issuer(viewer, owner, params.issuer, [name for names in given_names for name in names]),
         expires_at=services.clock.now() + INVITATION_LIFETIME,
         has_team=services.state.teams.get(owner) is not None,
+        uses_server_keys=params.server_keys,
         given_names=given_names,
         creator_fields=describe_creator(viewer).to_record_fields(),
     )
@@ -124,6 +133,8 @@ async def create_migration(viewer: Viewer, params: MigrationParams) -> Migration
         migration, reusable=await services.features.migrations.planner.find_reusable(migration, given_names)
     )
     request.audit_detail = describe_for_audit(migration, given_names)
+    if params.server_keys:
+        request.audit_detail += "; server keys"
     if params.allow_sync:
         caller = viewer.get_acting_token(owner)
         permission = services.hosts.sync_permissions.build_permission(caller, migration.issuer, viewer.origin)

@@ -63,6 +63,7 @@ def build_draft(host: SyncingHost, proposal: HostProposal) -> Migration:
         issuer=_choose_issuer(token),
         expires_at=now + PROPOSAL_LIFETIME,
         has_team=services.state.teams.get(token.username) is not None,
+        uses_server_keys=token.uses_server_keys,
         host=host.name,
         proposal=proposal,
         creator_fields=InstallCommandCreator(

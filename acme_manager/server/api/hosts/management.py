@@ -33,6 +33,7 @@ from acme_manager.server.actions.hosts.enrollment import (
     list_install_command_warnings,
     list_open_install_commands,
 )
+from acme_manager.server.actions.hosts.key_moves import has_server_keys
 from acme_manager.server.actions.hosts.management import (
     build_upgrade_advice,
     can_change_hosts,
@@ -157,6 +158,7 @@ class HostResponse(msgspec.Struct, frozen=True, kw_only=True):
     - `token_ids`: the tokens with which the host reports.
     - `sync_issuer`: the issuer from which the host may get certificates for the names that it answers for; otherwise
       empty. `sync_obstacle` says why the host can't use that permission, if so.
+    - `server_keys`: true if the server generates the keys of the certificates that the host orders.
     - `shares_token_with`: the other hosts that still report with the token from this host's enrollment, if any. Only
       administrators get this field, and only for a single host.
     - `removal`: what a removal without parameters would do. Only for a single host.
@@ -190,6 +192,7 @@ class HostResponse(msgspec.Struct, frozen=True, kw_only=True):
     token_ids: list[str]
     sync_issuer: str
     sync_obstacle: str
+    server_keys: bool
     deployment_count: int
     deployments: list[DeploymentResponse]
     unmanaged_certificates: list[UnmanagedCertificate]
@@ -657,6 +660,7 @@ def _convert_host(host: HostStatus, newest_agent_version: str, nested_limit: int
         token_ids=current_services().hosts.token_users.list_token_ids(host.owner, host.name),
         sync_issuer=sync.permission.issuer if sync else "",
         sync_obstacle=sync.obstacle if sync else "",
+        server_keys=has_server_keys(host.owner, host.name),
         deployment_count=len(host.certificates),
         deployments=[
             build_deployment_response(host.name, deployment) for deployment in host.certificates[:nested_limit]

@@ -58,6 +58,7 @@ from acme_manager.server.actions.hosts.enrollment import (
     list_open_install_commands,
     list_private_issuers,
 )
+from acme_manager.server.actions.hosts.key_moves import can_move_host_keys, has_server_keys
 from acme_manager.server.actions.hosts.management import (
     build_upgrade_advice,
     request_redeployment,
@@ -172,6 +173,8 @@ async def show_host_page() -> Response:
         host,
         row=build_host_row(viewer, host, newest_agent_version),
         sync_card=await build_sync_permission_card(viewer, host.owner, host.name),
+        has_server_keys=has_server_keys(host.owner, host.name),
+        can_move_keys=can_move_host_keys(viewer, host.owner, host.name),
         sync_command=SYNC_COMMAND,
         proposals=await list_waiting_proposals(viewer, host),
         page=await paginate(host.certificates, attrgetter("sort_key")),

@@ -46,6 +46,8 @@ class WholeHostForm(msgspec.Struct, frozen=True, kw_only=True):
     issuer: str
     names: str
     allow_sync: bool
+    offers_server_keys: bool
+    server_keys: bool
 
 
 async def build_whole_host_form(viewer: Viewer, form: Form, *, is_submitted: bool = False) -> WholeHostForm:
@@ -59,6 +61,8 @@ async def build_whole_host_form(viewer: Viewer, form: Form, *, is_submitted: boo
         issuer=form["issuer"] or await choose_migration_issuer(viewer, choices),
         names=form["names"],
         allow_sync=form.is_checked("allow_sync") or not is_submitted,
+        offers_server_keys=choices.server_keys,
+        server_keys=form.is_checked("server_keys"),
     )
 
 
@@ -84,7 +88,13 @@ async def submit_create_migration() -> Response:
     await current_services().access.tokens.scanner.reject_credentials_in_fields(form.fields)
     names = tuple(line for line in form["names"].splitlines() if line.strip())
     allow_sync = form.is_checked("allow_sync") and form["issuer"] in _list_sync_issuers(viewer, form["owner"])
-    params = MigrationParams(owner=form["owner"], issuer=form["issuer"], names=names, allow_sync=allow_sync)
+    params = MigrationParams(
+        owner=form["owner"],
+        issuer=form["issuer"],
+        names=names,
+        allow_sync=allow_sync,
+        server_keys=form.is_checked("server_keys"),
+    )
     try:
         created = await create_migration(viewer, params)
     except (InvalidRequest, Conflict) as error:

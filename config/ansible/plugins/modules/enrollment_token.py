@@ -18,6 +18,7 @@ options:
   api_key: {description: An admin API key., type: str, required: true}
   owner: {description: The owner of the host's certificates., type: str, required: true}
   issuer: {description: The issuer; empty for the only issuer., type: str, default: ""}
+  server_keys: {description: Generate the host's keys on the server., type: bool, default: false}
 """
 
 _TOKEN_IN_INSTALL_COMMAND = re.compile(r"/install/([\w-]+)")
@@ -29,9 +30,12 @@ def main() -> None:
         **CONNECTION_ARGUMENTS,
         "owner": {"type": "str", "required": True},
         "issuer": {"type": "str", "default": ""},
+        "server_keys": {"type": "bool", "default": False},
     }
     module = AnsibleModule(arguments)
     options = [f"--{name}={module.params[name]}" for name in ("owner", "issuer") if module.params[name]]
+    if module.params["server_keys"]:
+        options.append("--server-keys")
     migration = run_cli(module, "host", "add", "--allow-sync", *options)
     secret = _TOKEN_IN_INSTALL_COMMAND.findall(migration["install_command"])[-1]
     module.exit_json(changed=True, id=migration["id"], secret=secret)

@@ -62,6 +62,8 @@ API_EQUIVALENTS = {  # pages are below /ui, and operations below /api/v1
     "POST /hosts-redeliver": ["POST /hosts/{owner}/{name}/redeploy"],
     "GET /host-add": ["GET /enrollments/progress", "GET /targets", "GET /targets/setup"],
     "POST /host-sync-permission": ["PUT /hosts/{owner}/{name}/sync-permission"],
+    "GET /host-move-keys": ["POST /hosts/{owner}/{name}/move-keys"],
+    "POST /host-move-keys": ["POST /hosts/{owner}/{name}/move-keys"],
     "POST /host-add": ["POST /enrollments"],
     "POST /host-migrate": ["POST /migrations"],
     "GET /host-migration": ["GET /migrations/{id}"],

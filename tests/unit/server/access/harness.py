@@ -378,6 +378,14 @@ async def given_host_key(scene: Scene) -> None:
     scene.values |= {"serial": stored.certificate.serial, "csr": build_api_csr(DOMAIN)}
 
 
+async def given_host_with_server_keys(scene: Scene) -> None:
+    """The host's agent can hold keys, and its token has the choice of `host add --server-keys`."""
+    token_id = scene.values["host_token"]
+    await scene.services.access.tokens.set_uses_server_keys(token_id, uses_server_keys=True)
+    (host,) = scene.services.hosts.reports.reports_of_host("shop", HOST)
+    scene.services.hosts.reports.accept_report("shop", attrs.evolve(host.report, holds_keys=True), sender=token_id)
+
+
 async def given_pending_csr(scene: Scene) -> None:
     await scene.services.features.imports.csrs.get_or_create(scene.plain_token, CsrParams(name="bought", domain=DOMAIN))
 

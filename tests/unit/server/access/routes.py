@@ -112,6 +112,13 @@ CERTIFICATE_API = (
         json={**CERTIFICATE, "place": "NAS"},
         given=harness.given_downloaded_copy,
     ),
+    Route(
+        "POST /api/v1/certificate/move-key",
+        WRITERS,
+        query=SHOP,
+        json={**CERTIFICATE, "to": "server"},
+        given=harness.given_host_key,
+    ),
     Route("POST /api/v1/certificate/pause", WRITERS, query=SHOP, json=CERTIFICATE),
     Route("POST /api/v1/certificate/resume", WRITERS, query=SHOP, json=CERTIFICATE, changes=False),
     Route("POST /api/v1/certificate/renew", WRITERS, query=SHOP, json=CERTIFICATE, sends_keys=True),
@@ -334,6 +341,13 @@ HOST_API = (
     Route("GET /api/v1/hosts/<owner>/<name>", READERS, path=HOST_PATH),
     Route("DELETE /api/v1/hosts/<owner>/<name>", WRITERS, path=HOST_PATH, given=harness.given_departed_host),
     Route("POST /api/v1/hosts/<owner>/<name>/redeploy", WRITERS, path=f"{HOST_PATH}/redeploy"),
+    Route(
+        "POST /api/v1/hosts/<owner>/<name>/move-keys",
+        ADMINISTRATOR,
+        path=f"{HOST_PATH}/move-keys",
+        json={},
+        given=harness.given_host_with_server_keys,
+    ),
     Route("GET /api/v1/hosts/sync-issuers", OVERSEERS),
     Route(
         "PUT /api/v1/hosts/<owner>/<name>/sync-permission",
@@ -916,6 +930,8 @@ HOST_PAGES = (
     Route("GET /ui/host-add", MANAGERS | Principal.AUDITOR, query={"certificate": f"shop/test/{DOMAIN}"}),
     Route("POST /ui/host-add", MANAGERS, form={"certificate": f"shop/test/{DOMAIN}"}),
     Route("POST /ui/host-sync-permission", MANAGERS, form={**HOST_OF_SHOP, "allow_sync": "on", "issuer": "test"}),
+    Route("GET /ui/host-move-keys", MANAGERS, query=HOST_OF_SHOP, given=harness.given_host_with_server_keys),
+    Route("POST /ui/host-move-keys", MANAGERS, form=HOST_OF_SHOP, given=harness.given_host_with_server_keys),
     Route("GET /ui/host-migrate", MANAGERS | Principal.OTHER_MEMBER),
     Route("POST /ui/host-migrate", MANAGERS, form={"owner": "shop", "issuer": "test"}),
     Route(

@@ -124,7 +124,7 @@ class TokenBuilder:
             provenance=TokenProvenance(origin=origin, host=host or (old.provenance.host if old else "")),
         )
         if old is not None and old.username == token.username:
-            token = attrs.evolve(token, sync_permission=old.sync_permission)
+            token = attrs.evolve(token, sync_permission=old.sync_permission, uses_server_keys=old.uses_server_keys)
         token = apply_installs(self._deps, token, old, get_sent_installs(params, sent_fields, old))
         token = token.with_added_certificates(certificates)
         if token.has_restrictions:  # an old agent would take hidden certificates for deleted ones

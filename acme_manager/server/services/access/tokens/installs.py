@@ -11,6 +11,7 @@ from acme_manager.domain.access.binding import CertificateBinding
 from acme_manager.domain.access.token import Scope, Token
 from acme_manager.domain.certificates.certificate import IMPORTED_ISSUER, Certificate, is_server_certificate
 from acme_manager.domain.certificates.names import normalize_name
+from acme_manager.domain.hosts.sharing import explain_unshareable
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
 _MAX_INSTALLS = 100
@@ -39,6 +40,7 @@ def apply_installs(deps: NodeDeps, token: Token, old: Token | None, installs: Co
     else:
         bindings = [_bind(deps, token.username, reference.strip(), current) for reference in installs]
         _reject_reused_names(deps, token.username, bindings)
+        _reject_keys_of_other_hosts(deps, token, bindings, current)
     if bindings:
         return _with_read_only_bindings(unbound, bindings)
     unbound = _limit_agent_without_names(unbound, old)
@@ -106,6 +108,17 @@ def _reject_reused_names(deps: NodeDeps, owner: str, bindings: Collection[Certif
                 f"'{binding.granted_id}' first, and then with both IDs",
                 "installs",
             )
+
+
+def _reject_keys_of_other_hosts(
+    deps: NodeDeps, token: Token, bindings: Collection[CertificateBinding], current: Collection[CertificateBinding]
+) -> None:
+    """Raise InvalidRequest if a token gains a certificate that its host can't install, because it lacks the key."""
+    current_uids = {binding.uid for binding in current}
+    for binding in bindings:
+        certificate = None if binding.uid in current_uids else find_bound_certificate(deps, binding)
+        if certificate is not None and certificate.key_token not in {"", token.id}:
+            raise InvalidRequest(f"{certificate.key}: {explain_unshareable(certificate)}", "installs")
 
 
 def _bind(deps: NodeDeps, owner: str, reference: str, current: Collection[CertificateBinding]) -> CertificateBinding:

@@ -298,6 +298,11 @@ class Tokens:
             token, version = await self._read_for_update(token_id)
             await self._writer.update_keeping_secret(change(token), version)
 
+    async def set_uses_server_keys(self, token_id: str, *, uses_server_keys: bool) -> Token:
+        """Store where the token's host gets new keys, and return the token. Raises as `change_keeping_secret` does."""
+        await self.change_keeping_secret(token_id, lambda token: attrs.evolve(token, uses_server_keys=uses_server_keys))
+        return self.get_token(token_id)
+
     async def hand_over_keeping_secret(self, token_id: str, person: Person, successor: CredentialOrigin) -> None:
         """Replace a person with a successor among a token's creators. Raises the errors of `grant_certificates`."""
         async with self.lock_token(token_id):

@@ -21,6 +21,7 @@ from acme_manager.domain.certificates.certificate import (
     is_server_certificate,
 )
 from acme_manager.domain.certificates.custody import CertificateAction
+from acme_manager.domain.hosts.sharing import format_key_move_advice
 from acme_manager.server.services.access.approval_requests import sending_approval_requests
 from acme_manager.server.services.access.issuance_policy import CertificateAuthorizer
 from acme_manager.server.services.certificate_store.pending_csrs import PendingCsr, PendingCsrStore
@@ -91,6 +92,12 @@ class ImportTargets:
         scope = Scope.CREATE if current is None else Scope.UPDATE
         if not scope.is_granted_by(caller.scope):
             raise MissingScope(scope)
+        if current is not None and current.certificate.key_token:
+            raise InvalidRequest(
+                f"an agent holds the key of {shorten_id(id.key)}, so no import can replace that certificate: choose a "
+                f"different name. {format_key_move_advice(current.certificate)}",
+                "name",
+            )
         if current is not None and (
             not current.certificate.permits(CertificateAction.IMPORT) or is_server_certificate(current.certificate)
         ):

@@ -66,6 +66,8 @@ class MigrationGrants:
             if not issued:  # a token without certificates and patterns could read everything
                 raise Conflict("the host gets no token, because none of its certificates is issued: repeat the orders")
             token, bearer = await self._grant_to_enrolling_host(migration, host, issued)
+            if migration.uses_server_keys and not token.uses_server_keys:
+                token = await self.tokens.set_uses_server_keys(token.id, uses_server_keys=True)
             for certificate in _list_distinct(issued.values()):
                 if certificate.key_token == migration.key_token:
                     await self.host_keys.assign_token(certificate, token.id)

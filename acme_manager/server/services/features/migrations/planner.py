@@ -149,7 +149,7 @@ class MigrationPlanner:
 
         That is so after a rebuild. While the holder's token is valid, another host gets its own certificate.
         """
-        if not certificate.key_token:
+        if not certificate.key_token or migration.uses_server_keys:
             return False
         holder = self.deps.state.tokens.get(certificate.key_token)
         return holder is None or holder.id == migration.key_token or has_token_expired(holder, self.deps.clock.now())

@@ -10,6 +10,7 @@ from acme_manager.server.services.deployments.collector import MonitoredEndpoint
 from acme_manager.server.services.features.dane.tlsa_monitor import TlsaMonitor
 from acme_manager.server.services.features.migrations.changes import MigrationChangeFinder
 from acme_manager.server.services.features.migrations.grants import MigrationGrants
+from acme_manager.server.services.features.migrations.key_moves import KeyMoves
 from acme_manager.server.services.features.migrations.name_changes import NameChanges
 from acme_manager.server.services.features.migrations.orders import MigrationOrders
 from acme_manager.server.services.features.migrations.planner import MigrationPlanner
@@ -41,6 +42,7 @@ class MigrationServices:
     sync_rules: SyncRules
     removals: SyncRemovals
     waiting: WaitingProposals
+    key_moves: KeyMoves
 
 
 def build_migration_services(  # noqa: PLR0913 one parameter for each dependency
@@ -132,7 +134,17 @@ def build_migration_services(  # noqa: PLR0913 one parameter for each dependency
     deps.tasks.on_leader.add_periodic_worker(
         _COMPARISON_INTERVAL_SECONDS, "waiting proposals", waiting.compare_with_storage
     )
+    key_moves = KeyMoves(
+        deps=deps,
+        certificates=core.certificates,
+        orders=core.orders,
+        budgets=core.limits.budgets,
+        reports=core.host_reports,
+        token_users=core.token_users,
+        sync_rules=sync_rules,
+    )
     return MigrationServices(
+        key_moves=key_moves,
         waiting=waiting,
         changes=changes,
         store=store,

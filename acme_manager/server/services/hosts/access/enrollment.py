@@ -183,6 +183,8 @@ class HostEnrollment:
                 f"the certificate '{shorten_id(key)}' was deleted after the install command was created: request the "
                 "certificate again, and then repeat the install command"
             )
+        if certificate.key_token:  # the key has moved since the install command was created
+            raise Conflict(explain_unshareable(certificate))
         if invitation.record.get(_NAMES_FIELD) not in {None, _digest_names(certificate)}:
             raise Conflict(
                 f"the certificate '{shorten_id(key)}' has other names than when the install command was created: "
@@ -318,7 +320,9 @@ class HostEnrollment:
         await self.tokens.change_keeping_secret(host.token.id, release)
 
     async def _copy_grants(self, copied_token: Token, new_token: Token) -> Token:
-        """Let a clone's new token read the certificates that the clone has installed with the copied token."""
+        """Give a clone's new token the certificates of the copied token, and its choice of server keys."""
+        if copied_token.uses_server_keys:
+            new_token = await self.tokens.set_uses_server_keys(new_token.id, uses_server_keys=True)
         for certificate in filter(None, map(self.state.certificates.get, copied_token.certificates)):
             if copied_token.read_access.covers(certificate) and not new_token.read_access.covers(certificate):
                 new_token = await self.tokens.grant_certificates(new_token.id, [certificate], copied_token.origin)

@@ -21,3 +21,4 @@ agent_site_names: []
 agent_site_tasks: ""
 agent_prune_sites: false
 agent_issuer: ""
+agent_server_keys: false

@@ -127,6 +127,10 @@ argument_specs:
         description: For the entry point C(sites), the issuer of a new host's certificates. Required if there are several issuers.
         type: str
         default: ""
+      agent_server_keys:
+        description: For the entry point C(sites), let the server generate a new host's keys, so that the hosts of a pool share certificates.
+        type: bool
+        default: false
   sites:
     short_description: Enroll a web host, and make its certificates follow the sites that your templates render
     options: *options

@@ -10,6 +10,7 @@
     api_key: "{{ acme_manager_api_key }}"
     owner: "{{ agent_owner }}"
     issuer: "{{ agent_issuer }}"
+    server_keys: "{{ agent_server_keys }}"
   delegate_to: "{{ _agent_node.item | default('localhost') }}"
   become: false
   throttle: 5 # sshd allows ten sessions on a connection
