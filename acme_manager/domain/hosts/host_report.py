@@ -428,6 +428,7 @@ class AgentHostReport:
             self.manual_steps,
             self.sites,
             self.omitted_sites,
+            self.holds_keys,
         )
 
 

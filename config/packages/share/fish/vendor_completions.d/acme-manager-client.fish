@@ -3,6 +3,7 @@ complete -c acme-manager-client -n __fish_is_first_arg -a status -d 'Show this h
 complete -c acme-manager-client -n __fish_is_first_arg -a list -d 'List the certificates on the server that this API token can read.'
 complete -c acme-manager-client -n __fish_is_first_arg -a get -d 'Print a certificate and its chain as PEM.'
 complete -c acme-manager-client -n __fish_is_first_arg -a renew -d 'Renew certificates now.'
+complete -c acme-manager-client -n __fish_is_first_arg -a accept-server-key -d 'Install a key from the server for a certificate whose key has been on this host.'
 complete -c acme-manager-client -n __fish_is_first_arg -a revoke -d 'Revoke certificates and delete them on the server.'
 complete -c acme-manager-client -n __fish_is_first_arg -a delete -d 'Delete certificates on the server, and their files on this host.'
 complete -c acme-manager-client -n __fish_is_first_arg -a deliver -d 'Deploy certificates to destinations, such as appliances, now.'
