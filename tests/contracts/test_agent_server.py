@@ -13,11 +13,13 @@ from acme_manager.agent.files.formats import build_base64_csr, generate_private_
 from acme_manager.agent.run.runner import OK
 from acme_manager.agent.server.errors import OrderFailed, ServerRejectedRequest
 from acme_manager.common.errors import IssuanceFailed
-from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.access.token import decode_bearer_token
+from acme_manager.domain.certificates.certificate import Certificate, CertificateParams
 from acme_manager.domain.certificates.keys import hash_pem_text, parse_leaf_certificate
+from acme_manager.domain.hosts.key_exchange import HostCsrParams
 from tests.support.agent_node import open_agent_node
 from tests.unit.agent.fake_server import Server
-from tests.unit.server.services.harness import MovableClock
+from tests.unit.server.services.harness import ALICE, MovableClock
 
 REQUEST = {"issuer": "test", "domain": "www.example.com"}
 
@@ -56,6 +58,24 @@ async def server(request, ca):
         return
     async with open_agent_node(before=ca.before_step, clock=TickingClock()) as node, node.open_client() as client:
         yield client
+
+
+@pytest.fixture(params=["fake", "real"])
+async def holders_server(request):
+    """A server with one certificate, whose key the caller holds."""
+    params = build_request(generate_private_key_pem("ec256"))
+    if request.param == "fake":
+        fake_server = Server()
+        fake_server.add_certificate(params | {"key_token": "token"})
+        yield fake_server
+        return
+    async with open_agent_node(clock=TickingClock()) as node:
+        bearer = node.create_token(purpose="host web")
+        token_id, _ = decode_bearer_token(bearer)
+        await node.api.services.certificates.host_keys.begin_request(ALICE, CertificateParams(**params), token_id)
+        await node.api.settle()
+        async with node.open_client(bearer) as client:
+            yield client
 
 
 @pytest.fixture(params=["server key", "CSR"])
@@ -219,6 +239,38 @@ async def test_failed_order_changes_nothing(server, ca, host_key):
     with pytest.raises(OrderFailed):
         await server.renew_certificate(stored.certificate)
     await assert_is_current(server, stored)
+
+
+def build_csr_params(certificate, key, **fields):
+    csr = build_base64_csr(key, certificate.domain, "")
+    return HostCsrParams(uid=certificate.uid, serial=certificate.serial, csr=csr, host="web", **fields)
+
+
+async def test_renewal_uses_the_next_csr_and_then_the_last_csr(holders_server):
+    (listed,) = await holders_server.list_certificates()
+    request = listed.csr_request
+    assert listed.is_key_holder
+    assert (request.names, request.key_type, request.is_awaited) == (("www.example.com",), "ec256", False)
+    key = generate_private_key_pem("ec256")
+    params = build_csr_params(listed, key, request_id=request.id, has_current_key=True)
+    for _ in range(2):
+        assert await holders_server.send_host_csr(params) is None
+    (answered,) = await holders_server.list_certificates()
+    assert (answered.serial, answered.csr_request) == (listed.serial, None)
+    for _ in range(2):
+        assert_has_one_key_holder(await holders_server.renew_certificate(listed), key)
+    (renewed,) = await holders_server.list_certificates()
+    assert renewed.csr_request.id != request.id
+
+
+async def test_csr_without_a_request_orders_one_version_and_is_repeatable(holders_server):
+    (listed,) = await holders_server.list_certificates()
+    key = generate_private_key_pem("ec256")
+    stored = await holders_server.send_host_csr(build_csr_params(listed, key))
+    assert_has_one_key_holder(stored, key)
+    assert await holders_server.send_host_csr(build_csr_params(listed, key)) == stored
+    assert await holders_server.send_host_csr(build_csr_params(listed, generate_private_key_pem("ec256"))) is None
+    await assert_is_current(holders_server, stored)
 
 
 async def test_agent_installs_renewals_from_a_node_with_both_key_holders(tmp_path):

@@ -21,7 +21,7 @@ from tests.support.node import API_KEY, Node, node
 from tests.support.program import WAIT_TIMEOUT_SECONDS, find_program
 from tests.support.servers.bind import bind
 from tests.support.servers.dns_server import DnsServer
-from tests.support.servers.openbao import openbao
+from tests.support.servers.openbao import OpenBao, openbao
 from tests.support.servers.pebble import Pebble, pebble
 
 ZONE = "example.com"
@@ -50,6 +50,7 @@ class Lab:
     ca: Pebble
     root_pem: str
     server: Node
+    storage: OpenBao
     admin_environment: Mapping[str, str]
     machines: Mapping[str, Machine]
     addresses: Mapping[str, str]  # by machine
@@ -100,11 +101,17 @@ def add_nginx_site(machine: Machine, *names: str, directives: str = "") -> None:
 
 @asynccontextmanager
 async def open_lab(
-    folder: Path, machine_names: Sequence[str], *, server_command: tuple[str, ...] = (), preloads_agent: bool = False
+    folder: Path,
+    machine_names: Sequence[str],
+    *,
+    server_command: tuple[str, ...] = (),
+    common: Mapping[str, object] | None = None,
+    preloads_agent: bool = False,
 ) -> AsyncIterator[Lab]:
     """Start the lab, which needs root. The machines trust the CA, and their certbot uses the CA by default.
 
-    `server_command` starts another server than the one of this checkout. See `boot_machine` for `preloads_agent`.
+    `server_command` starts another server than the one of this checkout. `common` has settings of the server.
+    See `boot_machine` for `preloads_agent`.
     """
     async with open_hosts(folder, ["server", *machine_names]) as network, AsyncExitStack() as stack:
         server_place, *places = network.hosts
@@ -129,6 +136,7 @@ async def open_lab(
                 folder,
                 bao=bao,
                 issuers={ISSUER: issuer},
+                common=common,
                 environ=environ,
                 sections=TLS,
                 port=API_PORT,
@@ -142,6 +150,7 @@ async def open_lab(
             ca=ca,
             root_pem=root_pem,
             server=server,
+            storage=bao,
             admin_environment=_build_admin_environment(server),
             machines=machines,
             addresses={place.name: place.address for place in places},

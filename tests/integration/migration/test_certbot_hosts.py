@@ -9,10 +9,12 @@ import ssl
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 import pytest
 import trio
 
+from acme_manager.domain.hosts.service_snippets import AGENT_CERTIFICATE_FOLDER
 from tests.integration.agent.printed_lines import build_dovecot_edit, read_printed_lines
 from tests.integration.machines import SETTLE_TIMEOUT_SECONDS, Machine
 from tests.integration.migration.certbot_hosts import (
@@ -80,7 +82,7 @@ async def test_old_clients_keep_renewing_after_a_migration_until_they_are_stoppe
     require_apache_plugin()
     if reason := why_no_hosts():
         pytest.skip(reason)
-    async with open_lab(tmp_path, MACHINES, preloads_agent=True) as lab:
+    async with open_lab(tmp_path, MACHINES, common={"server_managed_keys": False}, preloads_agent=True) as lab:
         nginx, apache, mail = lab.machines.values()
         with lab.internet.socket(socket.AF_INET, socket.SOCK_STREAM) as connection, pytest.raises(PermissionError):
             connection.connect((lab.server.program.place.address, API_PORT))
@@ -105,6 +107,7 @@ async def test_old_clients_keep_renewing_after_a_migration_until_they_are_stoppe
             await renew_with_server(lab, observer, MIGRATED_NAMES)
 
             await add_name(lab, nginx)
+            await expect_keys_only_on_hosts(lab)
             await restore_site_and_stop_certbot(lab, observer, nginx, old_site)
             await follow_warning_about_tls_options(lab, apache)
             await closing_check.run_now()
@@ -270,6 +273,36 @@ def expect_same_names_and_key_types(lab: Lab) -> None:
     key_types = {frozenset(item["names"]): item["key_type"].lower() for item in lab.server.read_api("/certificates")}
     expected = dict.fromkeys(map(frozenset, NAME_SETS), "ec256")
     assert key_types == expected | {frozenset([RSA_NAME]): "rsa2048", frozenset([DEHYDRATED_NAME]): "ec384"}
+
+
+async def expect_keys_only_on_hosts(lab: Lab) -> None:
+    """Check that the server's storage and log have the hosts' certificates, but no private key of any host."""
+    with lab.server.program.place.here():
+        records = await read_stored_records(lab, "")
+    server_text = json.dumps(records) + lab.server.program.log()
+    for certificate in lab.server.read_api("/certificates"):
+        record = records[f"certificates/{certificate['id']}"]
+        assert record["cert"]
+        assert not record.get("private_key")
+    for machine in lab.machines.values():
+        keys = [
+            file.read_text() for file in machine.file(AGENT_CERTIFICATE_FOLDER).rglob("*.key") if not file.is_symlink()
+        ]
+        assert keys, machine.name
+        for key in keys:
+            _heading, first_line, *_ = key.splitlines()
+            assert first_line not in server_text
+
+
+async def read_stored_records(lab: Lab, folder: str) -> dict[str, Any]:
+    """Return all records below a folder of the server's storage, by path."""
+    records = {}
+    for name in await lab.storage.keys(folder):
+        if name.endswith("/"):
+            records |= await read_stored_records(lab, folder + name)
+        else:
+            records[folder + name] = await lab.storage.read(folder + name)
+    return records
 
 
 def list_names_with_current_certificate(lab: Lab, observer: Observer) -> Collection[str]:

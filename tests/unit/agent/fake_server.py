@@ -16,8 +16,9 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
+from acme_manager.agent.config.model import ListedCertificate
 from acme_manager.agent.files.formats import build_base64_csr, generate_private_key_pem
 from acme_manager.agent.server.client import EabCredentials
 from acme_manager.agent.server.errors import OrderFailed, ServerRejectedRequest, ServerUnavailable
@@ -30,14 +31,17 @@ from acme_manager.domain.certificates.certificate import (
     StoredCertificate,
     certificate_from_json,
     certificate_to_json,
+    encode_quoted_text,
 )
 from acme_manager.domain.certificates.keys import (
     DEFAULT_KEY_TYPE,
     build_x509_name,
+    csrs_have_same_key,
     encryption_to_key_type,
     hash_pem_text,
     parse_leaf_certificate,
 )
+from acme_manager.domain.hosts.key_exchange import CsrRequest, HostCsrParams, resolve_key_type
 from acme_manager.domain.private_ca.retired_root import RetiredRoot
 from acme_manager.domain.refs import generate_uid
 from acme_manager.domain.times import format_go_time
@@ -48,7 +52,10 @@ START = datetime(2026, 1, 1, tzinfo=UTC)
 
 @attrs.define(kw_only=True)
 class Server:
-    """An in-memory `ServerClient`. `away`, `failing` and `losing_answers` inject failures."""
+    """An in-memory `ServerClient`. `away`, `failing` and `losing_answers` inject failures.
+
+    The caller holds the key of each certificate with a `key_token`. No order waits for a CSR.
+    """
 
     stored: dict[str, StoredCertificate] = attrs.field(factory=dict)
     calls: list[str] = attrs.field(factory=list)  # that changed something
@@ -56,6 +63,7 @@ class Server:
     dismissed: list[str] = attrs.field(factory=list)  # domains of failed requests
     recalled: set[str] = attrs.field(factory=set)  # fingerprints of revoked certificates
     released: set[str] = attrs.field(factory=set)  # UIDs of the certificates that the host can no longer read
+    next_csrs: dict[str, str] = attrs.field(factory=dict)  # by the serial number of the version to replace
     release_error: Exception | None = None
     reports_versions: bool = True  # the Go program does not
     issues_client_certificates: bool = False  # as a private CA
@@ -83,7 +91,7 @@ class Server:
     async def list_certificates(self) -> Sequence[Certificate]:
         if self.away:
             raise ServerUnavailable("no server answered")
-        certificates = (stored.certificate for stored in self.stored.values())
+        certificates = (self._list(stored.certificate) for stored in self.stored.values())
         return [certificate for certificate in certificates if certificate.ref.uid not in self.released]
 
     async def list_issuers(self) -> Sequence[str]:
@@ -132,6 +140,17 @@ class Server:
         settings = {name: getattr(requested, name) for name in METADATA_ONLY_FIELDS}
         return self._respond(attrs.evolve(current, certificate=replace(current.certificate, **settings)))
 
+    async def send_host_csr(self, params: HostCsrParams) -> StoredCertificate | None:
+        (current,) = (stored for stored in self.stored.values() if stored.certificate.uid == params.uid)
+        certificate = current.certificate
+        if certificate.serial != params.serial:
+            return current if csrs_have_same_key(certificate.csr, params.csr) else None
+        if params.request_id:
+            self.next_csrs.setdefault(certificate.serial, params.csr)
+            return None
+        self.calls.append("recover")
+        return self._respond(self._issue(replace(certificate, quoted_csr=encode_quoted_text(params.csr)), current))
+
     async def deletion_revokes_by_default(self, certificate: Certificate) -> bool:
         return self.issues_client_certificates
 
@@ -163,13 +182,11 @@ class Server:
 
     async def renew_certificate(self, certificate: Certificate | CertificateStateEntry) -> StoredCertificate:
         self.calls.append("renew")
-        current = self._find(certificate)
-        return self._respond(self._issue(current.certificate, current))
+        return self._respond(self._renew(self._find(certificate)))
 
     def renew_by_itself(self, identity: str) -> StoredCertificate:
         """Renew a certificate without a request from the agent."""
-        current = self.stored[identity]
-        return self._store(self._issue(current.certificate, current))
+        return self._store(self._renew(self.stored[identity]))
 
     def add_certificate(self, params: Mapping[str, Any]) -> StoredCertificate:
         """Issue a certificate without a request from the agent. Without `csr`, the server generates the key.
@@ -177,6 +194,21 @@ class Server:
         To simulate a rename, pass the `uid` of an earlier certificate.
         """
         return self._store(self._issue(_parse_request(params, uid=params.get("uid") or generate_uid())))
+
+    def _list(self, certificate: Certificate) -> Certificate:
+        if not certificate.key_token:
+            return certificate
+        request = None
+        if certificate.serial not in self.next_csrs and not certificate.reuse_key:
+            names = tuple(map(str, certificate.identifiers))
+            request = CsrRequest(id=certificate.serial, names=names, key_type=resolve_key_type(certificate.key_type))
+        return ListedCertificate(**asdict(certificate), is_key_holder=True, csr_request=request)
+
+    def _renew(self, current: StoredCertificate) -> StoredCertificate:
+        requested = current.certificate
+        if requested.serial in self.next_csrs:
+            requested = replace(requested, quoted_csr=encode_quoted_text(self.next_csrs[requested.serial]))
+        return self._issue(requested, current)
 
     def _find(self, certificate: Certificate | CertificateStateEntry) -> StoredCertificate:
         identity = _identity(certificate)
@@ -241,7 +273,7 @@ class Server:
 
 def _parse_request(params: Mapping[str, Any], *, uid: str) -> Certificate:
     requested = certificate_from_json({**params, "owner": "alice", "uid": uid})
-    return replace(requested, reuse_key=requested.reuse_key and requested.is_key_on_server)
+    return replace(requested, reuse_key=requested.reuse_key and requested.has_managed_key)
 
 
 def _choose_server_key(requested: Certificate, current: StoredCertificate | None) -> str:

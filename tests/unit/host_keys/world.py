@@ -34,7 +34,7 @@ class World:
         """Send what the install command sends for one site, and run the agent."""
         migrating = await MigratingHost.create(self.node.api.client)
         migrating.name = get_reported_host_name()
-        await migrating.submit(propose(SHOP, **proposed), holds_keys=True)
+        await migrating.submit(propose(SHOP, **proposed))
         await migrating.decide("confirm", keys=[SHOP])
         offered = OfferedKeys(self.folder / folder_name / "certificates")
         csr = build_csr(offered.get_or_create_for_first_order([SHOP], "ec256"), [SHOP])
@@ -69,7 +69,7 @@ class World:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(run_when_asked)
             response = await self.send(method, path, expect, **body)
-        return response
+        return response  # noqa: RET504 flake8-async forbids a return inside the nursery
 
     def read_served_key(self, host) -> bytes:
         """Return the public key that a host serves, which must be that of the server's current version."""

@@ -26,7 +26,11 @@ from acme_manager.domain.access.token import (
     hash_secret,
     token_to_storage_record,
 )
-from acme_manager.domain.certificates.certificate import StoredCertificate, stored_certificate_to_json
+from acme_manager.domain.certificates.certificate import (
+    StoredCertificate,
+    encode_quoted_text,
+    stored_certificate_to_json,
+)
 from acme_manager.domain.deployments.downloads import build_key_copy
 from acme_manager.domain.discovery.discovered import DiscoveryReport, DiscoveryReportItem
 from acme_manager.domain.endpoints.endpoint import MonitoredEndpoint
@@ -36,11 +40,13 @@ from acme_manager.domain.renewal.plan import RenewalState
 from acme_manager.server.services.access.approval_requests import sending_approval_requests
 from acme_manager.server.services.access.users.management import MAX_USERS
 from acme_manager.server.services.access.users.store import InvitationLink, User, UserRole
+from acme_manager.server.services.certificate_store.host_csrs import NextCsr
 from acme_manager.server.services.runtime.background_tasks import WorkerGroup
 from tests.fakes.dns import MemoryLookup
 from tests.support.tokens import with_inferred_provenance
 from tests.unit.domain.discovery.samples import make_certificate, pem
 from tests.unit.server.api.harness import ADMIN, Api
+from tests.unit.server.services.certificates.helpers import csr_for
 from tests.unit.server.services.harness import NOW
 from tests.unit.server.services.monitoring.catalogue.harness import certificate
 from tests.unit.server.web.browser import Browser, administrator
@@ -135,8 +141,17 @@ async def _fill(api: Api, size: int) -> None:
         for name in map("found{}.example".format, range(size))
     )
     await api.services.features.discovery.record_submission(OWNER, DiscoveryReport(by="scan", found=found))
+    await _add_next_csrs(api)
     await _add_endpoints(api, size)
     await _add_users(api, min(size, MAX_USERS - 1))
+
+
+async def _add_next_csrs(api: Api) -> None:
+    expires_at = NOW + timedelta(days=80)
+    for held in api.harness.state.certificates.records():
+        if held.key_token:
+            entry = NextCsr(serial=held.serial, csr=csr_for(held.domain), machine_id="", expires_at=expires_at)
+            await api.services.orders.host_csr_store.next.edit(held.ref.uid, lambda _, entry=entry: entry)
 
 
 async def _add_users(api: Api, count: int) -> None:
@@ -199,12 +214,18 @@ def _add_token(
 
 
 def _add_certificate_with_host(api: Api, number: int) -> None:
-    """Add a certificate, a host and its token. Every second certificate has problems. All hosts share another one."""
+    """Add a certificate, a host and its token. Every second certificate has problems. All hosts share another one.
+
+    Half of the hosts hold the keys of their certificates.
+    """
     name = f"host{number}.example"
     is_healthy = number % 2 == 0
     added = certificate(
         name, OWNER, issuer="test", serial=f"a{number}", labels="env=prod", age=10 if is_healthy else 85
     )
+    token_id = f"host{number}"
+    if number % 4 >= 2:
+        added = replace(added, key_token=token_id, quoted_csr=encode_quoted_text(csr_for(name)))
     stored = stored_certificate_to_json(StoredCertificate(certificate=added, cert="x"))
     api.harness.storage.seed(f"certificates/{added.key}", stored)
     api.harness.state.publish_certificate(added)
@@ -213,7 +234,6 @@ def _add_certificate_with_host(api: Api, number: int) -> None:
         api.harness.state.publish_renewal_state(added.key, failure)
         outdated = replace(build_key_copy(added, 0, "NAS"), serial=f"b{number}", issued_at=0)
         api.services.activity.fetches.places.add_download(added, outdated, by="API key", at=0)
-    token_id = f"host{number}"
     shared = InstalledCertificate(issuer="test", domain=ALICE.place["domain"], fingerprint="old")
     keys = (added.key, shared.build_certificate_key(OWNER))
     _add_token(api, token_id, days_left=80, purpose=f"host {name}", domains=(name,), certificates=keys)

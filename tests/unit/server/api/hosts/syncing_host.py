@@ -14,7 +14,7 @@ from acme_manager.domain.access.sync_permission import SyncPermission
 from acme_manager.domain.access.token import decode_bearer_token
 from acme_manager.server.http01.name_challenge import ChallengeAnswer, Responder
 from tests.unit.server.api.harness import Api, open_api
-from tests.unit.server.api.hosts.migrating_host import MigratingHost, make_lookup, propose, read_json
+from tests.unit.server.api.hosts.migrating_host import MigratingHost, build_proposal, make_lookup, propose, read_json
 
 WWW = "www.shop.example.com"
 NEWS = "news.example.com"
@@ -39,9 +39,7 @@ class Sync(MigratingHost):
 
     async def undo(self, *keys) -> list[str]:
         """Report an undo, wait for its orders, and return the warnings."""
-        status = await self.report("undone", *keys)
-        while any(certificate["order"] == "ordering" for certificate in status["certificates"]):
-            status = await self.send("status", wait=20)
+        status = await self.wait_for_orders(await self.report("undone", *keys))
         return status["warnings"]
 
 
@@ -55,9 +53,9 @@ class SyncingHost:
     answered_names: set[str] = attrs.field(factory=set)
 
     @classmethod
-    async def enroll(cls, api, name, *names, permission=PERMISSION) -> SyncingHost:
-        """Migrate a host with one certificate."""
-        migrating = await MigratingHost.create(api.client, names=[",".join(names)])
+    async def enroll(cls, api, name, *names, permission=PERMISSION, **options) -> SyncingHost:
+        """Migrate a host with one certificate. `options` are those of the install command."""
+        migrating = await MigratingHost.create(api.client, names=[",".join(names)], **options)
         migrating.name = name
         await migrating.submit(propose(*names))
         await migrating.order(names[0])
@@ -106,7 +104,7 @@ class SyncingHost:
         await self.post("/sync/verification", token=token, names=names)
 
     async def examine(self, *certificates, removed=()):
-        return await self.post("/sync/examination", proposal={"certificates": certificates}, removed_uids=removed)
+        return await self.post("/sync/examination", proposal=build_proposal(certificates), removed_uids=removed)
 
     async def submit(self, *certificates, removed=(), uses_permission=True, expect=200, id="") -> Sync:
         sync = Sync(self.api.client, id or secrets.token_hex(16), name=self.name, bearer=self.bearer)
@@ -116,7 +114,7 @@ class SyncingHost:
             id=sync.id,
             secret=sync.secret,
             host=self.name,
-            proposal={"certificates": certificates},
+            proposal=build_proposal(certificates),
             removed_uids=removed,
             uses_permission=uses_permission,
         )

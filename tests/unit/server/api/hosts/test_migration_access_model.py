@@ -8,6 +8,7 @@ import attrs
 import pytest
 
 from acme_manager.domain.audit.entries import SYSTEM_ACTOR
+from acme_manager.domain.hosts.sharing import is_shareable
 from acme_manager.server.services.access.install_commands import InstallCommandCreator
 from tests.support.seeds import split_seeds
 from tests.unit.server.api.harness import Api, open_api
@@ -79,6 +80,7 @@ class Scenario:
 
     api: Api
     generator: random.Random
+    has_server_keys: bool
     model: Model = attrs.field(factory=Model)
     runs: list[Run] = attrs.field(factory=list)
     bearer: str = ""
@@ -89,7 +91,7 @@ class Scenario:
         await self._order(Run(await start_confirmed(self.api, SHOP), SHOP))
 
     async def confirm(self):
-        run = Run(await start_confirmed(self.api, BLOG, bearer=self.bearer), BLOG)
+        run = Run(await start_confirmed(self.api, BLOG, bearer=self.bearer, server_keys=self.has_server_keys), BLOG)
         self.runs.append(run)
         await self._order(run)
 
@@ -121,7 +123,7 @@ class Scenario:
             self.model.replace(certificate.ref.uid, self.api.harness.state.certificates.get(certificate.key).ref.uid)
 
     async def run_install_command(self):
-        for certificate in self._pick_certificate():
+        for certificate in filter(is_shareable, self._pick_certificate()):
             enrollment = self.api.services.hosts.enrollment
             code, _ = await enrollment.create_enrollment_code(certificate, InstallCommandCreator(actor="API key"))
             body = {"code": code.text, "host": self._host.name}
@@ -186,7 +188,7 @@ WEIGHTS = {
 @pytest.mark.parametrize("seed", split_seeds(range(60), in_ci=6))
 async def test_host_reads_exactly_the_certificates_that_a_command_needs(seed):
     async with open_api(lookup=make_lookup()) as api:
-        scenario = Scenario(api, random.Random(seed))
+        scenario = Scenario(api, random.Random(seed), has_server_keys=seed % 2 == 1)
         await scenario.enroll()
         history = []
         for step in scenario.generator.choices(list(WEIGHTS), list(WEIGHTS.values()), k=STEPS):

@@ -13,6 +13,7 @@ import trio.testing
 from acme_manager.common.config.known_cas import KNOWN_CAS
 from acme_manager.common.errors import DomainValidationFailed, IssuerRateLimited, IssuerUnavailable, StorageUnavailable
 from acme_manager.domain.certificates.certificate import SERVER_OWNER, CertificateId
+from acme_manager.domain.cluster import formats
 from acme_manager.server.services.certificates.choices import RequestChoiceService
 from tests.unit.server.api.audit.helpers import audited, entries
 from tests.unit.server.api.harness import ADMIN, open_api
@@ -26,6 +27,7 @@ from tests.unit.server.api.hosts.migrating_host import (
     list_domains,
     make_lookup,
     propose,
+    read_json,
     rename,
     start_confirmed,
 )
@@ -219,7 +221,7 @@ async def test_challenge_that_misses_the_new_route_points_to_dns(autojump_clock)
 @pytest.mark.exhaustive
 async def test_certificates_that_the_host_does_not_use_are_taken_back():
     async with open_api(lookup=make_lookup()) as api:
-        host = await install(api, SHOP, BLOG, UNFORWARDED)
+        host = await install(api, SHOP, BLOG, UNFORWARDED, server_keys=True)
         await api.harness.tokens.create_token(token_params(username="alice", installs=(f"test/{UNFORWARDED}",)))
         await host.report("not_migrated", BLOG, UNFORWARDED)
         assert (await host.list_readable(), list_domains(api)) == ([SHOP], [UNFORWARDED, SHOP])
@@ -334,7 +336,7 @@ async def test_concurrent_orders_continue_on_a_new_leader_after_the_code_has_exp
 
     async with open_api(lookup=make_lookup(), clock=clock, before=hang) as api:
         host = await start_confirmed(api, SHOP, BLOG)
-        await host.send("orders", keys=[SHOP, BLOG])
+        await host.start_orders(SHOP, BLOG)
         for _ in range(2):
             await validations.acquire()
     has_restarted = True
@@ -371,6 +373,27 @@ async def test_unused_command_is_listed_and_can_be_cancelled():
         assert (command["id"], command["owner"], command["certificate_id"]) == (host.id, "alice", "")
         await api.client.delete(f"/api/v1/enrollments/{host.id}", headers=ADMIN)
         assert "was cancelled" in (await host.submit(propose(SHOP), expect=409))["detail"]
+
+
+async def test_agent_of_0_6_0_gets_its_key_from_the_server():
+    async with open_api(lookup=make_lookup()) as api:
+        host = attrs.evolve(await MigratingHost.create(api.client, names=[SHOP]), holds_keys=False)
+        await host.submit(propose(SHOP))
+        await host.order(SHOP)
+        await host.fetch_token()
+        response = await api.client.get(f"/api/v1/certificate/test/{SHOP}", headers=host.headers)
+        assert (await read_json(response, 200))["private_key"]
+
+
+async def test_key_is_on_the_server_while_a_node_of_0_6_0_is_left(monkeypatch):
+    async with open_api(lookup=make_lookup()) as api:
+        monkeypatch.setattr(api.harness.cluster, "get_data_format", lambda: formats.RELEASE_0_7 - 1)
+        host = await install(api, SHOP)
+        response = await api.client.get(f"/api/v1/certificate/test/{SHOP}", headers=host.headers)
+        assert (await read_json(response, 200))["private_key"]
+        stored = str([version.value for versions in api.harness.storage._histories.values() for version in versions])
+        assert "key_token" not in stored
+        assert "has_host_key" not in stored
 
 
 async def test_older_agents_get_advice():

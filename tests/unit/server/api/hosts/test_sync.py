@@ -6,6 +6,7 @@ from datetime import timedelta
 from unittest.mock import AsyncMock
 
 import pytest
+import trio
 from msgspec.structs import replace
 
 from acme_manager.common.errors import DomainValidationFailed, IssuanceFailed, OperationInProgress
@@ -108,7 +109,7 @@ async def test_later_sync_collects_the_certificate_of_an_interrupted_sync():
 
 async def test_permission_gives_no_key_that_another_host_has_got_since_the_order():
     async with open_sync_api() as api:
-        host = await SyncingHost.enroll(api, "web", SHOP)
+        host = await SyncingHost.enroll(api, "web", SHOP, server_keys=True)
         host.answered_names.add(BLOG)
         await host.verify(BLOG)
         sync = await host.submit(propose(BLOG))
@@ -186,7 +187,12 @@ async def test_undo_does_not_reverse_the_edit_of_a_person():
     async with open_sync_api() as api:
         host = await SyncingHost.enroll(api, "web", SHOP, WWW)
         sync = await host.submit(propose(SHOP, changed_uid=host.uid(SHOP)))
-        await api.harness.certificates.update(ALICE, certificate_params(domain=SHOP))
+        request_stated = api.services.orders.host_csrs.request_stated
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(api.harness.certificates.update, ALICE, certificate_params(domain=SHOP))
+            with trio.fail_after(60):
+                await request_stated.wait()
+            await sync.send_awaited_csrs()
         assert (await sync.order(SHOP))[SHOP]["order"] == "issued"
         await sync.undo(SHOP)
         assert host.list_names() == [[SHOP]]
@@ -194,7 +200,7 @@ async def test_undo_does_not_reverse_the_edit_of_a_person():
 
 async def test_chosen_id_does_not_make_a_shared_certificate_the_hosts_own():
     async with open_sync_api() as api:
-        old_host = await SyncingHost.enroll(api, "old", SHOP)
+        old_host = await SyncingHost.enroll(api, "old", SHOP, server_keys=True)
         new_host = await SyncingHost.enroll(api, "new", BLOG)
         uid = old_host.uid(SHOP)
         labelled_id = old_host.certificates[SHOP].labels.removeprefix("migration=").ljust(32, "0")
@@ -349,7 +355,7 @@ async def test_host_without_permission_gives_up_its_access_and_gets_back_no_newe
 
 async def test_site_moves_with_its_existing_certificate_after_a_confirmation():
     async with open_sync_api() as api:
-        old_host = await SyncingHost.enroll(api, "old", SHOP, WWW)
+        old_host = await SyncingHost.enroll(api, "old", SHOP, WWW, server_keys=True)
         new_host = await SyncingHost.enroll(api, "new", BLOG)
         uid = old_host.uid(SHOP)
         examined = (await new_host.examine(propose(SHOP, WWW)))["certificates"][SHOP]
@@ -369,7 +375,7 @@ async def test_site_moves_with_its_existing_certificate_after_a_confirmation():
 
 async def test_person_sees_and_confirms_the_change_of_a_shared_certificate():
     async with open_sync_api() as api:
-        first = await SyncingHost.enroll(api, "first", SHOP)
+        first = await SyncingHost.enroll(api, "first", SHOP, server_keys=True)
         second = await SyncingHost.enroll(api, "second", SHOP)
         change = propose(SHOP, WWW, changed_uid=first.uid(SHOP))
         examined = (await first.examine(change))["certificates"][SHOP]

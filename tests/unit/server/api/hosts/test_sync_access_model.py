@@ -19,7 +19,10 @@ ALL_NAMES = [SHARED, *(name for names in NAMES_BY_HOST.values() for name in name
 
 @attrs.define
 class Scenario:
-    """Two hosts share one certificate, whose name leads to the host for which the certificate was ordered."""
+    """Two hosts share one certificate, whose name leads to the host for which the certificate was ordered.
+
+    One host holds the keys of its other certificates, and the other host gets its keys from the server.
+    """
 
     generator: random.Random
     hosts: list[SyncingHost]
@@ -67,7 +70,8 @@ class Scenario:
 @pytest.mark.parametrize("seed", split_seeds(range(40), in_ci=4))
 async def test_permission_reaches_no_name_key_or_certificate_of_another_host(seed):
     async with open_sync_api(*ALL_NAMES) as api:
-        hosts = [await SyncingHost.enroll(api, name, SHARED) for name in NAMES_BY_HOST]
+        hosts = [await SyncingHost.enroll(api, name, SHARED, server_keys=True) for name in NAMES_BY_HOST]
+        await hosts[seed % 2].change_token(uses_server_keys=False)
         shared = hosts[0].certificates[SHARED]
         for host in hosts:
             host.answered_names = set(NAMES_BY_HOST[host.name])

@@ -106,7 +106,7 @@ async def test_permission_covers_one_issuer_and_leaves_the_token_unchanged():
 
 async def test_api_grants_nothing_by_default_and_the_refusal_names_the_command():
     async with open_api(lookup=make_lookup()) as api:
-        host = await install(api, SHOP)
+        host = await install(api, SHOP, server_keys=True)
         await run_certificate_command(api, await create_certificate_command(api), bearer=host.bearer)
         with pytest.raises(AccessDenied, match="acme-manager host update web-7 --allow-sync"):
             get_acting_token(api, host.bearer)
@@ -115,7 +115,7 @@ async def test_api_grants_nothing_by_default_and_the_refusal_names_the_command()
 @pytest.mark.exhaustive
 async def test_second_install_command_grants_the_permission_and_a_clone_gets_none():
     async with open_api(lookup=make_lookup()) as api:
-        host = await install(api, SHOP)
+        host = await install(api, SHOP, server_keys=True)
         await report(api, host.bearer)
         await run_certificate_command(api, await create_certificate_command(api, allow_sync=True), bearer=host.bearer)
         assert get_permission(api, host.bearer).issuer == "test"

@@ -51,7 +51,7 @@ async def test_table_has_a_row_for_each_certificate_and_shared_facts_once():
 @pytest.mark.exhaustive
 async def test_sync_shows_changed_names_and_offers_another_issuer():
     async with open_sync_api(fallback={"second": MemoryCa()}) as api:
-        await SyncingHost.enroll(api, "other", NEWS)
+        await SyncingHost.enroll(api, "other", NEWS, server_keys=True)
         host = await SyncingHost.enroll(api, "web", SHOP, BLOG)
         sync = await host.submit(propose(SHOP, WWW, changed_uid=host.uid(SHOP)), propose(NEWS), uses_permission=False)
         admin = await administrator(api)
