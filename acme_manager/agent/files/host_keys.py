@@ -26,7 +26,12 @@ from acme_manager.agent.files.folders import (
     write_text_durably,
 )
 from acme_manager.agent.files.formats import generate_private_key_pem, key_matches_csr
-from acme_manager.agent.files.install import get_installed_version_number, list_version_numbers, read_stored_key
+from acme_manager.agent.files.install import (
+    get_installed_version_number,
+    list_version_numbers,
+    lock_certificate_folder,
+    read_stored_key,
+)
 from acme_manager.agent.files.layout import OFFERED_KEYS_FOLDER_NAME, VERSIONS_FOLDER_NAME, CertificatePaths
 from acme_manager.domain.certificates.certificate import Certificate
 
@@ -140,12 +145,16 @@ def _find_key(files: Iterable[Path], certificate: Certificate) -> str:
     return next((key for key in map(read_stored_key, files) if key_matches_csr(key, certificate.csr)), "")
 
 
-def record_host_key(paths: CertificatePaths) -> None:
-    """Record that an entry has a host key, so that the agent refuses a key from the server."""
-    if not paths.host_key_marker.exists():
-        write_text_durably(paths.host_key_marker, "")
-
-
 def forget_host_key(paths: CertificatePaths) -> None:
     """Let the agent install a key from the server for an entry. Only a command that root runs may call this."""
     paths.host_key_marker.unlink(missing_ok=True)
+
+
+def record_host_key(files: CertificateFiles) -> None:
+    """Record that an entry gets a host key, so that the agent refuses a key from the server. Raises InstallRefused.
+
+    Call this before the installation: no later run would repeat a failed write.
+    """
+    if not files.paths.host_key_marker.exists():
+        with lock_certificate_folder(files.paths, folder_mode=files.common.certificate_dir_perm):
+            write_text_durably(files.paths.host_key_marker, "")

@@ -6,6 +6,8 @@ import shutil
 
 import pytest
 
+from acme_manager.agent.files.formats import generate_private_key_pem
+from acme_manager.agent.run.csr_answers import build_csr
 from acme_manager.domain.certificates.keys import extract_leaf_public_key
 from tests.unit.host_keys.world import IDENTITY, open_world
 from tests.unit.server.api.harness import ADMIN
@@ -49,6 +51,34 @@ async def test_edit_without_a_csr_gets_a_new_key_from_the_host(world, edit):
     assert edited.items() >= edit.items()
     assert host.text(f"{IDENTITY}.crt") == edited["cert"]
     assert world.read_served_key(host) != key
+
+
+async def test_edit_with_a_foreign_csr_is_refused(world):
+    await world.install()
+    first = world.certificate
+    csr = build_csr(generate_private_key_pem("ec256"), [SHOP])
+    problem = await world.send("PUT", "", 400, csr=csr)
+    assert "move-key" in problem["detail"]
+    assert world.certificate == first
+
+
+@pytest.mark.parametrize(("is_requested", "status"), [(True, 204), (False, 403)])
+async def test_token_that_is_not_the_holder_gets_no_key_certified(world, is_requested, status):
+    await world.install()
+    await world.send("POST", "/renew")
+    current = world.certificate
+    body = {
+        "uid": current.uid,
+        "serial": current.serial,
+        "request_id": f"next-{current.serial}" if is_requested else "",
+        "csr": build_csr(generate_private_key_pem("ec256"), [SHOP]),
+        "has_current_key": True,
+        "host": "other",
+    }
+    api = world.node.api
+    assert (await api.client.post("/api/v1/host-csr", json=body, headers=api.token())).status_code == status
+    assert world.certificate == current
+    assert api.services.orders.host_csr_store.find_next(current) is None
 
 
 async def test_host_that_has_lost_its_files_gets_a_version_for_a_new_key(world):

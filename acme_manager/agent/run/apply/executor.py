@@ -195,7 +195,7 @@ class PlanExecutor:
             StepAction.CREATE: self._orderer.create_certificate,
             StepAction.REISSUE: self._orderer.reissue_certificate,
             StepAction.CHANGE: self._fetcher.update_certificate_settings,
-            StepAction.SEND_CSR: self._host_keys.send_awaited_csr,
+            StepAction.SEND_CSR: self._fetcher.send_csr_and_install,
             StepAction.FETCH: self._fetcher.fetch_and_install,
             StepAction.RESTORE: self._fetcher.fetch_and_install,
             StepAction.REPAIR: self._installer.repair_installed_files,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from datetime import timedelta
 
 import attrs
@@ -31,7 +32,7 @@ from acme_manager.agent.run.plan.diff import (
 from acme_manager.agent.run.plan.model import PlannedStep, StepAction
 from acme_manager.agent.server.client import build_request_params, list_other_hosts_using_certificate
 from acme_manager.agent.trust.expired_offers import would_renewal_be_expired
-from acme_manager.common.errors import OrderInProgress
+from acme_manager.common.errors import AcmeManagerError, OrderInProgress
 from acme_manager.domain.certificates.certificate import AGENT_EDITS, Certificate, StoredCertificate
 from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.certificates.keys import hash_pem_text, parse_leaf_certificate
@@ -109,6 +110,26 @@ class CertificateFetcher:
             await self.orderer.reissue_certificate(replace(step, new_key=True))
             return
         await self._reissue_for_local_key(step, step.server_certificate)
+
+    async def send_csr_and_install(self, step: PlannedStep) -> None:
+        """Send the CSR that an order waits for. Until that order yields a version, follow the current version."""
+        try:
+            is_installed = await self.host_keys.send_awaited_csr(step)
+        except (AcmeManagerError, OSError):
+            with suppress(AcmeManagerError, OSError):  # the first error is the one to report
+                await self._install_missed_renewal(step)  # noqa: ASYNC120
+            raise
+        if not is_installed:
+            await self._install_missed_renewal(step)
+
+    async def _install_missed_renewal(self, step: PlannedStep) -> None:
+        listed = step.server_certificate
+        assert listed is not None
+        entry = self.context.state_file.entries.get(step.identity)
+        known_fingerprints = (entry.fingerprint, entry.rolled_back_fingerprint) if entry else ()
+        is_known = any(is_same_version(fingerprint, listed) for fingerprint in known_fingerprints)
+        if listed.key_token and not is_known and await self.host_keys.sender.find_key(step.identity, listed):
+            await self.fetch_and_install(replace(step, action=StepAction.FETCH))
 
     async def _install_with_host_key(self, step: PlannedStep, stored: StoredCertificate) -> None:
         """Install a version whose key a host holds. If this host can't use that version, get a successor."""

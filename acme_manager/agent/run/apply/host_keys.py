@@ -13,7 +13,7 @@ from acme_manager.agent.config.model import ListedCertificate
 from acme_manager.agent.context import RunContext
 from acme_manager.agent.files.formats import key_matches_certificate
 from acme_manager.agent.files.host_keys import has_replaced_key, record_host_key
-from acme_manager.agent.run.apply.installer import CertificateInstaller
+from acme_manager.agent.run.apply.installer import CertificateInstaller, rotates_keys
 from acme_manager.agent.run.apply.model import OrderRetryState, PlannedStepFailed
 from acme_manager.agent.run.csr_answers import CsrSender, build_csr, get_csr_request
 from acme_manager.agent.run.plan.model import PlannedStep
@@ -39,8 +39,8 @@ class HostKeySteps:
         """Sends this run's CSRs."""
         return CsrSender(self.context.server_client, self.context.common)
 
-    async def send_awaited_csr(self, step: PlannedStep) -> None:
-        """Send the CSR that an order waits for, and install the order's certificate."""
+    async def send_awaited_csr(self, step: PlannedStep) -> bool:
+        """Send the CSR that an order waits for, and install the order's certificate. Return False if there is none."""
         request = get_csr_request(step.server_certificate)
         assert step.server_certificate is not None
         assert request is not None
@@ -50,15 +50,15 @@ class HostKeySteps:
             raise PlannedStepFailed(str(error)) from error
         if stored is not None:
             await self.install(step, stored)
+        return stored is not None
 
     async def install(self, step: PlannedStep, stored: StoredCertificate) -> None:
         """Install a version that was ordered for one of this host's keys."""
         key = await self.sender.find_key(step.identity, stored.certificate)
         if not key:
             raise PlannedStepFailed("the new version is for a key of another machine: a later run tries again")
+        await trio.to_thread.run_sync(record_host_key, self.context.certificate_files(step.identity))
         await self.installer.store_received_certificate(step, stored, key)
-        paths = self.context.certificate_files(step.identity).paths
-        await trio.to_thread.run_sync(record_host_key, paths)
         await trio.to_thread.run_sync(self.sender.offered_keys.delete_superseded, stored.certificate)
 
     async def recover(self, step: PlannedStep, certificate: Certificate, *, is_server_behind: bool = False) -> None:
@@ -78,7 +78,8 @@ class HostKeySteps:
             await self._fail_while_installed_version_lasts(step, certificate, installed.certificate)
         try:
             stored = None
-            if is_working and is_server_behind:
+            # A restored server may have forgotten that the installed key is compromised, so only a pinned key stays.
+            if is_working and is_server_behind and not rotates_keys(step.configured, certificate):
                 with suppress(KeyRefused):  # for example if the server wants another key type
                     stored = await self._order(certificate, installed.key)
             stored = stored or await self._order_with_new_key(certificate)

@@ -34,12 +34,16 @@ class NextCsr(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class AwaitedCsr(msgspec.Struct, frozen=True, kw_only=True):
-    """The request for which an order has waited since `asked_at`. Only the token with `token_id` may answer."""
+    """The request for which an order has waited since `asked_at`. Only the token with `token_id` may answer.
+
+    `replaces_key` is true if the current key already had to be replaced at that time.
+    """
 
     token_id: str
     request: CsrRequest
     asked_at: datetime
     expires_at: datetime
+    replaces_key: bool = False
 
 
 NEXT_CSRS = Declaration[NextCsr](

@@ -37,6 +37,10 @@ _CLONE_ADVICE = (
     "Run a new install command (`acme-manager host add`) on each clone, which gives the clone its own token and "
     "certificates. Remove a machine that no longer exists with `acme-manager host remove HOST`"
 )
+# For a machine without the key, whether that is the clone or the original: the token never gives it a key again.
+_REINSTALL_ADVICE = (
+    "Run a new install command (`acme-manager host add`) on this host, which gives it its own token and certificates"
+)
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
@@ -88,7 +92,8 @@ class HostKeyActions:
             raise InvalidRequest("this server generates no keys: set `common.server_managed_keys: true` first")
         requested = self._build_request(current, key_token, csr)
         self.authorization.authorize_certificate(caller, requested)
-        return self._build_work(caller, current, requested, "the key gets another holder", confirmed_key)
+        work = self._build_work(caller, current, requested, "the key gets another holder", confirmed_key)
+        return attrs.evolve(work, supersedes=True)
 
     async def get_readable_certificate(self, token: Token, uid: str) -> Certificate:
         """Return the certificate with a UID, if the token may read it. Raises CertificateNotFound, Unavailable."""
@@ -150,9 +155,10 @@ class HostKeyActions:
         if not params.has_current_key:
             is_cloned = is_cloned or self.token_users.may_be_cloned(token, params.host, params.machine_id)
         if is_cloned:
+            advice = _CLONE_ADVICE if params.has_current_key else _REINSTALL_ADVICE
             raise Conflict(
                 f"{current.key} gets no new key from this host, because another machine may use the same certificate "
-                f"or the token {token.id}. {_CLONE_ADVICE}"
+                f"or the token {token.id}. {advice}"
             )
 
     def _build_request(self, current: Certificate, key_token: str, csr: str) -> Certificate:
@@ -175,4 +181,4 @@ class HostKeyActions:
         )
         # An order that waits for a CSR may be for the same request, and must not be joined: it lacks this CSR.
         public_key = parse_csr(requested.csr).public_key_info if requested.csr else b""
-        return attrs.evolve(work, signature=(work.signature, public_key), supersedes=True)
+        return attrs.evolve(work, signature=(work.signature, public_key))

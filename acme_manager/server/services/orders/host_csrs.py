@@ -7,12 +7,14 @@ cancelled, and is resumed by the next leader. See docs/internals/host-keys.md.
 
 from __future__ import annotations
 
+import math
 import secrets
 from contextlib import suppress
 from datetime import timedelta
 
 import attrs
 import trio
+from msgspec.structs import replace
 
 from acme_manager.common.errors import (
     AcmeManagerError,
@@ -42,6 +44,7 @@ from acme_manager.server.services.hosts.reports.registry import HostReportRegist
 from acme_manager.server.services.orders.driver import ActiveOrder
 from acme_manager.server.services.orders.key_reuse import KeyReusePolicy
 from acme_manager.server.services.orders.records import OrderRecord
+from acme_manager.server.services.orders.request import IssuanceRequest
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 from acme_manager.server.services.runtime.jobs import InterimJobResponse, Job
 
@@ -78,12 +81,18 @@ class HostCsrExchange:
         """Return the CSR that the server wants from a token for a certificate."""
         awaited = self.store.find_awaited(certificate)
         if awaited is not None:
-            return awaited.request if awaited.token_id == token_id else None
+            return self._get_current_request(awaited, certificate) if awaited.token_id == token_id else None
         if not token_id or certificate.key_token != token_id or self.store.find_next(certificate):
             return None
         if self._key_reuse.is_pinned(certificate) or self._key_reuse.find_reason_to_replace_key(certificate):
             return None
         return _build_request(f"next-{certificate.serial}", certificate)
+
+    def _get_current_request(self, awaited: AwaitedCsr, current: Certificate) -> CsrRequest:
+        """Return an order's request. After a compromise, no key that the host has had for the request will do."""
+        if awaited.replaces_key or not self._must_replace_key(current, None):
+            return awaited.request
+        return replace(awaited.request, id=f"{awaited.request.id}-replacement", keeps_key=False)
 
     def choose_supplied_csr(
         self, requested: Certificate, current: Certificate | None, revoke: RevocationReason | None
@@ -101,10 +110,18 @@ class HostCsrExchange:
             return current.csr
         return next_csr.csr
 
-    def is_csr_outdated(self, record: OrderRecord, current: Certificate, revoke: RevocationReason | None) -> bool:
-        """Return True if an interrupted order has a CSR from before the current key had to be replaced."""
-        csr = record.certificate.csr if record.certificate.key_token else ""
-        return bool(csr) and self._must_replace_key(current, revoke) and self._has_known_key(csr, current)
+    def is_csr_outdated(self, record: OrderRecord, current: Certificate, request: IssuanceRequest) -> bool:
+        """Return True if a request must not resume an interrupted order with the CSR that the holder has sent."""
+        csr = record.certificate.csr
+        if not (csr and current.key_token) or record.certificate.key_token != current.key_token:
+            return False
+        if self._must_replace_key(current, request.revoke):
+            directives = (directive for directive in self._deps.state.directives.open if directive.requires_new_keys)
+            is_from_before = any(directive.id not in record.directive_ids for directive in directives)
+            return is_from_before or self._has_known_key(csr, current)
+        # A key that nobody has confirmed must not hold back the renewals with the pinned key.
+        is_held_back = not record.order.url and self._key_reuse.is_pinned(current)
+        return is_held_back and not (request.certificate.csr or request.confirmed_key)
 
     def reject_replaced_key(self, csr: str, current: Certificate) -> None:
         """Raise NewKeyRequired if the current key has to be replaced, and the CSR is not for a new key."""
@@ -115,8 +132,8 @@ class HostCsrExchange:
         """Ask the host for an order's CSR, and add the answer to the order. Raises IssuanceTimedOut, Unavailable."""
         assert order.current is not None
         current = order.current.certificate
-        timeout_seconds = self._compute_timeout(order, current)
-        waiting = _WaitingOrder(awaited=self._build_awaited(order.record, current, timeout_seconds), job=order.job)
+        waiting = _WaitingOrder(awaited=self._build_awaited(order, current), job=order.job)
+        remaining_seconds = (waiting.awaited.expires_at - self._deps.clock.now()).total_seconds()
         await order.save_record()
         uid = current.ref.uid
         self._waiting[uid] = waiting
@@ -124,13 +141,14 @@ class HostCsrExchange:
             await self.store.awaited.edit(uid, lambda _: waiting.awaited)
             self.request_stated.set()
             self.request_stated = trio.Event()
-            with trio.move_on_after(timeout_seconds):
+            with trio.move_on_after(max(remaining_seconds, _MIN_WAIT_SECONDS)):
                 await self._wait_for_answer(waiting)
         finally:
             del self._waiting[uid]
-            # An entry that stays is removed when the host answers, or when the entry expires.
-            with trio.move_on_after(_CLEANUP_TIMEOUT_SECONDS, shield=True), suppress(AcmeManagerError):
-                await self.store.awaited.delete(uid)
+            if not _has_term_ended(order):
+                # An entry that stays is removed when the host answers, or when the entry expires.
+                with trio.move_on_after(_CLEANUP_TIMEOUT_SECONDS, shield=True), suppress(AcmeManagerError):
+                    await self.store.awaited.delete(uid)
         if not waiting.csr:
             await order.discard_record()
             raise IssuanceTimedOut(
@@ -173,7 +191,7 @@ class HostCsrExchange:
             await self.store.next.edit(uid, lambda _: entry)
             return None
         waiting = self._waiting.get(uid)
-        if waiting is None or waiting.awaited.request != request or waiting.csr:
+        if waiting is None or waiting.csr or self._get_current_request(waiting.awaited, certificate) != request:
             if self._deps.jobs.is_running(certificate.key):
                 raise OrderInProgress("the order no longer waits for this CSR, and continues", _RETRY_AFTER_SECONDS)
             await self.store.awaited.delete(uid)
@@ -189,21 +207,33 @@ class HostCsrExchange:
         return [host for host in hosts if not host.report.delivering_host and not self._reports.is_offline(host)]
 
     def has_other_machine(self, certificate: Certificate, machine_id: str) -> bool:
-        """Return True if several machines install a certificate, or another machine than that with `machine_id`."""
-        hosts = self.list_machines(certificate)
+        """Return True if several machines install a certificate, or another machine than that with `machine_id`.
+
+        A former clone that has got its own token no longer counts for a key that the original holds.
+        """
+        hosts = [host for host in self.list_machines(certificate) if certificate.key_token not in host.former_senders]
         reported_ids = [host.machine.id for host in hosts if host.machine and machine_id]
         return len(hosts) > 1 or not all(is_same_machine(reported_id, machine_id) for reported_id in reported_ids)
 
-    def _build_awaited(self, record: OrderRecord, current: Certificate, timeout_seconds: float) -> AwaitedCsr:
-        requested = record.certificate
-        keeps_key = self._may_keep_key(requested, current, record.revoke) and self._is_key_needed(requested, current)
-        request_id = secrets.token_hex(_REQUEST_ID_BYTES)
+    def _build_awaited(self, order: ActiveOrder, current: Certificate) -> AwaitedCsr:
+        requested = order.record.certificate
+        revoke = order.record.revoke
+        keeps_key = self._may_keep_key(requested, current, revoke) and self._is_key_needed(requested, current)
+        request = _build_request(secrets.token_hex(_REQUEST_ID_BYTES), requested, keeps_key=keeps_key, is_awaited=True)
         now = self._deps.clock.now()
+        expires_at = now + timedelta(seconds=self._compute_timeout(order, current))
+        earlier = self.store.find_awaited(current)
+        if earlier is not None and (earlier.request.names, earlier.request.key_type) == (
+            request.names,
+            request.key_type,
+        ):
+            expires_at = min(expires_at, earlier.expires_at)  # or frequent leader changes would prevent the renewal
         return AwaitedCsr(
             token_id=requested.key_token,
-            request=_build_request(request_id, requested, keeps_key=keeps_key, is_awaited=True),
+            request=request,
             asked_at=now,
-            expires_at=now + timedelta(seconds=timeout_seconds),
+            expires_at=expires_at,
+            replaces_key=self._must_replace_key(current, revoke),
         )
 
     def _may_keep_key(self, requested: Certificate, current: Certificate, revoke: RevocationReason | None) -> bool:
@@ -238,6 +268,12 @@ class HostCsrExchange:
     def _describe_host(self, token_id: str) -> str:
         token = self._deps.state.tokens.get(token_id)
         return f"the host {token.enrolled_host}" if token and token.enrolled_host else "the certificate's host"
+
+
+def _has_term_ended(order: ActiveOrder) -> bool:
+    """Return True if the order's task is cancelled although the order is still wanted: the next leader resumes it."""
+    is_withdrawn = order.cancel_scope.cancel_called or order.job.scope.cancel_called
+    return trio.current_effective_deadline() == -math.inf and not is_withdrawn
 
 
 def _build_request(

@@ -14,10 +14,10 @@ from acme_manager.domain.certificates.certificate import (
 )
 from acme_manager.domain.certificates.keys import (
     create_csr,
+    csrs_have_same_key,
     key_to_pem,
     parse_csr,
 )
-from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.server.services.activity.attempts import IssuanceAttemptLog
 from acme_manager.server.services.audit.certificates import CertificateAudit
 from acme_manager.server.services.audit.context import (
@@ -65,7 +65,7 @@ class OrderPreparer:
         requested = request.certificate
         if request.previous is not None and current is not None:
             requested = changes.refresh_unchanged_metadata(requested, request.previous, current.certificate)
-        recovered = await self._recover_interrupted_order(requested, current, version, request.revoke)
+        recovered = await self._recover_interrupted_order(requested, current, version, request)
         if isinstance(recovered, StoredCertificate):
             return recovered
         record = recovered or await self._create_order_record(requested, current, version, request)
@@ -78,7 +78,7 @@ class OrderPreparer:
         )
 
     async def _recover_interrupted_order(
-        self, requested: Certificate, current: StoredCertificate | None, version: int, revoke: RevocationReason | None
+        self, requested: Certificate, current: StoredCertificate | None, version: int, request: IssuanceRequest
     ) -> OrderRecord | StoredCertificate | None:
         """Return the resumable order of an earlier process for the same request, or its certificate, or None."""
         record = self.open_orders.get_record(requested.id)
@@ -105,7 +105,7 @@ class OrderPreparer:
             case RecoveryAction.ABANDON:
                 await self.open_orders.abandon(record)
             case RecoveryAction.RESUME:
-                return await self._resume(record, requested, current, revoke)
+                return await self._resume(record, requested, current, version, request)
         return None
 
     async def _resume(
@@ -113,12 +113,18 @@ class OrderPreparer:
         record: OrderRecord,
         requested: Certificate,
         current: StoredCertificate | None,
-        revoke: RevocationReason | None,
+        version: int,
+        request: IssuanceRequest,
     ) -> OrderRecord | None:
         """Return the record of an order for the same request, which keeps its key. Labels may differ."""
-        if current is not None and self.host_csrs.is_csr_outdated(record, current.certificate, revoke):
-            await self.open_orders.abandon(record)
+        host_csr = record.certificate.csr if requested.key_token else ""
+        if host_csr and requested.csr and not csrs_have_same_key(host_csr, requested.csr):
+            await self.open_orders.abandon(record)  # the CA may have issued the certificate for the earlier key
             return None
+        if current is not None and self.host_csrs.is_csr_outdated(record, current.certificate, request):
+            await self.open_orders.abandon(record)
+            without_csr = replace(requested, quoted_csr=encode_quoted_text(""))  # a new leader repeats the CSR
+            return await self._create_order_record(without_csr, current, version, request)
         if requested.key_token and not requested.csr:
             requested = replace(requested, quoted_csr=record.certificate.quoted_csr)
         # `replaces` is not in the record, see OrderRecord.
