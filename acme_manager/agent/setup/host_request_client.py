@@ -7,6 +7,7 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from http import HTTPStatus
+from typing import TYPE_CHECKING
 
 import attrs
 import trio
@@ -20,7 +21,6 @@ from acme_manager.agent.setup.enrollment.enroller import ClusterNodes, HostEnrol
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.journal.pending import SavedConnection
 from acme_manager.agent.setup.journal.requests import HostRequest
-from acme_manager.agent.setup.request_keys import RequestKeys
 from acme_manager.common.errors import AcmeManagerError, NotAuthenticated
 from acme_manager.common.portable.server_url import API_PATH
 from acme_manager.domain.hosts.migration import (
@@ -39,6 +39,9 @@ from acme_manager.domain.hosts.migration import (
     SwitchResult,
 )
 from acme_manager.domain.hosts.sync import REMOVAL_KEY_PREFIX, SyncParams
+
+if TYPE_CHECKING:
+    from acme_manager.agent.setup.request_keys import RequestKeys
 
 DECISION_TIMEOUT_SECONDS = 3600.0
 ORDER_TIMEOUT_SECONDS = 1200.0
@@ -86,6 +89,8 @@ class HostRequestClient:
     @property
     def keys(self) -> RequestKeys:
         """The keys that this host generates for the request."""
+        from acme_manager.agent.setup.request_keys import RequestKeys  # noqa: PLC0415 most syncs order nothing
+
         return RequestKeys(self.host.places, self.request)
 
     def preview(self, enrollment_token: str, draft: HostProposal | None = None) -> MigrationStatus:

@@ -98,6 +98,7 @@ def test_sync_starts_without_the_code_that_only_changes_need() -> None:
         "agent.run.runner",
         "agent.setup.apply.runner",
         "agent.setup.obtain.runner",
+        "agent.setup.request_keys",
         "agent.verification.name_lookup",
         "common.config.model",
         "common.plugin_runner",
