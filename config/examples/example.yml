@@ -41,7 +41,7 @@ common:
   # renewal_timezone: UTC
 
   # Set to false to reject requests without a CSR, so that the server generates no keys for new certificates.
-  # The install command and PKCS#12 downloads need a key that the server generated.
+  # The install command and `sync` still work. Shared certificates and PKCS#12 downloads need a key on the server.
   # server_managed_keys: true
 
   # If true, administrators can download private keys and PKCS#12 files (docs/access/roles.md). `init` sets true.
