@@ -471,6 +471,12 @@ class OrderInProgress(IssuerUnavailable):
     """The CA is still processing an order. The order continues in the background, and the same request joins it."""
 
 
+class OrderWaitsForHost(OrderInProgress):
+    """An order continues once the host that holds the certificate's key has sent a CSR."""
+
+    runbook_key = "waiting for CSR"
+
+
 class RevocationPending(IssuerUnavailable):
     """The CA has not confirmed a revocation. The request is stored, and the leader repeats it."""
 
@@ -619,6 +625,10 @@ class OrderHeld(IssuanceFailed):
 
 class IssuanceTimedOut(IssuanceFailed):
     """The order was not completed in the time allowed for an issuance."""
+
+
+class HostCsrTimedOut(IssuanceFailed):
+    """The host that holds a certificate's key has not sent the CSR for an order in time."""
 
 
 class IssuerRateLimited(IssuanceFailed):

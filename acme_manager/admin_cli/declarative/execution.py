@@ -11,6 +11,7 @@ from typing import Literal, NamedTuple
 from acme_manager.admin_cli.api.client import ORDER_TIMEOUT_SECONDS, ApiClient, build_path
 from acme_manager.admin_cli.api.session import Session
 from acme_manager.admin_cli.commands.certificates.lookup import CertificateRef
+from acme_manager.admin_cli.commands.certificates.order import WaitingForHost, explain_csr_wait
 from acme_manager.admin_cli.declarative.changes import Change
 from acme_manager.admin_cli.declarative.impacts import list_lost_names
 from acme_manager.admin_cli.declarative.model import CERTIFICATE, ENDPOINT, ISSUER, TEAM, TOKEN, Kind
@@ -23,7 +24,7 @@ from acme_manager.admin_cli.messages.text import format_count
 from acme_manager.admin_cli.resources.impact import get_previewed_revocation
 from acme_manager.common.portable.object_ids import strip_default_owner
 
-Status = Literal["applied", "failed", "pending", "skipped"]
+Status = Literal["applied", "failed", "pending", "waiting", "skipped"]
 
 _MAX_CONCURRENT_ORDERS = 4
 
@@ -165,6 +166,8 @@ class PlanExecutor:
             return Outcome(change, "skipped", reason)
         try:
             return self._send_change(client, change)
+        except WaitingForHost as error:
+            return Outcome(change, "waiting", _describe_failure(change, error), error.exit_code)
         except CliError as error:
             if error.exit_code == ExitCode.NO_ACCESS and not isinstance(error, ConnectionLost):
                 self._has_lost_access = True
@@ -327,6 +330,7 @@ def _change_certificate(client: ApiClient, change: Change, version_after_rename:
         body["moved_from"] = moved_from
     if list_lost_names(change):  # as the plan has shown
         body["allow_in_use"] = True
-    client.request(
-        "PUT", "/certificate", query=query, body=body, headers=headers, timeout_seconds=ORDER_TIMEOUT_SECONDS
-    )
+    with explain_csr_wait(client, CertificateRef.from_json(change.existing.record)):
+        client.request(
+            "PUT", "/certificate", query=query, body=body, headers=headers, timeout_seconds=ORDER_TIMEOUT_SECONDS
+        )

@@ -31,7 +31,12 @@ _PAST_TENSE_BY_ACTION = {
     "replace": "Replaced",
     "delete": "Deleted",
 }
-_HEADING_BY_STATUS = {"failed": "Failed", "pending": "Waiting for approval", "skipped": "Skipped"}
+_HEADING_BY_STATUS = {
+    "failed": "Failed",
+    "pending": "Waiting for approval",
+    "waiting": "Waiting for its host",
+    "skipped": "Skipped",
+}
 _MAX_LISTED_UNDECLARED = 10
 
 
@@ -161,6 +166,8 @@ class OutcomeReport:
         exit_codes = {outcome.exit_code for outcome in remaining if outcome.status != "skipped"}
         if ExitCode.NO_ACCESS in exit_codes:
             return ExitCode.NO_ACCESS
+        if exit_codes == {ExitCode.NEEDS_ATTENTION}:  # only edits that wait for their hosts
+            return ExitCode.NEEDS_ATTENTION
         return ExitCode.APPROVAL_PENDING if exit_codes == {ExitCode.APPROVAL_PENDING} else ExitCode.FAILED
 
 

@@ -115,7 +115,9 @@ def _can_describe(kind: Kind, record: JsonObject) -> bool:
         has_declarable_rights = has_listed_rights or is_agent_without_certificates(record)
         return bool(record.get("token_name") and (has_declarable_rights or not record.get("certificates")))
     if kind is CERTIFICATE:
-        return not any(map(record.get, ("csr", "acme_account", "imported"))) and record["owner"] != SERVER_OWNER
+        has_managed_key = bool(record.get("key_token")) or not record.get("csr")
+        is_renewed_by_server = not (record.get("acme_account") or record.get("imported"))
+        return has_managed_key and is_renewed_by_server and record["owner"] != SERVER_OWNER
     return True
 
 

@@ -178,6 +178,7 @@ class Certificate(
     # The ID of the token whose host holds the key; until that host has a token, the ID of its migration. A request
     # with this field may lack the CSR, which the order then gets from the host.
     key_token: str = ""
+    key_certified_at: int = 0  # when this certificate got its first version with the current key; 0: unknown
     # Only in the request of an edit that changes the ID: the current key, which identifies the request and its order.
     edited_key: str = ""
 

@@ -18,6 +18,7 @@ from acme_manager.domain.alerts.runbook import NO_FILES, DefiningFiles
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.certificate import Certificate, certificate_from_json
 from acme_manager.domain.deployments.assumed import ClientActivity
+from acme_manager.domain.hosts.key_exchange import describe_key_host
 from acme_manager.domain.orders.validation_advice import ValidationDiagnosis
 from acme_manager.domain.renewal.plan import (
     EMPTY_RENEWAL_STATE,
@@ -38,6 +39,25 @@ REQUESTED_RENEWAL_REASON_PREFIX = "requested by "  # starts the reason of an att
 REVOKE_AND_DELETE_REASON = "revocation and deletion"  # the `reason` of the only attempts that order nothing
 
 
+class CsrWait(msgspec.Struct, frozen=True, kw_only=True):
+    """The CSR for which an order waits.
+
+    - `host`: the host that holds the key; empty if the server no longer knows that host.
+    - `names`: the requested names as a short list.
+    - `key_type`: the requested key type.
+    - `until`: when the order fails without an answer.
+    """
+
+    host: str
+    names: str
+    key_type: str
+    until: datetime
+
+    def describe(self) -> str:
+        """Return a noun phrase that says what is waited for, and from whom."""
+        return f"a CSR from {describe_key_host(self.host)} for {self.names} ({self.key_type})"
+
+
 class IssuanceAttempt(msgspec.Struct, frozen=True, kw_only=True):
     """An issuance attempt, or a manual removal from storage. services/activity/attempts.py writes `outcome`.
 
@@ -56,6 +76,15 @@ class IssuanceAttempt(msgspec.Struct, frozen=True, kw_only=True):
     retry_error: str = ""  # the temporary error that delays a running attempt
     steps: tuple[tuple[str, datetime], ...] = ()
     request: Certificate | None = None  # the requested settings, until a certificate has them
+    csr_wait: CsrWait | None = None
+    csr_received_at: datetime | None = None
+
+    @property
+    def abandoned_at(self) -> datetime:
+        """When a running attempt exceeds MAX_ATTEMPT_DURATION. The wait for a host's CSR does not count."""
+        if self.csr_wait is not None:
+            return self.csr_wait.until + MAX_ATTEMPT_DURATION
+        return (self.csr_received_at or self.started_at) + MAX_ATTEMPT_DURATION
 
     @property
     def running(self) -> bool:
@@ -64,13 +93,13 @@ class IssuanceAttempt(msgspec.Struct, frozen=True, kw_only=True):
 
     def is_in_progress(self, now: datetime) -> bool:
         """Return True if the attempt is running and has not exceeded MAX_ATTEMPT_DURATION."""
-        return self.running and now < self.started_at + MAX_ATTEMPT_DURATION
+        return self.running and now < self.abandoned_at
 
     @property
     def failed_at(self) -> datetime | None:
         """When the attempt failed, or will count as failed if it is still running then; None if it succeeded."""
         if self.running:
-            return self.started_at + MAX_ATTEMPT_DURATION
+            return self.abandoned_at
         if self.outcome in {"failed", "interrupted", "removed"}:
             return self.ended or self.started_at
         return None
@@ -89,6 +118,8 @@ def attempt_from_json(record: Mapping[str, Any]) -> IssuanceAttempt:
             **{name: str(record.get(name, "")) for name in _ATTEMPT_TEXT_FIELDS},
             steps=tuple((str(step["step"]), _parse_iso_time_as_utc(step["at"])) for step in record.get("steps", ())),
             request=certificate_from_json(record["request"]) if record.get("request") else None,
+            csr_wait=msgspec.convert(record.get("csr_wait"), CsrWait | None),
+            csr_received_at=msgspec.convert(record.get("csr_received_at"), datetime | None),
         )
     except (KeyError, TypeError, AttributeError, ValueError) as error:
         raise ValueError(f"invalid attempt: {error!r}") from error
@@ -223,7 +254,7 @@ class ConditionInputs(msgspec.Struct, frozen=True, kw_only=True):
     has_revoked_serial: bool = False  # the record may not show the revocation, as after a restore
     awaits_key_replacement: bool = False  # a bulk operation replaces the private key because of a compromise
     disclosed: bool = False  # the private key was reported as compromised, or pasted into a request
-    host_key: bool = False  # the host generated the key, not the server
+    host_key: bool = False  # a new key needs a CSR that the server can't ask for
     is_observed: bool = False  # a host or a monitored endpoint has the certificate, or should have it
     is_served_elsewhere: bool = False  # visitors of every name get another valid certificate, and nothing shows a use
     client_activity: ClientActivity | None = None  # set once an ACME client should renew

@@ -267,6 +267,16 @@ def _check_unrenewable(inputs: ConditionInputs, now: datetime) -> CertificateCon
 def _check_renewal_in_progress(inputs: ConditionInputs, now: datetime) -> CertificateCondition | None:
     if inputs.attempt is None or not inputs.has_attempt_in_progress(now):
         return None
+    wait = inputs.attempt.csr_wait
+    if wait is not None:
+        subject = "An edit is pending. Its order" if inputs.attempt.reason == REQUEST_REASON else "An order"
+        return CertificateCondition(
+            code=ConditionCode.RENEWING,
+            severity=Severity.BUSY,
+            sentence=f"{subject} waits for {wait.describe()}, at most until {format_utc_time(wait.until)}.",
+            steps=load_runbook_entries()["waiting for CSR"].steps,
+            runbook_key="waiting for CSR",
+        )
     return CertificateCondition(
         code=ConditionCode.RENEWING,
         severity=Severity.BUSY,
@@ -274,11 +284,16 @@ def _check_renewal_in_progress(inputs: ConditionInputs, now: datetime) -> Certif
     )
 
 
-def _check_certificate_revoked(inputs: ConditionInputs, _now: datetime) -> CertificateCondition | None:
+def _check_certificate_revoked(inputs: ConditionInputs, now: datetime) -> CertificateCondition | None:
     if not inputs.revoked:
         return None
     sentence = "The certificate was revoked because its private key may be compromised. It needs a new key."
     condition = _build_new_key_required_condition(ConditionCode.REVOKED, sentence, inputs)
+    order = _check_renewal_in_progress(inputs, now)
+    if order is not None and order.runbook_key == "waiting for CSR":
+        runbook_key = "unanswered CSR"
+        steps = load_runbook_entries()[runbook_key].steps
+        condition = replace(condition, sentence=f"{sentence} {order.sentence}", steps=steps, runbook_key=runbook_key)
     return replace(condition, outage_at=inputs.revoked_at, is_outage=True)
 
 
@@ -328,6 +343,10 @@ def _check_key_disclosed(inputs: ConditionInputs, now: datetime) -> CertificateC
     sentence = "The certificate's private key was reported as compromised, or was pasted into a request."
     condition = _build_new_key_required_condition(ConditionCode.KEY_DISCLOSED, sentence, inputs)
     order = _check_renewal_in_progress(inputs, now)
+    if order is not None and order.runbook_key == "waiting for CSR":
+        runbook_key = "leaked key waits for host"
+        steps = load_runbook_entries()[runbook_key].steps
+        return replace(condition, sentence=f"{sentence} {order.sentence}", steps=steps, runbook_key=runbook_key)
     if order is not None:
         step = AdviceStep("Follow the order", "on the certificate's page", "acme-manager certificate show CERTIFICATE")
         return replace(condition, sentence=f"{sentence} {order.sentence}", steps=(step,))

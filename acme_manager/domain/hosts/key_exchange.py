@@ -50,6 +50,11 @@ class HostCsrParams:
     machine_id: str = ""
 
 
+def describe_key_host(host_name: str) -> str:
+    """Return how a message refers to the holder of a key, whose name may be unknown."""
+    return f"the host {host_name}" if host_name else "the certificate's host"
+
+
 def resolve_key_type(key_type: str) -> str:
     """Return a certificate's `key_type` as a request for a CSR states it."""
     return (key_type or DEFAULT_KEY_TYPE).lower()

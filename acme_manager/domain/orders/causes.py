@@ -110,6 +110,8 @@ _RUNBOOK_KEY_BY_DNS_CAUSE = {
 
 def classify_issuance_error(error: errors.AcmeManagerError) -> IssuanceFailureCause:
     """Return the cause of an error that an issuance raised."""
+    if isinstance(error, errors.HostCsrTimedOut):
+        return IssuanceFailureCause(name="host_csr", cure=FailureRecovery.PERSON, sentence=str(error))
     name, recovery = _determine_cause_and_recovery(error)
     counted = not isinstance(error, errors.Unavailable) or isinstance(error, errors.IssuerUnavailable)
     allows_fallback = recovery is FailureRecovery.ANOTHER_CA or name in {

@@ -10,19 +10,20 @@ from typing import Any
 
 import click
 
-from acme_manager.admin_cli.api.client import ORDER_TIMEOUT_SECONDS, ApiClient, Response
+from acme_manager.admin_cli.api.client import ORDER_TIMEOUT_SECONDS, ApiClient, JsonObject, Response
 from acme_manager.admin_cli.api.session import Session
 from acme_manager.admin_cli.commands.certificates.lookup import (
     CertificateRef,
     certificate_argument,
     find_certificate_or_order,
+    format_certificate_command,
 )
 from acme_manager.admin_cli.local_io.output import (
     is_terminal,
     print_note,
     show_progress,
 )
-from acme_manager.admin_cli.messages.errors import CliError, ExitCode
+from acme_manager.admin_cli.messages.errors import ApiError, CliError, ExitCode
 from acme_manager.admin_cli.messages.text import format_command, format_time
 from acme_manager.admin_cli.parsing.command import command
 from acme_manager.admin_cli.parsing.object_names import format_id
@@ -59,9 +60,45 @@ def cancel_order(session: Session, /, yes: bool, **selection: Any) -> None:
     session.print_result({"id": reference.id}, f"Cancelled the order of {reference.label}.")
 
 
+class WaitingForHost(CliError):
+    """An order continues on the server once the host that holds the key has sent a CSR."""
+
+
+def describe_csr_wait(wait: JsonObject) -> str:
+    """Return what an order waits for, given the `csr_wait` of its attempt."""
+    host = f"the host {wait['host']}" if wait["host"] else "the certificate's host"
+    return f"a CSR from {host} for {wait['names']} ({wait['key_type']})"
+
+
+@contextmanager
+def explain_csr_wait(client: ApiClient, reference: CertificateRef) -> Iterator[None]:
+    """Raise WaitingForHost if the block's request has left an order that waits for a host."""
+    try:
+        yield
+    except ApiError as error:
+        attempts = []
+        if error.problem_type == "order-under-way":
+            with suppress(CliError):  # the token can't read
+                attempts = client.get("/certificate/attempts", reference.query)
+        if not attempts or not attempts[0].get("csr_wait"):
+            raise
+        raise WaitingForHost(
+            f"the order of {reference.label} is pending: it waits for {describe_csr_wait(attempts[0]['csr_wait'])}",
+            "The order continues automatically at the next run of the host's agent. To cancel the order, run: "
+            f"{format_certificate_command('cancel-order', reference.id)}",
+            exit_code=ExitCode.NEEDS_ATTENTION,
+        ) from None
+
+
 @contextmanager
 def follow_order(session: Session, client: ApiClient, reference: CertificateRef) -> Iterator[None]:
-    """Show the steps of a certificate's order on a terminal, while the block waits for the response."""
+    """Show the steps of a certificate's order on a terminal, while the block waits. Raises WaitingForHost."""
+    with explain_csr_wait(client, reference), _show_order_steps(session, client, reference):
+        yield
+
+
+@contextmanager
+def _show_order_steps(session: Session, client: ApiClient, reference: CertificateRef) -> Iterator[None]:
     if not is_terminal(sys.stderr):
         yield
         return

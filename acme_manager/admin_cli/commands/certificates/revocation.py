@@ -18,6 +18,7 @@ from acme_manager.admin_cli.commands.certificates.lookup import (
     find_deleted_certificate,
     format_certificate_command,
 )
+from acme_manager.admin_cli.commands.certificates.order import WaitingForHost, describe_csr_wait
 from acme_manager.admin_cli.local_io.output import print_note, show_progress
 from acme_manager.admin_cli.messages.errors import ApiError, CliError, ExitCode, InvalidInput
 from acme_manager.admin_cli.messages.text import describe_token, format_command
@@ -36,8 +37,10 @@ from acme_manager.admin_cli.resources.impact import get_previewed_revocation
 
 _REVOCATION_GRACE_SECONDS = 120
 _DEPLOYMENT_TIMEOUT_SECONDS = 30.0  # a connected agent needs a few seconds
+_CSR_TIMEOUT_SECONDS = 15.0
 _NEXT_STEP_BY_KEY_SOURCE = {
     "server": "The server generates the new key.",
+    "agent": "The host's agent generates the new key.",
     "host": "The host's agent generates the new key. Without an agent, run "
     "'acme-manager certificate update CERTIFICATE --csr FILE'.",
     "acme_client": "The ACME client has to renew with a new key.",
@@ -55,11 +58,12 @@ _NEXT_STEP_BY_KEY_SOURCE = {
 @certificate_argument
 @reason_option(default="keyCompromise")
 @list_option("--revoke-token", "token_ids", metavar="TOKEN", help="First revoke this token. For administrators.")
+@click.option("--revoke-now", is_flag=True, help="Revoke without waiting for the host that holds the key.")
 @no_wait_option
 @confirmation_options
 @click.pass_obj
 def replace_key(
-    session: Session, /, reason: str, token_ids: list[str], no_wait: bool, yes: bool, **selection: Any
+    session: Session, /, reason: str, token_ids: list[str], revoke_now: bool, no_wait: bool, yes: bool, **selection: Any
 ) -> int:
     """Replace a leaked private key, and revoke the old certificate.
 
@@ -67,8 +71,8 @@ def replace_key(
     the new certificate: within seconds if connected, or else at their next run. A host whose token you revoke needs a
     new install command. Files that you have downloaded must be downloaded again.
 
-    If the server generates the key, the command waits. If hosts still have the revoked certificate after 30 seconds,
-    the command names them, and exits with 4.
+    If the server generates the key or asks a host for a CSR, the command waits. If that host has not answered after 15
+    seconds, or hosts still have the revoked certificate after 30 seconds, the command names them, and exits with 4.
     """
     client = session.client
     reference = find_certificate(client, **selection)
@@ -82,12 +86,17 @@ def replace_key(
         session,
         f"Replace the key of {reference.label}, and revoke the old certificate",
         yes=yes,
-        warning=IRREVERSIBLE,
+        warning=f"The host serves a revoked certificate until its agent runs. {IRREVERSIBLE}"
+        if revoke_now
+        else IRREVERSIBLE,
         objects=[f"Revoke the token {token_id}" for token_id in token_ids],
         impacts=impacts,
     )
     earlier_attempts = client.get("/certificates/details", reference.query)["attempts"]
-    result = client.post("/certificate/replace-key", {**reference.query, "reason": reason, "end_tokens": token_ids})
+    body = {**reference.query, "reason": reason, "end_tokens": token_ids}
+    if revoke_now:
+        body["revoke_now"] = True
+    result = client.post("/certificate/replace-key", body)
     for token in result.get("readers", ()):
         print_note(f"The token {describe_token(token)} can read the new key.")
     if result.get("imported"):
@@ -99,14 +108,29 @@ def replace_key(
         )
         return ExitCode.NEEDS_ATTENTION
     _warn_about_imported_versions(session, reference)
-    if no_wait or result["key_generated_by"] != "server":
+    if revoke_now:
         session.print_result(
             result,
-            f"Started to replace the key of {reference.label}. {_NEXT_STEP_BY_KEY_SOURCE[result['key_generated_by']]}\n"
+            f"Revoked the certificate {result['old_serial']} of {reference.label}. The host gets a certificate with a "
+            "new key at the next run of its agent.",
+        )
+        return ExitCode.SUCCESS
+    key_source = "agent" if result.get("awaits_csr") else result["key_generated_by"]
+    if no_wait or key_source not in {"server", "agent"}:
+        session.print_result(
+            result,
+            f"Started to replace the key of {reference.label}. {_NEXT_STEP_BY_KEY_SOURCE[key_source]}\n"
             "The old certificate stays valid until the new certificate is issued.",
         )
         return ExitCode.SUCCESS
     details = _wait_for_key_replacement(session, reference, result["old_serial"], earlier_attempts)
+    return _report_key_replacement(session, reference, result, details, has_revoked_tokens=bool(token_ids))
+
+
+def _report_key_replacement(
+    session: Session, reference: CertificateRef, result: JsonObject, details: JsonObject, *, has_revoked_tokens: bool
+) -> int:
+    """Wait for the deployment of the new version, print the result, and return the exit code."""
     warnings = details.get("warnings", [])
     if not warnings and details["status"] == "untrusted":  # some flaws show only in comparison with the old version
         warnings = [details["message"]]
@@ -120,7 +144,7 @@ def replace_key(
     if not hosts:
         return ExitCode.SUCCESS
     print_note(f"These hosts still have the revoked certificate and its key: {', '.join(hosts)}.")
-    if token_ids:
+    if has_revoked_tokens:
         add_host = format_command("host", "add", reference.label)
         print_note(f"A host whose token is revoked needs a new install command. To create one, run: {add_host}")
     print_note(f"Run or repair their agents, then check: {format_certificate_command('show', reference.id)}")
@@ -172,6 +196,15 @@ def _wait_for_key_replacement(
             is_revoked = not details["storage_error"] and not any(version.get("valid") for version in old_versions)
             if details["serial"] != old_serial and is_revoked:
                 return dict(details)
+            csr_wait = details["attempts"][0].get("csr_wait") if details["attempts"] else None
+            if csr_wait and elapsed_seconds >= _CSR_TIMEOUT_SECONDS:
+                raise WaitingForHost(
+                    f"the old certificate of {reference.label} is still valid: the server waits for "
+                    f"{describe_csr_wait(csr_wait)}",
+                    "The replacement continues at the next run of the host's agent. To revoke without waiting, run: "
+                    f"{format_certificate_command('replace-key', reference.id, '--revoke-now')}",
+                    exit_code=ExitCode.NEEDS_ATTENTION,
+                )
             errors = [attempt.get("error") for attempt in details["attempts"] if attempt["began"] not in known_attempts]
             if elapsed_seconds > _REVOCATION_GRACE_SECONDS:  # at first, the reason is only that it is in progress
                 errors += [version.get("unrevoked") for version in old_versions]
@@ -364,7 +397,7 @@ def restore_certificate(session: Session, /, deletion_id: str | None, new_name: 
         )
     if is_revoked:
         print_note("The certificate was revoked, so a new version was issued. Install that version on the client.")
-    elif record.get("csr") and not session.json:
+    elif record.get("csr") and not record.get("key_token") and not session.json:
         print_note(
             "The private key was not restored, because the server never had it (CSR). If an agent requested the "
             "certificate, put the entry back into its configuration: the agent installs the key that it has retained."

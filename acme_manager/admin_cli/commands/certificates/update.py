@@ -102,6 +102,8 @@ def update_certificate(
     stored = client.get("/certificate/metadata", reference.query)
     if not stored:
         raise CliError(f"the certificate {reference.label} does not exist")
+    if stored[0].get("key_token"):
+        del stored[0]["csr"]  # not a setting: the server asks the key's holder for each CSR
     _warn_if_not_moved(reference, stored[0], issuer, new_issuer)
     changes = encode_settings(options) | _encode_issuer_change(stored[0], new_issuer)
     changes.update(_encode_label_changes(stored[0].get("labels", ""), options))

@@ -43,13 +43,23 @@ def determine_who_generates_key(certificate: Certificate) -> Literal["server", "
 
 
 async def start_key_replacement(
-    certificate: Certificate, reason: RevocationReason, end_tokens: Collection[str], *, is_rate_limited: bool
+    certificate: Certificate,
+    reason: RevocationReason,
+    end_tokens: Collection[str],
+    *,
+    is_rate_limited: bool,
+    revoke_now: bool,
 ) -> BulkOperation:
     """Revoke the tokens with the IDs in `end_tokens`, start replacing the key, and record both for the audit log.
 
-    Raises InvalidRequest for a token that can't read the key, and the errors of `reject_order_on_hold` and
-    `replace_keys`.
+    With `revoke_now`, the revocation doesn't wait for the host's CSR. Raises InvalidRequest for a token that can't read
+    the key, and the errors of `reject_order_on_hold`, `replace_keys` and `revoke_compromised_versions`.
     """
+    if revoke_now and not (certificate.key_token and reason is RevocationReason.keyCompromise):
+        raise InvalidRequest(
+            "'revoke_now' applies only if an agent holds the key, and the reason is keyCompromise: omit 'revoke_now'",
+            "revoke_now",
+        )
     current_services().certificates.actions.reject_order_on_hold(None, certificate)
     request = current_request()
     key_compromise = current_services().features.bulk.key_compromise
@@ -62,6 +72,9 @@ async def start_key_replacement(
     )
     request.owner = certificate.owner
     request.audit_detail = f"reason: {reason.name}; bulk operation {operation.id}"
+    if revoke_now:
+        request.audit_detail += "; revoked without waiting for the host"
+        await current_services().certificates.deletion.revoke_compromised_versions(certificate)
     return operation
 
 

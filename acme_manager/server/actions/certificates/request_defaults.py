@@ -89,7 +89,7 @@ async def complete_update(
     """
     if params.dns_challenge or params.http_challenge:
         return params, []
-    if current.csr and params.csr == current.csr:  # the host's agent would undo the choice
+    if not current.has_managed_key and params.csr == current.csr:  # the host's agent would undo the choice
         return params, []
     issuer = params.move_to or (current.next_issuer if params.issuer == current.issuer else params.issuer)
     adds_names = not set(PreflightRequest.from_params(caller, params).names) <= set(current.identifiers)

@@ -51,6 +51,14 @@ def _format_sha256_cell(entry: CatalogueEntry) -> str:
     return format_exported_fingerprint(entry.certificate.leaf_sha256)
 
 
+def _get_key_source(entry: CatalogueEntry) -> str:
+    return "server" if entry.certificate.is_key_on_server else "host"
+
+
+def _find_key_host(entry: CatalogueEntry) -> str:
+    return current_services().orders.key_holders.find_host_name(entry.certificate.key_token)
+
+
 _FIELD_LABELS = {field.name: field.label for field in CERTIFICATE_FIELDS}
 
 
@@ -118,6 +126,11 @@ _EXPORT_COLUMNS = (  # scripts rely on the order
     CertificateTableColumn(key="deployment_status", label="Deployment", text=attrgetter("deployment.label")),
     CertificateTableColumn(key="sha256", label="SHA-256 fingerprint", text=_format_sha256_cell),
     CertificateTableColumn(key="health", label="Health", text=attrgetter("health.level")),
+    CertificateTableColumn(key="key_source", label="Key created by", text=_get_key_source),
+    CertificateTableColumn(key="key_host", label="Key kept on", text=_find_key_host),
+    CertificateTableColumn(
+        key="key_certified_at", label="Key in use since", text=_make_timestamp_getter("key_certified_at")
+    ),
 )
 
 

@@ -23,7 +23,9 @@ async def check_update(
     ordered = await _plan_order(caller, params, current)
     if ordered is None:
         return []
-    results = await current_services().preflight.check_request(caller, attrs.evolve(params, move_to=ordered.moved_to))
+    results = await current_services().preflight.check_request(
+        caller, attrs.evolve(params, move_to=ordered.moved_to), ordered
+    )
     # The advice about an existing certificate applies only to a new request.
     return [result for result in results if not (result.check == "certificate" and result.ok)]
 

@@ -52,6 +52,7 @@ class KeyReplacementResponse(msgspec.Struct, frozen=True, kw_only=True, omit_def
     - `operation`: the ID of the bulk operation that replaces the key.
     - `old_serial`: the serial number that will be revoked.
     - `key_generated_by`: who generates the new key. For `host`, a host without an agent must send a new CSR.
+    - `awaits_csr`: if true, the server has asked the host's agent for a CSR, and orders as soon as the agent answers.
     - `imported`: if true, you have to import a certificate with a new key, and revoke the old certificate at its CA.
     - `readers`: the tokens that can read a new server-generated key. Only shown to the admin API key.
     """
@@ -59,6 +60,7 @@ class KeyReplacementResponse(msgspec.Struct, frozen=True, kw_only=True, omit_def
     operation: str
     old_serial: str
     key_generated_by: Literal["server", "host", "acme_client"]
+    awaits_csr: bool = False
     imported: bool = False
     readers: list[KeyReaderToken] = []
 
@@ -140,7 +142,9 @@ async def replace_key() -> Response:
     await current_services().certificates.actions.wait_until_current(id)
     certificate = current_services().certificates.actions.get_for_change(id, caller)
     reason = parse_permanent_revocation_reason(params.reason)
-    operation = await start_key_replacement(certificate, reason, params.end_tokens, is_rate_limited=caller is not None)
+    operation = await start_key_replacement(
+        certificate, reason, params.end_tokens, is_rate_limited=caller is not None, revoke_now=params.revoke_now
+    )
     readers = (
         await current_services().features.bulk.key_compromise.list_tokens_reading_new_key(certificate)
         if caller is None
@@ -150,6 +154,7 @@ async def replace_key() -> Response:
         operation=operation.id,
         old_serial=certificate.serial,
         key_generated_by=determine_who_generates_key(certificate),
+        awaits_csr=bool(certificate.key_token),
         imported=certificate.imported,
         readers=[KeyReaderToken.from_token(token) for token in readers],
     )

@@ -168,7 +168,6 @@ async def update_certificate() -> Response:
     """
     viewer, caller, body = await authorize_and_read_params(CertificateEditParams, Scope.UPDATE)
     params = body.to_certificate_params()
-    _check_connection_before_write(viewer, caller.username, is_key_on_server=not params.csr)
     purpose = parse_queue_purpose()
     moved_from = await _authorize_moved_from(viewer, caller, body)
     audit_notes = []
@@ -179,6 +178,8 @@ async def update_certificate() -> Response:
     previous = None
     with suppress(CertificateNotFound, InvalidRequest, Unavailable):  # the update reports the error, or waits
         previous = current_services().certificates.actions.get_metadata(certificate_id)
+    has_agent_key = previous is not None and bool(previous.key_token)
+    _check_connection_before_write(viewer, caller.username, is_key_on_server=not (params.csr or has_agent_key))
     try:
         updated = await current_services().certificates.actions.update(
             caller,

@@ -8,6 +8,7 @@ import msgspec
 from msgspec import Meta
 
 from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.health.condition import CsrWait
 from acme_manager.domain.request_bodies import PreflightResult, RevocationReason
 from acme_manager.server.actions.certificates.lifetime_offer import LifetimeOffer
 from acme_manager.server.actions.certificates.listing import NameParameter
@@ -58,6 +59,8 @@ class OrderAttemptResponse(msgspec.Struct, frozen=True, kw_only=True):
       `read_rate_limit`, …) and the CA's response.
     - `retry_error`: for a running attempt, why a DNS record could not be written yet. The server is retrying.
     - `dns_wait_seconds`: set while a running attempt waits for its DNS records to spread; the length of the whole wait.
+    - `csr_wait`: set while a running attempt waits for a CSR from the host that holds the key.
+    - `csr_received_at`: when that CSR has arrived.
     - `request`: the requested settings, if the certificate does not exist yet.
     - `records`: the DNS-01 records; at most 20, with at most 8 name servers each.
     """
@@ -74,6 +77,8 @@ class OrderAttemptResponse(msgspec.Struct, frozen=True, kw_only=True):
     problem: str = ""
     retry_error: str = ""
     dns_wait_seconds: int = 0
+    csr_wait: CsrWait | None = None
+    csr_received_at: str = ""
     request: dict[str, Any] = {}
 
 

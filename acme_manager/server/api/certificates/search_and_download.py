@@ -163,6 +163,8 @@ class CertificateSummary(CertificateReference, frozen=True, kw_only=True):
     - `health`: what clients get. `status` is only the most urgent condition of the certificate and its deployment.
     - `message`, `remedy`: a description of the status, and the recommended action if there is a problem.
     - `key_source`: who generated the private key: `server` or `host`.
+    - `key_host`: the host whose agent holds the key and sends CSRs on request; otherwise empty.
+    - `key_certified_at`: when the certificate got its first version with the current key; null if that is unknown.
     - `sha256`: the fingerprint that browsers show. `fingerprint` is the value that agents compare.
     - `renews_at`: when the next renewal is planned.
     - `hosts`: the number of hosts that report the certificate.
@@ -179,6 +181,8 @@ class CertificateSummary(CertificateReference, frozen=True, kw_only=True):
     steps: Steps
     key_type: str
     key_source: str
+    key_host: str
+    key_certified_at: str | None
     serial: str
     fingerprint: str
     sha256: str
@@ -626,6 +630,8 @@ def _build_certificate_summary(entry: CatalogueEntry, health: Health, *, is_admi
         steps=condition.select_steps(is_admin=is_admin),
         key_type=entry.key_type,
         key_source="server" if certificate.is_key_on_server else "host",
+        key_host=current_services().orders.key_holders.find_host_name(certificate.key_token),
+        key_certified_at=format_optional_time(certificate.key_certified_at),
         serial=certificate.serial,
         fingerprint=certificate.fingerprint,
         sha256=certificate.leaf_sha256,

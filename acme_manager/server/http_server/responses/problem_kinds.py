@@ -221,6 +221,7 @@ PROBLEM_KINDS: Mapping[type[Exception], HttpProblemKind] = {
     errors.IssuanceFailed: HttpProblemKind(
         500, "issuance-failed", "The request to the CA failed", program=f"{_SEE_REMEDY} {_SEE_ISSUER_PROBLEM}"
     ),
+    errors.HostCsrTimedOut: _build_problem_kind_from_runbook(500, "host-csr-timed-out", "host_csr"),
     errors.OrderHeld: _build_problem_kind_from_runbook(500, "order-held", "order_held"),
     errors.PrivateCaFault: _build_problem_kind_from_runbook(
         500, "private-ca-fault", "private_ca", title="The private CA can't sign"

@@ -34,6 +34,7 @@ from acme_manager.domain.certificates.certificate import (
 from acme_manager.domain.health.condition import (
     REQUEST_REASON,
     REVOKE_AND_DELETE_REASON,
+    CsrWait,
     IssuanceAttempt,
     attempt_from_json,
 )
@@ -240,6 +241,23 @@ class IssuanceAttemptLog:
         finally:
             del attempt.record["dns_wait_seconds"]  # the next step or the outcome publishes this
 
+    @contextmanager
+    def record_csr_wait(self, id: CertificateId, wait: CsrWait) -> Iterator[None]:
+        """Show during the block that the current attempt waits for a host's CSR."""
+        attempt = self._active[id.key]
+        attempt.record["csr_wait"] = msgspec.to_builtins(wait)
+        self._publish_attempt(id.key, attempt)
+        try:
+            yield
+        finally:
+            del attempt.record["csr_wait"]  # the CSR's arrival or the outcome publishes this
+
+    def record_csr_received(self, id: CertificateId) -> None:
+        """Record that the host has sent the CSR for the current attempt."""
+        attempt = self._active[id.key]
+        attempt.record["csr_received_at"] = self.now_rfc3339()
+        self._publish_attempt(id.key, attempt)
+
     async def remove_pasted_private_keys(self) -> None:
         """As a new leader, remove the private keys that the first release left in requests."""
         async for entry, value in CooperativeIterator(self._shared.items(PREFIX)):
@@ -332,7 +350,14 @@ class IssuanceAttemptLog:
 
     def delete_failed_requests(self, id: CertificateId) -> None:
         """As the leader, delete the failed requests since the last other attempt. Raises NotLeader, NoQuorum."""
-        remaining = list(dropwhile(_is_failed_request, self._entries.get(id.key) or ()))
+        self._delete_latest_attempts(id, _is_failed_request)
+
+    def delete_interrupted_attempts(self, id: CertificateId) -> None:
+        """As the leader, delete the latest attempts if they were ended on purpose. Raises NotLeader, NoQuorum."""
+        self._delete_latest_attempts(id, lambda attempt: attempt.get("outcome") == INTERRUPTED)
+
+    def _delete_latest_attempts(self, id: CertificateId, is_selected: Callable[[Mapping[str, Any]], bool]) -> None:
+        remaining = list(dropwhile(is_selected, self._entries.get(id.key) or ()))
         if remaining:
             self._entries.put(id.key, remaining)
         else:
@@ -487,6 +512,7 @@ def _mark_running_as_interrupted(attempts: Sequence[dict[str, Any]]) -> bool:
     for attempt in running:
         attempt["outcome"] = INTERRUPTED
         attempt.pop("retry_error", None)
+        attempt.pop("csr_wait", None)
     return bool(running)
 
 

@@ -39,6 +39,7 @@ class AwaitedCsr(msgspec.Struct, frozen=True, kw_only=True):
     `replaces_key` is true if the current key already had to be replaced at that time.
     """
 
+    certificate_key: str
     token_id: str
     request: CsrRequest
     asked_at: datetime
@@ -92,6 +93,10 @@ class HostCsrStore:
     def find_awaited(self, certificate: Certificate) -> AwaitedCsr | None:
         """Return the request for which an order of a certificate waits."""
         return self.awaited.table.get(certificate.ref.uid) if self._token_id_by_uid else None
+
+    def list_certificates_waiting_since(self, time: datetime) -> set[str]:
+        """Return the keys of the certificates whose orders have waited for a CSR since a time, or for longer."""
+        return {entry.certificate_key for entry in self.awaited.table.records() if entry.asked_at <= time}
 
     def find_latest_request_time(self, token_id: str) -> datetime | None:
         """Return the time of the latest request that waits for a token's answer."""

@@ -7,6 +7,7 @@ from collections.abc import Container, Sequence
 from collections.abc import Set as AbstractSet
 from contextlib import suppress
 from functools import partial
+from itertools import dropwhile
 
 import attrs
 import structlog
@@ -21,6 +22,7 @@ from acme_manager.common.errors import (
     EditConflict,
     InvalidRequest,
     OperationInProgress,
+    RevocationPending,
     StorageDenied,
 )
 from acme_manager.common.portable.object_ids import shorten_id
@@ -234,6 +236,24 @@ class DeletionService:
         return await self.deps.jobs.start_or_join(
             job_key, (reason, key_compromised), revoke_and_withdraw
         ).wait_for_result()
+
+    async def revoke_compromised_versions(self, certificate: Certificate) -> None:
+        """Revoke a version and its valid predecessors, but keep the certificate. An order in progress continues.
+
+        Raises RevocationPending once all revocations are stored, and the other errors of `revoke_version`.
+        """
+        versions = await self.revocations.read_own_versions(certificate.id)
+        pending: RevocationPending | None = None
+        # A successor may have been stored meanwhile.
+        leaked = dropwhile(lambda version: version.info.serial != certificate.serial, versions)
+        for version in {version.info.serial: version for version in leaked if version.stored}.values():
+            if version.info.valid and not self.deps.issuers.is_manual(version.info.issuer):
+                try:
+                    await self.revoke_version(version, RevocationReason.keyCompromise, key_compromised=True)
+                except RevocationPending as error:
+                    pending = error
+        if pending is not None:
+            raise pending
 
     def _build_deletion_work(
         self,

@@ -261,7 +261,7 @@ def _describe_gained_names(certificate: Certificate, edited: Certificate, hosts:
 def _changes_key(certificate: Certificate, key_type: str, csr: str) -> bool:
     if csr:
         return not (certificate.csr and csrs_have_same_key(certificate.csr, csr))
-    return bool(key_type) and (bool(certificate.csr) or key_type.lower() != get_key_type(certificate))
+    return bool(key_type) and (not certificate.has_managed_key or key_type.lower() != get_key_type(certificate))
 
 
 def _can_get_renewal(holder: Holder, token: Token) -> bool:

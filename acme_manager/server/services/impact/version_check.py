@@ -87,7 +87,7 @@ class VersionChecker:
                 candidate = Candidate(
                     names=certificate.identifiers,
                     ca=identify_ca(issuer) if issuer else self.find_configured_ca(certificate.next_issuer),
-                    is_key_compromised=bool(certificate.csr) and self._has_compromised_key(current),
+                    is_key_compromised=not certificate.has_managed_key and self._has_compromised_key(current),
                 )
                 for reason in self.check(current, candidate).list_reasons(kinds):
                     affected.setdefault(reason, []).append(certificate)

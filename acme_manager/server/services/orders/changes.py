@@ -169,6 +169,7 @@ def build_reissue_request(current: Certificate) -> Certificate:
         ca="",
         primary_ca="",
         issued_at=0,
+        key_certified_at=0,
         updated_at=0,
         revoked_at=0,
         others="",

@@ -80,7 +80,7 @@ class IssuerFailover:
         no errors of its own.
         """
         cause = classify_issuance_error(error)
-        if not cause.allows_fallback and (requested.csr or not _is_bad_csr_error(error)):
+        if not cause.allows_fallback and not (requested.has_managed_key and _is_bad_csr_error(error)):
             return None
         own_issuer = requested.next_issuer
         former_issuer = requested.issuer if requested.moved_to else None

@@ -19,10 +19,11 @@ from msgspec.structs import replace
 from acme_manager.common.errors import (
     AcmeManagerError,
     Conflict,
+    HostCsrTimedOut,
     InvalidRequest,
-    IssuanceTimedOut,
     NewKeyRequired,
     OrderInProgress,
+    OrderWaitsForHost,
 )
 from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
 from acme_manager.domain.certificates.keys import (
@@ -34,11 +35,15 @@ from acme_manager.domain.certificates.keys import (
     validate_csr_names,
 )
 from acme_manager.domain.certificates.names import parse_identifier
-from acme_manager.domain.hosts.key_exchange import CsrRequest, resolve_key_type
+from acme_manager.domain.health.condition import CsrWait
+from acme_manager.domain.hosts.key_exchange import CsrRequest, describe_key_host, resolve_key_type
 from acme_manager.domain.hosts.machine_id import is_same_machine
 from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.domain.request_bodies import RevocationReason
+from acme_manager.domain.text.name_lists import format_truncated_name_list
+from acme_manager.server.services.activity.attempts import IssuanceAttemptLog
 from acme_manager.server.services.certificate_store.host_csrs import AwaitedCsr, HostCsrStore, NextCsr
+from acme_manager.server.services.hosts.key_holders import KeyHolders
 from acme_manager.server.services.hosts.reports.record import HostReport
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.server.services.orders.driver import ActiveOrder
@@ -74,6 +79,8 @@ class HostCsrExchange:
     _deps: NodeDeps
     _reports: HostReportRegistry
     _key_reuse: KeyReusePolicy
+    _key_holders: KeyHolders
+    _attempts: IssuanceAttemptLog
     _waiting: dict[str, _WaitingOrder] = attrs.field(factory=dict, init=False)  # by UID
     request_stated: trio.Event = attrs.field(factory=trio.Event, init=False)  # set and replaced for each awaited CSR
 
@@ -129,20 +136,25 @@ class HostCsrExchange:
             raise NewKeyRequired(_NEW_KEY_MESSAGE)
 
     async def wait_for_csr(self, order: ActiveOrder) -> None:
-        """Ask the host for an order's CSR, and add the answer to the order. Raises IssuanceTimedOut, Unavailable."""
+        """Ask the host for an order's CSR, and add the answer to the order. Raises HostCsrTimedOut, Unavailable."""
         assert order.current is not None
         current = order.current.certificate
         waiting = _WaitingOrder(awaited=self._build_awaited(order, current), job=order.job)
         remaining_seconds = (waiting.awaited.expires_at - self._deps.clock.now()).total_seconds()
         await order.save_record()
         uid = current.ref.uid
+        wait = self._describe_wait(waiting.awaited)
         self._waiting[uid] = waiting
         try:
             await self.store.awaited.edit(uid, lambda _: waiting.awaited)
             self.request_stated.set()
             self.request_stated = trio.Event()
-            with trio.move_on_after(max(remaining_seconds, _MIN_WAIT_SECONDS)):
-                await self._wait_for_answer(waiting)
+            with (
+                self._attempts.record_csr_wait(order.record.certificate.id, wait),
+                order.job.waiting_for_host(),
+                trio.move_on_after(max(remaining_seconds, _MIN_WAIT_SECONDS)),
+            ):
+                await self._wait_for_answer(waiting, wait)
         finally:
             del self._waiting[uid]
             if not _has_term_ended(order):
@@ -151,23 +163,21 @@ class HostCsrExchange:
                     await self.store.awaited.delete(uid)
         if not waiting.csr:
             await order.discard_record()
-            raise IssuanceTimedOut(
-                f"{self._describe_host(waiting.awaited.token_id)} has not sent a CSR, so nothing was ordered: check "
-                "that the host's agent runs, and repeat the request"
-            )
+            raise HostCsrTimedOut(f"{describe_key_host(wait.host)} has not sent a CSR, so nothing was ordered")
+        self._attempts.record_csr_received(order.record.certificate.id)
         order.record = order.record.with_host_csr(waiting.csr)
         await order.save_record()
 
-    async def _wait_for_answer(self, waiting: _WaitingOrder) -> None:
+    async def _wait_for_answer(self, waiting: _WaitingOrder, wait: CsrWait) -> None:
         if not waiting.job.quiet:  # the scheduler's renewals release their slots at once
             with trio.move_on_after(_CALLER_WAIT_SECONDS):
                 await waiting.answered.wait()
         if not waiting.answered.is_set():
             message = (
-                f"the order waits for a CSR from {self._describe_host(waiting.awaited.token_id)}, which the agent "
-                "sends at its next run. The order continues, so repeat the same request to get the result"
+                f"the order waits for {wait.describe()}, which the agent sends at its next run. The order continues, "
+                "so repeat the same request to get the result"
             )
-            error = OrderInProgress(message, _RETRY_AFTER_SECONDS)
+            error = OrderWaitsForHost(message, _RETRY_AFTER_SECONDS)
             waiting.job.set_interim_response(InterimJobResponse(error, join_timeout=_RETRY_AFTER_SECONDS))
             await waiting.answered.wait()
 
@@ -229,6 +239,7 @@ class HostCsrExchange:
         ):
             expires_at = min(expires_at, earlier.expires_at)  # or frequent leader changes would prevent the renewal
         return AwaitedCsr(
+            certificate_key=current.key,
             token_id=requested.key_token,
             request=request,
             asked_at=now,
@@ -265,9 +276,13 @@ class HostCsrExchange:
             return order.max_background_seconds
         return max(_MIN_WAIT_SECONDS, min(order.max_background_seconds, remaining_seconds / 2))
 
-    def _describe_host(self, token_id: str) -> str:
-        token = self._deps.state.tokens.get(token_id)
-        return f"the host {token.enrolled_host}" if token and token.enrolled_host else "the certificate's host"
+    def _describe_wait(self, awaited: AwaitedCsr) -> CsrWait:
+        return CsrWait(
+            host=self._key_holders.find_host_name(awaited.token_id),
+            names=format_truncated_name_list(awaited.request.names),
+            key_type=awaited.request.key_type,
+            until=awaited.expires_at.replace(microsecond=0),
+        )
 
 
 def _has_term_ended(order: ActiveOrder) -> bool:

@@ -13,6 +13,7 @@ from acme_manager.server.services.certificate_store.host_csrs import HostCsrStor
 from acme_manager.server.services.certificate_store.pending_csrs import PendingCsrStore
 from acme_manager.server.services.certificate_store.store import BeforeCreateHook, CertificateStore
 from acme_manager.server.services.certificate_store.take_over import CertificateTakeOver
+from acme_manager.server.services.hosts.key_holders import KeyHolders
 from acme_manager.server.services.hosts.name_lookup import HostNameLookup
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.server.services.impact.name_uses import NameUseFinder
@@ -54,6 +55,7 @@ class OrderServices:
     key_reuse: KeyReusePolicy
     host_csrs: HostCsrExchange
     host_csr_store: HostCsrStore
+    key_holders: KeyHolders
     version_checker: VersionChecker
     name_uses: NameUseFinder
     acceptance: OrderAcceptance
@@ -114,8 +116,16 @@ def build_order_services(  # noqa: PLR0913 one parameter for each dependency
     cancellation = OrderCancellation(deps, open_orders, orphaned_txt_records)
     key_reuse = KeyReusePolicy(deps.state, reports, revocation.revoked)
     host_csr_store = HostCsrStore(deps, activity.changes.wake_token)
-    deps.tasks.add_subscriptions(host_csr_store.subscribed)
-    host_csrs = HostCsrExchange(store=host_csr_store, deps=deps, reports=reports, key_reuse=key_reuse)
+    key_holders = KeyHolders(deps.state, reports)
+    deps.tasks.add_subscriptions(host_csr_store.subscribed, key_holders.subscribed)
+    host_csrs = HostCsrExchange(
+        store=host_csr_store,
+        deps=deps,
+        reports=reports,
+        key_reuse=key_reuse,
+        key_holders=key_holders,
+        attempts=activity.attempts,
+    )
     acceptance = OrderAcceptance(deps, version_checker, store)
     renewal_tests = RenewalTestResults(deps, activity.attempts)
     responders = ChallengeResponders(
@@ -187,6 +197,7 @@ def build_order_services(  # noqa: PLR0913 one parameter for each dependency
         key_reuse=key_reuse,
         host_csrs=host_csrs,
         host_csr_store=host_csr_store,
+        key_holders=key_holders,
         version_checker=version_checker,
         name_uses=name_uses,
         acceptance=acceptance,

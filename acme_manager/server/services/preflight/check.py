@@ -97,8 +97,13 @@ class PreflightChecker:
     probe_http01: ReachabilityCheck
     host_names: HostNameLookup
 
-    async def check_request(self, caller: Token, params: CertificateParams) -> list[PreflightResult]:
-        """Return the results of all checks of a request, in a fixed order. Errors are returned as results too."""
+    async def check_request(
+        self, caller: Token, params: CertificateParams, edited: Certificate | None = None
+    ) -> list[PreflightResult]:
+        """Return the results of all checks of a request, in a fixed order. Errors are returned as results too.
+
+        `edited` is the certificate that the request edits, if any.
+        """
         requested_id = CertificateId(caller.username, params.issuer, params.domain, params.name)
         stored = self.deps.state.certificates.get(requested_id.key)
         too_large = collect_validation_failures("request", validate_field_sizes, params, stored)
@@ -106,6 +111,8 @@ class PreflightChecker:
             return too_large
         await preparse_large_san_and_csr(params)
         request = PreflightRequest.from_params(caller, params)
+        if edited is not None and edited.key_token:
+            request = request.with_key_holder(edited.key_token)
         issuer = IssuerMetadataCache(self.deps.issuers, params.move_to or params.issuer, checks_account=True)
         probes = ProbeRecorder(self.probe_http01)
         results_by_check = await map_concurrently(

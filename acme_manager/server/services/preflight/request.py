@@ -29,7 +29,13 @@ from acme_manager.domain.access.token import Token
 from acme_manager.domain.alerts.runbook import get_runbook_entry
 from acme_manager.domain.certificates.certificate import Certificate, CertificateParams
 from acme_manager.domain.certificates.confusables import suggest_typo_correction
-from acme_manager.domain.certificates.keys import parse_csr, reject_hidden_csr_names, requests_client_auth
+from acme_manager.domain.certificates.keys import (
+    DEFAULT_KEY_TYPE,
+    parse_csr,
+    parse_key_type,
+    reject_hidden_csr_names,
+    requests_client_auth,
+)
 from acme_manager.domain.certificates.labels import validate_labels
 from acme_manager.domain.certificates.lifetime import compute_lifetime_days_to_request
 from acme_manager.domain.certificates.names import Identifier, IdentifierType, get_registered_domain, parse_identifier
@@ -93,6 +99,11 @@ class PreflightRequest(msgspec.Struct, frozen=True, kw_only=True):
         )
         return cls(caller=caller, params=params, names=tuple(names), name_errors=tuple(errors), certificate=certificate)
 
+    def with_key_holder(self, key_token: str) -> PreflightRequest:
+        """Return the request for a certificate whose key an agent holds. The order gets its CSR from that agent."""
+        certificate = replace(self.certificate, key_token=key_token)
+        return replace(self, params=attrs.evolve(self.params, csr=""), certificate=certificate)
+
     def at_ordering_issuer(self) -> PreflightRequest:
         """Return the request with the issuer that gets the order, which differs from the ID's issuer in a move."""
         issuer = self.params.move_to or self.params.issuer
@@ -141,6 +152,9 @@ def check_request_key(
 ) -> list[PreflightResult]:
     """Check that the CSR is valid, strong enough, and for these names; or that the server may create the key."""
     params = request.params
+    if request.certificate.key_token:
+        errors = collect_validation_failures("key", parse_key_type, params.key_type or DEFAULT_KEY_TYPE)
+        return errors or [PreflightResult(check="key", ok=True, detail="the private key stays on its host")]
     if params.csr and (request.name_errors or not request.names):
         return [PreflightResult(check="key", ok=None, detail="the CSR can't be checked until all names are valid")]
     csr_detail = "the CSR's key is strong enough, and the CSR is for exactly these names"

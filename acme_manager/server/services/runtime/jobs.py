@@ -7,8 +7,9 @@ different work on the same key is refused. A caller that disconnects does not en
 from __future__ import annotations
 
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable, Hashable
-from contextlib import asynccontextmanager
+import math
+from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterator
+from contextlib import asynccontextmanager, contextmanager
 from typing import Generic, TypeVar
 
 import attrs
@@ -67,6 +68,15 @@ class Job(Generic[T]):
         """Whether the job only waits for the CA."""
         return self.interim is not None and isinstance(self.interim.error, OrderInProgress) and not self.ended.is_set()
 
+    @contextmanager
+    def waiting_for_host(self) -> Iterator[None]:
+        """Keep the job from counting as stalled during the block. The CA's time starts afterwards."""
+        self.started_at = math.inf
+        try:
+            yield
+        finally:
+            self.started_at = trio.current_time()
+
     async def wait_for_result(self) -> T:
         """Wait for the job and return its value, or raise its error or the error of its interim response."""
         if self.interim is not None:  # this caller joins late, and waits as long as the first ones did
@@ -76,7 +86,7 @@ class Job(Generic[T]):
             await self.response_ready.wait()
         error = self.error if self.ended.is_set() or self.interim is None else self.interim.error
         if isinstance(error, OrderInProgress) and self.interim is not None:
-            error = OrderInProgress(str(error), max(1.0, self.interim.retry_at - trio.current_time()))
+            error = type(error)(str(error), max(1.0, self.interim.retry_at - trio.current_time()))
         if error is not None:
             raise error.with_traceback(None)
         value: T = self.value  # type: ignore[assignment]  # T may itself be optional

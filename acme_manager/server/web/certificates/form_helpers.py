@@ -167,7 +167,7 @@ def certificate_to_form(certificate: Certificate) -> Form:
         **texts,
         "domain": domain_to_unicode(certificate.domain),
         "san": "\n".join(domain_to_unicode(name) for name in certificate.san.split(",")),
-        "key": "kept" if certificate.csr else "server",
+        "key": "server" if certificate.has_managed_key else "kept",
         "key_type": certificate.key_type.upper(),
         "challenge": f"{kind}:{name}" if name else "",
     }
@@ -176,18 +176,22 @@ def certificate_to_form(certificate: Certificate) -> Form:
 
 def build_certificate_baseline_form(certificate: Certificate, **extra_fields: str) -> Form:
     """Return the values that detect concurrent edits. A renewal changes none but `extra_fields`."""
-    extra_fields |= {
-        "whose_key": f"from the CSR with the key hash {derive_key_identifier(certificate)[:16]}"
-        if certificate.csr
-        else "created by the server"
-    }
+    extra_fields |= {"whose_key": _describe_key_origin(certificate)}
     return Form({**certificate_to_form(certificate).fields, **{name: (value,) for name, value in extra_fields.items()}})
+
+
+def _describe_key_origin(certificate: Certificate) -> str:
+    if certificate.key_token:
+        return f"created by the host with the token {certificate.key_token}"
+    if certificate.csr:
+        return f"from the CSR with the key hash {derive_key_identifier(certificate)[:16]}"
+    return "created by the server"
 
 
 def build_form_from_last_attempt(certificate_id: CertificateId) -> Form:
     """Return the request form, filled in with the known parameters of the last attempt."""
     request = get_last_requested_settings(certificate_id)
-    key_fields = {"key": ("csr",), "csr": (request.csr,)} if request.csr else {"key": ("",)}
+    key_fields = {"key": ("",)} if request.has_managed_key else {"key": ("csr",), "csr": (request.csr,)}
     return Form({**certificate_to_form(request).fields, **key_fields})
 
 
@@ -269,7 +273,7 @@ async def run_form_preflight(
             PreflightResult(check="request", ok=False, detail=field_error.message)
             for field_error in error.validation_errors
         ]
-    results = await current_services().preflight.check_request(viewer.get_acting_token(owner), params)
+    results = await current_services().preflight.check_request(viewer.get_acting_token(owner), params, current)
     if viewer.admin:
         existing_owners = current_services().access.owners.list_owners()
         owner_result = None if owner in existing_owners else _check_new_owner_name(owner, existing_owners)

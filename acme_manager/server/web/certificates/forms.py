@@ -646,6 +646,7 @@ async def _build_update_form_context(
         is_blocked=False,
         preflight_results=preflight_results,
         is_key_exposed=bool(current.revoked_at) or current_services().certificates.actions.is_key_disclosed(current),
+        key_host=current_services().orders.key_holders.find_host_name(current.key_token),
         has_challenge_failed=condition.remedy is ConditionRemedy.DNS,
     )
 

@@ -53,6 +53,7 @@ async def show_replace_key_form(viewer: Viewer, form: Form, error: BaseException
         certificate=certificate,
         key_generator=determine_who_generates_key(certificate),
         agent_hosts=[host.report.host for host, installed in holdings if installed.listed],
+        key_host=current_services().orders.key_holders.find_host_name(certificate.key_token),
         key_readers=readers,
         host_token_ids={token_id for host, _ in holdings for token_id in host.senders},
         impact=await current_services().impact.analyze_certificate(
@@ -73,7 +74,11 @@ async def submit_replace_key(viewer: Viewer, form: Form) -> Response:
     if end_tokens:
         viewer.require_token_manager(certificate.owner)
     await start_key_replacement(
-        certificate, parse_permanent_revocation_reason(form["reason"]), end_tokens, is_rate_limited=not viewer.admin
+        certificate,
+        parse_permanent_revocation_reason(form["reason"]),
+        end_tokens,
+        is_rate_limited=not viewer.admin,
+        revoke_now=form.is_checked("revoke_now"),
     )
     flash = "new-key-required" if certificate.imported else "replacing-key"
     return redirect_to(build_certificate_page_url(certificate, flash=flash))

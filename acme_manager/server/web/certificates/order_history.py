@@ -8,7 +8,7 @@ from typing import Any
 
 from acme_manager.common.ports.issuance import IssuanceStep
 from acme_manager.domain.alerts.severity import Severity
-from acme_manager.domain.health.condition import MAX_ATTEMPT_DURATION, REVOKE_AND_DELETE_REASON
+from acme_manager.domain.health.condition import REVOKE_AND_DELETE_REASON, attempt_from_json
 from acme_manager.domain.times import parse_timestamp
 from acme_manager.server.services.activity.attempts import DELETED, FAILED, INTERRUPTED, ISSUED, REMOVED, RUNNING
 
@@ -35,14 +35,16 @@ def format_attempt_for_template(record: Mapping[str, Any], now: datetime) -> dic
     """Return a stored attempt (services/activity/attempts.py) with the derived fields that templates need."""
     outcome = str(record.get("outcome", ""))
     began = parse_timestamp(record.get("began"))
-    if outcome == RUNNING and began is not None and now >= began + MAX_ATTEMPT_DURATION:
+    if outcome == RUNNING and began is not None and not attempt_from_json(record).is_in_progress(now):
         outcome = INTERRUPTED
     severity, label = _OUTCOME_BADGES.get(outcome, (Severity.WARN, outcome))
     completed_at = {str(step.get("step")): parse_timestamp(step.get("at")) for step in record.get("steps", ())}
     is_order = record.get("reason") != REVOKE_AND_DELETE_REASON
+    steps = [] if record.get("csr_wait") else build_issuance_progress_steps(outcome, completed_at)
     return {
         **dict.fromkeys(("reason", "issuer", "error", "retry_error", "problem", "records"), ""),
         "dns_wait_seconds": 0,
+        "csr_wait": None,
         **record,
         "severity": severity,
         "label": label,
@@ -51,7 +53,7 @@ def format_attempt_for_template(record: Mapping[str, Any], now: datetime) -> dic
         "failed": outcome in {FAILED, INTERRUPTED},
         "began": began,
         "ended": parse_timestamp(record.get("ended")),
-        "steps": _add_step_durations(build_issuance_progress_steps(outcome, completed_at), began),
+        "steps": _add_step_durations(steps, parse_timestamp(record.get("csr_received_at")) or began),
     }
 
 

@@ -191,6 +191,8 @@ class ApprovalRequestQueue:
         stored_id = self._certificates.resolve_id(
             CertificateId(caller.username, params.issuer, params.domain, params.name)
         )
+        if edited is not None and edited.key_token:  # a renewal would outdate the CSR that the caller has repeated
+            params = attrs.evolve(params, csr="")
         queued = QueuedRequest(
             owner=caller.username,
             params=attrs.evolve(params, domain=stored_id.domain),

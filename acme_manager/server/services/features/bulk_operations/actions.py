@@ -31,6 +31,7 @@ from acme_manager.domain.request_bodies import OperationParams
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import MILLISECONDS_PER_DAY, to_unix_milliseconds
 from acme_manager.server.services.access.issuance_policy import CertificateAuthorizer
+from acme_manager.server.services.certificate_store.host_csrs import HostCsrStore
 from acme_manager.server.services.certificate_store.take_over import CertificateTakeOver
 from acme_manager.server.services.features.bulk_operations.directives import BulkDirectives
 from acme_manager.server.services.features.bulk_operations.drills import ReplacementDrills
@@ -75,6 +76,7 @@ class BulkOperations:
     previewer: BulkOperationPreviewer
     drills: ReplacementDrills
     authorization: CertificateAuthorizer
+    host_csrs: HostCsrStore
     is_undeployed: UndeployedPredicate = attrs.field(default=lambda _: False)
     progress_trackers: BulkProgressTrackerCache = attrs.field(
         default=attrs.Factory(
@@ -103,7 +105,8 @@ class BulkOperations:
         """Return the progress of an operation."""
         if operation.state.is_final:
             return BulkOperationProgress.from_finished_operation(operation)
-        return (await self.progress_trackers.get_refreshed_tracker(operation)).compute_progress(self.directives)
+        tracker = await self.progress_trackers.get_refreshed_tracker(operation)
+        return tracker.compute_progress(self.directives, self.host_csrs)
 
     async def preview_operation(self, kind: BulkOperationKind, params: OperationParams) -> BulkOperationPreview:
         """Estimate what an operation would do if it started now. Raises InvalidRequest."""

@@ -211,6 +211,7 @@ class BulkOperationPreviewer:
                 *(await self._describe_side_effects(operation, selected, tracker.beside)),
                 *(await build_selection_warnings(self.directives, operation, selected)),
                 *(self._build_unknown_owner_warnings(operation) if selected else ()),
+                *_build_agent_key_warnings(operation, selected),
                 *self._build_general_warnings(operation, tracker, issuers, host_keys_without_client, clients),
                 *(
                     f"{name} does not announce upcoming revocations: specify the serial numbers"
@@ -401,6 +402,20 @@ class BulkOperationPreviewer:
             yield f"certificates that their ACME clients will renew in an upcoming run: {clients}"
         if operation.selector.ari:
             yield "this preview uses cached renewal windows (ARI); they are refreshed when the operation starts"
+
+
+def _build_agent_key_warnings(operation: BulkOperation, selected: Sequence[Certificate]) -> Iterator[str]:
+    """Warn about the orders that wait for a host, whose time the estimate doesn't include."""
+    count = sum(
+        certificate.key_holder is KeyHolder.AGENT
+        and (operation.requires_new_keys or operation.new_key_type not in {"", get_key_type(certificate)})
+        for certificate in selected
+    )
+    if count and operation.kind is not BulkOperationKind.REVOKE:
+        yield (
+            f"certificates that wait for a CSR from their host: {count}. A connected agent answers within seconds, and "
+            "other agents at their next run. Until then, these certificates are neither replaced nor revoked"
+        )
 
 
 def _build_key_type_failure(certificate: Certificate) -> BulkOperationFailure:

@@ -31,6 +31,7 @@ from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import from_unix_milliseconds, to_unix_milliseconds
 from acme_manager.server.services.access.issuance_policy import CertificateAuthorizer
+from acme_manager.server.services.certificate_store.host_csrs import HostCsrStore
 from acme_manager.server.services.features.bulk_operations.directives import BulkDirectives
 from acme_manager.server.services.features.bulk_operations.imported import describe_manual_step
 from acme_manager.server.services.runtime.queues import KeyBacklog
@@ -42,6 +43,7 @@ NOT_REVOKED_CAUSE = "not_revoked"
 The certificate itself was replaced.
 """
 _DEPLOYMENT_GRACE_MILLISECONDS = 86_400_000
+_CONNECTED_HOST_ANSWER_TIME = timedelta(seconds=30)  # until then, an order counts as being in progress
 _NOT_REVOKED_MESSAGE = (
     "an earlier version of the certificate was not revoked, because its ACME client has not confirmed the replacement:"
     " if that version is no longer in use, revoke the earlier versions on the certificate's page "
@@ -245,10 +247,11 @@ class BulkProgressTracker:
             self._renewed.add(key)
 
     def compute_progress(
-        self, directives: BulkDirectives, is_ari_pending: Callable[[str], bool] | None = None
+        self, directives: BulkDirectives, host_csrs: HostCsrStore, is_ari_pending: Callable[[str], bool] | None = None
     ) -> BulkOperationProgress:
         """Return the progress at the last scan. `is_ari_pending` tells whether an ARI request for a key is open."""
         pending_keys = filter(is_ari_pending, self.candidates - self._ari_failed) if is_ari_pending else ()
+        unanswered = host_csrs.list_certificates_waiting_since(self._clock.now() - _CONNECTED_HOST_ANSWER_TIME)
         removed = directives.count_deleted_before_processing(self.operation)
         renewals = ((key, self._state.renewals.get(key)) for key in sorted(self._failed)[:MAX_RECORDED_FAILURES])
         failures = [
@@ -268,7 +271,7 @@ class BulkProgressTracker:
             total=max(self.operation.total, len(self.left) + len(self._renewed) + removed),
             left=len(self.left),
             failed=len(self._failed) + len(self._waiting_for_person),
-            waiting_for_host=len(self._waiting_for_host),
+            waiting_for_host=len(self._waiting_for_host | (unanswered & self.left)),
             unasked=len(self._ari_failed) + sum(1 for _ in pending_keys),
             removed=removed,
             spared=len(not_revoked),

@@ -8,7 +8,7 @@ expire goes first.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Collection, Iterator, Mapping
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from datetime import datetime, timedelta
 from functools import partial
 
@@ -34,10 +34,11 @@ from acme_manager.common.errors import (
 from acme_manager.common.observability.metrics import METRIC_PREFIX
 from acme_manager.common.util.concurrency import CooperativeIterator, WakeupEvent, run_in_background
 from acme_manager.domain.bulk_operations.operation import BulkOperation, BulkOperationKind, BulkOperationState
-from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.domain.clock_skew import should_wait_until
 from acme_manager.domain.orders.causes import classify_issuance_error, clear_renewal_failures, record_renewal_failure
 from acme_manager.domain.times import to_unix_milliseconds
+from acme_manager.server.services.activity.attempts import IssuanceAttemptLog
 from acme_manager.server.services.audit.context import acting_for
 from acme_manager.server.services.certificates.wiring import CertificateServices
 from acme_manager.server.services.features.bulk_operations.actions import BulkOperations
@@ -46,8 +47,10 @@ from acme_manager.server.services.features.bulk_operations.drills import Replace
 from acme_manager.server.services.features.bulk_operations.progress import BulkOperationProgress, BulkProgressTracker
 from acme_manager.server.services.hosts.reports.registry import HOSTS_WORKER, HostReportRegistry
 from acme_manager.server.services.orders.open_orders import OpenOrders
+from acme_manager.server.services.orders.records import OrderRecord
 from acme_manager.server.services.renewal.renewals import RenewalScheduler
 from acme_manager.server.services.runtime.dependencies import NodeDeps
+from acme_manager.server.services.runtime.jobs import Job
 from acme_manager.server.services.runtime.queues import PerIssuerWorkQueue
 
 _log = structlog.get_logger(__name__)
@@ -83,6 +86,7 @@ class BulkOperationRunner:
     _operations: BulkOperations
     _drills: ReplacementDrills
     _open_orders: OpenOrders
+    _attempts: IssuanceAttemptLog
     _renewals: RenewalScheduler
     _revocation_queue: BulkRevocationQueue
     _reports: HostReportRegistry
@@ -147,10 +151,30 @@ class BulkOperationRunner:
         self._checked_at = began
         for ended_id in self._run_states.keys() - {operation.id for operation in self._directives.open}:
             self._drop_run_state(ended_id)
+        for record in tuple(self._open_orders.records.values()):
+            await self._withdraw_if_aborted(record.certificate.id)
         for operation in self._directives.open:
             await self._check_operation(operation)
         self._revocation_queue.start_queued_revocations(self._nursery, self.wakeup.notify)
         self._cooldown_until = began + _SCAN_COOLDOWN_FACTOR * (trio.current_time() - began)
+
+    async def _withdraw_if_aborted(self, id: CertificateId) -> None:
+        """End an order that an aborted operation has started, and that still waits for its host's CSR."""
+
+        async def withdraw(_job: Job[None]) -> None:
+            await self._open_orders.withdraw(id)
+            self._attempts.delete_interrupted_attempts(id)
+
+        record = self._open_orders.get_record(id)
+        if record is not None and not record.csr and self._is_for_aborted_operation(record):
+            with suppress(AcmeManagerError):  # the next check tries again
+                await self._deps.jobs.start_or_join(id.key, "withdraw", withdraw, supersedes=True).wait_for_result()
+
+    def _is_for_aborted_operation(self, record: OrderRecord) -> bool:
+        operations = filter(None, map(self._directives.table.get, record.directive_ids))
+        return any(
+            operation.state is BulkOperationState.ABORTED and operation.id in record.reason for operation in operations
+        )
 
     def _on_operation_changed(self, _id: str = "") -> None:
         self._dirty = True
@@ -191,7 +215,9 @@ class BulkOperationRunner:
         if operation.state is BulkOperationState.RUNNING:
             await self._start_remaining_work(operation, run_state, tracker)
             await tracker.scan_changed_certificates()
-        progress = tracker.compute_progress(self._directives, self._renewals.is_ari_refresh_pending)
+        progress = tracker.compute_progress(
+            self._directives, self._operations.host_csrs, self._renewals.is_ari_refresh_pending
+        )
         unrevoked = self._open_orders.pending_revocation_count if operation.revokes else 0
         self._report_progress(operation, run_state, progress, unrevoked)
         run_state.already_busy_keys.intersection_update(self._deps.jobs.running_keys())

@@ -74,6 +74,7 @@ class HostDeployment(msgspec.Struct, frozen=True, kw_only=True):
     revoked: bool = False  # the host still has a revoked version
     untrusted: bool = False  # the host has a version whose chain clients reject
     has_leaked_key: bool = False  # the host has an earlier version whose key is compromised
+    has_agent_key: bool = False  # no other token can install the certificate
     services: Sequence[HostDeployment] = ()  # the state of each service, if several services use the certificate
     uncovered_names: Sequence[str] = ()  # that get the certificate from a site, although it does not cover them
 
@@ -517,6 +518,7 @@ class HostEvaluator:
             revoked=revoked,
             untrusted=untrusted,
             has_leaked_key=has_leaked_key,
+            has_agent_key=bool(facts.certificate.key_token),
         )
 
     def _evaluate_missing_certificate(

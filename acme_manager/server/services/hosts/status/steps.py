@@ -72,6 +72,8 @@ def choose_steps(fault: HostFault, *, may_name_token: bool) -> Steps:
         steps = fill_argument(steps, "SITE", shlex.join(names[0] for names in sites if names))
     if host.has_only_trust_targets:
         steps = fill_argument(steps, "CERTIFICATE", "--target TARGET --issuer ISSUER")
+    if any(deployment.has_agent_key for deployment in host.managed_deployments):  # the host orders for new keys
+        steps = fill_argument(steps, "host add CERTIFICATE", f"host add --owner {shlex.quote(host.owner)}")
     arguments = {"HOST": host.name}
     deployment = fault.deployment or next(iter(host.managed_deployments), None)
     if deployment is not None:

@@ -14,6 +14,7 @@ from acme_manager.domain.alerts.problem import Problem
 from acme_manager.domain.alerts.visibility import OwnerFilter, Reader, Subject, can_see
 from acme_manager.server.services.activity.attempts import IssuanceAttemptLog
 from acme_manager.server.services.activity.fetches import CertificateFetchLog
+from acme_manager.server.services.certificate_store.host_csrs import HostCsrStore
 from acme_manager.server.services.certificate_store.shared_names import SharedNameMonitor
 from acme_manager.server.services.certificates.deleted_clients import DeletedClientCertificates
 from acme_manager.server.services.deployments.downloads import DownloadedCopies
@@ -24,6 +25,7 @@ from acme_manager.server.services.features.discovery.expiry import DiscoveredExp
 from acme_manager.server.services.features.discovery.inventory import DiscoveryInventory
 from acme_manager.server.services.features.endpoints.registry import EndpointRegistry
 from acme_manager.server.services.features.migrations.waiting import WaitingProposals
+from acme_manager.server.services.hosts.key_holders import KeyHolders
 from acme_manager.server.services.hosts.name_lookup import HostNameLookup
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.server.services.hosts.status.catalogue import HostCatalogue
@@ -71,6 +73,8 @@ class ProblemSources:
     fetches: CertificateFetchLog
     reports: HostReportRegistry
     host_names: HostNameLookup
+    host_csrs: HostCsrStore
+    key_holders: KeyHolders
     downloads: DownloadedCopies
     follow_ups: FollowUps
     token_dependents: TokenDependentFinder

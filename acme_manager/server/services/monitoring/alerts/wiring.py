@@ -128,6 +128,8 @@ def build_alert_services(  # noqa: PLR0913, PLR0917 one parameter for each sourc
         downloads=downloads,
         follow_ups=deps.follow_ups,
         token_dependents=impact.token_dependents,
+        host_csrs=core.orders.host_csr_store,
+        key_holders=core.orders.key_holders,
         fetches=core.activity.fetches,
     )
     for rule in RULES:

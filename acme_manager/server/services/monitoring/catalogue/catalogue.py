@@ -351,7 +351,7 @@ class CatalogueRowCache:
             awaits_key_replacement=requirements.revoke is RevocationReason.keyCompromise,
             has_revoked_serial=self.state.serials.look_up(certificate).is_revoked,
             disclosed=self.state.is_key_disclosed(certificate),
-            host_key=not certificate.is_key_on_server,
+            host_key=not certificate.has_managed_key,
             client_activity=self._acme_orders.judge(certificate, now),
             attempt=attempt,
         )

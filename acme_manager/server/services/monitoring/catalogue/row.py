@@ -295,8 +295,10 @@ def is_short_rsa_key(key_type: str) -> bool:
     return bits != key_type and bits.isdecimal() and int(bits) < _MIN_RSA_BITS
 
 
-def _estimate_key_age_days(row: CatalogueRow, unix_now: float) -> float:
-    """Return the minimum age in days: hosts send a key once, and renewals come after half of the lifetime at least."""
+def _compute_key_age_days(row: CatalogueRow, unix_now: float) -> float:
+    """Return a key's age. Without a stored time, assume one key, and renewals after half of the lifetime."""
+    if row.certificate.key_certified_at:
+        return (unix_now - row.certificate.key_certified_at / 1000) / SECONDS_PER_DAY
     return (unix_now - row.issued) / SECONDS_PER_DAY + row.certificate.renewal_count * row.lifetime_days / 2
 
 
@@ -321,7 +323,7 @@ WEAKNESSES: Mapping[str, WeaknessRule] = {
         lambda rows, unix_now: [
             row
             for row in rows
-            if not row.certificate.is_key_on_server and _estimate_key_age_days(row, unix_now) >= _OLD_KEY_AGE_DAYS
+            if not row.certificate.is_key_on_server and _compute_key_age_days(row, unix_now) >= _OLD_KEY_AGE_DAYS
         ],
     ),
     "no_expiry": WeaknessRule(

@@ -102,6 +102,11 @@ class DeploymentCauses:
         """Return the problem of a host that no longer reports."""
         return self._unreachable_agents.get((owner, host_name), "")
 
+    def find_stopped_agent(self, owner: str, host_name: str) -> str:
+        """Return the problem of a host that no longer reports, or whose agent is refused."""
+        host = self._stopped_hosts.get((owner, host_name))
+        return self._stopped_agents[host.alert_key] if host else ""
+
     def find_closed_port_cause(self, facts: ClosedPort) -> str:
         """Return the problem that shows that the whole machine or web server is down, not only its port 80."""
         causes = [

@@ -20,6 +20,7 @@ from acme_manager.server.services.monitoring.alerts.fixes.certificate_fix import
 from acme_manager.server.services.monitoring.alerts.grouping import CertificateCase
 from acme_manager.server.services.monitoring.alerts.health.failed_renewal_tests import ClosedPort, CutOffRelay
 from acme_manager.server.services.monitoring.alerts.node_state import NodeState
+from acme_manager.server.services.monitoring.alerts.rules.key_holder_alerts import SilentKeyHolder
 
 _RETRY_ADVICE = "The cause of this failure is no longer detected. Retry now, or wait for the next automatic attempt."
 _REPEAT_ADVICE = "The cause of this failure is no longer detected. Repeat the request."
@@ -60,14 +61,19 @@ def _find_cause(
     problem: Problem, installation: InstallationCauses, orders: OrderCauses, deployments: DeploymentCauses
 ) -> str:
     facts = problem.facts
-    if isinstance(facts, HostFault):
-        return deployments.find_host_cause(facts)
-    if isinstance(facts, CertificateCase):
-        return orders.find_cause(facts)
-    if isinstance(facts, EndpointStatus):
-        return deployments.find_endpoint_cause(problem.code, facts)
-    if isinstance(facts, CutOffRelay):
-        return deployments.find_unreachable_agent(facts.owner, facts.host)
-    if isinstance(facts, ClosedPort):
-        return deployments.find_closed_port_cause(facts)
-    return installation.find_cause(problem)
+    match facts:
+        case HostFault():
+            cause = deployments.find_host_cause(facts)
+        case CertificateCase():
+            cause = orders.find_cause(facts)
+        case EndpointStatus():
+            cause = deployments.find_endpoint_cause(problem.code, facts)
+        case CutOffRelay():
+            cause = deployments.find_unreachable_agent(facts.owner, facts.host)
+        case SilentKeyHolder():
+            cause = deployments.find_stopped_agent(facts.owner, facts.host)
+        case ClosedPort():
+            cause = deployments.find_closed_port_cause(facts)
+        case _:
+            cause = installation.find_cause(problem)
+    return cause

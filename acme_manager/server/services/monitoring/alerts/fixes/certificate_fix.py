@@ -146,6 +146,8 @@ def explain_why_not_repeatable(case: CertificateCase, attempts: IssuanceAttemptL
     """Return why the server can't repeat the action that has failed; empty if it can."""
     if case.condition.code is not ConditionCode.REQUEST_FAILED:
         return "" if case.condition.next_try else "no failed renewal is waiting for a retry: follow the alert's advice"
+    if not case.has_certificate and case.about.key_token:
+        return "only the host that holds the key can repeat this request: run 'sudo acme-manager-client sync' there"
     attempt = next(iter(attempts.latest_attempts(case.id)), {})
     if case.has_certificate and not str(attempt.get("reason", "")).startswith(REQUESTED_RENEWAL_REASON_PREFIX):
         return "a failed change can't be retried: edit the certificate again, or repeat the command that has failed"
@@ -162,7 +164,7 @@ def _needs_another_issuer(condition: CertificateCondition, issuer: str, unavaila
 def _needs_new_csr(case: CertificateCase) -> bool:
     """Return True if a renewal would send the CSR of a compromised key again."""
     is_compromised = case.condition.code is ConditionCode.KEY_DISCLOSED or bool(case.about.revoked_at)
-    return is_compromised and not case.about.is_key_on_server
+    return is_compromised and not case.about.has_managed_key
 
 
 def _iter_steps(case: CertificateCase, *, is_repeatable: bool) -> Iterator[FixStep]:

@@ -29,6 +29,10 @@ from acme_manager.server.services.monitoring.alerts.rules.follow_up_alerts impor
 from acme_manager.server.services.monitoring.alerts.rules.host_alerts import find_host_problems
 from acme_manager.server.services.monitoring.alerts.rules.identities import find_unrequested_identities
 from acme_manager.server.services.monitoring.alerts.rules.kept_key_rights import find_kept_key_rights
+from acme_manager.server.services.monitoring.alerts.rules.key_holder_alerts import (
+    find_certificates_without_key_holder,
+    find_unanswered_csr_requests,
+)
 from acme_manager.server.services.monitoring.alerts.rules.loss_alerts import find_lost_credentials, find_lost_names
 from acme_manager.server.services.monitoring.alerts.rules.operation_alerts import find_paused_operations
 from acme_manager.server.services.monitoring.alerts.rules.proposal_alerts import find_waiting_proposals
@@ -112,6 +116,8 @@ RULES: Sequence[Rule] = (
     Rule("ACME clients", _skip_if_unseen(find_pending_acme_clients)),
     Rule("refused agents", _skip_if_unseen(find_refused_agents)),
     Rule("renewal loops", find_renewal_loops),
+    Rule("unanswered CSR requests", find_unanswered_csr_requests, is_large=True),
+    Rule("key holders", find_certificates_without_key_holder, is_large=True),
     Rule("bulk operations", find_paused_operations),
     Rule("tokens", find_expiring_tokens, Effect.UNMANAGED_HEALTH),
     Rule(

@@ -14,7 +14,9 @@ def make_next_csr(key: str, number: int) -> NextCsr:
 
 def make_awaited_csr(key: str, number: int) -> AwaitedCsr:
     request = CsrRequest(id=str(number), names=("shop.example",), key_type="ec256", is_awaited=True)
-    return AwaitedCsr(token_id=key, request=request, asked_at=NOW, expires_at=NOW + timedelta(days=1))
+    return AwaitedCsr(
+        certificate_key="alice/www", token_id=key, request=request, asked_at=NOW, expires_at=NOW + timedelta(days=1)
+    )
 
 
 SAMPLES = [Sample(NEXT_CSRS, make_next_csr), Sample(AWAITED_CSRS, make_awaited_csr)]

@@ -66,6 +66,7 @@ def make_runner(harness, renewals, registry) -> BulkOperationRunner:
         operations=harness.operations,
         drills=harness.services.features.bulk.drills,
         open_orders=harness.issuing.open_orders,
+        attempts=harness.services.orders.attempts,
         renewals=renewals,
         revocation_queue=BulkRevocationQueue(
             deps=harness.base, directives=harness.operations.directives, lifecycle=harness.services.certificates

@@ -1,0 +1,100 @@
+"""Reports the hosts that don't send a CSR for which an order waits, and the certificates whose key holder is gone."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import timedelta
+
+import msgspec
+
+from acme_manager.common.util.concurrency import CooperativeIterator
+from acme_manager.domain.alerts.facts import ProblemFacts
+from acme_manager.domain.alerts.problem import Fix, Problem
+from acme_manager.domain.alerts.visibility import Subject
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.titles import build_certificate_page_url, format_certificate_title
+from acme_manager.domain.health.condition_rules import URGENT_REPLACEMENT_CODES
+from acme_manager.domain.hosts.key_exchange import describe_key_host
+from acme_manager.domain.times import format_utc_time, from_unix_milliseconds
+from acme_manager.server.services.certificate_store.host_csrs import AwaitedCsr
+from acme_manager.server.services.monitoring.alerts.node_state import NodeState
+
+_MAX_QUIET_WAIT = timedelta(hours=2)  # an agent that cron runs hourly has had its turn by then
+_TOKEN_ASSIGNMENT_TIME = timedelta(hours=1)  # the install command orders first, and then gets the host's token
+_RELEASE_WITHOUT_CSRS = "0.6.0"
+
+
+class SilentKeyHolder(msgspec.Struct, ProblemFacts, frozen=True):
+    """The host that holds a key and sends no CSR. A problem of its agent is the cause."""
+
+    owner: str
+    host: str
+
+
+async def find_unanswered_csr_requests(state: NodeState) -> Sequence[Problem]:
+    """Return a problem for each order that has waited too long for its host, or whose host can't answer."""
+    key_holders = state.sources.key_holders
+    urgent_keys = {case.id.key for case in state.cases if case.condition.code in URGENT_REPLACEMENT_CODES}
+    problems = []
+    async for awaited in CooperativeIterator(tuple(state.sources.host_csrs.awaited.table.records())):
+        certificate = state.cluster_state.certificates.get(awaited.certificate_key)
+        if certificate is None or not key_holders.has_token(certificate.owner, awaited.token_id):
+            continue
+        host = key_holders.find_report(awaited.token_id)
+        has_old_agent = host is not None and host.report.version == _RELEASE_WITHOUT_CSRS
+        # The alert about a leaked key or a revocation says what its order waits for.
+        is_overdue = state.now - awaited.asked_at >= _MAX_QUIET_WAIT and certificate.key not in urgent_keys
+        if has_old_agent or is_overdue:
+            problems.append(_build_unanswered_problem(state, certificate, awaited, has_old_agent=has_old_agent))
+    return problems
+
+
+def _build_unanswered_problem(
+    state: NodeState, certificate: Certificate, awaited: AwaitedCsr, *, has_old_agent: bool
+) -> Problem:
+    host_name = state.sources.key_holders.find_host_name(awaited.token_id)
+    cause = "The host has not answered."
+    if has_old_agent:
+        cause = f"The host's agent has the version {_RELEASE_WITHOUT_CSRS}, which sends no CSRs."
+    return Problem(
+        key=f"unanswered CSR {certificate.owner} {certificate.ref.uid}",
+        code="unanswered CSR",
+        case="old agent" if has_old_agent else "",
+        group=f"unanswered CSR {awaited.token_id}",
+        subject=Subject(ref=certificate.ref, resource=certificate),
+        names=(format_certificate_title(certificate), describe_key_host(host_name)),
+        reason=f"An order needs the CSR by {format_utc_time(awaited.expires_at)}, and fails otherwise. {cause}",
+        since=awaited.asked_at,
+        fix=Fix(build_certificate_page_url(certificate.id), "View certificate"),
+        facts=SilentKeyHolder(certificate.owner, host_name),
+    )
+
+
+async def find_certificates_without_key_holder(state: NodeState) -> Sequence[Problem]:
+    """Return a problem for each certificate that is renewed for a key which no host can use any more."""
+    certificates = CooperativeIterator(await state.sources.key_holders.list_certificates_without_holder())
+    return [
+        _build_lost_holder_problem(state, certificate)
+        async for certificate in certificates
+        if not (certificate.renewal_paused or _may_await_token(state, certificate))
+    ]
+
+
+def _may_await_token(state: NodeState, certificate: Certificate) -> bool:
+    age = state.now - from_unix_milliseconds(certificate.issued_at)
+    return not certificate.renewal_count and age < _TOKEN_ASSIGNMENT_TIME
+
+
+def _build_lost_holder_problem(state: NodeState, certificate: Certificate) -> Problem:
+    host_name = state.sources.key_holders.find_host_name(certificate.key_token)
+    return Problem(
+        key=f"no key holder {certificate.owner} {certificate.ref.uid}",
+        code="no key holder",
+        group=f"no key holder {certificate.key_token}",
+        subject=Subject(ref=certificate.ref, resource=certificate),
+        names=(format_certificate_title(certificate),),
+        reason=f"The certificate is still renewed, but its key is on {describe_key_host(host_name)}, which no longer "
+        "has a token for the certificate.",
+        fix=Fix(build_certificate_page_url(certificate.id), "View certificate"),
+        facts=SilentKeyHolder(certificate.owner, host_name),
+    )

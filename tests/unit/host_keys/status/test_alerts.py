@@ -1,0 +1,60 @@
+"""The alerts about a host that sends no CSR, and about a certificate whose key holder is gone."""
+
+from __future__ import annotations
+
+import pytest
+
+from acme_manager.agent.run import report
+from tests.unit.host_keys.status.site import HOST_NAME, SHOP
+from tests.unit.server.api.harness import ADMIN
+
+
+async def get_only_alert(site):
+    (alert,) = await site.list_alerts()
+    return alert["title"], [step["command"] for step in alert["steps"] if step.get("command")]
+
+
+async def test_unanswered_request_raises_one_alert_until_the_agent_runs(site):
+    await site.start_pending_edit()
+    site.advance(hours=3)
+    title = f"{SHOP} waits for a CSR from the host {HOST_NAME}"
+    assert await get_only_alert(site) == (title, ["sudo acme-manager-client"])
+    await site.answer()
+    assert await site.list_alerts() == []
+
+
+async def test_alert_about_an_offline_host_covers_its_unanswered_request(site):
+    await site.start_pending_edit()
+    site.advance(days=8)
+    title, _ = await get_only_alert(site)
+    assert "stopped reporting" in title
+
+
+async def test_downgraded_agent_is_reported_at_once_but_only_while_an_order_waits(site, monkeypatch):
+    monkeypatch.setattr(report, "__version__", "0.6.0")
+    await site.world.run(site.host)
+    assert await site.list_alerts() == []
+    await site.start_pending_edit()
+    (alert,) = await site.list_alerts()
+    assert "Upgrade the agent" in alert["steps"][0]["text"]
+
+
+async def test_revoked_token_leads_to_an_install_command_that_takes_over_the_certificate(site):
+    response = await site.api.client.delete(f"/api/v1/token/{site.world.certificate.key_token}", headers=ADMIN)
+    assert response.status_code < 300
+    site.advance(hours=2)
+    _, commands = await get_only_alert(site)
+    assert commands == ["acme-manager host add --owner alice"]
+
+
+@pytest.mark.parametrize("fix", ["delete", "rebuild"])
+async def test_certificate_of_a_removed_host_is_reported_until_it_is_deleted_or_taken_over(site, fix):
+    await site.cli(f"host remove {HOST_NAME} --yes")
+    site.advance(hours=2)
+    command = f"certificate delete alice/test/{SHOP}"
+    assert await get_only_alert(site) == (f"No host can install {SHOP}", [f"acme-manager {command}"])
+    if fix == "delete":
+        await site.cli(f"{command} --yes")
+    else:
+        await site.world.install("rebuilt")
+    assert await site.list_alerts() == []
