@@ -16,7 +16,8 @@ from msgspec.structs import replace
 
 from acme_manager.agent.cli import setup_host, setup_web_server
 from acme_manager.agent.config_file.removal import remove_config_entry
-from acme_manager.agent.files.layout import STATE_FILE_NAME
+from acme_manager.agent.files.host_keys import record_host_key
+from acme_manager.agent.files.layout import STATE_FILE_NAME, get_certificate_paths
 from acme_manager.agent.run.apply.executor import PlannedStepResult
 from acme_manager.agent.run.plan.model import CertificatePlanInput
 from acme_manager.agent.run.runner import UNREACHABLE, AgentRunResult
@@ -103,6 +104,21 @@ def offer(monkeypatch: pytest.MonkeyPatch, root: Path, name: str, algorithm: str
     write_certificate(file, algorithm, [domain])
     file.with_name(f"{Path(name).name}.key").touch()
     return file
+
+
+@pytest.mark.usefixtures("nginx_site")
+def test_install_command_is_consent_to_a_server_key(
+    setup: Setup, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    offer(monkeypatch, tmp_path, "web", "ECDSA")
+    assert setup("--yes", "--web-server=none")[0] == 0
+    paths = get_certificate_paths(AgentInstallation(tmp_path).load_common_section(), "web")
+    paths.versions.mkdir(parents=True, exist_ok=True)
+    record_host_key(paths)
+    assert setup("--dry-run", "--web-server=none")[0] == 0
+    assert paths.host_key_marker.exists()
+    assert setup("--yes", "--web-server=none")[0] == 0
+    assert not paths.host_key_marker.exists()
 
 
 @pytest.mark.parametrize(
