@@ -527,7 +527,9 @@ def move_host_keys(session: Session, name: str, owner: str | None, yes: bool) ->
     path = build_path("hosts", host["owner"], host["name"], "move-keys")
     plan = client.request("POST", path, body={"preview": True}, timeout_seconds=ORDER_TIMEOUT_SECONDS).json()
     if plan["ordered"] or host["server_keys"] or session.is_dry_run:
-        objects = [*map(format_id, plan["ordered"]), *_describe_other_keys(plan)]
+        objects = list(map(format_id, plan["ordered"]))
+        if session.is_dry_run or not yes:  # otherwise the result has the same lines
+            objects += _describe_other_keys(plan)
         if host["server_keys"]:
             objects.append("New certificates no longer get keys from the server.")
         action = f"Move {format_count(len(plan['ordered']), 'key')} to {format_with_owner(host['name'], host['owner'])}"

@@ -23,6 +23,7 @@ NAME_BY_PLACEHOLDER = {"CERTIFICATE": DOMAIN, "HOST": HOST, "ENDPOINT": f"{DOMAI
 REQUIRED_OPTIONS = {
     "certificate automate": "--new-issuer test",
     "certificate forget-copy": "--place NAS",
+    "certificate move-key": "--to server",
     "certificate rename": "renamed",
     "certificate update": "--label a=1",
     "endpoint add-certificate": "--no-wait",
