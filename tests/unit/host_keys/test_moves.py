@@ -181,7 +181,7 @@ async def test_move_to_the_server_needs_the_right_to_the_key(world):
 
 @pytest.mark.parametrize("fields", [{"to": ""}, {"to": "agent"}, {"to": "host", "confirm_key": "3 1 1 ab"}])
 async def test_invalid_request_is_refused(api, fields):
-    await install(api, SHOP)
+    await install(api, SHOP, server_keys=True)
     await move_key(api, expect=400, **fields)
 
 
@@ -213,14 +213,14 @@ async def test_import_over_a_host_key_names_the_way_to_a_server_key(world):
     [({"holds_keys": False}, "acme-manager-client upgrade"), ({"only_installs": False}, "requests the certificate")],
 )
 async def test_key_stays_unless_the_agent_can_hold_it(api, fields, reason):
-    host = await install(api, SHOP)
+    host = await install(api, SHOP, server_keys=True)
     assert "no host reports" in (await move_key(api, "host", 409))["detail"]
     report(api, host.bearer, **fields)
     assert reason in (await move_key(api, "host", 409))["detail"]
 
 
 async def test_key_stays_until_all_nodes_are_upgraded(api):
-    report(api, (await install(api, SHOP)).bearer)
+    report(api, (await install(api, SHOP, server_keys=True)).bearer)
     with patch.object(api.harness.cluster, "get_data_format", lambda: formats.RELEASE_0_7 - 1):
         assert "upgrade all nodes" in (await move_key(api, "host", 409))["detail"]
         await move_keys(api, expect=409)
@@ -228,7 +228,7 @@ async def test_key_stays_until_all_nodes_are_upgraded(api):
 
 @pytest.mark.parametrize("user", ["clone", "token", "download", "destination"])
 async def test_key_stays_while_anything_else_uses_it(api, user):
-    host = await install(api, SHOP)
+    host = await install(api, SHOP, server_keys=True)
     report(api, host.bearer)
     report(api, host.bearer, "nas", version="0.7.0 on web-7")
     assert (await move_key(api, "host", preview=True))["moved"]
@@ -275,7 +275,7 @@ async def test_all_keys_of_a_host_move_at_its_next_run(world):
 
 
 async def test_orders_beyond_the_limits_of_the_ca_are_skipped(api):
-    host = await install(api, SHOP, BLOG, NEWS)
+    host = await install(api, SHOP, BLOG, NEWS, server_keys=True)
     report(api, host.bearer, domains=(SHOP, BLOG, NEWS))
     issuers = api.services.settings.issuers
     limits = CaRateLimits(preset="none", new_orders=TokenBucketLimit(2, 3 * 3600))
@@ -289,7 +289,7 @@ async def test_orders_beyond_the_limits_of_the_ca_are_skipped(api):
 
 
 async def test_wildcard_stays_unless_the_server_generates_no_keys(api):
-    host = await install(api, SHOP)
+    host = await install(api, SHOP, server_keys=True)
     report(api, host.bearer)
     certificates = api.harness.state.certificates
     certificates.put(ID, replace(certificates.get(ID), san=f"*.{SHOP}"))
@@ -300,11 +300,8 @@ async def test_wildcard_stays_unless_the_server_generates_no_keys(api):
 
 
 async def test_choice_of_server_keys_lasts_until_the_keys_move(api):
-    migrating = await MigratingHost.create(api.client, names=[SHOP], server_keys=True)
-    await migrating.submit(propose(SHOP), holds_keys=True)
+    migrating = await install(api, SHOP, server_keys=True)
     assert (await migrating.review())["server_keys"]
-    await migrating.order(SHOP)
-    await migrating.fetch_token()
     host = SyncingHost(api, migrating.name, migrating.bearer, {BLOG, NEWS})
     await host.change_token(sync_permission=PERMISSION)
     report(api, host.bearer)
