@@ -51,11 +51,15 @@ class TlsaRecord(msgspec.Struct, frozen=True):
 
     def matches(self, certificate: x509.Certificate) -> bool:
         """Return True if the record's data describes this certificate."""
-        selected = (
-            encode_public_key_info(certificate)
-            if self.selector == _PUBLIC_KEY
-            else certificate.public_bytes(Encoding.DER)
-        )
+        if self.selector == _PUBLIC_KEY:
+            return self._has_data_of(encode_public_key_info(certificate))
+        return self._has_data_of(certificate.public_bytes(Encoding.DER))
+
+    def pins_key(self, public_key_info: bytes) -> bool:
+        """Return True if the record describes every certificate for this key."""
+        return not self.pins_ca and self.selector == _PUBLIC_KEY and self._has_data_of(public_key_info)
+
+    def _has_data_of(self, selected: bytes) -> bool:
         digest = _DIGESTS.get(self.matching_type)
         return self.data == (digest(selected).digest() if digest else selected)
 
@@ -71,13 +75,18 @@ class TlsaStatus(enum.StrEnum):
 
 
 def build_recommended_tlsa_record(leaf: x509.Certificate, published: Iterable[TlsaRecord] = ()) -> TlsaRecord:
-    """Return the record that pins a certificate's key, which stays valid for as long as the key is kept.
+    """Return `build_key_record` for a certificate's key."""
+    return build_key_record(encode_public_key_info(leaf), published)
+
+
+def build_key_record(public_key_info: bytes, published: Iterable[TlsaRecord] = ()) -> TlsaRecord:
+    """Return the record that pins a key, which stays valid for as long as the key is kept.
 
     That is a `3 1 1` record, unless a `3 1 2` record is already `published`: clients then ignore `3 1 1` records.
     """
     types = {(record.usage, record.selector, record.matching_type) for record in published}
     matching_type = _SHA512 if (_DANE_EE, _PUBLIC_KEY, _SHA512) in types else _SHA256
-    digest = _DIGESTS[matching_type](encode_public_key_info(leaf)).digest()
+    digest = _DIGESTS[matching_type](public_key_info).digest()
     return TlsaRecord(_DANE_EE, _PUBLIC_KEY, matching_type, digest)
 
 
@@ -96,19 +105,27 @@ def list_tlsa_record_names(identifiers: Iterable[Identifier], ports: Iterable[in
 
 
 def evaluate_tlsa_records(
-    records: Iterable[TlsaRecord], port: int, chain: Sequence[x509.Certificate], *, keeps_key: bool, keeps_ca: bool
+    records: Iterable[TlsaRecord],
+    port: int,
+    chain: Sequence[x509.Certificate],
+    *,
+    keeps_key: bool,
+    keeps_ca: bool,
+    next_key: bytes = b"",
 ) -> TlsaStatus | None:
     """Compare the records of one name with a chain, leaf first, and with what the next renewal will produce.
 
     One match among the records that clients use is enough, so spare records of a key rollover are no mismatch. Returns
-    None if there is no usable record, or if the result depends on a root that only clients have.
+    None if there is no usable record, or if the result depends on a root that only clients have. `next_key` is
+    the public key of the renewal, if a host has supplied that key in advance.
     """
     usable = _select_effective_records(records, port)
     leaf, *authorities = chain
     matching = [record for record in usable if any(map(record.matches, authorities if record.pins_ca else [leaf]))]
     pins_key = any(not record.pins_ca and record.selector == _PUBLIC_KEY for record in matching)
     pins_ca = any(record.pins_ca for record in matching)
-    if (pins_key and keeps_key) or (pins_ca and keeps_ca):
+    pins_next_key = bool(next_key) and any(record.pins_key(next_key) for record in usable)
+    if (pins_key and keeps_key) or (pins_ca and keeps_ca) or (matching and pins_next_key):
         return TlsaStatus.MATCH
     if not usable or any(_may_name_absent_root(record) for record in usable if record not in matching):
         return None

@@ -65,8 +65,7 @@ def _describe_task(task: SyncTask, issuer: str) -> str:
     if task.action is SyncAction.REMOVE:
         return f"- {task.title}: stop installing the certificate, because its site is gone"
     if task.action is SyncAction.ORDER:
-        source = "install the existing certificate" if task.reuses_certificate else f"order a certificate from {issuer}"
-        return f"+ {', '.join(task.names)}: {source}"
+        return f"+ {', '.join(task.names)}: {_describe_source(task, issuer)}"
     clauses = [
         f"{verb} {format_truncated_name_list(names)}"
         for verb, names in (
@@ -78,6 +77,17 @@ def _describe_task(task: SyncTask, issuer: str) -> str:
         if names
     ]
     return f"~ {task.title}: {'; '.join(clauses)}"
+
+
+def _describe_source(task: SyncTask, issuer: str) -> str:
+    if task.reuses_certificate:
+        return "install the existing certificate"
+    key = f"a new key on {'this host' if task.has_host_key else 'the server'}"
+    if task.taken_over_id:
+        return f"reissue {task.taken_over_id}, with {key}"
+    if task.has_sibling:
+        return f"order this host's own certificate, with {key}"
+    return f"order a certificate from {issuer}, with {key}"
 
 
 def describe_notices(notices: Sequence[SyncNotice]) -> Iterator[str]:

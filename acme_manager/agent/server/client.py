@@ -106,6 +106,7 @@ class HostEnrollment(msgspec.Struct, frozen=True):
     staging: bool = False  # the certificate is from a staging CA
     trusted_issuer: str = ""  # the host gets this issuer's roots and CRLs, instead of a certificate
     needs_route: bool = False  # the names' HTTP-01 challenges must reach the server
+    has_foreign_key: bool = False  # another host holds the key, so this host gets no further version
 
     @property
     def title(self) -> str:

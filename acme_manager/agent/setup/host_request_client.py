@@ -95,7 +95,9 @@ class HostRequestClient:
 
     def preview(self, enrollment_token: str, draft: HostProposal | None = None) -> MigrationStatus:
         """Return what an enrollment token is for, and what the server would not select, without using the token."""
-        params = ProposalParams(code=enrollment_token, draft=draft)
+        params = ProposalParams(
+            code=enrollment_token, host=get_reported_host_name(), machine_id=read_machine_id(), draft=draft
+        )
         return self.host.send_with_api_token(partial(self._send_with_client, "", params))
 
     def propose(self, enrollment_token: str, proposal: HostProposal) -> MigrationStatus:

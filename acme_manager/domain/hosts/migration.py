@@ -92,6 +92,8 @@ class ProposedCertificate:
     - `current_ca`: is compared with the issuer's CA, and is not stored.
     - `stops`: the renewals and hooks that will stop.
     - `key_sha256`: the hash of the public key that the host has generated for the certificate, as in a TLSA record.
+    - `replaced_uid`: the UID of the certificate that one of the host's entries installs, and whose key another token
+      holds. That entry gets this certificate instead.
     - `changed_uid`: only from `sync`: the UID of the host's existing certificate that gets `names`.
     """
 
@@ -109,6 +111,7 @@ class ProposedCertificate:
     stops: tuple[str, ...] = ()
     changed_uid: str = ""
     key_sha256: str = ""
+    replaced_uid: str = ""
 
     @property
     def is_migration(self) -> bool:
@@ -229,6 +232,9 @@ class MigrationStatus(msgspec.Struct, frozen=True, kw_only=True):
     - `certificates`: the selected certificates; empty before the confirmation.
     - `warnings`: why names that were given in advance get no certificate.
     - `unselected_reasons`: by key, why certificates of the proposal or draft are not selected by default.
+    - `key_types`: by key, the type of key that the host has to generate, if an existing certificate decides that.
+    - `server_keys`: the keys of the proposed certificates whose private keys are, or will be, on the server.
+    - `held_uids`: only without a proposal: the certificates whose private keys stay with the token that was sent.
     - `lacks_heartbeat`: true if the server calls no heartbeat monitor.
     - `deleted_uids`: the certificates that the server has deleted, because a `sync` has removed them from the host.
     - `token`: the host's new API token, only in the response that creates the token.
@@ -244,6 +250,9 @@ class MigrationStatus(msgspec.Struct, frozen=True, kw_only=True):
     certificates: tuple[SelectedCertificate, ...] = ()
     warnings: tuple[str, ...] = ()
     unselected_reasons: dict[str, str] = {}
+    key_types: dict[str, str] = {}
+    server_keys: tuple[str, ...] = ()
+    held_uids: tuple[str, ...] = ()
     lacks_heartbeat: bool = False
     deleted_uids: tuple[str, ...] = ()
     token: str = ""

@@ -107,6 +107,11 @@ class ExaminedCertificate(msgspec.Struct, frozen=True, kw_only=True):
     - `refusal`: why nobody can get the request fulfilled, with the fix.
     - `needs_route`: true if the built-in HTTP-01 responder would validate the names.
     - `existing_key`: the ID of a certificate with these names that a confirmation would give to the host.
+    - `sibling_key`: the ID of a certificate with these names whose key stays with the token of `sibling_host`. The
+      host gets its own certificate, with the same settings.
+    - `has_host_key`: true if the host generates the certificate's key, also for the certificate `existing_key`.
+    - `key_type`: the type of that key, if an existing certificate decides the type.
+    - `warnings`: what a person should know before the order, such as a rate limit that is near.
     - `other_holders`: what else uses a changed certificate. Such a certificate can't lose a name.
     """
 
@@ -114,6 +119,11 @@ class ExaminedCertificate(msgspec.Struct, frozen=True, kw_only=True):
     refusal: str = ""
     needs_route: bool = False
     existing_key: str = ""
+    sibling_key: str = ""
+    sibling_host: str = ""
+    has_host_key: bool = False
+    key_type: str = ""
+    warnings: tuple[str, ...] = ()
     other_holders: tuple[str, ...] = ()
 
 

@@ -345,7 +345,9 @@ def make_services(
 
     private_cas = build_private_ca_service(deps, core, administration.impact.analyzer)
     discovery = build_discovery_inventory(deps, core.host_reports)
-    tlsa = build_tlsa_monitor(deps, core.host_reports, core.orders.store, core.orders.key_reuse)
+    tlsa = build_tlsa_monitor(
+        deps, core.host_reports, core.orders.store, core.orders.key_reuse, core.orders.host_csrs.store
+    )
     features = FeatureServices(
         approvals=approvals,
         bulk=build_bulk_services(deps, directives, core, administration.impact, core.moves),

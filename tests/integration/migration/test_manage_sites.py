@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import re
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -45,6 +47,7 @@ PAGE = "docs/getting-started/manage-sites.md"
 MAIN, SHOP, BLOG, DENTIST, LAWYER, TEMPLATED = (
     f"{label}.{ZONE}" for label in ("www", "shop", "blog", "dentist", "lawyer", "templated")
 )
+RESTART_AGENT = "systemctl daemon-reload; systemctl restart acme-manager-client"
 QUESTION = "Make these changes?"
 LINKS = f"/var/lib/acme-manager-client/certificates/sites/{TEMPLATED}"
 
@@ -70,7 +73,7 @@ async def test_certificates_follow_the_sites_with_one_command(tmp_path: Path) ->
         find_program(program)
     if reason := why_no_hosts():
         pytest.skip(reason)
-    async with open_lab(tmp_path, ("web-1", "web-2"), preloads_agent=True) as lab:
+    async with open_lab(tmp_path, ("web-1", "web-2"), common={"server_managed_keys": False}, preloads_agent=True) as lab:
         first, second = lab.machines.values()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(migrate_from_certbot, lab, first, MAIN, SHOP)
@@ -86,10 +89,24 @@ async def test_certificates_follow_the_sites_with_one_command(tmp_path: Path) ->
             await sync_while_nginx_is_stopped(lab, second)
             await rebuild_and_retire(lab, second)
             await use_templates(lab, first)
+            await clone_host(lab, first, second)
             await renew_and_wait(lab, first, [MAIN, TEMPLATED])
         await closing_check.run_now()
         assert list_certificates(lab).keys() == {frozenset([MAIN]), frozenset([TEMPLATED])}
-        assert [alert for alert in lab.server.read_api("/alerts") if alert["severity"] != "info"] == []
+        assert list_alerts(lab) == []
+
+
+def list_alerts(lab: Lab):
+    return [alert for alert in lab.server.read_api("/alerts") if alert["severity"] != "info"]
+
+
+def read_served_serial(lab: Lab, machine: Machine, name: str) -> int:
+    (serial,) = observe(lab, machine, name).read_serials().values()
+    return serial
+
+
+def list_serials(lab: Lab, name: str) -> set[int]:
+    return {int(item["serial"], 16) for item in lab.server.read_api("/certificates") if name in item["names"]}
 
 
 async def migrate_from_certbot(lab: Lab, machine: Machine, *names: str) -> None:
@@ -175,6 +192,18 @@ async def rename_site(lab: Lab, machine: Machine) -> None:
     disable_site(machine, DENTIST)
 
 
+@contextmanager
+def stopped_agent_service(machine: Machine) -> Iterator[None]:
+    """Replace the agent's service with a program that answers no request, because the commands start the service."""
+    drop_in = machine.file("/etc/systemd/system/acme-manager-client.service.d/stopped.conf")
+    drop_in.parent.mkdir(exist_ok=True)
+    drop_in.write_text("[Service]\nType=simple\nWatchdogSec=0\nExecStart=\nExecStart=/bin/sleep infinity\n")
+    machine.run(RESTART_AGENT)
+    yield
+    drop_in.unlink()
+    machine.run(RESTART_AGENT)
+
+
 async def restore_old_site_file(lab: Lab, machine: Machine) -> None:
     """Restore the file from before the migration, and let certbot add a name. Then undo the repair, and repeat it."""
     extra = f"outlet.{ZONE}"
@@ -188,6 +217,11 @@ async def restore_old_site_file(lab: Lab, machine: Machine) -> None:
         await closing_check.run_now()
         await run_on(machine, UNDO)
         assert find_certificate(lab, SHOP)["names"] == [SHOP]
+        with stopped_agent_service(machine):
+            assert (await sync_as_script(machine))["changed"]
+            expect_current_certificates(lab, machine, SHOP, extra)
+            await run_on(machine, UNDO)
+            assert find_certificate(lab, SHOP)["names"] == [SHOP]
         assert (await sync_as_script(machine))["changed"]
         await renew_and_wait(lab, machine, [SHOP, extra])
     await point_name(lab, extra, None)  # the customer gives the name up
@@ -224,17 +258,22 @@ async def try_to_get_name_of_other_host(lab: Lab, owner: Machine, other: Machine
 
 
 async def move_site(lab: Lab, old: Machine, new: Machine) -> None:
-    serial = find_certificate(lab, SHOP)["serial"]
     with observe(lab, old, SHOP).expect_no_failed_handshake():
         add_site(new, SHOP)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(confirm_next_proposal, lab, new)
             await follow_page(new, "Move a site", questions=0)
+    serial = read_served_serial(lab, new, SHOP)
+    assert list_serials(lab, SHOP) - {read_served_serial(lab, old, SHOP)} == {serial}
+    for certificate in lab.server.read_api("/certificates"):
+        if SHOP in certificate["names"]:
+            await lab.run_admin_cli("certificate", "renew", certificate["id"], "--dry-run")
+    assert list_alerts(lab) == []
     with observe(lab, new, SHOP).expect_no_failed_handshake():
         await point_name(lab, SHOP, new)
         disable_site(old, SHOP)
         await follow_page(old, "Move a site", 1)
-        assert find_certificate(lab, SHOP)["serial"] == serial
+        assert list_serials(lab, SHOP) == {serial}
         await renew_and_wait(lab, new, [SHOP])
     await closing_check.run_now()
 
@@ -264,6 +303,11 @@ rm -r /etc/nginx/sites-*/*.com /etc/letsencrypt/renewal
     await lab.run_admin_cli(*remove_command[1:])
     await enroll(lab, machine, *add_command[3:], select=names)
     assert list_installed_uids(machine) == uids
+    with observe(lab, machine, *names).expect_no_failed_handshake():  # this time, the host keeps its files
+        await lab.run_admin_cli(*remove_command[1:])
+        await enroll(lab, machine, *add_command[3:])
+        assert list_installed_uids(machine) == uids
+        expect_current_certificates(lab, machine, *names)
     await renew_and_wait(lab, machine, names)
     await closing_check.run_now()
 
@@ -275,6 +319,31 @@ rm -r /etc/nginx/sites-*/*.com /etc/letsencrypt/renewal
     machine.run("systemctl stop acme-manager-client")
     (example,) = list_examples("Retire a host", "bash")
     await lab.run_admin_cli(*example.text.split()[1:])
+
+
+async def clone_host(lab: Lab, original: Machine, clone: Machine) -> None:
+    """Give a clone one certificate with an install command, and the other with `sync`. Then retire the clone."""
+    for folder in ("/etc/nginx", "/etc/acme-manager", "/var/lib/acme-manager-client", "/etc/letsencrypt"):
+        clone.run(f"rm -rf {folder}")
+        await trio.run_process(["cp", "-a", original.file(folder), clone.file(folder)])
+    clone.run("systemctl reload nginx")
+    site_files = [get_site_file(clone, name) for name in (MAIN, TEMPLATED)]
+    site_texts = [file.read_text() for file in site_files]
+    with observe(lab, clone, MAIN, TEMPLATED).expect_no_failed_handshake():
+        await enroll(lab, clone, "--allow-sync", skip=TEMPLATED)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(confirm_next_proposal, lab, clone)
+            await sync_as_script(clone, "--files-only")
+    for name in (MAIN, TEMPLATED):
+        serials = [read_served_serial(lab, machine, name) for machine in (original, clone)]
+        assert sorted(serials) == sorted(list_serials(lab, name))
+    assert [file.read_text() for file in site_files] == site_texts
+    assert not (await sync_as_script(clone))["changed"]
+    disable_site(clone, MAIN)
+    disable_site(clone, TEMPLATED)
+    await sync_as_script(clone, "--files-only --prune")
+    clone.run("systemctl stop acme-manager-client")
+    await lab.run_admin_cli("host", "remove", clone.name, "--yes")
 
 
 async def use_templates(lab: Lab, machine: Machine) -> None:

@@ -36,7 +36,7 @@ from acme_manager.admin_cli.prompts.lan_names import offer_lan_checks
 
 _WAIT_TIMEOUT_SECONDS = 3600
 _MIGRATION_ID = re.compile(r"[0-9a-f]{32}")
-_KEY_NOTE = "The private keys will be stored on the server."
+_KEY_NOTE = "The private keys will be stored on the server."  # a server of the previous release sends no `key_note`
 
 _migration_argument = click.argument("reference", metavar="ID|HOST")
 
@@ -75,7 +75,8 @@ def start_migration(session: Session, body: JsonObject, *, unattended: bool, wai
         print_note(warning, "yellow")
     for names in migration["given_names"]:
         print_note(f"Confirmed in advance: {', '.join(names)}")
-    print_note(f"The certificates will come from the issuer '{migration['issuer']}'. {_KEY_NOTE}")
+    key_note = migration.get("key_note", _KEY_NOTE)
+    print_note(f"The certificates will come from the issuer '{migration['issuer']}'. {key_note}")
     if migration["allow_sync"]:
         print_note("The host may then get certificates for the names that it answers for.")
     print_note(f"Run this command on the host. It works once, until {format_time(migration['expires_at'])}:")
@@ -227,7 +228,7 @@ def _ask_for_decision(session: Session, migration: JsonObject, choices: _Choices
         raise InvalidInput(f"{min(unknown_names)} can't be dropped", "Drop only proposed names.")
     print_note("\n".join(_describe_proposal(migration, keys)))
     if choices.issuer not in {"", migration["issuer"]}:
-        print_note(f"New certificates will come from '{choices.issuer}' instead, and the host gets no existing key.")
+        print_note(f"New certificates will come from '{choices.issuer}' instead, and no certificate is reused.")
     if can_prompt() and not (yes or any(choices) or session.is_dry_run):
         keys, dropped = _ask_about_exceptions(certificates)
     selected = [
@@ -293,11 +294,15 @@ def _describe_proposal(migration: JsonObject, selected_keys: Collection[str]) ->
             ("Adds", ", ".join(certificate.get("added_names", ()))),
             ("Drops", ", ".join(certificate.get("dropped_names", ()))),
             ("Key type", certificate["key_type"]),
+            ("Private key", certificate.get("key_location") and f"on the {certificate['key_location']}"),
             ("Challenge", certificate["challenge"]),
             ("Used by", ", ".join(certificate["used_by"])),
             ("Renewed by", certificate["old_client"]),
             ("Missing from DNS", ", ".join(certificate["missing_names"])),
             ("Receives the existing key", certificate["reuses"] and format_id(certificate["reuses"])),
+            ("Reissues for a new key", certificate.get("takes_over") and format_id(certificate["takes_over"])),
+            ("Gets its own certificate beside", certificate.get("sibling") and format_id(certificate["sibling"])),
+            ("New TLSA record", certificate.get("tlsa_record")),
             ("Not selected by default", certificate["unselected_reason"]),
             ("Can't be selected", certificate["obstacle"]),
             *(("If selected", stop) for stop in certificate["stops"]),
@@ -307,7 +312,7 @@ def _describe_proposal(migration: JsonObject, selected_keys: Collection[str]) ->
     if migration["searched"]:
         lines.append(f"Searched for other users of the files: {', '.join(migration['searched'])}")
     lines += [f"Note from the host: {note}" for note in migration["notes"]]
-    return [*lines, *migration["warnings"], _KEY_NOTE]
+    return [*lines, *migration["warnings"], migration.get("key_note", _KEY_NOTE)]
 
 
 def _print_migration(migration: JsonObject) -> None:

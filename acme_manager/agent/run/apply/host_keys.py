@@ -67,7 +67,8 @@ class HostKeySteps:
         if not (isinstance(listed, ListedCertificate) and listed.is_key_holder):
             raise PlannedStepFailed(
                 "another host holds the certificate's key, so this host needs a certificate of its own: run "
-                "`sudo acme-manager-client sync`"
+                "`sudo acme-manager-client sync`. If no site uses the certificate, run a new install command instead "
+                "(`acme-manager host add`)"
             )
         self._fail_during_backoff(step)
         paths = self.context.certificate_files(step.identity).paths

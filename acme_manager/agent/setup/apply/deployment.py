@@ -73,7 +73,9 @@ class Deployment:
             run_step(self._switch_sites, with_sites, self._output)
         for result in self._active:
             candidate = result.binding.candidate
-            if candidate and (candidate.targets or not candidate.web_servers):
+            if candidate and candidate.replaced_uid:  # the entry already has its services
+                self._is_start_due |= result not in with_sites
+            elif candidate and (candidate.targets or not candidate.web_servers):
                 run_step(self._set_up_migrated_services, [result], self._output)
         with defer_interruption() as interruption:
             self._set_up_service(interruption)

@@ -74,6 +74,7 @@ class Candidate(msgspec.Struct, frozen=True, kw_only=True):
     reason: SkipReason | None = None
     ca: CurrentCa | None = None
     installed_uid: str = ""  # of the managed certificate that `sync` gives these names
+    replaced_uid: str = ""  # of the managed certificate whose key this host doesn't hold; its entry gets the new one
 
     @property
     def reuses_key(self) -> bool:

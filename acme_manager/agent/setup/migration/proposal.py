@@ -119,6 +119,7 @@ def build_proposed_certificate(key: str, candidate: Candidate) -> ProposedCertif
         current_ca=candidate.ca,
         stops=tuple(line.strip() for renewal in candidate.renewals for line in describe_stopping_renewal(renewal)),
         changed_uid=candidate.installed_uid,
+        replaced_uid=candidate.replaced_uid,
     )
 
 
@@ -190,4 +191,12 @@ def describe_proposal(
             yield "\n      ".join(["    If selected:", *certificate.stops])
     yield f"Searched for users of the current files: {', '.join(proposal.searched)}."
     yield from proposal.notes
-    yield "The new private keys will be stored on the server."
+    server_names = [
+        certificate.names[0] for certificate in proposal.certificates if certificate.key in status.server_keys
+    ]
+    if len(server_names) == len(proposal.certificates):
+        yield "The private keys will be stored on the server."
+    elif server_names:
+        yield f"The private keys stay on this host, except for these names: {', '.join(server_names)}."
+    else:
+        yield "The private keys stay on this host."

@@ -16,6 +16,7 @@ from acme_manager.agent.setup.host_request_client import HostRequestClient
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.inventory.host import take_inventory
 from acme_manager.agent.setup.inventory.model import Candidate
+from acme_manager.agent.setup.inventory.stranded_entries import list_stranded_entries
 from acme_manager.agent.setup.journal.changes import ChangeMetadata, CommandKind
 from acme_manager.agent.setup.journal.requests import HostRequest
 from acme_manager.agent.setup.journal.store import Journal
@@ -76,6 +77,8 @@ class MigrationSession(RequestSession):
         request = self.request
         preview = self.client.preview(enrollment_token)
         inventory = take_inventory(places)
+        stranded = list_stranded_entries(HostFacts(places), preview.held_uids)
+        inventory = replace(inventory, candidates=[*stranded, *inventory.candidates])
         request.candidates = choose_candidates(inventory, preview.given_names)
         if not request.candidates:
             # The Ansible module `host_migration` recognizes these words.
@@ -87,6 +90,13 @@ class MigrationSession(RequestSession):
             proposed = {key: accept_given_names(proposed[key]) for key in self._list_expected_keys(preview)}
         proposal = build_proposal(proposed, inventory, uses_port_80=request.may_use_port_80)
         status = self.client.preview(enrollment_token, proposal)
+        for key, key_type in status.key_types.items():  # the proposal announces a key of the type that is ordered
+            request.candidates[key] = replace(request.candidates[key], key_type=key_type)
+        certificates = (
+            attrs.evolve(certificate, key_type=request.candidates[certificate.key].key_type)
+            for certificate in proposal.certificates
+        )
+        proposal = attrs.evolve(proposal, certificates=tuple(certificates))
         return Draft(proposal=proposal, candidates=proposed, status=status, may_use_port_80=request.may_use_port_80)
 
     def submit(self, enrollment_token: str, draft: Draft) -> MigrationStatus:

@@ -73,7 +73,7 @@ def _plan_binding(
 ) -> BindingPlan:
     entry = facts.choose_entry(binding.enrollment)
     candidate = binding.candidate
-    is_replacement = bool(candidate and (candidate.file or candidate.installed_uid))
+    is_replacement = bool(candidate and (candidate.file or candidate.installed_uid or candidate.replaced_uid))
     options = SwitchOptions(
         replaces_exact=binding.replaces_exact,
         replaces_other_key_type=binding.replaces_other_key_type,

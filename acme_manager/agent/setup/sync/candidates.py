@@ -38,11 +38,12 @@ class CandidateBuilder:
         return Candidate(
             names=task.names,
             users=list(dict.fromkeys(users)),
-            key_type="" if task.installed else next((old.key_type for old in replaced if old.key_type), ""),
+            key_type="" if task.installed else next((old.key_type for old in replaced if old.key_type), task.key_type),
             file=next((old.file for old in replaced), ""),
             is_trusted=any(old.is_trusted for old in replaced),
             renewals=[renewal for old in replaced for renewal in old.renewals],
             installed_uid=task.installed.uid if task.installed else "",
+            replaced_uid=task.replaced_uid,
         )
 
     @cached_property

@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 
 import attrs
 
-from acme_manager.agent.setup.sync.model import SyncNotice, SyncOptions, SyncTask
+from acme_manager.agent.setup.sync.model import SyncAction, SyncNotice, SyncOptions, SyncTask
 from acme_manager.common.net.http01 import ACME_CHALLENGE_PATH
 from acme_manager.domain.hosts.sites import SYNC_COMMAND
 from acme_manager.domain.hosts.sync import ExaminedCertificate, ExaminedRemoval, NameResult, NameStatus
@@ -106,14 +106,24 @@ class TaskReview:
         if examined.refusal and self.task.needs_order:
             self.cancel_order(f"stays as it is: {examined.refusal}")
             return
-        reaches_host = self._checks.select(self.task.names, NameStatus.REACHES_HOST) == self.task.names
-        if examined.existing_key and self.task.needs_order:
-            if examined.confirmation_reason or self._options.always_proposes or not reaches_host:
-                reason = f"this host would get the existing certificate {examined.existing_key}, with its key"
-                self.task = attrs.evolve(self.task, confirmation_reason=reason, reuses_certificate=True)
+        if self.task.action is SyncAction.ORDER:
+            self.task = attrs.evolve(
+                self.task,
+                has_host_key=examined.has_host_key,
+                key_type=examined.key_type or self.task.key_type,
+                notes=[*self.task.notes, *examined.warnings],
+            )
+        if (examined.existing_key or examined.sibling_key) and self.task.needs_order:
+            reaches_host = self._checks.select(self.task.names, NameStatus.REACHES_HOST) == self.task.names
+            is_takeover = bool(examined.existing_key and self.task.replaced_uid)
+            if examined.confirmation_reason or self._options.always_proposes or is_takeover or not reaches_host:
+                self._propose_for_existing(examined)
                 return
-            note = f"The server already has {examined.existing_key}. To get that certificate instead, add --propose."
-            self.task = attrs.evolve(self.task, notes=[*self.task.notes, note])
+            if examined.existing_key:
+                note = (
+                    f"The server already has {examined.existing_key}. To get that certificate instead, add --propose."
+                )
+                self.task = attrs.evolve(self.task, notes=[*self.task.notes, note])
         self._hold_back_drops(examined.other_holders)
         if examined.needs_route:
             unrouted = [name for name in self.task.kept_names if name in self._checks.unrouted_names]
@@ -125,6 +135,19 @@ class TaskReview:
             if self._options.always_proposes:
                 reason = reason or "--propose has asked for a confirmation"
             self.task = attrs.evolve(self.task, confirmation_reason=reason)
+
+    def _propose_for_existing(self, examined: ExaminedCertificate) -> None:
+        """Ask a person for names that already have a certificate, wherever the names point."""
+        if examined.sibling_key:
+            holder = examined.sibling_host or "another host"
+            reason = f"{holder} has a certificate for the same names, {examined.sibling_key}"
+            self.task = attrs.evolve(self.task, confirmation_reason=reason, has_sibling=True)
+        elif examined.has_host_key:
+            reason = f"this host would take over {examined.existing_key}, whose key no other host can still use"
+            self.task = attrs.evolve(self.task, confirmation_reason=reason, taken_over_id=examined.existing_key)
+        else:
+            reason = f"this host would get the existing certificate {examined.existing_key}, with its key"
+            self.task = attrs.evolve(self.task, confirmation_reason=reason, reuses_certificate=True)
 
     def apply_removal(self, examined: ExaminedRemoval | None, readers: Sequence[str]) -> None:
         """Decide whether the host stops installing a certificate without sites. `readers` still use its files."""

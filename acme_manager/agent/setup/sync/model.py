@@ -54,7 +54,12 @@ class SyncTask:
     expects_deletion: bool = False  # of an unused certificate, on the server
     needs_route: bool = False  # the built-in HTTP-01 responder validates the names
     confirmation_reason: str = ""  # why a person has to confirm the order or the update
-    reuses_certificate: bool = False  # the confirmation gives the host an existing certificate
+    reuses_certificate: bool = False  # the confirmation gives the host an existing certificate with its key
+    taken_over_id: str = ""  # of the certificate that the confirmation reissues for a key of this host
+    has_sibling: bool = False  # another host has a certificate with the same names
+    has_host_key: bool = False  # this host generates the key of the new certificate
+    key_type: str = ""  # of the new certificate, if an existing certificate decides that
+    replaced_uid: str = ""  # of the installed certificate whose key another host holds
     notes: Sequence[str] = ()  # for the plan
 
     @property

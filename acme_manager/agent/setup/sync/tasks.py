@@ -78,6 +78,10 @@ def list_tasks(
         current = installed.get(certificate.identity)
         if change.is_unused:
             tasks.append(SyncTask(sites=sites, identity=certificate.identity, installed=current, is_unused=True))
+        elif sites and current and current.has_foreign_key:
+            note = f"Another host holds the key of {certificate.identity}. The sites keep their files."
+            replacement = _build_replacement(certificate, change, sites)
+            tasks.append(attrs.evolve(replacement, replaced_uid=current.uid, key_type=current.key_type, notes=[note]))
         elif sites and current:
             update = _build_update(certificate.identity, current, change, sites)
             tasks.append(attrs.evolve(update, unlisted_names=comparison.unlisted_names.get(certificate.identity, ())))

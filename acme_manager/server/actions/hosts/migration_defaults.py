@@ -9,10 +9,17 @@ from acme_manager.server.http_server.requests.request import current_services
 from acme_manager.server.services.features.migrations.planner import DNS_CREDENTIALS_ADVICE
 from acme_manager.server.services.features.migrations.record import Migration
 
+_PINNED_KEY_REASON = (
+    "the current key is pinned, and the host gets a new key: first publish the new TLSA record beside the current "
+    "record, or update your pins"
+)
+
 
 def explain_unselected(migration: Migration, proposed: ProposedCertificate) -> str:
-    """Return the stored reasons, and why no challenge can validate the names with the present DNS credentials."""
+    """Return the stored reasons, a pinned key, and why no challenge can validate the names at present."""
     reasons = [proposed.unselected_reason]
+    if current_services().features.migrations.planner.replaces_pinned_key(migration, proposed):
+        reasons.append(_PINNED_KEY_REASON)
     if not (migration.find_reused(proposed) or migration.uses_permission):
         _, fix = predict_challenge(migration, proposed)
         reasons.append(fix)

@@ -7,7 +7,6 @@ from datetime import datetime
 import msgspec
 from msgspec.structs import replace
 
-from acme_manager.common.portable.object_ids import shorten_id
 from acme_manager.domain.hosts.migration import (
     STOP_OLD_CLIENT_COMMAND,
     MigrationState,
@@ -17,6 +16,7 @@ from acme_manager.domain.hosts.migration import (
 )
 from acme_manager.domain.hosts.sites import SYNC_COMMAND
 from acme_manager.server.actions.hosts.migration_defaults import explain_unselected, predict_challenge
+from acme_manager.server.actions.hosts.migration_warnings import list_command_warnings, list_order_warnings
 from acme_manager.server.http_server.requests.request import current_services
 from acme_manager.server.services.features.migrations.record import Migration
 
@@ -46,6 +46,11 @@ class MigrationCertificateResponse(msgspec.Struct, frozen=True, kw_only=True):
     - `challenge`: how the CA would validate the names; empty after the decision, or if nothing is validated.
     - `obstacle`: why the certificate can't be selected.
     - `reuses`: the ID of the managed certificate whose existing key the host receives, unless names are dropped.
+    - `takes_over`: the ID of the certificate that is reissued for a new key of this host, unless names are dropped.
+    - `sibling`: the ID of a certificate with the same names, whose key stays on another host. This host gets its own
+      certificate, with the same settings.
+    - `key_location`: where the private key will be: `host` or `server`.
+    - `tlsa_record`: the TLSA record of the host's new key, if the key is pinned.
     - `changes`: the ID of the host's certificate that gains `added_names` and loses `dropped_names`, after a `sync`.
     - `certificate_id`: the ID of the issued certificate.
     - `status`: `order` and `outcome` as a label. `detail` has the reason and the fix.
@@ -63,6 +68,10 @@ class MigrationCertificateResponse(msgspec.Struct, frozen=True, kw_only=True):
     challenge: str
     obstacle: str
     reuses: str
+    takes_over: str = ""
+    sibling: str = ""
+    key_location: str = ""
+    tlsa_record: str = ""
     changes: str = ""
     added_names: tuple[str, ...] = ()
     dropped_names: tuple[str, ...] = ()
@@ -84,6 +93,7 @@ class MigrationResponse(msgspec.Struct, frozen=True, kw_only=True):
     - `warnings`: about a staging CA, the team's limits, approvals, and the names that were given in advance.
     - `allow_sync`: true if the host also gets the permission to get certificates for the names that it answers for.
     - `server_keys`: true if the server generates the keys of all the host's certificates.
+    - `key_note`: a sentence that says where the private keys will be.
     - `retry_command`: the command with which the host continues after an interruption, a fix or an approval.
     - `end_reason`: why the state is `ended`.
     - `decline_message`: what the state `declined` means for the host, and how to start again.
@@ -113,6 +123,7 @@ class MigrationResponse(msgspec.Struct, frozen=True, kw_only=True):
     is_migration: bool
     decline_message: str
     retry_command: str
+    key_note: str
 
 
 def describe_migration(migration: Migration) -> MigrationResponse:
@@ -123,15 +134,15 @@ def describe_migration(migration: Migration) -> MigrationResponse:
     state = current_services().features.migrations.rights.determine_state(migration)
     warnings = [] if migration.is_replaced else list(migration.warnings)  # `decline_message` says the same
     if state is MigrationState.PROPOSED:
+        migration = planner.add_takeovers(migration)
+        for proposed in migration.proposal.certificates:
+            warnings += list_order_warnings(migration, proposed)
         refusals = (planner.predict_refusal(migration, proposed) for proposed in migration.proposal.certificates)
         warnings += filter(None, refusals)
     if is_staging:
         warnings.append(f"The issuer '{migration.issuer}' uses a staging CA, whose certificates no browser trusts.")
     if not migration.host:
-        warnings += [
-            f"The host receives the existing key of {shorten_id(reused.key)}, unless the site has another key type."
-            for reused in migration.reusable
-        ]
+        warnings += list_command_warnings(migration)
     certificates = [
         _add_name_changes(migration, proposed, _describe_certificate(migration, proposed, state))
         for proposed in migration.proposal.certificates
@@ -160,7 +171,18 @@ def describe_migration(migration: Migration) -> MigrationResponse:
         is_migration=migration.replaces_certificates,
         decline_message=_describe_decline(migration),
         retry_command=SYNC_COMMAND if migration.sync else _RETRY_COMMAND,
+        key_note=_describe_key_locations(migration, certificates),
     )
+
+
+def _describe_key_locations(migration: Migration, certificates: list[MigrationCertificateResponse]) -> str:
+    locations = {certificate.key_location for certificate in certificates}
+    has_server_keys = current_services().settings.common.server_managed_keys
+    if locations == {"server"} or (not locations and migration.uses_server_keys and has_server_keys):
+        return "The private keys will be stored on the server."
+    if locations == {"host"} or not (locations or has_server_keys):
+        return "The private keys stay on the host."
+    return "The private keys stay on the host, except those of wildcards and of certificates that the server shares."
 
 
 def _describe_decline(migration: Migration) -> str:
@@ -200,17 +222,19 @@ def _add_name_changes(
 def _describe_certificate(
     migration: Migration, proposed: ProposedCertificate, state: MigrationState
 ) -> MigrationCertificateResponse:
-    obstacle = current_services().features.migrations.planner.describe_obstacle(migration, proposed)
+    planner = current_services().features.migrations.planner
+    obstacle = planner.describe_obstacle(migration, proposed)
     reused = migration.find_reused(proposed)
+    sibling = migration.find_sibling(proposed)
     challenge = ""
     unselected_reason = proposed.unselected_reason
-    if state is MigrationState.PROPOSED and not reused:
+    if state is MigrationState.PROPOSED and (reused is None or reused.has_host_key):
         challenge, _ = predict_challenge(migration, proposed)
         unselected_reason = explain_unselected(migration, proposed)
     response = MigrationCertificateResponse(
         key=proposed.key,
         names=proposed.names,
-        key_type=proposed.key_type,
+        key_type=migration.choose_key_type(proposed),
         used_by=proposed.used_by,
         old_client=proposed.old_client,
         stops=proposed.stops,
@@ -219,7 +243,11 @@ def _describe_certificate(
         missing_names=tuple(name for name in proposed.names if name in migration.missing_names),
         challenge=challenge,
         obstacle=obstacle,
-        reuses=reused.key if reused else "",
+        reuses=reused.key if reused and not reused.has_host_key else "",
+        takes_over=reused.key if reused and reused.has_host_key else "",
+        sibling=sibling.key if sibling and not reused else "",
+        key_location="host" if planner.has_host_key(migration, proposed) else "server",
+        tlsa_record=planner.build_tlsa_record(migration, proposed),
     )
     selection = next((selection for selection in migration.selections if selection.key == proposed.key), None)
     if selection is None:
@@ -231,11 +259,14 @@ def _describe_certificate(
         status = "Stopped"
     else:
         status = (_MIGRATION_STATUS_LABELS if proposed.is_migration else _STATUS_LABELS)[progress]
+    if not selection.changed_uid:  # a dropped name can change the location
+        response = replace(response, key_location="host" if selection.has_host_key else "server")
     return replace(
         response,
         names=selection.names,
         selected=True,
-        reuses=certificate_key if selection.reused_uid else "",
+        reuses=certificate_key if selection.reused_uid and not selection.has_host_key else "",
+        takes_over=certificate_key if selection.reused_uid and selection.has_host_key else "",
         certificate_id=certificate.key if certificate and selection.order is OrderState.ISSUED else "",
         order=selection.order,
         outcome=selection.outcome,

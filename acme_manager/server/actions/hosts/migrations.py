@@ -129,9 +129,7 @@ async def create_migration(viewer: Viewer, params: MigrationParams) -> Migration
         given_names=given_names,
         creator_fields=describe_creator(viewer).to_record_fields(),
     )
-    migration = replace(
-        migration, reusable=await services.features.migrations.planner.find_reusable(migration, given_names)
-    )
+    migration = await services.features.migrations.planner.add_existing(migration, given_names)
     request.audit_detail = describe_for_audit(migration, given_names)
     if params.server_keys:
         request.audit_detail += "; server keys"
@@ -353,7 +351,7 @@ async def confirm_migration(
             decision = "declined" if stored.is_declined else "confirmed"
             raise Conflict(f"the proposal is already {decision}: for other certificates, {stored.restart_advice}")
         services.features.migrations.rights.require_unrevoked_host(stored)
-        migration = stored
+        migration = services.features.migrations.planner.add_takeovers(stored)
         if issuer not in {"", stored.issuer}:
             if not stored.sync:
                 raise InvalidRequest("an install command has a fixed issuer: create a new install command", "issuer")

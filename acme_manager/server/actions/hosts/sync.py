@@ -20,7 +20,6 @@ from acme_manager.server.services.features.migrations.record import (
     CONFIRMATION_LIFETIME,
     PROPOSAL_LIFETIME,
     Migration,
-    ReusableCertificate,
     list_certificate_names,
 )
 from acme_manager.server.services.features.migrations.sync_record import ChangedCertificate, SyncDetails
@@ -28,6 +27,7 @@ from acme_manager.server.services.features.migrations.sync_rules import SyncingH
 from acme_manager.server.services.features.migrations.validation import normalize_sync_request
 from acme_manager.server.services.hosts.access.enrollment import EnrollingHost
 
+PINNED_KEY_REASON = "clients may have pinned the current key, and this host gets a new key"
 _GRANT_ID_BYTES = 16
 
 
@@ -182,19 +182,23 @@ async def _confirm_with_permission(migration: Migration, host: SyncingHost, remo
     for proposed in migration.proposal.certificates:
         if proposed.changed_uid:
             migrations.sync_rules.get_changeable(host, proposed.changed_uid)
-    migration = replace(migration, reusable=await _find_uncollected(migration, host))
+    migration = await _add_uncollected(migration, host)
+    for proposed in migration.proposal.certificates:
+        if migrations.planner.replaces_pinned_key(migration, proposed):
+            raise AccessDenied(f"a person has to confirm {proposed.names[0]}, because {PINNED_KEY_REASON}")
     return migrations.planner.select(migration, [proposed.key for proposed in migration.proposal.certificates], ())
 
 
-async def _find_uncollected(migration: Migration, host: SyncingHost) -> tuple[ReusableCertificate, ...]:
-    """Return the only existing certificates that a permission gives: those that the host has ordered, but not got."""
+async def _add_uncollected(migration: Migration, host: SyncingHost) -> Migration:
+    """Add the only existing certificates that a permission gives: those that the host has ordered, but not got."""
     services = current_services()
     migrations = services.features.migrations
     name_lists = [proposed.names for proposed in migration.proposal.certificates if not proposed.changed_uid]
-    candidates = await migrations.planner.find_reusable(migration, name_lists)
+    migration = await migrations.planner.add_existing(migration, name_lists)
+    candidates = migration.reusable
     certificates = filter(None, (services.state.certificates.get(candidate.key) for candidate in candidates))
     uids = {certificate.ref.uid for certificate in await migrations.sync_rules.list_uncollected(host, certificates)}
-    return tuple(candidate for candidate in candidates if candidate.uid in uids)
+    return replace(migration, reusable=tuple(candidate for candidate in candidates if candidate.uid in uids))
 
 
 async def _prepare_for_person(migration: Migration, host: SyncingHost) -> Migration:
@@ -203,4 +207,16 @@ async def _prepare_for_person(migration: Migration, host: SyncingHost) -> Migrat
         if proposed.changed_uid:
             certificate = migrations.sync_rules.get_changeable(host, proposed.changed_uid)
             await migrations.sync_rules.require_droppable(host, certificate, proposed.names)
-    return await migrations.planner.examine_proposal(migration)
+    examined = await migrations.planner.examine_proposal(migration)
+    issuer = _find_issuer_of_siblings(examined)
+    if issuer in {"", migration.issuer}:
+        return examined
+    return await migrations.planner.examine_proposal(replace(migration, issuer=issuer))
+
+
+def _find_issuer_of_siblings(migration: Migration) -> str:
+    """Return the issuer with which other hosts already serve all new certificates; empty if there is none."""
+    new_certificates = (proposed for proposed in migration.proposal.certificates if not proposed.changed_uid)
+    issuers = {sibling.issuer if sibling else "" for sibling in map(migration.find_sibling, new_certificates)}
+    issuer = issuers.pop() if len(issuers) == 1 else ""
+    return issuer if issuer in current_services().settings.issuers else ""

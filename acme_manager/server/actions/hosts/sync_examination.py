@@ -13,7 +13,8 @@ from acme_manager.domain.access.token import Token
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.hosts.migration import HostProposal, ProposedCertificate
 from acme_manager.domain.hosts.sync import ExaminedCertificate, SyncExamination, SyncExaminationParams
-from acme_manager.server.actions.hosts.sync import build_draft
+from acme_manager.server.actions.hosts.migration_warnings import list_order_warnings
+from acme_manager.server.actions.hosts.sync import PINNED_KEY_REASON, build_draft
 from acme_manager.server.http_server.requests.request import current_services
 from acme_manager.server.services.features.migrations.record import (
     Migration,
@@ -36,7 +37,7 @@ async def examine_sync(token: Token, params: SyncExaminationParams) -> SyncExami
     draft = build_draft(host, proposal)
     new_certificates = [proposed for proposed in proposal.certificates if not proposed.changed_uid]
     name_lists = [proposed.names for proposed in new_certificates]
-    draft = replace(draft, reusable=await migrations.planner.find_reusable(draft, name_lists))
+    draft = await migrations.planner.add_existing(draft, name_lists)
     risks = await _find_replacement_risks(draft, new_certificates)
     certificates = {}
     for proposed in proposal.certificates:
@@ -79,22 +80,31 @@ def _examine_new_certificate(
 ) -> ExaminedCertificate:
     services = current_services()
     migrations = services.features.migrations
-    planned = draft.build_planned_certificate(proposed.names)
+    planned = migrations.planner.build_planned(draft, proposed)
+    sibling = draft.find_sibling(proposed)
     reusable = draft.find_reusable(proposed.names, proposed.key_type)
     planned_key = migrations.planner.find_unused_key(draft, proposed.names)
     requested = replace(planned, name=planned_key.partition("/")[2] if planned_key != planned.key else "")
-    refusal = migrations.planner.describe_obstacle(draft, proposed) or _predict_refusal(requested)
+    obstacle = migrations.planner.describe_obstacle(draft, proposed)
+    refusal = obstacle or _predict_refusal(requested)
     reason = migrations.sync_rules.explain_uncovered_names(host, proposed.names) or _predict_denial(host, requested)
     reason = reason or risk
+    if migrations.planner.replaces_pinned_key(draft, proposed):
+        reason = PINNED_KEY_REASON
     existing = services.state.certificates.get(reusable.key) if reusable else None
-    if existing is not None and refusal:  # an existing certificate needs no order
+    if existing is not None and refusal:  # an existing certificate needs no place in a quota
         reason = refusal
-        refusal = migrations.planner.describe_obstacle(draft, proposed)
+        refusal = obstacle
     return ExaminedCertificate(
         confirmation_reason=reason,
         refusal=refusal,
         needs_route=not reason or _uses_route(existing or planned),
         existing_key=existing.key if existing else "",
+        sibling_key=sibling.key if sibling and not existing else "",
+        sibling_host=sibling.host if sibling and not existing else "",
+        has_host_key=migrations.planner.has_host_key(draft, proposed),
+        key_type=sibling.key_type if sibling and not proposed.key_type else "",
+        warnings=tuple(list_order_warnings(draft, proposed)),
     )
 
 

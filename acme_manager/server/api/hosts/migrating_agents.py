@@ -8,7 +8,7 @@ from quart import Blueprint, Response
 
 from acme_manager.common.errors import Conflict, InvalidRequest, NotFound
 from acme_manager.domain.access.invitation_code import InvitationCode
-from acme_manager.domain.access.token import secret_matches_hash
+from acme_manager.domain.access.token import Token, secret_matches_hash
 from acme_manager.domain.audit.entries import ENROLLMENT_ACTOR
 from acme_manager.domain.certificates.keys import encryption_to_key_type
 from acme_manager.domain.hosts.host_report import validate_host_name
@@ -81,7 +81,8 @@ async def propose_host_certificates() -> Response:
     if params.proposal is None:
         current_request().skip_audit_as_unchanged()
         examined = await examine_draft(migration, params.draft)
-        return json_response(replace(build_migration_status(examined), certificates=(), warnings=()))
+        status = replace(build_migration_status(examined), certificates=(), warnings=())
+        return json_response(replace(status, held_uids=await _list_held_uids(migration, params, token)))
     validate_host_name(params.host)
     validate_machine_id(params.machine_id)
     _attribute_request_to_host(replace(migration, host=params.host))
@@ -90,6 +91,19 @@ async def propose_host_certificates() -> Response:
     return json_response(
         build_migration_status(await submit_proposal(migration_id, host, params.secret, params.proposal))
     )
+
+
+async def _list_held_uids(migration: Migration, params: ProposalParams, token: Token | None) -> tuple[str, ...]:
+    """Return the certificates whose keys a host's token holds, unless the host is a clone that gets a new token."""
+    if token is None or not params.host:
+        return ()
+    validate_host_name(params.host)
+    validate_machine_id(params.machine_id)
+    host = await identify_enrolling_host(params.host, params.machine_id, token)
+    if host.needs_new_token(migration.owner):
+        return ()
+    certificates = filter(None, map(current_services().state.certificates.get, token.certificates))
+    return tuple(certificate.ref.uid for certificate in certificates if certificate.key_token == token.id)
 
 
 @routes.post("/status")
@@ -208,17 +222,24 @@ def _attribute_request_to_host(migration: Migration) -> None:
 def build_migration_status(migration: Migration) -> MigrationStatus:
     """Return a migration as its host sees it."""
     reasons = {proposed.key: explain_unselected(migration, proposed) for proposed in migration.proposal.certificates}
+    planner = current_services().features.migrations.planner
+    proposed_certificates = migration.proposal.certificates
+    key_types = {proposed.key: migration.choose_key_type(proposed) for proposed in proposed_certificates}
     return MigrationStatus(
         id=migration.id,
         state=migration.state,
         owner=migration.owner,
         issuer=migration.issuer,
-        staging=current_services().features.migrations.planner.is_staging(migration),
+        staging=planner.is_staging(migration),
         given_names=migration.given_names,
         confirmation_url=f"{get_shareable_server_url()}/ui/host-migration?id={migration.id}",
         certificates=tuple(_convert_selection(migration, selection) for selection in migration.selections),
         warnings=migration.warnings,
         unselected_reasons={key: reason for key, reason in reasons.items() if reason},
+        key_types={key: key_type for key, key_type in key_types.items() if key_type},
+        server_keys=tuple(
+            proposed.key for proposed in proposed_certificates if not planner.has_host_key(migration, proposed)
+        ),
         lacks_heartbeat=not current_services().settings.config.common.heartbeat_url,
         deleted_uids=tuple(removal.uid for removal in migration.removals if removal.is_done and removal.deletion_id),
     )

@@ -55,6 +55,7 @@ from acme_manager.server.services.state.tables import SharedMapRecords
 _log = structlog.get_logger(__name__)
 
 _MAX_ENTRIES_PER_ISSUER = 20_000  # beyond that, the least relevant are dropped
+_FEW_DUPLICATES = 2  # one for the order, and one for an emergency
 _SWEEP_INTERVAL = timedelta(minutes=1)
 _DEFAULT_PAUSE_SECONDS = 900.0  # if the CA sends no Retry-After; delays only scheduled work
 
@@ -205,6 +206,21 @@ class CaRateLimitBudgets:
         """Return True if a CA that limits duplicate certificates has refused only this exact set of names."""
         limit = self.get_limits(issuer).certificates_per_set
         return limit is not None and self._get_paused_buckets(issuer, order).keys() == {RateLimitKind.SET}
+
+    def describe_near_duplicate_limit(self, issuer: str, identifiers: Iterable[Identifier]) -> str:
+        """Return a warning if one more order leaves little of the CA's limit for exactly these names; else empty."""
+        limit = self.get_limits(issuer).certificates_per_set
+        if limit is None:
+            return ""
+        now = self._clock.now()
+        (bucket,) = budget.iter_buckets_for_names(RateLimitKind.SET, identifiers)
+        available = limit.count_available_tokens(self.get_ledger(issuer).get(bucket.key, now), now)
+        if available > _FEW_DUPLICATES or available == limit.count:
+            return ""
+        return (
+            f"The CA's limit of {bucket.describe_limit(limit)} is near: this server has ordered "
+            f"{limit.count - available} of them."
+        )
 
     def _get_paused_buckets(self, issuer: str, order: PlannedOrder) -> Mapping[RateLimitKind, RateLimitBucket]:
         buckets = budget.list_paused_buckets(self.get_limits(issuer), self.get_ledger(issuer), order, self._clock.now())

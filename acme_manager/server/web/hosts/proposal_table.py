@@ -14,6 +14,7 @@ _Fact = tuple[str, str]
 _COLUMNS: Mapping[str, Callable[[MigrationCertificateResponse], str]] = {
     "Used by": lambda certificate: ", ".join(certificate.used_by),
     "Key type": lambda certificate: certificate.key_type,
+    "Private key": lambda certificate: f"On the {certificate.key_location}",
     "Challenge": lambda certificate: certificate.challenge,
     "Renewed by": lambda certificate: certificate.old_client,
 }
@@ -82,6 +83,9 @@ def _list_notes(certificate: MigrationCertificateResponse) -> Sequence[_Fact]:
         ("Drops", ", ".join(certificate.dropped_names)),
         ("Missing from DNS", ", ".join(certificate.missing_names)),
         ("Receives the existing key", certificate.reuses.partition("/")[2]),
+        ("Reissues for a new key", certificate.takes_over.partition("/")[2]),
+        ("Gets its own certificate beside", certificate.sibling.partition("/")[2]),
+        ("New TLSA record", certificate.tlsa_record),
         ("Not selected by default", certificate.unselected_reason),
         ("Can\N{RIGHT SINGLE QUOTATION MARK}t be selected", certificate.obstacle),
     ]

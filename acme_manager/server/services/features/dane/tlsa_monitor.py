@@ -26,12 +26,14 @@ from acme_manager.domain.alerts.problem import Fix, Problem
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.alerts.visibility import Reader, Subject, Visibility
 from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.keys import parse_csr
 from acme_manager.domain.certificates.titles import build_certificate_page_url, format_certificate_title
 from acme_manager.domain.dane import (
     HTTPS_PORT,
     SMTP_PORT,
     TlsaRecord,
     TlsaStatus,
+    build_key_record,
     build_recommended_tlsa_record,
     evaluate_tlsa_records,
     list_tlsa_record_names,
@@ -40,6 +42,7 @@ from acme_manager.domain.health.health import HealthReason
 from acme_manager.domain.health.reasons import ReasonCode
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.text.sentences import format_as_sentence
+from acme_manager.server.services.certificate_store.host_csrs import HostCsrStore
 from acme_manager.server.services.certificate_store.store import CertificateStore
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.server.services.orders.key_reuse import KeyDecision, KeyReusePolicy
@@ -82,6 +85,7 @@ class DaneSummary(msgspec.Struct, frozen=True, kw_only=True):
     key: KeyDecision
     checked_names: Sequence[str]
     sha512_record: str  # the record to publish, if published records make clients ignore the usual `3 1 1` record
+    next_record: str  # for the key that the host has supplied for the next renewal
     statuses: Mapping[str, TlsaStatus]
 
 
@@ -93,6 +97,7 @@ class TlsaMonitor:
     reports: HostReportRegistry
     store: CertificateStore
     key_reuse: KeyReusePolicy
+    host_csrs: HostCsrStore
     _results: SharedMapRecords[TlsaResult] = attrs.field(init=False)  # by certificate key
     _skip_until: dict[str, float] = attrs.field(factory=dict, init=False)  # by DNS name, in monotonic time
 
@@ -117,8 +122,22 @@ class TlsaMonitor:
             key=self.key_reuse.predict_for_renewal(certificate),
             checked_names=checked_names,
             sha512_record=result.record_to_publish if result and result.record_to_publish.startswith("3 1 2") else "",
+            next_record=self._build_next_record(certificate),
             statuses=result.statuses if result else {},
         )
+
+    def _find_next_key(self, certificate: Certificate) -> bytes:
+        """Return the public key that the host has supplied in advance, if the next renewal will use that key."""
+        next_csr = self.host_csrs.find_next(certificate) if certificate.key_token else None
+        if next_csr is None or self.key_reuse.is_pinned(certificate):
+            return b""
+        if self.key_reuse.find_reason_to_replace_key(certificate):  # the order asks for another key
+            return b""
+        return parse_csr(next_csr.csr).public_key_info
+
+    def _build_next_record(self, certificate: Certificate) -> str:
+        next_key = self._find_next_key(certificate)
+        return str(build_key_record(next_key)) if next_key else ""
 
     def get_last_result(self, certificate: Certificate) -> TlsaResult | None:
         """Return the last result for a certificate, or None if no TLSA record is known."""
@@ -244,9 +263,12 @@ class TlsaMonitor:
         current = stored.certificate
         keeps_key = self.key_reuse.predict_for_renewal(current).keep
         keeps_ca = current.next_issuer == current.actual_issuer
+        next_key = self._find_next_key(current)
         statuses = dict(earlier_statuses)
         for name, name_records in records.items():
-            status = evaluate_tlsa_records(name_records, ports[name], chain, keeps_key=keeps_key, keeps_ca=keeps_ca)
+            status = evaluate_tlsa_records(
+                name_records, ports[name], chain, keeps_key=keeps_key, keeps_ca=keeps_ca, next_key=next_key
+            )
             if status:
                 statuses[name] = status
         published = (record for name_records in records.values() for record in name_records)
@@ -267,6 +289,9 @@ class TlsaMonitor:
             reason = (
                 f"The TLSA record at {names} pins the key, and the next renewal replaces the key ({replacement_reason})"
             )
+            next_record = self._build_next_record(certificate)
+            if next_record:
+                reason += f". The record for the next key is: {next_record}"
         elif status is TlsaStatus.NEXT_CA_MISMATCH:
             reason = f"The TLSA record at {names} pins the CA, and '{certificate.next_issuer}' issues the renewal"
         else:

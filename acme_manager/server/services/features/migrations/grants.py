@@ -61,7 +61,8 @@ class MigrationGrants:
         """
         async with self.store.lock(migration_id) as migration, self.tokens.track_change():
             if migration.sync:
-                return await self._grant_to_syncing_host(migration, host), ""
+                token = await self._grant_to_syncing_host(migration, host)
+                return await self._redirect_entries(migration, token), ""
             issued = self._find_authorized_certificates(migration)
             if not issued:  # a token without certificates and patterns could read everything
                 raise Conflict("the host gets no token, because none of its certificates is issued: repeat the orders")
@@ -71,7 +72,37 @@ class MigrationGrants:
             for certificate in _list_distinct(issued.values()):
                 if certificate.key_token == migration.key_token:
                     await self.host_keys.assign_token(certificate, token.id)
-            return token, bearer
+            return await self._redirect_entries(migration, token), bearer
+
+    async def _redirect_entries(self, migration: Migration, token: Token) -> Token:
+        """Give each entry that installs a certificate with another token's key the host's own certificate instead.
+
+        The agent follows `granted_as` as after a rename, so the entry keeps its files, sites and services.
+        """
+        entry_ids_by_uid = {}
+        replaced_uids = set()
+        bindings = {binding.uid: binding for binding in token.bindings}
+        for selection in migration.selections:
+            replaced_uid = migration.get_proposed(selection.key).replaced_uid
+            is_new = selection.issued_uid in bindings and selection.outcome is None
+            if not (is_new and replaced_uid) or replaced_uid == selection.issued_uid:
+                continue
+            for replaced in self.deps.state.uid_index.find_prepared(replaced_uid):
+                is_foreign = replaced.key_token not in {"", token.id}
+                if is_foreign and replaced.owner == migration.owner and not bindings[selection.issued_uid].granted_as:
+                    former = bindings.get(replaced_uid) or CertificateBinding(key=replaced.key, uid=replaced_uid)
+                    entry_ids_by_uid[selection.issued_uid] = former.granted_id
+                    replaced_uids.add(replaced_uid)
+
+        def redirect(binding: CertificateBinding) -> CertificateBinding | None:
+            if binding.uid in replaced_uids:
+                return None
+            return replace(binding, granted_as=entry_ids_by_uid.get(binding.uid, binding.granted_as))
+
+        if not replaced_uids:
+            return token
+        await self.tokens.change_grants(token.id, redirect)
+        return self.tokens.get_token(token.id)
 
     async def _grant_to_enrolling_host(
         self, migration: Migration, host: EnrollingHost, issued: Mapping[Selection, Certificate]

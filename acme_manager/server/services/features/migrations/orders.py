@@ -29,7 +29,8 @@ from acme_manager.domain.alerts.advice import format_advice
 from acme_manager.domain.alerts.runbook import select_steps
 from acme_manager.domain.audit.entries import AuditOrigin
 from acme_manager.domain.certificates.certificate import Certificate, CertificateParams, StoredCertificate
-from acme_manager.domain.certificates.keys import csrs_have_same_key
+from acme_manager.domain.certificates.disclosure import hash_public_key
+from acme_manager.domain.certificates.keys import csrs_have_same_key, parse_csr
 from acme_manager.domain.hosts.key_exchange import CsrRequest
 from acme_manager.domain.hosts.migration import MigrationState, OrderState
 from acme_manager.domain.orders.causes import REFUSED_KEY, classify_issuance_error
@@ -219,6 +220,11 @@ class MigrationOrders:
             if not csr:
                 raise InvalidRequest(f"the key of {selection.names[0]} stays on the host: send its CSR", "csrs")
             validate_requested_csr(migration.build_csr_request(selection), csr)
+            if selection.confirmed_key not in {"", hash_public_key(parse_csr(csr).public_key_info)}:
+                raise Conflict(
+                    f"the CSR for {selection.names[0]} is not for the key whose TLSA record was confirmed: "
+                    f"{migration.restart_advice}"
+                )
         certificate = await self._obtain_certificate(migration, selection, csr if selection.has_host_key else "")
         return replace(selection, order=OrderState.ISSUED, issued_uid=certificate.ref.uid)
 
@@ -240,7 +246,8 @@ class MigrationOrders:
         if missing_challenge and not migration.uses_permission:  # a permission covers no wildcard
             raise InvalidRequest(missing_challenge)
         profile = await self.changes.choose_profile(migration.get_proposed(selection.key), migration.issuer)
-        params = attrs.evolve(migration.build_request(selection), profile=profile, csr=csr)
+        params = migration.build_request(selection)
+        params = attrs.evolve(params, profile=profile or params.profile, csr=csr)
         # An order of a former leader, or of an identical selection, can finish at any time.
         if not self.rights.find_certificate(migration, selection):
             await self._check_request(self._authorize_order(migration, selection), params)
@@ -265,7 +272,7 @@ class MigrationOrders:
                 current.id,
                 migration.key_token,
                 csr=csr,
-                confirmed_key=migration.get_proposed(selection.key).key_sha256,
+                confirmed_key=selection.confirmed_key,
             )
 
         certificate = self._get_certificate(migration, selection)

@@ -10,7 +10,7 @@ import attrs
 import trio
 from msgspec.structs import replace
 
-from acme_manager.common.errors import AcmeManagerError, InvalidRequest, NameNotAllowed
+from acme_manager.common.errors import AcmeManagerError, InvalidRequest, NameNotAllowed, NotFound
 from acme_manager.common.util.concurrency import CooperativeIterator, map_concurrently
 from acme_manager.domain.access.restrictions import build_administrator_token
 from acme_manager.domain.access.token import Token, has_token_expired
@@ -19,7 +19,8 @@ from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.certificates.keys import encryption_to_key_type
 from acme_manager.domain.certificates.names import collect_certificate_names, domain_to_file_name, parse_identifier
 from acme_manager.domain.cluster import formats
-from acme_manager.domain.hosts.migration import ProposedCertificate
+from acme_manager.domain.hosts.key_exchange import resolve_key_type
+from acme_manager.domain.hosts.migration import MigrationState, ProposedCertificate
 from acme_manager.domain.hosts.sharing import is_shareable
 from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.domain.request_bodies import PreflightResult
@@ -31,9 +32,13 @@ from acme_manager.server.services.features.migrations.record import (
     Migration,
     ReusableCertificate,
     Selection,
+    SiblingCertificate,
+    list_certificate_names,
     with_further_names,
 )
+from acme_manager.server.services.features.migrations.store import MigrationStore
 from acme_manager.server.services.issuers.ca_identity import identify_ca, is_leftover_from_staging
+from acme_manager.server.services.orders.key_reuse import KeyReusePolicy
 from acme_manager.server.services.preflight.dns import check_challenge_addresses
 from acme_manager.server.services.preflight.request import CHECK_TIMEOUT_SECONDS, PreflightRequest
 from acme_manager.server.services.runtime.dependencies import NodeDeps
@@ -45,13 +50,23 @@ DNS_CREDENTIALS_ADVICE = (
 _MAX_CONCURRENT_NAME_CHECKS = 16
 
 
+def explain_unconfirmable_pin(names: Sequence[str]) -> str:
+    """Return why a certificate whose key is pinned can't be confirmed in advance."""
+    return (
+        f"the key of {names[0]} is pinned, and the host would get a new key: create an install command without names, "
+        "whose proposal shows the new TLSA record"
+    )
+
+
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class MigrationPlanner:
     """Finds missing names, reusable certificates and the names that need a challenge route."""
 
     deps: NodeDeps
     authorization: CertificateAuthorizer
+    store: MigrationStore
     changes: MigrationChangeFinder
+    key_reuse: KeyReusePolicy
 
     def is_staging(self, migration: Migration) -> bool:
         """Return True if the migration's issuer uses a staging CA."""
@@ -76,6 +91,26 @@ class MigrationPlanner:
                 f"{proposed.names[0]} needs a key on the host, because this server generates no keys "
                 "(common.server_managed_keys): upgrade the host's agent and all nodes of the server"
             )
+        return ""
+
+    def has_host_key(self, migration: Migration, proposed: ProposedCertificate) -> bool:
+        """Return True if the key of a proposed certificate with all of its names will be on the host."""
+        if migration.find_changed(proposed.changed_uid):
+            return bool(self.build_planned(migration, proposed).key_token)
+        reused = migration.find_reused(proposed)
+        return reused.has_host_key if reused else self.gets_host_key(migration, proposed.names)
+
+    def replaces_pinned_key(self, migration: Migration, proposed: ProposedCertificate) -> bool:
+        """Return True if clients that have pinned the key of another host would get a new key from this host."""
+        sibling = migration.find_sibling(proposed)
+        return sibling is not None and sibling.is_pinned and self.has_host_key(migration, proposed)
+
+    def build_tlsa_record(self, migration: Migration, proposed: ProposedCertificate) -> str:
+        """Return the TLSA record of the host's new key, if that key will be pinned, and the host has announced it."""
+        is_pinned = self.replaces_pinned_key(migration, proposed) or proposed.reuse_key
+        has_right_type = resolve_key_type(proposed.key_type) == resolve_key_type(migration.choose_key_type(proposed))
+        if is_pinned and proposed.key_sha256 and has_right_type and self.has_host_key(migration, proposed):
+            return f"3 1 1 {proposed.key_sha256}"
         return ""
 
     def _can_hold_keys(self, migration: Migration) -> bool:
@@ -103,9 +138,13 @@ class MigrationPlanner:
         """Return a proposed certificate for checks. A changed certificate has its own issuer and challenge."""
         changed = migration.find_changed(proposed.changed_uid)
         current = self.deps.state.certificates.get(changed.key) if changed else None
-        if current is None:
-            return migration.build_planned_certificate(proposed.names)
-        return with_further_names(current, proposed.names)
+        if current is not None:
+            return with_further_names(current, proposed.names)
+        planned = migration.build_planned_certificate(proposed.names)
+        sibling = migration.find_sibling(proposed)
+        if sibling is None or sibling.issuer != migration.issuer:
+            return planned
+        return replace(planned, dns_challenge=sibling.dns_challenge, http_challenge=sibling.http_challenge)
 
     def resolve_challenges(self, planned: Certificate) -> tuple[str, str]:
         """Return the DNS provider and the HTTP responder. Both are empty after an error, which the order reports."""
@@ -120,29 +159,72 @@ class MigrationPlanner:
             return f"a wildcard needs DNS-01: {DNS_CREDENTIALS_ADVICE}"
         return ""
 
-    async def find_reusable(
-        self, migration: Migration, name_lists: Iterable[Sequence[str]]
-    ) -> tuple[ReusableCertificate, ...]:
-        """Return the usable certificates of the migration's owner and issuer that have exactly one list's names."""
+    async def add_existing(self, migration: Migration, name_lists: Iterable[Sequence[str]]) -> Migration:
+        """Return the migration with the owner's certificates that have exactly one list's names."""
         wanted = {frozenset(names) for names in name_lists}
         self.deps.state.require_loaded()
         certificates = self.deps.state.certificates.records_of_owner(migration.owner) if wanted else ()
         reusable = {}
+        siblings = []
         async for certificate in CooperativeIterator(certificates):
             names = frozenset(collect_certificate_names(certificate.domain, certificate.san)) - {""}
-            if names not in wanted or certificate.issuer != migration.issuer:
+            if names not in wanted:
                 continue
-            if self.is_usable(certificate) or self.can_take_over(migration, certificate):
+            if certificate.key_token:
+                siblings.append(await self._describe_sibling(migration, certificate))
+            elif certificate.issuer == migration.issuer and self.is_usable(certificate):
                 key_type = encryption_to_key_type(certificate.encryption)
-                has_host_key = bool(certificate.key_token)
-                reusable[names, key_type, has_host_key] = ReusableCertificate(
-                    key=certificate.key,
-                    uid=certificate.ref.uid,
-                    names=tuple(map(str, certificate.identifiers) if has_host_key else sorted(names)),
-                    key_type=key_type,
-                    has_host_key=has_host_key,
+                reusable[names, key_type] = ReusableCertificate(
+                    key=certificate.key, uid=certificate.ref.uid, names=tuple(sorted(names)), key_type=key_type
                 )
-        return tuple(sorted(reusable.values(), key=lambda candidate: not candidate.has_host_key))
+        return self.add_takeovers(replace(migration, reusable=tuple(reusable.values()), siblings=tuple(siblings)))
+
+    async def _describe_sibling(self, migration: Migration, certificate: Certificate) -> SiblingCertificate:
+        holder = self.deps.state.tokens.get(certificate.key_token)
+        host = holder.enrolled_host if holder else await self._find_installing_host(certificate)
+        return SiblingCertificate(
+            key=certificate.key,
+            uid=certificate.ref.uid,
+            names=list_certificate_names(certificate),
+            host=host,
+            awaits_token=holder is None and host not in {"", migration.host},
+            issuer=certificate.issuer,
+            key_type=encryption_to_key_type(certificate.encryption),
+            is_pinned=self.key_reuse.is_pinned(certificate),
+            dns_challenge=certificate.dns_challenge,
+            http_challenge=certificate.http_challenge,
+            profile=certificate.profile,
+        )
+
+    async def _find_installing_host(self, certificate: Certificate) -> str:
+        """Return the host that has ordered a certificate, and has yet to get its token; empty if there is none."""
+        with suppress(NotFound):
+            ordering = await self.store.get(certificate.key_token)
+            if ordering.state is MigrationState.CONFIRMED:
+                return ordering.host
+        return ""
+
+    def add_takeovers(self, migration: Migration) -> Migration:
+        """Return the migration with each sibling that the host can now take over, first those that the host has had.
+
+        A person may revoke the old token of a rebuilt host while its proposal waits.
+        """
+        takeovers = []
+        for sibling in migration.siblings:
+            certificate = self.find_current(sibling)
+            if certificate is None or sibling.awaits_token or sibling.issuer != migration.issuer:
+                continue
+            if self.can_take_over(migration, certificate):
+                takeovers.append(sibling.as_reusable())
+        replaced_uids = {proposed.replaced_uid for proposed in migration.proposal.certificates}
+        takeovers.sort(key=lambda takeover: takeover.uid not in replaced_uids)
+        shared = (reusable for reusable in migration.reusable if not reusable.has_host_key)
+        return replace(migration, reusable=(*takeovers, *shared))
+
+    def find_current(self, sibling: SiblingCertificate) -> Certificate | None:
+        """Return a sibling as it is now, unless it was deleted or renamed."""
+        certificate = self.deps.state.certificates.get(sibling.key)
+        return certificate if certificate and certificate.ref.uid == sibling.uid else None
 
     def can_take_over(self, migration: Migration, certificate: Certificate) -> bool:
         """Return True if a host may become the holder of a host key, because no other host can still use it.
@@ -181,8 +263,9 @@ class MigrationPlanner:
             nursery.start_soon(add_unselected_reasons)
             nursery.start_soon(self._look_up_delegations, migration)
             missing_names = await self._find_missing_names({name for names in name_lists for name in names})
-        reusable = migration.reusable if migration.given_names else await self.find_reusable(migration, name_lists)
-        return replace(migration, proposal=proposal, missing_names=missing_names, reusable=reusable)
+        examined = await self.add_existing(migration, name_lists)
+        reusable = migration.reusable if migration.given_names else examined.reusable
+        return replace(examined, proposal=proposal, missing_names=missing_names, reusable=reusable)
 
     async def _look_up_delegations(self, migration: Migration) -> None:
         """Follow the CNAME records through which DNS credentials can validate the names of another zone."""
@@ -207,6 +290,12 @@ class MigrationPlanner:
             obstacle = self.describe_obstacle(migration, proposed)
             if obstacle:
                 raise InvalidRequest(obstacle, "keys")
+            if self.replaces_pinned_key(migration, proposed) and not self.build_tlsa_record(migration, proposed):
+                raise InvalidRequest(
+                    f"the key of {proposed.names[0]} is pinned, and the host has not announced its new key: "
+                    f"{migration.restart_advice}",
+                    "keys",
+                )
             # The person has seen the existing keys only for the proposed names.
             migration = self._add_selection(migration, proposed, names, may_reuse=names == proposed.names)
         return migration
@@ -246,7 +335,9 @@ class MigrationPlanner:
             for proposed in matches:
                 remaining.remove(proposed)
                 obstacle = self.describe_obstacle(migration, proposed)
-                if obstacle:
+                if self.replaces_pinned_key(migration, proposed):
+                    warnings.append(explain_unconfirmable_pin(proposed.names))
+                elif obstacle:
                     warnings.append(obstacle)
                 else:
                     migration = self._add_selection(migration, proposed, names, may_reuse=True)
@@ -266,12 +357,14 @@ class MigrationPlanner:
             return replace(migration, selections=(*migration.selections, selection))
         reused = migration.find_reusable(names, proposed.key_type) if may_reuse else None
         is_taken_over = reused is not None and reused.has_host_key
+        key_type = migration.choose_key_type(proposed)
         selection = Selection(
             key=proposed.key,
             names=reused.names if reused and is_taken_over else names,
-            key_type=reused.key_type if reused and is_taken_over else proposed.key_type,
+            key_type=reused.key_type if reused and is_taken_over else key_type,
             has_host_key=is_taken_over if reused else self.gets_host_key(migration, names),
-            certificate_key=reused.key if reused else self._choose_certificate_key(migration, names, proposed.key_type),
+            certificate_key=reused.key if reused else self._choose_certificate_key(migration, names, key_type),
+            confirmed_key=proposed.key_sha256 if self.replaces_pinned_key(migration, proposed) else "",
             reused_uid=reused.uid if reused else "",
         )
         return replace(migration, selections=(*migration.selections, selection))

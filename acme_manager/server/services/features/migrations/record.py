@@ -79,6 +79,31 @@ class ReusableCertificate(msgspec.Struct, frozen=True, kw_only=True, omit_defaul
     has_host_key: bool = False
 
 
+class SiblingCertificate(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A certificate that has exactly the names of a proposed certificate, and whose key is on `host`.
+
+    The proposing host gets its own certificate with these settings, unless it takes this certificate over.
+    """
+
+    key: str
+    uid: str
+    names: tuple[str, ...]
+    host: str
+    issuer: str
+    key_type: str
+    is_pinned: bool = False
+    awaits_token: bool = False  # the install command of `host` has ordered the certificate, and still runs
+    dns_challenge: str = ""
+    http_challenge: str = ""
+    profile: str = ""
+
+    def as_reusable(self) -> ReusableCertificate:
+        """Return the certificate as one that the host takes over."""
+        return ReusableCertificate(
+            key=self.key, uid=self.uid, names=self.names, key_type=self.key_type, has_host_key=True
+        )
+
+
 class Selection(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A selected certificate and its progress.
 
@@ -93,6 +118,7 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     dns_challenge: str = ""
     route_names: tuple[str, ...] = ()
     has_host_key: bool = False  # the order needs a CSR from the host; false for a change, whose order asks for one
+    confirmed_key: str = ""  # the hash of the only key that may be ordered, whose TLSA record the person has seen
     reused_uid: str = ""
     changed_uid: str = ""
     has_changed_names: bool = False  # this selection, and not another edit, has changed the names; false after an undo
@@ -141,6 +167,7 @@ class Migration(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     uses_server_keys: bool = False  # a person has chosen keys on the server for the whole host
     given_names: tuple[tuple[str, ...], ...] = ()
     reusable: tuple[ReusableCertificate, ...] = ()
+    siblings: tuple[SiblingCertificate, ...] = ()
     host: str = ""
     machine_id: str = ""
     source: str = ""  # the address from which the proposal came
@@ -243,7 +270,9 @@ class Migration(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     def build_request(self, selection: Selection) -> CertificateParams:
         """Return the request for a selected certificate."""
-        return CertificateParams(
+        proposed = self.get_proposed(selection.key)
+        sibling = self.find_sibling(proposed)
+        params = CertificateParams(
             issuer=self.issuer,
             name=selection.certificate_id.name,
             domain=selection.names[0],
@@ -251,9 +280,15 @@ class Migration(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
             key_type=selection.key_type,
             dns_challenge=selection.dns_challenge,
             http_challenge=STORED_BUILTIN if self.uses_permission else "",
-            reuse_key=self.get_proposed(selection.key).reuse_key,
+            reuse_key=proposed.reuse_key or bool(sibling and sibling.is_pinned),
             labels=_build_label(self.grant_id),
         )
+        if sibling is None or sibling.issuer != self.issuer:
+            return params
+        params = attrs.evolve(params, profile=sibling.profile)
+        if params.dns_challenge or params.http_challenge:
+            return params
+        return attrs.evolve(params, dns_challenge=sibling.dns_challenge, http_challenge=sibling.http_challenge)
 
     def build_csr_request(self, selection: Selection) -> CsrRequest:
         """Return the CSR that the order of a selection with a host key needs."""
@@ -310,6 +345,29 @@ class Migration(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         return (
             None if self.find_changed(proposed.changed_uid) else self.find_reusable(proposed.names, proposed.key_type)
         )
+
+    def find_sibling(self, proposed: ProposedCertificate) -> SiblingCertificate | None:
+        """Return the certificate with a host's key and identical names that is most like a proposed certificate."""
+        reused = self.find_reused(proposed)
+        if proposed.changed_uid or not self.proposal.holds_keys or (reused and not reused.has_host_key):
+            return None
+
+        def rank(sibling: SiblingCertificate) -> tuple[bool, ...]:
+            return (
+                reused is not None and sibling.uid == reused.uid,
+                sibling.uid == proposed.replaced_uid,
+                proposed.key_type in {"", sibling.key_type},
+                sibling.is_pinned,
+                sibling.issuer == self.issuer,
+            )
+
+        matches = (sibling for sibling in self.siblings if set(sibling.names) == set(proposed.names))
+        return max(matches, key=rank, default=None)
+
+    def choose_key_type(self, proposed: ProposedCertificate) -> str:
+        """Return the key type of a new certificate; empty for the server's default."""
+        sibling = self.find_sibling(proposed)
+        return proposed.key_type or (sibling.key_type if sibling else "")
 
     def find_changed(self, uid: str) -> ChangedCertificate | None:
         """Return the certificate with this UID, if the host wants to change its names."""

@@ -112,6 +112,8 @@ def _check_size(content: object, name_lists: Sequence[Sequence[str]], field: str
 def _normalize_certificate(proposed: ProposedCertificate) -> ProposedCertificate:
     if not _KEY_HASH.fullmatch(proposed.key_sha256):
         raise InvalidRequest("'key_sha256' must be empty, or have 64 lowercase hexadecimal digits", "proposal")
+    if len(proposed.replaced_uid) > _MAX_UID_CHARACTERS:
+        raise InvalidRequest("'replaced_uid' must be empty, or the UID of a certificate", "proposal")
     ca = proposed.current_ca
     return attrs.evolve(
         proposed,

@@ -62,7 +62,9 @@ def build_migration_services(  # noqa: PLR0913 one parameter for each dependency
     authorization = core.certificates.authorization
     store = MigrationStore(deps, access.invitations)
     changes = MigrationChangeFinder(deps=deps, tlsa=tlsa)
-    planner = MigrationPlanner(deps=deps, authorization=authorization, changes=changes)
+    planner = MigrationPlanner(
+        deps=deps, store=store, authorization=authorization, changes=changes, key_reuse=core.orders.key_reuse
+    )
     rights = MigrationRights(
         state=deps.state,
         identities=access.identities,

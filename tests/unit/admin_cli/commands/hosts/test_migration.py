@@ -41,7 +41,7 @@ async def add_host(options="", proposal=PROPOSAL):
         async with open_api(lookup=make_lookup()) as api, serving(api.client.app) as server:
             site = Site(api, server.url)
             printed = await site.run(f"host add --issuer test {options}")
-            assert "keys will be stored on the server" in printed
+            assert "The private keys stay on the host" in printed
             assert (f"Confirmed in advance: {SHOP}, {DEAD}" in printed) == ("--domain-file" in options)
             host = MigratingHost(api.client, re.search(r"/install/([\w-]+)", printed)[1])
             await host.submit(*proposal, searched=["/etc"])

@@ -129,6 +129,7 @@ def test_names_of_a_dns_01_certificate_may_point_anywhere() -> None:
     [
         (NameStatus.SHARED, ON_TERMINAL, PERMITTED),
         (NameStatus.ELSEWHERE, ON_TERMINAL, ExaminedCertificate(needs_route=True, existing_key="web/shop")),
+        (NameStatus.ELSEWHERE, ON_TERMINAL, ExaminedCertificate(needs_route=True, sibling_key="web/shop")),
         (NameStatus.UNREACHABLE, SyncOptions(always_proposes=True), PERMITTED),
         (NameStatus.REACHES_HOST, SyncOptions(always_proposes=True), PERMITTED),
         (
@@ -137,7 +138,7 @@ def test_names_of_a_dns_01_certificate_may_point_anywhere() -> None:
             ExaminedCertificate(needs_route=True, confirmation_reason="no permission"),
         ),
     ],
-    ids=["balanced pair", "moving site", "server behind NAT", "private CA", "no permission"],
+    ids=["balanced pair", "moving site", "host key", "server behind NAT", "private CA", "no permission"],
 )
 def test_person_confirms_what_the_permission_does_not_cover(status, options, examined) -> None:
     result = review(build_task(added_names=[SHOP]), {SHOP: status}, options=options, examined=examined)

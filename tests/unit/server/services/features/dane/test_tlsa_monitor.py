@@ -70,6 +70,19 @@ def test_records_are_judged_as_dane_clients_judge_them(records, port, keeps_key,
     )
 
 
+@pytest.mark.parametrize(
+    ("records", "expected"),
+    [
+        ([pin(LEAF), pin(ROOT)], TlsaStatus.MATCH),
+        ([pin(LEAF)], TlsaStatus.NEXT_KEY_MISMATCH),
+        ([pin(ROOT)], TlsaStatus.MISMATCH),
+    ],
+)
+def test_record_for_the_known_next_key_lets_the_key_rotate(records, expected):
+    next_key = encode_public_key_info(ROOT)
+    assert evaluate_tlsa_records(records, 25, [LEAF], keeps_key=False, keeps_ca=True, next_key=next_key) is expected
+
+
 def test_ports_are_read_from_an_agents_checks():
     assert parse_check_ports("[::1]:25/smtp localhost:465 [2001:db8::1]:993") == {25, 465, 993}
 
