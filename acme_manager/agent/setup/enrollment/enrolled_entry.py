@@ -11,7 +11,6 @@ import attrs
 import trio
 
 from acme_manager.agent.config.model import AgentConfig, CommonSection
-from acme_manager.agent.files.host_keys import forget_host_key
 from acme_manager.agent.files.layout import get_certificate_paths
 from acme_manager.agent.server.client import HostEnrollment
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
@@ -54,6 +53,8 @@ class EnrolledEntry:
 
     def accept_server_key(self) -> None:
         """Let the agent install a key from the server, even if this entry has had a host key. Raises OSError."""
+        from acme_manager.agent.files.host_keys import forget_host_key  # noqa: PLC0415 `sync` doesn't need it
+
         if self.common.certificate_dir:
             forget_host_key(get_certificate_paths(self.common, self.identity))
 

@@ -95,6 +95,7 @@ def test_sync_starts_without_the_code_that_only_changes_need() -> None:
     unneeded = (
         "agent.cli.main",
         "agent.cli.setup_flags",
+        "agent.files.host_keys",
         "agent.run.runner",
         "agent.setup.apply.runner",
         "agent.setup.obtain.runner",

@@ -267,10 +267,11 @@ class MigrationOrders:
             current = self._get_certificate(migration, selection)
             if not self.planner.can_take_over(migration, current):
                 raise _build_changed_error(migration, selection)
+            keeps_holder = self.planner.is_held_by_host(migration, current)
             return self.host_keys.build_key_move(
                 self._authorize_order(migration, selection),
                 current.id,
-                migration.key_token,
+                current.key_token if keeps_holder else migration.key_token,
                 csr=csr,
                 confirmed_key=selection.confirmed_key,
             )

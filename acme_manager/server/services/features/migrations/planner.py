@@ -37,6 +37,7 @@ from acme_manager.server.services.features.migrations.record import (
     with_further_names,
 )
 from acme_manager.server.services.features.migrations.store import MigrationStore
+from acme_manager.server.services.hosts.token_users import TokenUsers
 from acme_manager.server.services.issuers.ca_identity import identify_ca, is_leftover_from_staging
 from acme_manager.server.services.orders.key_reuse import KeyReusePolicy
 from acme_manager.server.services.preflight.dns import check_challenge_addresses
@@ -67,6 +68,7 @@ class MigrationPlanner:
     store: MigrationStore
     changes: MigrationChangeFinder
     key_reuse: KeyReusePolicy
+    token_users: TokenUsers
 
     def is_staging(self, migration: Migration) -> bool:
         """Return True if the migration's issuer uses a staging CA."""
@@ -234,7 +236,16 @@ class MigrationPlanner:
         if not certificate.key_token or migration.uses_server_keys:
             return False
         holder = self.deps.state.tokens.get(certificate.key_token)
-        return holder is None or holder.id == migration.key_token or has_token_expired(holder, self.deps.clock.now())
+        if holder is None or has_token_expired(holder, self.deps.clock.now()):
+            return True
+        return self.is_held_by_host(migration, certificate)
+
+    def is_held_by_host(self, migration: Migration, certificate: Certificate) -> bool:
+        """Return True if the migration's host already holds a certificate's key. A clone gets another token."""
+        token = self.deps.state.tokens.get(migration.token_id)
+        if token is None or token.id != certificate.key_token:
+            return False
+        return bool(migration.sync) or not self.token_users.may_be_cloned(token, migration.host, migration.machine_id)
 
     def is_usable(self, certificate: Certificate) -> bool:
         """Return True if a managed certificate is valid and renewed, and its key may be sent to a host."""
@@ -264,8 +275,19 @@ class MigrationPlanner:
             nursery.start_soon(self._look_up_delegations, migration)
             missing_names = await self._find_missing_names({name for names in name_lists for name in names})
         examined = await self.add_existing(migration, name_lists)
-        reusable = migration.reusable if migration.given_names else examined.reusable
+        reusable = examined.reusable
+        if migration.given_names:  # the person has seen only the certificates that the command has offered
+            reusable = (*self._list_own_takeovers(examined), *migration.reusable)
         return replace(examined, proposal=proposal, missing_names=missing_names, reusable=reusable)
+
+    def _list_own_takeovers(self, migration: Migration) -> list[ReusableCertificate]:
+        """Return the reusable certificates whose keys the host holds from an earlier command."""
+        return [
+            reusable
+            for reusable in migration.reusable
+            if (certificate := self.deps.state.certificates.get(reusable.key))
+            and self.is_held_by_host(migration, certificate)
+        ]
 
     async def _look_up_delegations(self, migration: Migration) -> None:
         """Follow the CNAME records through which DNS credentials can validate the names of another zone."""

@@ -63,7 +63,12 @@ def build_migration_services(  # noqa: PLR0913 one parameter for each dependency
     store = MigrationStore(deps, access.invitations)
     changes = MigrationChangeFinder(deps=deps, tlsa=tlsa)
     planner = MigrationPlanner(
-        deps=deps, store=store, authorization=authorization, changes=changes, key_reuse=core.orders.key_reuse
+        deps=deps,
+        store=store,
+        authorization=authorization,
+        changes=changes,
+        key_reuse=core.orders.key_reuse,
+        token_users=core.token_users,
     )
     rights = MigrationRights(
         state=deps.state,

@@ -309,6 +309,20 @@ async def test_enrolled_host_keeps_its_token_and_its_earlier_certificates():
         assert "only one owner" in (await of_other_owner.submit(propose(BLOG), expect=409))["detail"]
 
 
+@pytest.mark.parametrize(("name", "certificate_count"), [("web-7", 1), ("clone", 2)])
+async def test_repeated_install_command_leaves_the_certificate_with_its_holder(name, certificate_count):
+    async with open_api(lookup=make_lookup()) as api:
+        first = await install(api, SHOP)
+        await api.client.post("/api/v1/certificate/report", json={"host": first.name}, headers=first.headers)
+        (before,) = api.harness.state.certificates.records()
+        second = attrs.evolve(await MigratingHost.create(api.client), name=name, bearer=first.bearer)
+        await second.submit(propose(SHOP))
+        await second.decide("confirm", keys=[SHOP])
+        assert (await second.order(SHOP))[SHOP]["order"] == "issued"
+        assert api.harness.state.certificates.get(before.key).key_token == before.key_token
+        assert len(api.harness.state.certificates) == certificate_count
+
+
 async def test_secret_replaces_a_lost_token_but_not_a_rotated_or_revoked_token():
     async with open_api(lookup=make_lookup()) as api:
         host = attrs.evolve(await install(api, SHOP), bearer="")
