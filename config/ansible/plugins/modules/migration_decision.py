@@ -72,7 +72,8 @@ def main() -> None:
         options = [
             f"--select={certificate['names'][0]}"
             for certificate in unselected
-            if not certificate["obstacle"] and certificate["missing_names"] != certificate["names"]
+            if not (certificate["obstacle"] or certificate.get("tlsa_record"))  # a person has to publish that record
+            and certificate["missing_names"] != certificate["names"]
         ]
         if not options:
             run_cli(module, "host", "decline", migration_id)
