@@ -94,6 +94,7 @@ async def test_certificates_follow_the_sites_with_one_command(tmp_path: Path) ->
         await closing_check.run_now()
         assert list_certificates(lab).keys() == {frozenset([MAIN]), frozenset([TEMPLATED])}
         assert list_alerts(lab) == []
+        await lock_out_and_enroll_again(lab, first)
 
 
 def list_alerts(lab: Lab):
@@ -344,6 +345,18 @@ async def clone_host(lab: Lab, original: Machine, clone: Machine) -> None:
     await sync_as_script(clone, "--files-only --prune")
     clone.run("systemctl stop acme-manager-client")
     await lab.run_admin_cli("host", "remove", clone.name, "--yes")
+
+
+async def lock_out_and_enroll_again(lab: Lab, machine: Machine) -> None:
+    await lab.run_admin_cli("host", "lock-out", machine.name, "--yes")
+
+    async def are_certificates_deleted() -> bool:
+        return not list_certificates(lab)
+
+    await eventually(are_certificates_deleted, SETTLE_TIMEOUT_SECONDS)
+    with observe(lab, machine, MAIN).expect_no_failed_handshake():
+        await enroll(lab, machine, "--allow-sync")
+    expect_current_certificates(lab, machine, MAIN, TEMPLATED)
 
 
 async def use_templates(lab: Lab, machine: Machine) -> None:
