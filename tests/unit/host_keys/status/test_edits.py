@@ -8,6 +8,8 @@ import attrs
 import pytest
 import yaml
 
+from acme_manager.domain.access.restrictions import build_administrator_token
+from acme_manager.domain.certificates.certificate import CertificateParams
 from acme_manager.server.services.orders import host_csrs, runner
 from acme_manager.server.services.runtime import jobs
 from tests.unit.host_keys.status.site import HOST_NAME, QUERY, SHOP, WWW, wait_until
@@ -130,3 +132,14 @@ async def test_interfaces_say_where_the_key_is_and_since_when(site):
     await site.world.send("POST", "/renew")  # with the last CSR, because the host has not run
     kept = await site.get_details()
     assert kept["key_certified_at"] == rotated["issued_at"] != kept["issued_at"]
+
+
+async def test_queued_edit_with_a_repeated_csr_survives_a_renewal(site):
+    services = site.api.services
+    edited = site.world.certificate
+    caller = build_administrator_token("alice")
+    params = CertificateParams(issuer="test", domain=SHOP, san=WWW, csr=edited.csr)
+    queued = await services.features.queued_requests.add(caller, None, params, ["approval"], edited)
+    await site.world.send("POST", "/renew")
+    assert site.world.certificate.csr != edited.csr
+    assert services.certificates.actions.find_changes_requiring_reissue(caller, queued.params) == ["san"]
