@@ -208,7 +208,7 @@ async def test_exports_have_the_fingerprint_that_openssl_prints() -> None:
         rows = [*await export(api, "certificates"), *await export(api, "discovery")]
         assert [row["sha256"] for row in rows] == expected
         assert rows[0]["status"] == "Valid"
-        assert ",".join(rows[0]).endswith("fingerprint,issued_by,deployment,status,deployment_status,sha256,health")
+    assert "fingerprint,issued_by,deployment,status,deployment_status,sha256,health,key_source," in ",".join(rows[0])
 
 
 async def test_discovery_of_an_earlier_release_is_reported_until_it_is_submitted_again() -> None:
