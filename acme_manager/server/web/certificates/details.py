@@ -233,7 +233,7 @@ def _build_properties_context(viewer: Viewer, entry: CatalogueEntry, stored: Sto
         "lifetime": CertificateLifetimeBar(format_certificate_title(record), entry.timeline)
         if entry.timeline
         else None,
-        "key_host": "" if viewer.public else services.orders.key_holders.find_host_name(record.key_token),
+        "key_host": services.orders.key_holders.find_host_name(record.key_token),
         "lifetime_notice": describe_shortened_lifetime(record),
         "renewal_wait": _format_renewal_rate_limit_wait(viewer, record),
         "lookalikes": services.access.owners.find_confusable_owners() if viewer.sees_all else {},
