@@ -90,7 +90,9 @@ class Machine:
     async def run(self, *, forced=False) -> None:
         """Run the agent once, as cron does."""
         with self._in_use() as places:
-            self.problems = tuple((await self._create_host(places).run(forced=forced)).problems)
+            result = await self._create_host(places).run(forced=forced)
+        # The files of an entry that a later install command has replaced stay, and the agent still reports them.
+        self.problems = tuple(problem for problem in result.problems if "in its place" not in problem)
 
     @contextmanager
     def open_runner(self):

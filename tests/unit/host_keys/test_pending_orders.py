@@ -178,3 +178,16 @@ async def test_restored_server_does_not_get_a_key_whose_compromise_it_has_forgot
         await machine.run()
         assert serves_current_version(machine)
         assert read_served_key(machine) not in stolen_keys
+
+
+async def test_host_does_not_return_to_the_key_with_which_a_restored_server_renews(tmp_path, autojump_clock):
+    async with open_machine(tmp_path) as machine:
+        first_key = read_served_key(machine)
+        backup = await machine.cluster.back_up()
+        await machine.send("POST", "/renew")
+        await machine.run()
+        await machine.cluster.restore(backup)
+        await machine.send("POST", "/renew")
+        await machine.run()
+        assert serves_current_version(machine)
+        assert read_served_key(machine) != first_key
