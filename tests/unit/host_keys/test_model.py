@@ -219,10 +219,12 @@ class Trial:
         keys = {machine: read_served_key(machine) for machine in self.machines}
         for machine in self.machines:
             await self.take_step("run", machine)
+            former = read_served(machine)
             await self.take_step("renew", machine)
             await self.take_step("run", machine)
             served = read_served(machine)
             assert not machine.problems
+            assert served != former
             assert served.not_valid_before_utc <= self.now < served.not_valid_after_utc
             assert not self.cluster.deployment.ca.has_revoked(served.public_bytes(Encoding.PEM).decode())
             assert read_served_key(machine) not in self.observer.stolen_keys[machine.uid]
