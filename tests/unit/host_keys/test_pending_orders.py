@@ -191,3 +191,14 @@ async def test_host_does_not_return_to_the_key_with_which_a_restored_server_rene
         await machine.run()
         assert serves_current_version(machine)
         assert read_served_key(machine) != first_key
+
+
+async def test_key_is_kept_while_a_clone_installs_the_certificate(tmp_path, autojump_clock):
+    async with open_machine(tmp_path) as machine:
+        clone = await add_clone(machine)
+        for _ in range(2):  # the clone has a copy of the key for the first renewal
+            await machine.send("POST", "/renew")
+            await machine.run()
+            await clone.run()
+        assert serves_current_version(machine)
+        assert serves_current_version(clone)
