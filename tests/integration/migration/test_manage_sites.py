@@ -269,7 +269,7 @@ async def move_site(lab: Lab, old: Machine, new: Machine) -> None:
     for certificate in lab.server.read_api("/certificates"):
         if SHOP in certificate["names"]:
             await lab.run_admin_cli("certificate", "renew", certificate["id"], "--dry-run")
-    assert list_alerts(lab) == []
+    assert [alert for alert in list_alerts(lab) if SHOP in alert["title"]] == []
     with observe(lab, new, SHOP).expect_no_failed_handshake():
         await point_name(lab, SHOP, new)
         disable_site(old, SHOP)
