@@ -107,6 +107,9 @@ class Machine:
         proposed = ProposedCertificate(key=self.site, names=(self.site,), reuse_key=self.is_pinned)
         with self._in_use() as places:
             client = self._create_client(places, InvitationCode.parse(code).host_id, proposed)
+            draft = HostProposal(certificates=(proposed,), holds_keys=True)
+            preview = await trio.to_thread.run_sync(client.preview, code, draft)
+            proposed = attrs.evolve(proposed, key_type=preview.key_types.get(self.site, ""))
             await trio.to_thread.run_sync(client.propose, code, HostProposal(certificates=(proposed,), holds_keys=True))
             selection = await self._confirm_and_order(client)
             assert selection.order is OrderState.ISSUED, selection
