@@ -226,7 +226,7 @@ NEW_CERTIFICATE_DEFAULTS: Mapping[str, object] = {"bundle": True}
 CERTIFICATE = Kind(
     "certificate",
     "certificates",
-    "Certificates whose private key the server generates.",
+    "Certificates whose private key the server generates, or an enrolled host holds.",
     (
         Field("owner", ValueType.TEXT, "The owner, whose tokens can download the key. Optional with one owner."),
         Field("name", ValueType.TEXT, "Identifies the certificate, so that its issuer and domain can change."),

@@ -518,7 +518,7 @@ def move_host_keys(session: Session, name: str, owner: str | None, yes: bool) ->
     """Reissue a host's certificates with keys that the host generates.
 
     The command skips wildcards, pinned keys, certificates that anything else uses, and orders beyond the rate limits.
-    It also ends the effect of `host add --server-keys`. Earlier versions and backups keep their keys.
+    It also ends the effect of --server-keys. Earlier versions and backups keep their keys.
 
     The orders wait for the next run of the host's agent. To see the progress, repeat the command with --dry-run.
     """

@@ -50,8 +50,8 @@ async def move_key() -> Response:
     A move to the server requires the scopes `update` and `read`, and the grant for a restricted issuer. The token of an
     agent is refused. The host installs the new version once root has run `accept_command` there.
 
-    A move to the host requires an administrator. Exactly one enrolled host must install the certificate, and nothing
-    else may use it. Earlier versions and backups keep their keys.
+    A move to the host requires the right to manage the owner's tokens. Exactly one enrolled host must install the
+    certificate, and nothing else may use it. Earlier versions and backups keep their keys.
 
     For a pinned key, the request fails with 409 and the new key's TLSA record. Repeat it with `confirm_key`.
     """

@@ -280,20 +280,23 @@ class BulkProgressTracker:
         )
 
     async def list_tokens_reading_new_keys(self) -> Sequence[Token]:
-        """Return the valid tokens that can read the keys that replace compromised keys."""
+        """Return the valid tokens that can read the keys that replace compromised keys, or that supply those keys."""
         operation = self.operation
         state = self._state
         now = self._clock.now()
         if operation.kind is not BulkOperationKind.REPLACE or operation.reason is not RevocationReason.keyCompromise:
             return ()
-        certificates = filter(None, map(state.certificates.get, self.left))
+        certificates = list(filter(None, map(state.certificates.get, self.left)))
+        holder_ids = {certificate.key_token for certificate in certificates}
         owners_by_key = {
             certificate.key: certificate.owner for certificate in certificates if certificate.is_key_on_server
         }
         owners = set(owners_by_key.values())
         readers = list[Token]()
         async for _, token in CooperativeIterator(tuple(state.tokens.items())):
-            if token.username in owners and Scope.READ in token.scope and now < parse_token_expiry(token.expires):
+            if token.id in holder_ids and now < parse_token_expiry(token.expires):
+                readers.append(token)
+            elif token.username in owners and Scope.READ in token.scope and now < parse_token_expiry(token.expires):
                 await state.access_index.prepare_lookup(token.read_access)
                 if not token.read_access.is_restricted or any(
                     certificate.key in owners_by_key
