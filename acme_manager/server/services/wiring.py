@@ -346,7 +346,7 @@ def make_services(
     private_cas = build_private_ca_service(deps, core, administration.impact.analyzer)
     discovery = build_discovery_inventory(deps, core.host_reports)
     tlsa = build_tlsa_monitor(
-        deps, core.host_reports, core.orders.store, core.orders.key_reuse, core.orders.host_csrs.store
+        deps, core.host_reports, core.orders.store, core.orders.key_reuse, core.orders.host_csr_store
     )
     features = FeatureServices(
         approvals=approvals,

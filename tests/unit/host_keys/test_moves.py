@@ -25,9 +25,17 @@ from acme_manager.domain.limits.ca_rate_limits import CaRateLimits, TokenBucketL
 from acme_manager.server.services.hosts.access.enrollment import EnrollingHost
 from tests.unit.host_keys.world import IDENTITY, open_world
 from tests.unit.server.api.harness import ADMIN
-from tests.unit.server.api.hosts.migrating_host import BLOG, SHOP, MigratingHost, install, propose, read_json, rename
+from tests.unit.server.api.hosts.migrating_host import (
+    BLOG,
+    SHOP,
+    MigratingHost,
+    configure_issuers,
+    install,
+    propose,
+    read_json,
+    rename,
+)
 from tests.unit.server.api.hosts.syncing_host import NEWS, PERMISSION, SyncingHost, open_sync_api
-from tests.unit.server.api.hosts.test_sync_permission import configure_issuers
 from tests.unit.server.web.access.helpers import configure_common
 
 ID = f"alice/{IDENTITY}"

@@ -16,7 +16,6 @@ from acme_manager.agent.setup.host_request_client import HostRequestClient
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.inventory.host import take_inventory
 from acme_manager.agent.setup.inventory.model import Candidate
-from acme_manager.agent.setup.inventory.stranded_entries import list_stranded_entries
 from acme_manager.agent.setup.journal.changes import ChangeMetadata, CommandKind
 from acme_manager.agent.setup.journal.requests import HostRequest
 from acme_manager.agent.setup.journal.store import Journal
@@ -26,6 +25,7 @@ from acme_manager.agent.setup.migration.proposal import (
     choose_candidates,
     describe_unproposed_certificates,
 )
+from acme_manager.agent.setup.migration.stranded_entries import list_stranded_entries
 from acme_manager.agent.setup.obtain.model import RequestSession, WantedCertificate
 from acme_manager.agent.setup.plan.planner import HostPlan, plan_host
 from acme_manager.common.errors import Conflict

@@ -40,6 +40,7 @@ from acme_manager.domain.orders.causes import classify_issuance_error, clear_ren
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.server.services.activity.attempts import IssuanceAttemptLog
 from acme_manager.server.services.audit.context import acting_for
+from acme_manager.server.services.certificate_store.host_csrs import HostCsrStore
 from acme_manager.server.services.certificates.wiring import CertificateServices
 from acme_manager.server.services.features.bulk_operations.actions import BulkOperations
 from acme_manager.server.services.features.bulk_operations.directives import BulkDirectives
@@ -86,6 +87,7 @@ class BulkOperationRunner:
     _operations: BulkOperations
     _drills: ReplacementDrills
     _open_orders: OpenOrders
+    _host_csrs: HostCsrStore
     _attempts: IssuanceAttemptLog
     _renewals: RenewalScheduler
     _revocation_queue: BulkRevocationQueue
@@ -215,9 +217,7 @@ class BulkOperationRunner:
         if operation.state is BulkOperationState.RUNNING:
             await self._start_remaining_work(operation, run_state, tracker)
             await tracker.scan_changed_certificates()
-        progress = tracker.compute_progress(
-            self._directives, self._operations.host_csrs, self._renewals.is_ari_refresh_pending
-        )
+        progress = tracker.compute_progress(self._directives, self._host_csrs, self._renewals.is_ari_refresh_pending)
         unrevoked = self._open_orders.pending_revocation_count if operation.revokes else 0
         self._report_progress(operation, run_state, progress, unrevoked)
         run_state.already_busy_keys.intersection_update(self._deps.jobs.running_keys())

@@ -82,6 +82,7 @@ def build_bulk_services(
         operations=operations,
         drills=drills,
         open_orders=core.orders.open_orders,
+        host_csrs=core.orders.host_csr_store,
         attempts=core.orders.attempts,
         renewals=core.renewal.scheduler,
         revocation_queue=BulkRevocationQueue(deps=deps, directives=directives, lifecycle=lifecycle),

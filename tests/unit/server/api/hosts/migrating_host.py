@@ -150,6 +150,10 @@ async def install(api, *names, bearer="", **options):
     return host
 
 
+def configure_issuers(api, issuers):
+    api.services.settings.apply_config(attrs.evolve(api.services.settings.config, issuers=issuers))
+
+
 def list_domains(api):
     return sorted(certificate.domain for certificate in api.harness.state.certificates.records())
 

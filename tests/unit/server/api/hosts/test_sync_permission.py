@@ -21,7 +21,15 @@ from tests.unit.server.acme_server.harness import open_acme_test_server
 from tests.unit.server.api.audit.helpers import audited, entries
 from tests.unit.server.api.harness import ADMIN, open_api
 from tests.unit.server.api.hosts.enrollment import HOST
-from tests.unit.server.api.hosts.migrating_host import BLOG, SHOP, MigratingHost, install, make_lookup, propose
+from tests.unit.server.api.hosts.migrating_host import (
+    BLOG,
+    SHOP,
+    MigratingHost,
+    configure_issuers,
+    install,
+    make_lookup,
+    propose,
+)
 from tests.unit.server.api.socket_server import serving
 from tests.unit.server.services.harness import ALICE, MovableClock, certificate_params
 from tests.unit.server.web.browser import administrator
@@ -45,10 +53,6 @@ def authorize(api, bearer, name, issuer="test"):
 
 def find_code(text):
     return re.search(r"/install/([\w-]+)", text)[1]
-
-
-def configure_issuers(api, issuers):
-    api.services.settings.apply_config(attrs.evolve(api.services.settings.config, issuers=issuers))
 
 
 async def report(api, bearer, name="web-7"):

@@ -66,6 +66,7 @@ def make_runner(harness, renewals, registry) -> BulkOperationRunner:
         operations=harness.operations,
         drills=harness.services.features.bulk.drills,
         open_orders=harness.issuing.open_orders,
+        host_csrs=harness.services.orders.host_csr_store,
         attempts=harness.services.orders.attempts,
         renewals=renewals,
         revocation_queue=BulkRevocationQueue(
