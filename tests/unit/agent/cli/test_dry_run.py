@@ -33,6 +33,7 @@ DESTRUCTIVE = {
     "renew": [("renew www", "www would be renewed")],
     "revoke": [("revoke www www --yes", "www would be revoked and deleted")],
     "delete": [("delete www --yes", "certificates/.acme-manager/www.d")],
+    "accept-server-key": [("accept-server-key www", "www would get the server's key")],
     "deliver": [("deliver nas", "nas www")],
     "run-hooks": [("run-hooks www", "www hook would run")],
     "report": [("report {folder}/certbot", "certbot/moved.crt")],
@@ -72,6 +73,7 @@ def run(host: Host, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixtur
     for name in ("moved.crt", "moved.key"):
         (folder / "certbot" / name).write_text(host.text(name))
     del host.server.stored["moved"]
+    (host.certificates / ".acme-manager/www.d/host-key").touch()
     (folder / "bin").mkdir()
     (folder / "bin/ssh").write_text("#!/bin/sh\nexec /bin/sh -s\n")
     (folder / "bin/ssh").chmod(0o755)
