@@ -81,5 +81,6 @@ async def test_aborted_operation_ends_the_order_that_waits(site):
 
 
 async def test_preview_after_a_compromise_lists_the_token_that_supplies_the_new_key(site):
-    preview = await post(site, "operations/replace", 200, preview=True, owners=["alice"], reason="keyCompromise")
+    params = {"owners": ["alice"], "revoke": True, "reason": "keyCompromise"}
+    preview = await post(site, "operations/replace", 200, preview=True, **params)
     assert [reader["id"] for reader in preview["readers"]] == [site.world.certificate.key_token]
