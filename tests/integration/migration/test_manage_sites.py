@@ -73,7 +73,9 @@ async def test_certificates_follow_the_sites_with_one_command(tmp_path: Path) ->
         find_program(program)
     if reason := why_no_hosts():
         pytest.skip(reason)
-    async with open_lab(tmp_path, ("web-1", "web-2"), common={"server_managed_keys": False}, preloads_agent=True) as lab:
+    async with open_lab(
+        tmp_path, ("web-1", "web-2"), common={"server_managed_keys": False}, preloads_agent=True
+    ) as lab:
         first, second = lab.machines.values()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(migrate_from_certbot, lab, first, MAIN, SHOP)
