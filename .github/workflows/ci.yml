@@ -18,7 +18,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 95 # longer than the timeout of .ci/run, which reports where a test hangs
     container:
-      image: python:3.11-bookworm # tests/support/programs.txt names Debian's packages
+      image: python:3.14-bookworm # tests/support/programs.txt names Debian's packages
       options: --privileged --init # tests create network namespaces
     steps:
       - uses: actions/checkout@v5
@@ -31,4 +31,7 @@ jobs:
         uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
+      - uses: actions/setup-node@v5
+        with:
+          node-version-file: tests/checkers/package.json
       - run: .ci/run

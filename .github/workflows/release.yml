@@ -38,7 +38,7 @@ jobs:
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 90
     container:
-      image: python:3.11-bookworm # scripts/release installs Debian's build tools, and needs root for the images
+      image: python:3.14-bookworm # scripts/release installs Debian's build tools, and needs root for the images
       options: --privileged --init # mmdebstrap mounts file systems
     steps:
       - uses: actions/checkout@v5

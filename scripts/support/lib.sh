@@ -129,13 +129,13 @@ conda_install() { # folder package...
     PATH=$folder/bin:$PATH
 }
 
-# Find a Python that is new enough: $PYTHON if set, otherwise the first one found. The system's Python comes first: the
-# packages run on it, and distributions build it with optimizations that pyenv omits, which saves a sixth of the CPU time.
+# Find a Python that is new enough: $PYTHON if set, otherwise the version in .python-version, otherwise the system's
+# Python, on which the packages run.
 find_python() {
-    local candidate
-    for candidate in ${PYTHON:-/usr/bin/python3 python3 python3.14 python3.13 python3.12 python3.11}; do
-        if "$candidate" -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null; then
-            command -v "$candidate"
+    local candidate print_path='import os, sys; assert sys.version_info >= (3, 11); print(os.path.realpath(sys.executable))'
+    for candidate in ${PYTHON:-"python$(<"$root/.python-version")" /usr/bin/python3 python3 python3.13 python3.12 python3.11}; do
+        # pyenv selects the version by the current folder. Services of other users can't follow its links through a home.
+        if (cd "$root" && "$candidate" -c "$print_path" 2>/dev/null); then
             return
         fi
     done
