@@ -228,7 +228,7 @@ def at_provider(person: BrowserUser, name: str) -> BrowserUser:
         person.go("login")
     page.get_by_role("link", name="Log in with the staff directory").click()
     page.locator("input[name=sub]").fill(f"id-{name}")
-    page.get_by_role("button", name="Authorize").click()
+    page.get_by_role("button", name="Authorize", exact=True).click()
     expect(page).to_have_url(re.compile(re.escape(f"{person.url}/ui/")))
     return person
 

@@ -17,6 +17,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
 
+from tests.support.pidfd import open_pidfd
 from tests.support.program import new_folder
 
 _MAX_REQUEST_BYTES = 1 << 17  # arguments and environment
@@ -71,24 +72,24 @@ def main(number: str, script: str, imports: str) -> None:
     gc.freeze()
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # an ignored signal is inherited, and would discard the exit codes
     listener = socket.socket(fileno=int(number))
-    connections_by_pidfd: dict[int, socket.socket] = {}
+    forks_by_pidfd: dict[int, tuple[int, socket.socket]] = {}  # the process ID and the connection
     while True:
-        readable, _, _ = select.select([listener.fileno(), *connections_by_pidfd], [], [])
+        readable, _, _ = select.select([listener.fileno(), *forks_by_pidfd], [], [])
         for descriptor in readable:
-            if descriptor in connections_by_pidfd:
-                _send_exit_code(descriptor, connections_by_pidfd.pop(descriptor))
+            if descriptor in forks_by_pidfd:
+                os.close(descriptor)
+                _send_exit_code(*forks_by_pidfd.pop(descriptor))
                 continue
             connection, _ = listener.accept()
             pid = os.fork()
             if pid == 0:
                 os._exit(_run(connection, script))
-            connections_by_pidfd[os.pidfd_open(pid)] = connection
+            forks_by_pidfd[open_pidfd(pid)] = (pid, connection)
 
 
-def _send_exit_code(pidfd: int, connection: socket.socket) -> None:
+def _send_exit_code(pid: int, connection: socket.socket) -> None:
     """Reap a fork that has exited, and send its exit code as a shell would report it."""
-    result = os.waitid(os.P_PIDFD, pidfd, os.WEXITED)
-    os.close(pidfd)
+    result = os.waitid(os.P_PID, pid, os.WEXITED)
     exit_code = result.si_status if result.si_code == os.CLD_EXITED else 128 + result.si_status
     with connection, suppress(ConnectionError):  # a test may have killed the stand-in
         connection.send(bytes([exit_code]))

@@ -14,6 +14,7 @@ from tests.support import closing_check
 from tests.support.namespace_hosts import why_no_hosts
 from tests.support.preloaded_script import preloaded
 from tests.support.program import find_program
+from tests.support.python_roots import list_trust_store_mounts
 
 ROOT = Path(__file__).parents[3]
 UNIT = ROOT / "config/systemd/acme-manager-client.service"
@@ -65,6 +66,7 @@ def booted_machine(tmp_path: Path, *programs: str, nspawn_options: Sequence[str]
         "--tmpfs=/var/lib/apt/lists",  # or each call of apt spends seconds on indexing the packages of the mirrors
         f"--bind={tmp_path}:/srv",
         *(f"--bind-ro={folder}" for folder in _CHECKOUT_FOLDERS),
+        *(f"--bind-ro={source}:{target}" for source, target in list_trust_store_mounts(tmp_path)),
         *nspawn_options,
     ]
     with boot_container(

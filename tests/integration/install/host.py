@@ -20,6 +20,7 @@ from tests.integration.health.web_servers import WebServer
 from tests.support import closing_check
 from tests.support.preloaded_script import preloaded
 from tests.support.program import PATH, Program, new_folder
+from tests.support.python_roots import list_trust_store_mounts
 from tests.support.source_tree import THIS_CHECKOUT, SourceTree
 
 ROOTS_FILE = Path("/etc/ssl/certs/ca-certificates.crt")
@@ -145,7 +146,8 @@ async def open_host(parent: Path, agent_source: SourceTree, *, preload: str = ""
     """
     folder = new_folder(parent, "host")
     unshare = ("unshare", "--mount", "--uts", "--pid", "--kill-child", "--mount-proc")
-    program = Program(argv=(*unshare, "sh", "-ec", _BOOT_SCRIPT), folder=folder)
+    mounts = "".join(f"mount --bind {source} {target}\n" for source, target in list_trust_store_mounts(folder))
+    program = Program(argv=(*unshare, "sh", "-ec", mounts + _BOOT_SCRIPT), folder=folder)
     program.start()
     try:
         await program.ready(trio.Path(folder / "booted").stat)

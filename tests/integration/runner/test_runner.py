@@ -15,6 +15,7 @@ import pytest
 
 from tests.runner.groups import SELECTIONS
 from tests.support.namespace_hosts import why_no_hosts
+from tests.support.pidfd import open_pidfd
 from tests.support.priority import COMPUTING_NICENESS
 
 ROOT = Path(__file__).parents[3]
@@ -280,7 +281,7 @@ def test_workers_exit_when_the_runner_is_killed(tmp_path):
     os.mkfifo(tmp_path / "started")
     with (
         start_runner(tmp_path, {"browser/test_a.py": ENDLESS}, "all") as runner,
-        os.fdopen(os.pidfd_open(wait_for_endless_test(runner, tmp_path)), "rb") as worker,
+        os.fdopen(open_pidfd(wait_for_endless_test(runner, tmp_path)), "rb") as worker,
     ):
         runner.kill()
         exited, _, _ = select.select([worker], [], [], TIMEOUT_SECONDS / 2)

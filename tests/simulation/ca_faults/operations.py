@@ -138,6 +138,7 @@ OPERATIONS = {
 SAME_JOB_AS = {
     "DELETE /api/v1/certificate/<name>": "revoke",
     "POST /api/v1/certificate/automate": "request",
+    "POST /api/v1/certificate/move-key": "renew",
     "POST /api/v1/operations/<id>/resume": "bulk-replace",
     "POST /ui/certificate-automate": "request",
     "POST /ui/certificate-delete": "ui-revoke",
