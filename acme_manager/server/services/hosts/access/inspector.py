@@ -116,6 +116,7 @@ class HostAccessInspector:
                 current = self.deps.state.certificates.get(key)
                 if current is None or access.covers(current):
                     keys.add(key)
+        keys |= await self._find_certificates_with_host_key(report, tokens)
         keys |= await self._find_released_certificates(owner, tokens, keys)
         found = await map_concurrently(
             self._find_valid_certificate, sorted(keys), max_concurrency=_MAX_CONCURRENT_READS
@@ -132,6 +133,13 @@ class HostAccessInspector:
         certificates += predecessors
         pending_csrs = await self._list_pending_csrs(report, keys)
         return LockOutPlan(report=report, tokens=tokens, certificates=certificates, pending_csrs=pending_csrs)
+
+    async def _find_certificates_with_host_key(self, report: HostReport, tokens: Sequence[HostToken]) -> set[str]:
+        """Return the keys of the certificates whose private keys a host holds, which needs no report or binding."""
+        token_ids = {used.token.id for used in tokens}
+        token_ids.update(self.token_users.list_token_ids(report.owner, report.report.host))  # also the revoked tokens
+        certificates = CooperativeIterator(self.deps.state.certificates.records_of_owner(report.owner))
+        return {certificate.key async for certificate in certificates if certificate.key_token in token_ids}
 
     async def _find_released_certificates(self, owner: str, tokens: Sequence[HostToken], listed: set[str]) -> set[str]:
         """Return the keys of the further certificates whose private keys an enrolled host has downloaded.
