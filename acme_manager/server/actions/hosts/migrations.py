@@ -216,11 +216,23 @@ def _require_same_proposal(migration: Migration, secret: str, proposal: HostProp
             f"a new install command. To stop that host, run 'acme-manager host decline {migration.id}'. "
             f"{LEAKED_INSTALL_COMMAND_ADVICE}"
         )
-    if remove_reasons(proposal) != remove_reasons(migration.proposal):
+    if not is_same_proposal(migration.proposal, proposal):
         raise Conflict("a submitted proposal can't be changed: create a new install command")
 
 
-def remove_reasons(proposal: HostProposal) -> HostProposal:
+def is_same_proposal(stored: HostProposal, repeated: HostProposal) -> bool:
+    """Return True if a host has repeated a stored proposal. A leader of 0.6.0 stores nothing about the host's keys."""
+    if not stored.holds_keys:
+        return _remove_reasons(_remove_key_fields(stored)) == _remove_reasons(_remove_key_fields(repeated))
+    return _remove_reasons(stored) == _remove_reasons(repeated)
+
+
+def _remove_key_fields(proposal: HostProposal) -> HostProposal:
+    certificates = (attrs.evolve(proposed, key_sha256="", replaced_uid="") for proposed in proposal.certificates)
+    return attrs.evolve(proposal, certificates=tuple(certificates), holds_keys=False)
+
+
+def _remove_reasons(proposal: HostProposal) -> HostProposal:
     """Return a proposal without the fields that the server's examination changes."""
     certificates = (attrs.evolve(proposed, unselected_reason="", current_ca=None) for proposed in proposal.certificates)
     return attrs.evolve(proposal, certificates=tuple(certificates))

@@ -13,7 +13,7 @@ from acme_manager.domain.access.restrictions import build_administrator_token
 from acme_manager.domain.access.token import Scope, Token, hash_secret, secret_matches_hash
 from acme_manager.domain.hosts.migration import HostProposal
 from acme_manager.domain.hosts.sync import SyncParams
-from acme_manager.server.actions.hosts.migrations import describe_for_audit, remove_reasons
+from acme_manager.server.actions.hosts.migrations import describe_for_audit, is_same_proposal
 from acme_manager.server.http_server.requests.request import current_request, current_services, describe_client_address
 from acme_manager.server.services.access.install_commands import InstallCommandCreator
 from acme_manager.server.services.features.migrations.record import (
@@ -153,7 +153,7 @@ def _require_same_request(
 ) -> None:
     is_own = stored.sync and stored.token_id == token.id and secret_matches_hash(params.secret, stored.secret_hash)
     is_same = (
-        remove_reasons(proposal) == remove_reasons(stored.proposal)
+        is_same_proposal(stored.proposal, proposal)
         and params.uses_permission == stored.uses_permission
         and list(removed_uids) == [removal.uid for removal in stored.removals]
     )

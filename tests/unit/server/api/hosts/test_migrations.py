@@ -410,6 +410,21 @@ async def test_key_is_on_the_server_while_a_node_of_0_6_0_is_left(monkeypatch):
         assert "has_host_key" not in stored
 
 
+async def test_proposal_that_a_leader_of_0_6_0_has_stored_can_be_repeated():
+    async with open_api(lookup=make_lookup()) as api:
+        host = await MigratingHost.create(api.client)
+        await host.submit(propose(SHOP), holds_keys=False)  # without the fields which that release drops
+        await host.submit(propose(SHOP, key_sha256="a" * 64, replaced_uid="old"))
+        await host.submit(propose(BLOG), expect=409)
+
+
+async def test_repeated_proposal_cannot_announce_another_key():
+    async with open_api(lookup=make_lookup()) as api:
+        host = await MigratingHost.create(api.client)
+        await host.submit(propose(SHOP, key_sha256="a" * 64))
+        await host.submit(propose(SHOP, key_sha256="b" * 64), expect=409)
+
+
 async def test_older_agents_get_advice():
     async with open_api() as api:
         host = await MigratingHost.create(api.client)
