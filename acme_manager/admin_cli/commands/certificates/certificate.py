@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
@@ -180,12 +181,7 @@ def list_certificates(
         )
         return
     certificates = session.client.get_all("/certificates", query, limit=limit)
-    has_names = any(certificate["name"] for certificate in certificates)
-    session.print_list(
-        certificates,
-        merge_status_columns({**_COLUMNS, "Domain": "domain"} if has_names else _COLUMNS),
-        empty="No certificates.",
-    )
+    session.print_list(certificates, _choose_columns(certificates), empty="No certificates.")
     is_complete = not limit and not any(query.values())
     if is_complete and not session.json and len(certificates) <= _MAX_SHORT_LIST_ROWS:
         _print_failed_first_requests(session, certificates)
@@ -193,6 +189,17 @@ def list_certificates(
     if key_type and session.client.get_all("/discovery", {"key_type": key_type}, limit=1):
         discovery_command = format_command("discovery", "list", "--key-type", key_type)
         print_note(f"Discovered certificates have this key type too. Run: {discovery_command}")
+
+
+def _choose_columns(certificates: Sequence[JsonObject]) -> Columns:
+    """Return the list's columns. Only their hosts tell the certificates of a pair or a moved site apart."""
+    columns = dict(_COLUMNS)
+    if any(certificate["name"] for certificate in certificates):
+        columns["Domain"] = "domain"
+    counts = Counter(certificate["domain"] for certificate in certificates)
+    if any(certificate.get("key_host") and counts[certificate["domain"]] > 1 for certificate in certificates):
+        columns["Key kept on"] = lambda certificate: certificate["key_host"]
+    return merge_status_columns(columns)
 
 
 def _print_failed_first_requests(session: Session, certificates: Sequence[JsonObject]) -> None:

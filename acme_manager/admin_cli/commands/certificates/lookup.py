@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from http import HTTPStatus
 from typing import NamedTuple
@@ -111,7 +111,7 @@ def select_certificate(
         if owner in {None, candidate.owner}
         and (candidate.name == name or (candidate.domain == name.lower() and issuer in {None, candidate.issuer}))
     ]
-    return exact if exact in matches or not matches else _require_one(matches, certificate)
+    return exact if exact in matches or not matches else _require_one(dict.fromkeys(matches, ""), certificate)
 
 
 def find_certificate(client: ApiClient, certificate: str, owner: str | None, issuer: str | None) -> CertificateRef:
@@ -120,17 +120,27 @@ def find_certificate(client: ApiClient, certificate: str, owner: str | None, iss
     if exact is not None:
         return _resolve_domain_of_owner(client, exact, issuer) if exact.name else exact
     filters = {"owner": owner, "issuer": issuer}
-    matches = [*_search(client, **filters, name=certificate), *_search(client, **filters, domain=certificate)]
+    matches = _search(client, **filters, name=certificate) | _search(client, **filters, domain=certificate)
     if issuer and not matches:  # after a move, the server's filter no longer matches the issuer in the ID
-        matches = [match for match in _search(client, owner=owner, domain=certificate) if match.issuer == issuer]
+        of_domain = _search(client, owner=owner, domain=certificate)
+        matches = {match: key_host for match, key_host in of_domain.items() if match.issuer == issuer}
     if matches:
         # The web UI may have the same domain as a site. The domain then means the site's certificate.
-        user_matches = [match for match in matches if match.owner != SERVER_OWNER or match.name == certificate]
+        user_matches = {
+            match: key_host
+            for match, key_host in matches.items()
+            if match.owner != SERVER_OWNER or match.name == certificate
+        }
         return _require_one(user_matches or matches, certificate)
     similar = _search(client, **filters, q=certificate)
     advice = "Run 'acme-manager certificate list'. For running and failed requests, run 'acme-manager status'."
     if similar:
-        advice = "\n  ".join(["Did you mean one of these?", *(match.label for match in similar)])
+        advice = "\n  ".join(
+            [
+                "Did you mean one of these?",
+                *(_add_key_host(match.label, key_host) for match, key_host in similar.items()),
+            ]
+        )
     with suppress(CliError):  # the caller may not be allowed to read these lists
         advice = _explain_absence(client, certificate, owner, issuer) or advice
     raise CertificateNotFound(f"no certificate has the name or primary domain '{certificate}'", advice)
@@ -188,8 +198,12 @@ def find_deleted_certificate(
 
 def list_readable_ids(client: ApiClient, path: str, query: JsonObject) -> list[str]:
     """Return the certificate IDs in a list. A token that can't read the list gets none, and must give a full ID."""
+    return [item.get("certificate", item)["id"] for item in _list_readable(client, path, query)]
+
+
+def _list_readable(client: ApiClient, path: str, query: JsonObject) -> list[JsonObject]:
     try:
-        return [item.get("certificate", item)["id"] for item in client.get_all(path, query)]
+        return client.get_all(path, query)
     except ApiError as error:
         if error.status not in {HTTPStatus.FORBIDDEN, HTTPStatus.NOT_FOUND}:
             raise
@@ -213,23 +227,32 @@ def _resolve_domain_of_owner(client: ApiClient, exact: CertificateRef, issuer: s
     """Read `OWNER/NAME` as `OWNER/DOMAIN`, unless a current, deleted or requested certificate has that very ID."""
     if "." not in exact.name:
         return exact
-    ids = list_readable_ids(client, "/certificates", {"owner": exact.owner, "issuer": issuer, "domain": exact.name})
+    records = _list_readable(client, "/certificates", {"owner": exact.owner, "issuer": issuer, "domain": exact.name})
     if (
-        not ids
+        not records
         or _search(client, **exact.query)
         or exact.id in list_readable_ids(client, "/certificates/deleted", {"owner": exact.owner, "q": exact.name})
         or client.exists("/certificate/attempts", exact.query)
     ):
         return exact
-    return _require_one(list(map(CertificateRef.from_id, ids)), exact.id)
+    return _require_one(_index_key_hosts(records), exact.id)
 
 
-def _search(client: ApiClient, **query: str | None) -> list[CertificateRef]:
-    return list(map(CertificateRef.from_json, client.get_all("/certificates", query, limit=_MAX_CANDIDATES)))
+def _search(client: ApiClient, **query: str | None) -> dict[CertificateRef, str]:
+    return _index_key_hosts(client.get_all("/certificates", query, limit=_MAX_CANDIDATES))
 
 
-def _require_one(matches: list[CertificateRef], text: str) -> CertificateRef:
-    ids = dict.fromkeys(match.id for match in matches)
-    if len(ids) > 1:
-        raise InvalidInput(f"several certificates match '{text}'", "\n  ".join(["Use one of these IDs:", *ids]))
-    return matches[0]
+def _index_key_hosts(records: Iterable[JsonObject]) -> dict[CertificateRef, str]:
+    """Return the certificates of a list, each with the host that holds its key, if any."""
+    return {CertificateRef.from_json(record): record.get("key_host", "") for record in records}
+
+
+def _add_key_host(label: str, key_host: str) -> str:
+    return f"{label} (key on {key_host})" if key_host else label
+
+
+def _require_one(key_hosts: Mapping[CertificateRef, str], text: str) -> CertificateRef:
+    if len(key_hosts) > 1:
+        lines = [_add_key_host(match.id, key_host) for match, key_host in key_hosts.items()]
+        raise InvalidInput(f"several certificates match '{text}'", "\n  ".join(["Use one of these IDs:", *lines]))
+    return next(iter(key_hosts))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import datetime
 from typing import Annotated, Any
@@ -190,6 +191,7 @@ async def show_certificates_page() -> Response:
         select_all=table_query.select_all,
         all_matches_fields=all_matches_fields,
         count_hosts=current_services().hosts.reports.count_hosts_with_certificate,
+        key_hosts=_find_distinguishing_key_hosts([entry.certificate for entry in result.rows]),
         lookalikes=current_services().access.owners.find_confusable_owners() if viewer.sees_all else {},
         find_lookalike_names=lambda certificate: current_services().certificates.actions.find_confusable_names(
             certificate, viewer.read_access
@@ -199,6 +201,17 @@ async def show_certificates_page() -> Response:
     if requested_columns and table_query.remember is not None:  # chosen by this user, not by a shared link
         set_cookie(response, _COLUMNS_COOKIE, requested_columns, _COOKIE_LIFETIME_SECONDS)
     return response
+
+
+def _find_distinguishing_key_hosts(certificates: Sequence[Certificate]) -> dict[str, str]:
+    """Return by key the host that holds the key of each certificate whose primary name another row has too."""
+    key_holders = current_services().orders.key_holders
+    counts = Counter(certificate.domain for certificate in certificates)
+    return {
+        certificate.key: key_holders.find_host_name(certificate.key_token)
+        for certificate in certificates
+        if counts[certificate.domain] > 1
+    }
 
 
 def _build_select_filters(
