@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
@@ -28,13 +28,11 @@ async def set_up_certbot_site(lab: Lab, machine: Machine, *names: str) -> None:
     await run_on(machine, f"systemctl reload-or-restart nginx; certbot --nginx -d {','.join(names)}")
 
 
-async def enroll(lab: Lab, machine: Machine, *options: str, select: Sequence[str] = (), skip: str = "") -> None:
+async def enroll(lab: Lab, machine: Machine, *options: str, skip: str = "") -> None:
     """Run the install command of `host add`, and confirm the host's proposal."""
     added = await lab.run_admin_cli("host", "add", "--owner", OWNER, "--issuer", ISSUER, "--json", *options)
     migration = json.loads(added.stdout)
-    selection = [word for name in select for word in ("--select", name)]
-    if skip:
-        selection += ["--skip", skip]
+    selection = ["--skip", skip] if skip else []
     async with trio.open_nursery() as nursery:
         nursery.start_soon(lab.run_admin_cli, "host", "confirm", migration["id"], "--yes", "--no-wait", *selection)
         await run_on(machine, migration["install_command"].replace("sudo ", ""))

@@ -304,7 +304,7 @@ rm -r /etc/nginx/sites-*/*.com /etc/letsencrypt/renewal
     (example,) = list_examples("Rebuild a host", "bash")
     remove_command, add_command = (line.split() for line in example.text.splitlines())
     await lab.run_admin_cli(*remove_command[1:])
-    await enroll(lab, machine, *add_command[3:], select=names)
+    await enroll(lab, machine, *add_command[3:])
     assert list_installed_uids(machine) == uids
     with observe(lab, machine, *names).expect_no_failed_handshake():  # this time, the host keeps its files
         await lab.run_admin_cli(*remove_command[1:])

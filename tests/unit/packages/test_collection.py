@@ -17,6 +17,7 @@ import yaml
 from acme_manager.agent.config_file.load import load_agent_config
 from acme_manager.common.config.dotenv import parse_dotenv
 from acme_manager.domain.access.token import encode_bearer_token
+from acme_manager.domain.hosts.migration import NO_CERTIFICATE_REASON
 from config.ansible.plugins.filter import settings
 from config.ansible.plugins.module_utils import token_rights
 from scripts.generators.ansible_tables import read_role_options
@@ -27,6 +28,9 @@ from tests.unit.admin_cli.cli import open_cli
 from tests.unit.common.config.samples import CLEAN
 from tests.unit.packages.ansible import install_collection, run_ansible, run_playbook
 from tests.unit.server.access.harness import HOST
+from tests.unit.server.api.harness import open_api
+from tests.unit.server.api.hosts.migrating_host import BLOG, SHOP, MigratingHost, make_lookup, propose
+from tests.unit.server.api.socket_server import serving
 
 pytestmark = pytest.mark.exhaustive
 
@@ -104,6 +108,22 @@ def test_restart_that_the_package_has_skipped_fails_the_play_until_it_can_be_mad
         {"assert": {"that": conditions}},
     ]
     run_playbook(home, tasks)
+
+
+async def test_decision_module_confirms_only_the_plain_sites_of_the_templates(home: Path) -> None:
+    async with open_api(lookup=make_lookup()) as api, serving(api.client.app) as server:
+        tasks = []
+        hosts = []
+        for site_names in ([SHOP], []):
+            host = await MigratingHost.create(api.client)
+            await host.submit(*(propose(name, unselected_reason=NO_CERTIFICATE_REASON) for name in (SHOP, BLOG)))
+            arguments = {"url": server.url, "api_key": "admin", "id": host.id, "site_names": site_names}
+            tasks.append({"acme_manager.deploy.migration_decision": arguments})
+            hosts.append(host)
+        await trio.to_thread.run_sync(run_playbook, home, tasks)
+        confirmed, declined = [await host.send("status") for host in hosts]
+    assert [selected["key"] for selected in confirmed["certificates"]] == [SHOP]
+    assert declined["state"] == "declined"
 
 
 async def test_token_module_enrolls_once_and_does_not_undo_a_revocation(

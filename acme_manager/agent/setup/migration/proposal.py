@@ -182,7 +182,7 @@ def describe_proposal(
         yield f"    Used by: {', '.join(certificate.used_by) or 'no service that was found'}"
         if certificate.current_ca:
             yield f"    Issued by: {certificate.current_ca.name}"
-        reason = status.unselected_reasons.get(certificate.key, certificate.unselected_reason)
+        reason = status.unselected_reasons.get(certificate.key)
         if reason:
             yield f"    {label}: {reason}"
         for renewal in candidates[certificate.key].renewals:

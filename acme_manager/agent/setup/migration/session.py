@@ -163,8 +163,7 @@ class MigrationSession(RequestSession):
         """Return the candidates for the names that were given in advance, or else the default selection."""
         candidates = self.request.candidates.items()
         if not status.given_names:
-            unselected = status.unselected_reasons
-            return [key for key, candidate in candidates if candidate.reason is None and key not in unselected]
+            return [key for key, _ in candidates if key not in status.unselected_reasons]
         return [key for key, candidate in candidates if any(map(set(candidate.names).issuperset, status.given_names))]
 
     def _expect_enrollment(self, selection: SelectedCertificate) -> HostEnrollment:

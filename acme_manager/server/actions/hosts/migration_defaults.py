@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from acme_manager.common.config.model import AUTO
-from acme_manager.domain.hosts.migration import ProposedCertificate
+from acme_manager.common.portable.object_ids import shorten_id
+from acme_manager.domain.hosts.migration import NO_CERTIFICATE_REASON, ProposedCertificate
 from acme_manager.domain.orders.http_challenge import describe_challenge
 from acme_manager.server.http_server.requests.request import current_services
 from acme_manager.server.services.features.migrations.planner import DNS_CREDENTIALS_ADVICE
@@ -15,15 +16,41 @@ _PINNED_KEY_REASON = (
 )
 
 
-def explain_unselected(migration: Migration, proposed: ProposedCertificate) -> str:
+def find_unselected_reasons(migration: Migration) -> dict[str, str]:
+    """Return by key why certificates are not selected by default, for every interface.
+
+    A plain HTTP site is left to `sync`, unless the site takes over a certificate, as after a rebuild, or no other
+    certificate is selected: an enrollment needs a certificate.
+    """
+    planner = current_services().features.migrations.planner
+    certificates = migration.proposal.certificates
+    reasons = {proposed.key: _list_reasons(migration, proposed) for proposed in certificates}
+    has_selected = any(
+        not (reasons[proposed.key] or planner.describe_obstacle(migration, proposed)) for proposed in certificates
+    )
+    for proposed in certificates:
+        reused = migration.find_reused(proposed)
+        is_taken_over = reused is not None and reused.has_host_key
+        if reasons[proposed.key] == [NO_CERTIFICATE_REASON] and (is_taken_over or not has_selected):
+            del reasons[proposed.key]
+    return {key: "; ".join(texts) for key, texts in reasons.items() if texts}
+
+
+def _list_reasons(migration: Migration, proposed: ProposedCertificate) -> list[str]:
     """Return the stored reasons, a pinned key, and why no challenge can validate the names at present."""
+    planner = current_services().features.migrations.planner
     reasons = [proposed.unselected_reason]
-    if current_services().features.migrations.planner.replaces_pinned_key(migration, proposed):
+    if planner.replaces_pinned_key(migration, proposed):
         reasons.append(_PINNED_KEY_REASON)
+    reasons += [
+        f"clients may have pinned the key of {shorten_id(split.key)}, and the site gets a new key"
+        for split in planner.list_abandoned_splits(migration)
+        if split.is_pinned and not set(split.names).isdisjoint(proposed.names)
+    ]
     if not (migration.find_reused(proposed) or migration.uses_permission):
         _, fix = predict_challenge(migration, proposed)
         reasons.append(fix)
-    return "; ".join(filter(None, reasons))
+    return list(filter(None, reasons))
 
 
 def predict_challenge(migration: Migration, proposed: ProposedCertificate) -> tuple[str, str]:

@@ -8,6 +8,7 @@ import msgspec
 from msgspec.structs import replace
 
 from acme_manager.domain.hosts.migration import (
+    NO_CERTIFICATE_REASON,
     STOP_OLD_CLIENT_COMMAND,
     MigrationState,
     OrderState,
@@ -15,8 +16,12 @@ from acme_manager.domain.hosts.migration import (
     SwitchOutcome,
 )
 from acme_manager.domain.hosts.sites import SYNC_COMMAND
-from acme_manager.server.actions.hosts.migration_defaults import explain_unselected, predict_challenge
-from acme_manager.server.actions.hosts.migration_warnings import list_command_warnings, list_order_warnings
+from acme_manager.server.actions.hosts.migration_defaults import find_unselected_reasons, predict_challenge
+from acme_manager.server.actions.hosts.migration_warnings import (
+    list_command_warnings,
+    list_order_warnings,
+    list_split_warnings,
+)
 from acme_manager.server.http_server.requests.request import current_services
 from acme_manager.server.services.features.migrations.record import Migration
 
@@ -42,6 +47,7 @@ class MigrationCertificateResponse(msgspec.Struct, frozen=True, kw_only=True):
     """A proposed certificate. `used_by`, `old_client`, `stops` and most reasons are the host's own claims.
 
     - `selected`: the default before the confirmation, and the decision afterwards.
+    - `is_plain_site`: true if the site has no certificate for these names.
     - `missing_names`: the names that are missing from DNS.
     - `challenge`: how the CA would validate the names; empty after the decision, or if nothing is validated.
     - `obstacle`: why the certificate can't be selected.
@@ -64,6 +70,7 @@ class MigrationCertificateResponse(msgspec.Struct, frozen=True, kw_only=True):
     stops: tuple[str, ...]
     unselected_reason: str
     selected: bool
+    is_plain_site: bool
     missing_names: tuple[str, ...]
     challenge: str
     obstacle: str
@@ -133,8 +140,11 @@ def describe_migration(migration: Migration) -> MigrationResponse:
     end_reason = current_services().features.migrations.rights.explain_early_end(migration)
     state = current_services().features.migrations.rights.determine_state(migration)
     warnings = [] if migration.is_replaced else list(migration.warnings)  # `decline_message` says the same
+    reasons = {proposed.key: proposed.unselected_reason for proposed in migration.proposal.certificates}
     if state is MigrationState.PROPOSED:
         migration = planner.add_takeovers(migration)
+        reasons = find_unselected_reasons(migration)
+        warnings += list_split_warnings(migration)
         for proposed in migration.proposal.certificates:
             warnings += list_order_warnings(migration, proposed)
         refusals = (planner.predict_refusal(migration, proposed) for proposed in migration.proposal.certificates)
@@ -144,7 +154,9 @@ def describe_migration(migration: Migration) -> MigrationResponse:
     if not migration.host:
         warnings += list_command_warnings(migration)
     certificates = [
-        _add_name_changes(migration, proposed, _describe_certificate(migration, proposed, state))
+        _add_name_changes(
+            migration, proposed, _describe_certificate(migration, proposed, state, reasons.get(proposed.key, ""))
+        )
         for proposed in migration.proposal.certificates
     ]
     return MigrationResponse(
@@ -220,17 +232,15 @@ def _add_name_changes(
 
 
 def _describe_certificate(
-    migration: Migration, proposed: ProposedCertificate, state: MigrationState
+    migration: Migration, proposed: ProposedCertificate, state: MigrationState, unselected_reason: str
 ) -> MigrationCertificateResponse:
     planner = current_services().features.migrations.planner
     obstacle = planner.describe_obstacle(migration, proposed)
     reused = migration.find_reused(proposed)
     sibling = migration.find_sibling(proposed)
     challenge = ""
-    unselected_reason = proposed.unselected_reason
     if state is MigrationState.PROPOSED and (reused is None or reused.has_host_key):
         challenge, _ = predict_challenge(migration, proposed)
-        unselected_reason = explain_unselected(migration, proposed)
     response = MigrationCertificateResponse(
         key=proposed.key,
         names=proposed.names,
@@ -240,6 +250,7 @@ def _describe_certificate(
         stops=proposed.stops,
         unselected_reason=unselected_reason,
         selected=state is MigrationState.PROPOSED and not (obstacle or unselected_reason),
+        is_plain_site=NO_CERTIFICATE_REASON in proposed.unselected_reason,
         missing_names=tuple(name for name in proposed.names if name in migration.missing_names),
         challenge=challenge,
         obstacle=obstacle,

@@ -27,6 +27,22 @@ def list_command_warnings(migration: Migration) -> Iterator[str]:
             yield f"Not confirmed, because {explain_unconfirmable_pin(sibling.names)}."
 
 
+def list_split_warnings(migration: Migration) -> Iterator[str]:
+    """Yield what to do with each certificate that has covered several sites of a rebuilt host."""
+    for split in current_services().features.migrations.planner.list_abandoned_splits(migration):
+        advice = "Once the sites have their own certificates, delete that certificate."
+        if not split.is_pinned:  # which no command can confirm in advance
+            options = shlex.join(
+                ["--owner", migration.owner, "--issuer", split.issuer, "--domain", ",".join(split.names)]
+            )
+            advice += (
+                " To keep it instead, leave these sites out, and give the host another install command from "
+                f"`acme-manager host add {options}`."
+            )
+        title = shorten_id(split.key)
+        yield f"The host doesn't take over {title}, because that certificate covers several sites. {advice}"
+
+
 def list_order_warnings(migration: Migration, proposed: ProposedCertificate) -> Iterator[str]:
     """Yield the warnings about a new certificate, or about the new key for a certificate that the host takes over."""
     services = current_services()

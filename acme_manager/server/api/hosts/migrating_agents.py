@@ -32,7 +32,7 @@ from acme_manager.server.actions.hosts.enrollment import (
     identify_enrolling_host,
     throttling_wrong_codes,
 )
-from acme_manager.server.actions.hosts.migration_defaults import explain_unselected
+from acme_manager.server.actions.hosts.migration_defaults import find_unselected_reasons
 from acme_manager.server.actions.hosts.migrations import (
     examine_draft,
     record_host_results,
@@ -221,7 +221,6 @@ def _attribute_request_to_host(migration: Migration) -> None:
 
 def build_migration_status(migration: Migration) -> MigrationStatus:
     """Return a migration as its host sees it."""
-    reasons = {proposed.key: explain_unselected(migration, proposed) for proposed in migration.proposal.certificates}
     planner = current_services().features.migrations.planner
     proposed_certificates = migration.proposal.certificates
     key_types = {proposed.key: migration.choose_key_type(proposed) for proposed in proposed_certificates}
@@ -235,7 +234,7 @@ def build_migration_status(migration: Migration) -> MigrationStatus:
         confirmation_url=f"{get_shareable_server_url()}/ui/host-migration?id={migration.id}",
         certificates=tuple(_convert_selection(migration, selection) for selection in migration.selections),
         warnings=migration.warnings,
-        unselected_reasons={key: reason for key, reason in reasons.items() if reason},
+        unselected_reasons=find_unselected_reasons(migration),
         key_types={key: key_type for key, key_type in key_types.items() if key_type},
         server_keys=tuple(
             proposed.key for proposed in proposed_certificates if not planner.has_host_key(migration, proposed)

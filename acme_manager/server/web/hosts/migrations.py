@@ -5,12 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 import msgspec
-from msgspec.structs import replace
 from quart import Blueprint, Response
 
 from acme_manager.common.errors import Conflict, InvalidRequest
 from acme_manager.domain.endpoints.automatic import STANDARD_PORTS
-from acme_manager.domain.hosts.migration import NO_CERTIFICATE_REASON, MigrationState
+from acme_manager.domain.hosts.migration import MigrationState
 from acme_manager.server.actions.access.permissions import Viewer
 from acme_manager.server.actions.hosts.enrollment import list_install_command_warnings
 from acme_manager.server.actions.hosts.migration_view import MigrationResponse, describe_migration
@@ -126,7 +125,7 @@ async def submit_decline_migration(viewer: Viewer, form: Form) -> Response:
 async def _render_migration(
     viewer: Viewer, migration: Migration, form: Form, *, command: str = "", error: BaseException | None = None
 ) -> Response:
-    described = _select_plain_sites(describe_migration(migration))
+    described = describe_migration(migration)
     issued_keys = [entry.certificate_id for entry in described.certificates if entry.certificate_id]
     return await render_page(
         "hosts/migration.html",
@@ -144,20 +143,6 @@ async def _render_migration(
         endpoint=current_server_endpoint(),
         failure=error,
     )
-
-
-def _select_plain_sites(migration: MigrationResponse) -> MigrationResponse:
-    """Select the sites without a certificate if the proposal has nothing else, as on a host with only plain HTTP."""
-    has_only_plain_sites = all(NO_CERTIFICATE_REASON in entry.unselected_reason for entry in migration.certificates)
-    if migration.state is not MigrationState.PROPOSED or not has_only_plain_sites:
-        return migration
-    certificates = [
-        replace(entry, selected=True, unselected_reason="")
-        if entry.unselected_reason == NO_CERTIFICATE_REASON and not entry.obstacle
-        else entry
-        for entry in migration.certificates
-    ]
-    return replace(migration, certificates=certificates)
 
 
 async def _list_issuer_options(viewer: Viewer, migration: MigrationResponse) -> list[tuple[str, str]]:

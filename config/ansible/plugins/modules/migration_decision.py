@@ -23,8 +23,6 @@ options:
 
 ProposedCertificate = Mapping[str, Any]
 
-_NO_CERTIFICATE_REASON = "the site has no certificate"
-
 
 def list_unselected(certificates: Sequence[ProposedCertificate], names: Collection[str]) -> list[ProposedCertificate]:
     """Return the certificates with one of these names that are not selected by default."""
@@ -40,7 +38,7 @@ def require_no_endangered_site(module: AnsibleModule, unselected: Sequence[Propo
     reasons = [
         f"{certificate['names'][0]}: {certificate['obstacle'] or certificate['unselected_reason']}"
         for certificate in unselected
-        if _NO_CERTIFICATE_REASON not in certificate["unselected_reason"]
+        if not certificate["is_plain_site"]
     ]
     if reasons:
         run_cli(module, "host", "decline", module.params["id"])
@@ -49,6 +47,13 @@ def require_no_endangered_site(module: AnsibleModule, unselected: Sequence[Propo
             "Migrate the host with 'acme-manager host add --allow-sync'. If your templates name these certificates' "
             "files themselves, remove the names from agent_site_names instead."
         )
+
+
+def is_left_out(certificate: ProposedCertificate, site_names: Collection[str]) -> bool:
+    """Return True for a new site that no template renders, and for a certificate without any name in DNS."""
+    is_new_site = certificate["is_plain_site"] and not certificate["takes_over"]
+    is_foreign = set(certificate["names"]).isdisjoint(site_names)
+    return (is_new_site and is_foreign) or certificate["missing_names"] == certificate["names"]
 
 
 def main() -> None:
@@ -64,20 +69,13 @@ def main() -> None:
     if migration["state"] == "waiting_for_host":
         run_cli(module, "host", "cancel-install", migration_id)
         module.exit_json(changed=True, confirmed=False)
-    unselected = list_unselected(migration["certificates"], module.params["site_names"])
-    require_no_endangered_site(module, unselected)
-    options = []
-    # An enrollment needs a certificate. Otherwise new sites are left to `sync`, which first verifies their names.
-    if not any(certificate["selected"] for certificate in migration["certificates"]):
-        options = [
-            f"--select={certificate['names'][0]}"
-            for certificate in unselected
-            if not (certificate["obstacle"] or certificate.get("tlsa_record"))  # a person has to publish that record
-            and certificate["missing_names"] != certificate["names"]
-        ]
-        if not options:
-            run_cli(module, "host", "decline", migration_id)
-            module.exit_json(changed=True, confirmed=False)
+    site_names = module.params["site_names"]
+    require_no_endangered_site(module, list_unselected(migration["certificates"], site_names))
+    selected = [certificate for certificate in migration["certificates"] if certificate["selected"]]
+    options = [f"--skip={certificate['names'][0]}" for certificate in selected if is_left_out(certificate, site_names)]
+    if len(options) == len(selected):
+        run_cli(module, "host", "decline", migration_id)
+        module.exit_json(changed=True, confirmed=False)
     run_cli(module, "host", "confirm", migration_id, "--yes", "--no-wait", "--drop-missing", *options)
     module.exit_json(changed=True, confirmed=True)
 

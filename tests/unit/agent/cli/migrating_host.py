@@ -65,7 +65,9 @@ class FakeServer:
                 self.selected[proposed.key] = SelectedCertificate(key=proposed.key, names=names, route_names=unrouted)
             return replace(self.status, state=MigrationState.PROPOSED)
         if path == "":
-            return self.status
+            drafted = params.draft.certificates if params.draft else ()
+            reasons = {proposed.key: proposed.unselected_reason for proposed in drafted if proposed.unselected_reason}
+            return replace(self.status, unselected_reasons=reasons | self.status.unselected_reasons)
         if not self.selected:
             raise ServerRejectedRequest("no such migration", 404)
         if path == "/orders":

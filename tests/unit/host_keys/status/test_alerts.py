@@ -51,10 +51,10 @@ async def test_revoked_token_leads_to_an_install_command_that_takes_over_the_cer
 async def test_certificate_of_a_removed_host_is_reported_until_it_is_deleted_or_taken_over(site, fix):
     await site.cli(f"host remove {HOST_NAME} --yes")
     site.advance(hours=2)
-    command = f"certificate delete alice/test/{SHOP}"
-    assert await get_only_alert(site) == (f"No host can install {SHOP}", [f"acme-manager {command}"])
+    command = "acme-manager host add --owner alice --issuer test"
+    assert await get_only_alert(site) == (f"No host can install {SHOP}", [command])
     if fix == "delete":
-        await site.cli(f"{command} --yes")
+        await site.cli(f"certificate delete alice/test/{SHOP} --yes")
     else:
         await site.world.install("rebuilt")
     assert await site.list_alerts() == []

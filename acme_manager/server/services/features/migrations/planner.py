@@ -162,15 +162,19 @@ class MigrationPlanner:
         return ""
 
     async def add_existing(self, migration: Migration, name_lists: Iterable[Sequence[str]]) -> Migration:
-        """Return the migration with the owner's certificates that have exactly one list's names."""
+        """Return the migration with the owner's certificates that have exactly one list's names, or span several."""
         wanted = {frozenset(names) for names in name_lists}
+        all_names = frozenset[str]().union(*wanted)
         self.deps.state.require_loaded()
         certificates = self.deps.state.certificates.records_of_owner(migration.owner) if wanted else ()
         reusable = {}
         siblings = []
+        splits = []
         async for certificate in CooperativeIterator(certificates):
             names = frozenset(collect_certificate_names(certificate.domain, certificate.san)) - {""}
             if names not in wanted:
+                if certificate.key_token and names <= all_names and not any(map(names.issubset, wanted)):
+                    splits.append(await self._describe_sibling(migration, certificate))
                 continue
             if certificate.key_token:
                 siblings.append(await self._describe_sibling(migration, certificate))
@@ -179,7 +183,10 @@ class MigrationPlanner:
                 reusable[names, key_type] = ReusableCertificate(
                     key=certificate.key, uid=certificate.ref.uid, names=tuple(sorted(names)), key_type=key_type
                 )
-        return self.add_takeovers(replace(migration, reusable=tuple(reusable.values()), siblings=tuple(siblings)))
+        migration = replace(
+            migration, reusable=tuple(reusable.values()), siblings=tuple(siblings), splits=tuple(splits)
+        )
+        return self.add_takeovers(migration)
 
     async def _describe_sibling(self, migration: Migration, certificate: Certificate) -> SiblingCertificate:
         holder = self.deps.state.tokens.get(certificate.key_token)
@@ -222,6 +229,17 @@ class MigrationPlanner:
         takeovers.sort(key=lambda takeover: takeover.uid not in replaced_uids)
         shared = (reusable for reusable in migration.reusable if not reusable.has_host_key)
         return replace(migration, reusable=(*takeovers, *shared))
+
+    def list_abandoned_splits(self, migration: Migration) -> list[SiblingCertificate]:
+        """Return the certificates without a key holder that the host can't take over, because they span its sites."""
+        return [
+            split
+            for split in migration.splits
+            if (certificate := self.find_current(split))
+            and not split.awaits_token
+            and self.can_take_over(migration, certificate)
+            and not self.is_held_by_host(migration, certificate)
+        ]
 
     def find_current(self, sibling: SiblingCertificate) -> Certificate | None:
         """Return a sibling as it is now, unless it was deleted or renamed."""

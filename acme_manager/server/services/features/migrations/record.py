@@ -80,9 +80,9 @@ class ReusableCertificate(msgspec.Struct, frozen=True, kw_only=True, omit_defaul
 
 
 class SiblingCertificate(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A certificate that has exactly the names of a proposed certificate, and whose key is on `host`.
+    """A certificate whose names a host proposes, and whose key is on `host`.
 
-    The proposing host gets its own certificate with these settings, unless it takes this certificate over.
+    For exactly these names, the proposing host takes this certificate over, or gets its own with these settings.
     """
 
     key: str
@@ -168,6 +168,7 @@ class Migration(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     given_names: tuple[tuple[str, ...], ...] = ()
     reusable: tuple[ReusableCertificate, ...] = ()
     siblings: tuple[SiblingCertificate, ...] = ()
+    splits: tuple[SiblingCertificate, ...] = ()  # each has its names spread over several proposed certificates
     host: str = ""
     machine_id: str = ""
     source: str = ""  # the address from which the proposal came

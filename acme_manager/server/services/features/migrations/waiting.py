@@ -29,11 +29,13 @@ class WaitingProposal(msgspec.Struct, frozen=True, kw_only=True):
 
     - `migration`: without the certificates and the host's secret. The rest shows whether the proposal has ended.
     - `names`: the first of the `name_count` names that the host lacks.
+    - `related_uids`: the certificates that the host takes over or replaces, if they have no key holder.
     """
 
     migration: Migration
     names: tuple[str, ...]
     name_count: int
+    related_uids: tuple[str, ...] = ()
 
     @classmethod
     def from_migration(cls, migration: Migration) -> WaitingProposal:
@@ -49,7 +51,14 @@ class WaitingProposal(msgspec.Struct, frozen=True, kw_only=True):
             creator_fields=migration.creator_fields,
             token_id=migration.token_id,
         )
-        return cls(migration=summary, names=tuple(names[:_MAX_LISTED_SITE_NAMES]), name_count=len(names))
+        siblings = [sibling for sibling in migration.siblings if sibling.issuer == migration.issuer]
+        related = () if migration.uses_server_keys else (*siblings, *migration.splits)
+        return cls(
+            migration=summary,
+            names=tuple(names[:_MAX_LISTED_SITE_NAMES]),
+            name_count=len(names),
+            related_uids=tuple(certificate.uid for certificate in related),
+        )
 
     @property
     def site_names(self) -> str:

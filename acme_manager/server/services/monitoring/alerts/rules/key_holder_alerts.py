@@ -2,22 +2,26 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Sequence
 from datetime import timedelta
 
 import msgspec
+from msgspec.structs import replace
 
 from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.alerts.facts import ProblemFacts
 from acme_manager.domain.alerts.problem import Fix, Problem
 from acme_manager.domain.alerts.visibility import Subject
 from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.domain.certificates.titles import build_certificate_page_url, format_certificate_title
+from acme_manager.domain.certificates.titles import build_certificate_page_url, build_page_url, format_certificate_title
 from acme_manager.domain.health.condition_rules import URGENT_REPLACEMENT_CODES
 from acme_manager.domain.hosts.key_exchange import describe_key_host
 from acme_manager.domain.times import format_utc_time, from_unix_milliseconds
 from acme_manager.server.services.certificate_store.host_csrs import AwaitedCsr
+from acme_manager.server.services.features.migrations.record import list_certificate_names
 from acme_manager.server.services.monitoring.alerts.node_state import NodeState
+from acme_manager.server.services.monitoring.alerts.rules.proposal_alerts import build_proposal_problem_key
 
 _MAX_QUIET_WAIT = timedelta(hours=2)  # an agent that cron runs hourly has had its turn by then
 _TOKEN_ASSIGNMENT_TIME = timedelta(hours=1)  # the install command orders first, and then gets the host's token
@@ -72,12 +76,53 @@ def _build_unanswered_problem(
 
 async def find_certificates_without_key_holder(state: NodeState) -> Sequence[Problem]:
     """Return a problem for each certificate that is renewed for a key which no host can use any more."""
-    certificates = CooperativeIterator(await state.sources.key_holders.list_certificates_without_holder())
-    return [
-        _build_lost_holder_problem(state, certificate)
-        async for certificate in certificates
+    certificates = [
+        certificate
+        async for certificate in CooperativeIterator(await state.sources.key_holders.list_certificates_without_holder())
         if not (certificate.renewal_paused or _may_await_token(state, certificate))
     ]
+    if not certificates:
+        return []
+    proposal_keys = {
+        uid: build_proposal_problem_key(proposal)
+        async for proposal in CooperativeIterator(await state.sources.proposals.list_all())
+        for uid in proposal.related_uids
+    }
+    replaced_keys = await _find_replaced_keys(state, certificates)
+    return [
+        replace(
+            _build_lost_holder_problem(state, certificate, is_replaced=certificate.key in replaced_keys),
+            caused_by=proposal_keys.get(certificate.ref.uid, ""),
+        )
+        async for certificate in CooperativeIterator(certificates)
+    ]
+
+
+async def _find_replaced_keys(state: NodeState, certificates: Sequence[Certificate]) -> set[str]:
+    """Return the keys of the certificates whose names are now spread over certificates that have a key holder.
+
+    A certificate with identical names is no replacement, because each host of a pair has one.
+    """
+    names_by_key = {
+        certificate.key: _collect_names(certificate) async for certificate in CooperativeIterator(certificates)
+    }
+    lost_names = set[str]().union(*names_by_key.values())
+    held = defaultdict[tuple[str, str], list[set[str]]](list)  # the names of certificates, by owner and primary name
+    for owner in {certificate.owner for certificate in certificates if certificate.san}:
+        async for other in CooperativeIterator(state.cluster_state.certificates.records_of_owner(owner)):
+            if other.domain in lost_names and state.sources.key_holders.has_token(owner, other.key_token):
+                held[owner, other.domain].append(_collect_names(other))
+
+    def is_replaced(certificate: Certificate) -> bool:
+        names = names_by_key[certificate.key]
+        parts = [part for name in names for part in held[certificate.owner, name] if not part >= names]
+        return names <= set[str]().union(*parts)
+
+    return {certificate.key async for certificate in CooperativeIterator(certificates) if is_replaced(certificate)}
+
+
+def _collect_names(certificate: Certificate) -> set[str]:
+    return set(list_certificate_names(certificate))
 
 
 def _may_await_token(state: NodeState, certificate: Certificate) -> bool:
@@ -85,16 +130,24 @@ def _may_await_token(state: NodeState, certificate: Certificate) -> bool:
     return not certificate.renewal_count and age < _TOKEN_ASSIGNMENT_TIME
 
 
-def _build_lost_holder_problem(state: NodeState, certificate: Certificate) -> Problem:
+def _build_lost_holder_problem(state: NodeState, certificate: Certificate, *, is_replaced: bool) -> Problem:
     host_name = state.sources.key_holders.find_host_name(certificate.key_token)
-    return Problem(
+    problem = Problem(
         key=f"no key holder {certificate.owner} {certificate.ref.uid}",
         code="no key holder",
-        group=f"no key holder {certificate.key_token}",
         subject=Subject(ref=certificate.ref, resource=certificate),
         names=(format_certificate_title(certificate),),
         reason=f"The certificate is still renewed, but its key is on {describe_key_host(host_name)}, which no longer "
         "has a token for the certificate.",
-        fix=Fix(build_certificate_page_url(certificate.id), "View certificate"),
         facts=SilentKeyHolder(certificate.owner, host_name),
+    )
+    certificate_page = build_certificate_page_url(certificate.id)
+    if is_replaced:
+        return replace(problem, case="replaced", fix=Fix(certificate_page, "View certificate"))
+    form_page = build_page_url("host-migrate", owner=certificate.owner, issuer=certificate.issuer)
+    return replace(
+        problem,
+        group=f"no key holder {certificate.owner} {certificate.issuer} {certificate.key_token}",
+        arguments={"OWNER": certificate.owner, "ISSUER": certificate.issuer},
+        fix=Fix(form_page, "Create install command", read_only_page=certificate_page),
     )

@@ -36,11 +36,16 @@ async def find_waiting_proposals(state: NodeState) -> Iterable[Problem]:
     return problems
 
 
+def build_proposal_problem_key(proposal: WaitingProposal) -> str:
+    """Return the key of a waiting proposal's problem."""
+    return f"proposal {proposal.migration.id}"
+
+
 def _build_problem(proposal: WaitingProposal, now: datetime) -> Problem:
     migration = proposal.migration
     host = build_owned_subject(ObjectKind.HOST, migration.owner, migration.host)
     return Problem(
-        key=f"proposal {migration.id}",
+        key=build_proposal_problem_key(proposal),
         code="proposal waiting",
         subject=Subject(ref=host, visibility=Visibility.TEAM_MEMBERS),
         names=(proposal.site_names, migration.host),
