@@ -321,11 +321,27 @@ async def watch_server_for_changes(
         repeats = repeats + 1 if event.digest == last_digest else 0
         last_digest = event.digest
         await trio.sleep(timings.compute_retry_delay(repeats) if repeats else random.uniform(0, timings.max_jitter))  # noqa: S311
-        if not repeats:
-            await trio.sleep_until(next_wake)
+        if not repeats and trio.current_time() < next_wake:
+            with trio.move_on_at(next_wake):
+                await _wait_for_server_request(poll_server, event.digest, timings)
+                wake()
         if list_tracker.digest != event.digest:  # the agent may have read the list on its own meanwhile
             list_read = list_tracker.next_read
             next_wake = trio.current_time() + timings.min_wake_interval
             wake()
             with trio.move_on_after(timings.list_read_timeout):
                 await list_read.wait()
+
+
+async def _wait_for_server_request(poll_server: PollServer, digest: str, timings: LongPollTimings) -> None:
+    """Return when the server asks for a redelivery or a CSR, whatever changes after `digest`. The caller cancels."""
+    while True:
+        started_at = trio.current_time()
+        try:
+            event = await poll_server(digest, timings.poll_timeout)
+        except (AcmeManagerError, OSError):  # the caller's next poll handles the error
+            await trio.sleep_forever()
+        if event.redeliver or event.is_csr_awaited:
+            return
+        digest = event.digest
+        await trio.sleep_until(started_at + timings.min_poll_interval)

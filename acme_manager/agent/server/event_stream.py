@@ -62,13 +62,23 @@ class EventStreamFollower:
             seconds = MAX_STREAM_SECONDS * self._random.uniform(0.9, 1)
         followed = self._tracker.followed
         reader = _StreamReader(
-            client, self._tracker, self._cache, accept_redeliveries, digest, followed, self._csr_asked_at
+            client,
+            self._tracker,
+            self._cache,
+            accept_redeliveries,
+            digest,
+            followed,
+            self._csr_asked_at,
+            self._tracker.digest,
         )
         self._reader = reader
         self._was_interrupted = True  # also if the request fails
-        result = await client.wait_for_certificate_change(
-            digest, timeout, reader.followed, StreamOptions(seconds=seconds, host=host, read=reader.read_events)
-        )
+        options = StreamOptions(seconds=seconds, host=host, read=reader.read_events)
+        try:
+            result = await client.wait_for_certificate_change(digest, timeout, reader.followed, options)
+        except trio.Cancelled:  # the agent has ended the stream itself
+            self._was_interrupted = False
+            raise
         if reader.last_event is None:  # a long poll
             self._was_interrupted = False
             return result if accept_redeliveries(result.redeliver) else msgspec.structs.replace(result, redeliver={})
@@ -92,6 +102,7 @@ class _StreamReader:
     _digest: str
     followed: tuple[str, ...]
     _known_csr_asked_at: int
+    _listed_digest: str  # the tracker's at the start; not `_digest` while the agent postpones the run for a change
     last_event: StreamEvent | None = None
     first_event_at: float = 0.0
     is_complete: bool = False
@@ -137,7 +148,7 @@ class _StreamReader:
         self._cache.record_heartbeat(self._client, event)
         if self._accept_redeliveries(event.redeliver):
             self._new_redeliveries = event.redeliver
-        is_request_outdated = (self._tracker.digest, self._tracker.followed) != (self._digest, self.followed)
+        is_request_outdated = (self._tracker.digest, self._tracker.followed) != (self._listed_digest, self.followed)
         self.is_complete = (
             event.final or is_request_outdated or bool(self._new_redeliveries) or self._has_new_csr_request
         )
