@@ -66,6 +66,7 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     - `actor`: who has made the download, as in the audit log.
     - `token_ids`: the tokens with which a host has reported, or a caller has downloaded.
     - `key_copy`: set if the caller is known to have the private key. Only such downloads get reminders.
+    - `may_have_key`: false for a caller that has only read the public certificate.
     """
 
     kind: PlaceKind
@@ -78,6 +79,7 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     actor: str = ""
     token_ids: Sequence[str] = ()
     key_copy: KeyCopy | None = None
+    may_have_key: bool = True
 
     @property
     def replacer(self) -> Replacer:

@@ -255,6 +255,17 @@ async def test_key_stays_while_anything_else_uses_it(api, user):
     assert (await move_keys(api))["skipped"] == [{"id": ID, "reason": detail}]
 
 
+@pytest.mark.parametrize(("program", "status"), [("curl/8.5.0", 200), ("acme-manager-client/0.6.0", 409)])
+async def test_reader_of_the_public_certificate_does_not_keep_the_key_on_the_server(api, program, status):
+    report(api, (await install(api, SHOP, server_keys=True)).bearer)
+    reader_id, *_ = decode_bearer_token(api.token()["Authorization"].removeprefix("Bearer "))
+    fetches = api.services.activity.fetches
+    certificate_id = api.harness.state.certificates.get(ID).id
+    fetches.record_fetch(certificate_id, by=f"token {reader_id}", address="192.0.2.1", user_agent=program)
+    await fetches.flush()
+    await move_key(api, "host", status, preview=True)
+
+
 async def test_install_command_is_refused_once_the_key_has_moved_to_a_host(world):
     host = await install_with_server_key(world)
     services = world.node.api.services

@@ -89,6 +89,7 @@ def build_caller_deployment(fetch: CertificateFetch, certificate: Certificate) -
         actor=fetch.by,
         token_ids=[fetch.token_id],
         key_copy=fetch.key_copy,
+        may_have_key=fetch.key_copy is not None or fetch.is_from_agent,  # an agent's copy is never recorded
     )
 
 

@@ -61,6 +61,7 @@ class Holder(msgspec.Struct, frozen=True, kw_only=True):
     - `orders_again`: it orders a new certificate if the server no longer has the certificate.
     - `is_manual_copy`: a person has downloaded the files, so a new version changes nothing before their expiry.
     - `is_only_installed`: its agent knows no service that serves the certificate.
+    - `may_have_key`: false for a caller that has only read the public certificate.
     """
 
     kind: DependentKind
@@ -77,6 +78,7 @@ class Holder(msgspec.Struct, frozen=True, kw_only=True):
     orders_again: bool = False
     is_manual_copy: bool = False
     is_only_installed: bool = False
+    may_have_key: bool = True
 
     @classmethod
     def from_deployment(cls, deployment: Deployment, certificate: Certificate) -> Holder:
@@ -90,6 +92,7 @@ class Holder(msgspec.Struct, frozen=True, kw_only=True):
             versions=deployment.versions,
             token_ids=deployment.token_ids,
             is_manual_copy=deployment.kind is PlaceKind.MANUAL_DOWNLOAD,
+            may_have_key=deployment.may_have_key,
         )
 
     def get_earliest_expiry(self, now: datetime) -> datetime:

@@ -138,10 +138,15 @@ class KeyMoves:
             for holder, _ in holdings
             if holder.report.delivering_host and list(holder.current_senders) == [host.token.id]
         }
-        holders = await self.sync_rules.list_other_holders(host, certificate, list_certificate_names(certificate))
+        kept_names = list_certificate_names(certificate)
+        holders = await self.sync_rules.list_other_holders(host, certificate, kept_names, only_with_key=True)
         others = [holder for holder in holders if holder not in own_destinations]
         if others:
-            raise Conflict(f"the certificate is also used by {format_truncated_name_list(others)}, which need its key")
+            raise Conflict(
+                f"the certificate is also used by {format_truncated_name_list(others)}, which need its key. If a "
+                "download is no longer used, mark it with "
+                f"`acme-manager certificate forget-copy {shlex.quote(certificate.key)} --place LOCATION`"
+            )
         return host
 
     def _require_upgraded_nodes(self) -> None:

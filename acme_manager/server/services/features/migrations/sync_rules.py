@@ -156,13 +156,18 @@ class SyncRules:
             )
 
     async def list_other_holders(
-        self, host: SyncingHost, certificate: Certificate, kept_names: Collection[str]
+        self, host: SyncingHost, certificate: Certificate, kept_names: Collection[str], *, only_with_key: bool = False
     ) -> list[str]:
-        """Return what else uses a certificate. An endpoint counts only if a person has added it for a lost name."""
+        """Return what else uses a certificate. An endpoint counts only if a person has added it for a lost name.
+
+        With `only_with_key`, callers that have only read the public certificate don't count.
+        """
         holders = [
             holder
             for holder in await self.impact.list_holders(certificate)
-            if holder.kind is not DependentKind.ENDPOINT and not self._is_host_itself(host, holder)
+            if holder.kind is not DependentKind.ENDPOINT
+            and not self._is_host_itself(host, holder)
+            and (holder.may_have_key or not only_with_key)
         ]
         labels = {holder.name for holder in holders if holder.name != host.name}
         tokens = await self.deps.references.find_records(
