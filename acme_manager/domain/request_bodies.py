@@ -112,8 +112,8 @@ class ReplaceKeyParams(RenewParams):
     """The body of POST `/api/v1/certificate/replace-key`: a certificate by `name`, or by `issuer` and `domain`.
 
     `reason` is the revocation reason of the old certificate, by RFC 5280 number or name. With the admin API key,
-    `owner` can be set, and `end_tokens` can list the IDs of tokens to revoke first, so that they can't read the new
-    key.
+    `owner` can be set, and `end_tokens` can list the IDs of tokens to revoke first, so that they can't read or supply
+    the new key.
 
     If an agent holds the key, `revoke_now` revokes all valid versions without waiting for the host's CSR. The
     certificate stays, and gets its new version when the host answers. The reason must be `keyCompromise`.

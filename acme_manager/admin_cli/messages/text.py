@@ -99,6 +99,17 @@ def describe_token(token: Mapping[str, str]) -> str:
     return f"'{name}' ({token['id']}, {holder})" if name else f"{token['id']} ({holder})"
 
 
+def describe_new_key_access(token: Mapping[str, str], keys: str) -> str:
+    """Return what a token in the `readers` of a key replacement can do. `keys` is a phrase such as "the new key"."""
+    if not token.get("supplies_keys"):
+        return f"The token {describe_token(token)} can read {keys}."
+    reading = "can read new server keys, and" if token["reads_keys"] else f"can't read {keys}, but"
+    return (
+        f"The token {describe_token(token)} {reading} sends the CSRs of its host. Revoke the token only if it may "
+        "have leaked too: the host then needs a new install command."
+    )
+
+
 def to_display_challenge_name(http_challenge: str) -> str:
     """Return an `http_challenge` as users write it. The API keeps the built-in responder's earlier name."""
     return _DISPLAY_NAME_BY_HTTP_CHALLENGE.get(http_challenge, http_challenge)

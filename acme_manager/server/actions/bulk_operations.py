@@ -9,7 +9,6 @@ from typing import Any
 import msgspec
 
 from acme_manager.common.portable.labels import split_labels
-from acme_manager.domain.access.token import Token
 from acme_manager.domain.audit.actions import TRANSFER_ACTION
 from acme_manager.domain.audit.changes import describe_field_changes, describe_list_change
 from acme_manager.domain.bulk_operations.operation import (
@@ -33,11 +32,15 @@ from acme_manager.server.http_server.requests.request import (
 )
 from acme_manager.server.http_server.responses.json import build_struct_from_attributes
 from acme_manager.server.services.features.bulk_operations.metadata_changes import BulkChangeResult
-from acme_manager.server.services.features.bulk_operations.preview import KeyReaderToken
+from acme_manager.server.services.features.bulk_operations.progress import KeyReaderToken
 
 
 class KeyReaderTokenResponse(KeyReaderToken, frozen=True, kw_only=True):
-    """A token that can read the new private keys. A host's token has the `purpose` `host HOSTNAME`."""
+    """A token that can read or supply the new private keys. A host's token has the `purpose` `host HOSTNAME`.
+
+    - `reads_keys`: the token can download a new key that the server generates.
+    - `supplies_keys`: the token sends the CSR for a new key that stays on its host.
+    """
 
 
 class BulkOperationFailureResponse(msgspec.Struct, frozen=True, kw_only=True):
@@ -75,8 +78,8 @@ class BulkOperationResponse(msgspec.Struct, frozen=True, kw_only=True, omit_defa
       use them.
     - `failures`: up to 100 failed or spared certificates. For a drill, the certificates that were not deployed.
     - `warnings`: requested serial numbers that the operation ignores. Only in the response that starts the operation.
-    - `readers`: after `keyCompromise`, the tokens that can read the new keys. Only in the response that starts the
-      operation.
+    - `readers`: after `keyCompromise`, the tokens that can read or supply the new keys. Only in the response that
+      starts the operation.
     """
 
     id: str
@@ -175,16 +178,16 @@ async def transfer_certificates_with_audit(params: OperationParams) -> BulkChang
 
 async def start_bulk_operation_with_audit(
     kind: BulkOperationKind, params: OperationParams
-) -> tuple[BulkOperation, Sequence[Token]]:
+) -> tuple[BulkOperation, Sequence[KeyReaderToken]]:
     """Revoke the tokens in `end_tokens` and start a bulk operation.
 
-    Return the operation, and the tokens that can still read its new keys. The audit log records the kind of operation
-    and the number of certificates.
+    Return the operation, and the tokens that can still read or supply its new keys. The audit log records the kind of
+    operation and the number of certificates.
     """
     request = current_request()
     operations = current_services().features.bulk.operations
     readers = await operations.list_tokens_reading_new_keys(kind, params)
-    tokens_to_revoke = [token for token in readers if token.id in params.end_tokens]
+    tokens_to_revoke = list(filter(None, map(current_services().state.tokens.get, sorted(set(params.end_tokens)))))
     created_by = f"{describe_operation_creator()}, request {request.request_id}"
     operation = await operations.start_operation(
         kind, params, created_by, before_start=partial(revoke_tokens_with_audit, tokens_to_revoke)
@@ -197,7 +200,7 @@ async def start_bulk_operation_with_audit(
     request.set_audit_subject(Ref(kind=ObjectKind.BULK_OPERATION, name=operation.id))
     summary = ", ".join((f"{operation.kind}: {operation.total} selected", *filter(None, details)))
     request.audit_detail = "; ".join(filter(None, (summary, _describe_filters(params))))
-    return operation, [token for token in readers if token not in tokens_to_revoke]
+    return operation, [reader for reader in readers if reader.id not in params.end_tokens]
 
 
 async def build_bulk_operation_response(operation: BulkOperation, **extra_fields: Any) -> BulkOperationResponse:

@@ -30,7 +30,7 @@ from acme_manager.server.http_server.responses.json import build_struct_from_att
 from acme_manager.server.http_server.responses.paging import PageQuery, Pager
 from acme_manager.server.services.certificates.cleanup import CleanupReport, Line
 from acme_manager.server.services.features.bulk_operations.metadata_changes import BulkChangeResult
-from acme_manager.server.services.features.bulk_operations.preview import ESTIMATE_EXPLANATION, KeyReaderToken
+from acme_manager.server.services.features.bulk_operations.preview import ESTIMATE_EXPLANATION
 from acme_manager.server.services.features.bulk_operations.store import get_operation_sort_key
 from acme_manager.server.services.impact.model import Impact
 
@@ -74,7 +74,7 @@ class BulkOperationPreviewResponse(msgspec.Struct, frozen=True, kw_only=True):
 
     - `seconds`: the estimated duration; `formula` explains the estimate.
     - `owners`: the number of certificates per owner, for the 100 owners with the most.
-    - `readers`: with the reason `keyCompromise`, the tokens that can read the new keys.
+    - `readers`: with the reason `keyCompromise`, the tokens that can read or supply the new keys.
     - `unable`: the first 100 certificates that are imported or can't get a key of the `new_key_type`, and why.
     - `per_day`: the number of certificates replaced per day, if the operation is spread over `days`.
     - `certificates`: the IDs of the selected certificates.
@@ -116,9 +116,9 @@ async def start_replacement() -> Response:
     ACME client may still use it. A certificate that was requested with a CSR is reissued with the same CSR, unless
     `reason` is `keyCompromise`.
 
-    With `keyCompromise`, `readers` in the response lists the tokens that can read the new keys, and the tokens in
-    `end_tokens` are revoked first. With `preview`, nothing is changed, and the response is an estimate. Unknown fields
-    are refused, because a misspelled filter would select too many certificates.
+    With `keyCompromise`, `readers` in the response lists the tokens that can read or supply the new keys, and the
+    tokens in `end_tokens` are revoked first. With `preview`, nothing is changed, and the response is an estimate.
+    Unknown fields are refused, because a misspelled filter would select too many certificates.
     """
     return await _start_or_preview_operation(BulkOperationKind.REPLACE)
 
@@ -278,9 +278,7 @@ async def _start_or_preview_operation(kind: BulkOperationKind) -> Response:
         else ()
     )
     operation, readers = await start_bulk_operation_with_audit(kind, params)
-    body = await build_bulk_operation_response(
-        operation, warnings=warnings, readers=[KeyReaderToken.from_token(token) for token in readers]
-    )
+    body = await build_bulk_operation_response(operation, warnings=warnings, readers=readers)
     response = json_response(body, 202)
     response.headers["Location"] = f"/api/v1/operations/{operation.id}"
     return response

@@ -84,7 +84,7 @@ FIELD_LABELS = {
     "days": "Spread over days",
     "any_time": "Ignore renewal windows and freezes",
     "share": "Drill percentage",
-    "end_tokens": "Tokens that can read the new keys",
+    "end_tokens": "Tokens that can read or supply the new keys",
     _CONFIRMATION_FIELD: "Confirmation",
 }
 _SEPARATORS_BY_FIELD = {"names": re.compile(r"[\s,]+"), "serials": re.compile(r"[,;\t\n]+")}

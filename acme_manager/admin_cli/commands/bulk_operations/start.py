@@ -14,7 +14,7 @@ from acme_manager.admin_cli.local_io.files import read_text_file
 from acme_manager.admin_cli.local_io.output import confirm, print_json, print_line, print_note, show_progress
 from acme_manager.admin_cli.messages.errors import ExitCode, InvalidInput
 from acme_manager.admin_cli.messages.text import (
-    describe_token,
+    describe_new_key_access,
     format_command,
     format_count,
     format_duration,
@@ -205,7 +205,7 @@ def _describe_preview(preview: JsonObject, *, limit: int | None) -> str:
             lines += describe_impact(preview["impact"])
     lines += [f"Warning: {warning}" for warning in preview["warnings"]]
     lines += [f"Not possible for {format_id(failure['key'])}: {failure['error']}" for failure in preview["unable"]]
-    lines += [f"The token {describe_token(token)} can read the new keys." for token in preview["readers"]]
+    lines += [describe_new_key_access(token, "the new keys") for token in preview["readers"]]
     return "\n".join(lines)
 
 

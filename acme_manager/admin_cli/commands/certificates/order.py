@@ -70,6 +70,13 @@ def describe_csr_wait(wait: JsonObject) -> str:
     return f"a CSR from {host} for {wait['names']} ({wait['key_type']})"
 
 
+def describe_csr_outlook(wait: JsonObject) -> str:
+    """Return the sentence that says when an order continues, given the `csr_wait` of its attempt."""
+    if wait["refusal"]:
+        return f"The order can't continue, because the server has refused the host's CSR: {wait['refusal']}."
+    return "The order continues automatically at the next run of the host's agent."
+
+
 @contextmanager
 def explain_csr_wait(client: ApiClient, reference: CertificateRef) -> Iterator[None]:
     """Raise WaitingForHost if the block's request has left an order that waits for a host."""
@@ -84,7 +91,7 @@ def explain_csr_wait(client: ApiClient, reference: CertificateRef) -> Iterator[N
             raise
         raise WaitingForHost(
             f"the order of {reference.label} is pending: it waits for {describe_csr_wait(attempts[0]['csr_wait'])}",
-            "The order continues automatically at the next run of the host's agent. To cancel the order, run: "
+            f"{describe_csr_outlook(attempts[0]['csr_wait'])} To cancel the order, run: "
             f"{format_certificate_command('cancel-order', reference.id)}",
             exit_code=ExitCode.NEEDS_ATTENTION,
         ) from None

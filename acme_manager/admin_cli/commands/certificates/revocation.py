@@ -18,10 +18,10 @@ from acme_manager.admin_cli.commands.certificates.lookup import (
     find_deleted_certificate,
     format_certificate_command,
 )
-from acme_manager.admin_cli.commands.certificates.order import WaitingForHost, describe_csr_wait
+from acme_manager.admin_cli.commands.certificates.order import WaitingForHost, describe_csr_outlook, describe_csr_wait
 from acme_manager.admin_cli.local_io.output import print_note, show_progress
 from acme_manager.admin_cli.messages.errors import ApiError, CliError, ExitCode, InvalidInput
-from acme_manager.admin_cli.messages.text import describe_token, format_command
+from acme_manager.admin_cli.messages.text import describe_new_key_access, format_command
 from acme_manager.admin_cli.parsing.command import command
 from acme_manager.admin_cli.parsing.object_names import format_id
 from acme_manager.admin_cli.parsing.options import list_option, no_wait_option, reason_option
@@ -98,7 +98,7 @@ def replace_key(
         body["revoke_now"] = True
     result = client.post("/certificate/replace-key", body)
     for token in result.get("readers", ()):
-        print_note(f"The token {describe_token(token)} can read the new key.")
+        print_note(describe_new_key_access(token, "the new key"))
     if result.get("imported"):
         session.print_result(
             result,
@@ -201,7 +201,7 @@ def _wait_for_key_replacement(
                 raise WaitingForHost(
                     f"the old certificate of {reference.label} is still valid: the server waits for "
                     f"{describe_csr_wait(csr_wait)}",
-                    "The replacement continues at the next run of the host's agent. To revoke without waiting, run: "
+                    f"{describe_csr_outlook(csr_wait)} To revoke without waiting, run: "
                     f"{format_certificate_command('replace-key', reference.id, '--revoke-now')}",
                     exit_code=ExitCode.NEEDS_ATTENTION,
                 )

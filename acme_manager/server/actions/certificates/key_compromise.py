@@ -65,8 +65,8 @@ async def start_key_replacement(
     key_compromise = current_services().features.bulk.key_compromise
     readers = await key_compromise.list_tokens_reading_new_key(certificate) if end_tokens else ()
     check_tokens_to_revoke(end_tokens, readers)
-    selected_ids = set(end_tokens)
-    revoke_tokens = partial(revoke_tokens_with_audit, [token for token in readers if token.id in selected_ids])
+    tokens_to_revoke = list(filter(None, map(current_services().state.tokens.get, sorted(set(end_tokens)))))
+    revoke_tokens = partial(revoke_tokens_with_audit, tokens_to_revoke)
     operation = await key_compromise.replace_keys(
         [certificate], reason, describe_operation_creator(), enforce_limits=is_rate_limited, before_start=revoke_tokens
     )

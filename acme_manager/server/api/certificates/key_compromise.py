@@ -39,7 +39,7 @@ from acme_manager.server.http_server.requests.bodies import read_json_body
 from acme_manager.server.http_server.requests.query import parse_query
 from acme_manager.server.http_server.requests.request import current_request, current_services
 from acme_manager.server.http_server.responses.json import json_response
-from acme_manager.server.services.features.bulk_operations.preview import KeyReaderToken
+from acme_manager.server.services.features.bulk_operations.progress import KeyReaderToken
 from acme_manager.server.services.hosts.access.inspector import LockOutPlan
 from acme_manager.server.services.impact.model import Impact
 
@@ -54,7 +54,7 @@ class KeyReplacementResponse(msgspec.Struct, frozen=True, kw_only=True, omit_def
     - `key_generated_by`: who generates the new key. For `host`, a host without an agent must send a new CSR.
     - `awaits_csr`: if true, the server has asked the host's agent for a CSR, and orders as soon as the agent answers.
     - `imported`: if true, you have to import a certificate with a new key, and revoke the old certificate at its CA.
-    - `readers`: the tokens that can read a new server-generated key. Only shown to the admin API key.
+    - `readers`: the tokens that can read the new key, or the token that sends its CSR. Only shown to the admin API key.
     """
 
     operation: str
@@ -156,7 +156,7 @@ async def replace_key() -> Response:
         key_generated_by=determine_who_generates_key(certificate),
         awaits_csr=bool(certificate.key_token),
         imported=certificate.imported,
-        readers=[KeyReaderToken.from_token(token) for token in readers],
+        readers=list(readers),
     )
     return json_response(body, 202)
 

@@ -36,7 +36,7 @@ routes = Blueprint("ui_emergencies", __name__, url_prefix="/ui")
 
 @form_page(routes, "certificate-replace-key")
 async def show_replace_key_form(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
-    """Show who generates the new key, and which tokens can read it."""
+    """Show who generates the new key, and which tokens can read or supply it."""
     certificate = await get_authorized_certificate(viewer, form, Scope.UPDATE)
     readers = (
         await current_services().features.bulk.key_compromise.list_tokens_reading_new_key(certificate)

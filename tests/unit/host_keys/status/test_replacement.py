@@ -84,3 +84,14 @@ async def test_preview_after_a_compromise_lists_the_token_that_supplies_the_new_
     params = {"owners": ["alice"], "revoke": True, "reason": "keyCompromise"}
     preview = await post(site, "operations/replace", 200, preview=True, **params)
     assert [reader["id"] for reader in preview["readers"]] == [site.world.certificate.key_token]
+    assert [(reader["reads_keys"], reader["supplies_keys"]) for reader in preview["readers"]] == [(False, True)]
+    output = await site.cli("operation replace --owner alice --revoke-old --reason keyCompromise --dry-run")
+    assert "can't read the new keys, but sends the CSRs" in output
+
+
+async def test_key_replacement_does_not_say_that_the_host_token_reads_the_new_key(site):
+    page = await (await administrator(site.api)).get(f"certificate-replace-key?{QUERY}")
+    assert "Token that supplies the new key" in page.text
+    output = await site.cli(f"certificate replace-key {SHOP} --yes --no-wait")
+    assert "can't read the new key, but sends the CSRs" in output
+    assert "new install command" in output

@@ -17,7 +17,6 @@ from acme_manager.common.errors import (
     InvalidRequest,
 )
 from acme_manager.common.util.concurrency import run_in_thread_if
-from acme_manager.domain.access.token import Token
 from acme_manager.domain.bulk_operations.operation import (
     BulkOperation,
     BulkOperationKind,
@@ -45,6 +44,7 @@ from acme_manager.server.services.features.bulk_operations.progress import (
     BulkOperationProgress,
     BulkProgressTracker,
     BulkProgressTrackerCache,
+    KeyReaderToken,
     UndeployedPredicate,
 )
 from acme_manager.server.services.features.bulk_operations.selection import (
@@ -141,8 +141,10 @@ class BulkOperations:
             self.deps.state, await self._build_draft_operation(kind, params, created_by), self.deps.clock
         )
 
-    async def list_tokens_reading_new_keys(self, kind: BulkOperationKind, params: OperationParams) -> Sequence[Token]:
-        """Return the tokens that can read the new keys, if these replace compromised keys. Raises InvalidRequest."""
+    async def list_tokens_reading_new_keys(
+        self, kind: BulkOperationKind, params: OperationParams
+    ) -> Sequence[KeyReaderToken]:
+        """Return the tokens that can read or supply the keys that replace compromised keys. Raises InvalidRequest."""
         tokens = await (await self.scan_affected_certificates(kind, params)).list_tokens_reading_new_keys()
         check_tokens_to_revoke(params.end_tokens, tokens)
         return tokens

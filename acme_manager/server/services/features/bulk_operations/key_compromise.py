@@ -13,7 +13,6 @@ import attrs
 from msgspec.structs import replace
 
 from acme_manager.common.errors import AcmeManagerError, Conflict, RateLimited
-from acme_manager.domain.access.token import Token
 from acme_manager.domain.bulk_operations.operation import (
     BulkOperation,
     BulkOperationKind,
@@ -28,7 +27,7 @@ from acme_manager.server.services.certificates.leaked_keys import LeakedKeyTrack
 from acme_manager.server.services.collections.batch import write_batch
 from acme_manager.server.services.features.bulk_operations.actions import BulkOperations
 from acme_manager.server.services.features.bulk_operations.directives import BulkDirectives
-from acme_manager.server.services.features.bulk_operations.progress import BulkProgressTracker
+from acme_manager.server.services.features.bulk_operations.progress import BulkProgressTracker, KeyReaderToken
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
 # Without these limits, a token could use key replacements to get around its rate limit, or to slow down the leader.
@@ -55,8 +54,8 @@ class KeyCompromiseActions:
     certificates: CertificateService
     leaked_keys: LeakedKeyTracker
 
-    async def list_tokens_reading_new_key(self, certificate: Certificate) -> Sequence[Token]:
-        """Return the valid tokens that can read a new key which the server generates for a certificate."""
+    async def list_tokens_reading_new_key(self, certificate: Certificate) -> Sequence[KeyReaderToken]:
+        """Return the valid tokens that can read a certificate's new key, or the token that supplies that key."""
         operation = self._build_draft_operation(
             BulkOperationKind.REPLACE, [certificate], RevocationReason.keyCompromise, ""
         )

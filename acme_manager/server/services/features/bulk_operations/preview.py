@@ -1,6 +1,6 @@
 """Previews a bulk operation: how many certificates it affects, at which CAs, its duration, and any warnings.
 
-After a key compromise, the preview also lists the tokens that can read the new keys: the attacker may hold one.
+After a key compromise, the preview lists the tokens that can read or supply the new keys: the attacker may have one.
 """
 
 from __future__ import annotations
@@ -21,7 +21,6 @@ from acme_manager.common.config.model import IssuerConfig
 from acme_manager.common.errors import AcmeManagerError, InvalidRequest
 from acme_manager.common.util.concurrency import CooperativeIterator, map_concurrently
 from acme_manager.domain.access.filter import ALL_CERTIFICATES
-from acme_manager.domain.access.token import Token
 from acme_manager.domain.bulk_operations.operation import (
     MAX_RECORDED_FAILURES,
     BulkOperation,
@@ -51,7 +50,7 @@ from acme_manager.server.dns.lookup import DnsLookup
 from acme_manager.server.services.access.issuance_policy import CertificateAuthorizer
 from acme_manager.server.services.features.bulk_operations.directives import BulkDirectives
 from acme_manager.server.services.features.bulk_operations.imported import build_manual_step_warnings, list_manual_steps
-from acme_manager.server.services.features.bulk_operations.progress import BulkProgressTracker
+from acme_manager.server.services.features.bulk_operations.progress import BulkProgressTracker, KeyReaderToken
 from acme_manager.server.services.features.bulk_operations.selection import (
     build_selection_warnings,
     compute_selection_digest,
@@ -94,7 +93,7 @@ class BulkOperationPreview(msgspec.Struct, frozen=True, kw_only=True):
     """The overall estimate of a bulk operation.
 
     `owners` has the owners with the most certificates. `host_keys` is the number of certificates that use a caller's
-    CSR. `readers` can read the new keys, if these replace compromised keys. `untold` is True if the selection is by
+    CSR. `readers` can read or supply the keys that replace compromised keys. `untold` is True if the selection is by
     ARI, and no CA announces upcoming revocations. `unable` lists the certificates that are imported or can't get the
     new key type. `per_day` is the number of replacements per day, if they are spread over days. `certificates` has the
     keys of the selection, and `selection` is their digest; empty if the selection is random or may still grow.
@@ -198,7 +197,7 @@ class BulkOperationPreviewer:
             issuers=issuer_previews,
             owners=dict(owners.most_common(_MAX_LISTED_OWNERS)),
             host_keys=host_keys,
-            readers=tuple(map(KeyReaderToken.from_token, await tracker.list_tokens_reading_new_keys())),
+            readers=tuple(await tracker.list_tokens_reading_new_keys()),
             seconds=max(seconds, spread_seconds),
             warnings=(
                 *build_manual_step_warnings(manual_steps),
@@ -471,26 +470,12 @@ def _get_ca_request_limits(config: IssuerConfig) -> CaRequestRates:
     return get_ca_request_rates(urlsplit(config.ca_dir_url).hostname or "")
 
 
-class KeyReaderToken(msgspec.Struct, frozen=True, kw_only=True):
-    """A token that can read the new private keys. A host's token has the `purpose` `host HOSTNAME`."""
-
-    id: str
-    owner: str
-    purpose: str
-    token_name: str = ""
-
-    @classmethod
-    def from_token(cls, token: Token) -> KeyReaderToken:
-        """Return the fields that identify a token's holder."""
-        return cls(id=token.id, owner=token.username, purpose=token.purpose, token_name=token.token_name)
-
-
-def check_tokens_to_revoke(token_ids: Collection[str], readers: Iterable[Token | KeyReaderToken]) -> None:
-    """Raise InvalidRequest if `end_tokens` lists tokens that can't read the new keys."""
+def check_tokens_to_revoke(token_ids: Collection[str], readers: Iterable[KeyReaderToken]) -> None:
+    """Raise InvalidRequest if `end_tokens` lists tokens that can neither read nor supply the new keys."""
     invalid_ids = set(token_ids) - {reader.id for reader in readers}
     if invalid_ids:
         listing = format_truncated_name_list(sorted(invalid_ids))
-        message = f"'end_tokens' lists tokens that can't read the new keys, or are already revoked: {listing}"
+        message = f"'end_tokens' lists tokens that can't read or supply the new keys, or are already revoked: {listing}"
         raise InvalidRequest(message, "end_tokens")
 
 

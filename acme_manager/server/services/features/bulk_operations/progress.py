@@ -15,7 +15,7 @@ from acme_manager.common.errors import InvalidRequest, NameNotAllowed
 from acme_manager.common.ports.clock import Clock
 from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.access.restrictions import build_administrator_token
-from acme_manager.domain.access.token import Scope, Token, parse_token_expiry
+from acme_manager.domain.access.token import Scope, parse_token_expiry
 from acme_manager.domain.bulk_operations.operation import (
     MAX_RECORDED_FAILURES,
     BulkOperation,
@@ -116,6 +116,22 @@ class BulkOperationProgress(msgspec.Struct, frozen=True, kw_only=True):
 
 UndeployedPredicate = Callable[[Certificate], bool]
 """Returns True if a host does not serve a certificate that it should serve."""
+
+
+class KeyReaderToken(msgspec.Struct, frozen=True, kw_only=True):
+    """A token that can read or supply the new private keys. A host's token has the `purpose` `host HOSTNAME`.
+
+    - `reads_keys`: the token can download a new key that the server generates.
+    - `supplies_keys`: the token sends the CSR for a new key that stays on its host. No token can read that key, but a
+      stolen token could send a CSR for the thief's key.
+    """
+
+    id: str
+    owner: str
+    purpose: str
+    token_name: str = ""
+    reads_keys: bool
+    supplies_keys: bool
 
 
 class BulkProgressTracker:
@@ -279,7 +295,7 @@ class BulkProgressTracker:
             failures=tuple(failures),
         )
 
-    async def list_tokens_reading_new_keys(self) -> Sequence[Token]:
+    async def list_tokens_reading_new_keys(self) -> Sequence[KeyReaderToken]:
         """Return the valid tokens that can read the keys that replace compromised keys, or that supply those keys."""
         operation = self.operation
         state = self._state
@@ -292,18 +308,28 @@ class BulkProgressTracker:
             certificate.key: certificate.owner for certificate in certificates if certificate.is_key_on_server
         }
         owners = set(owners_by_key.values())
-        readers = list[Token]()
+        readers = list[KeyReaderToken]()
         async for _, token in CooperativeIterator(tuple(state.tokens.items())):
-            if token.id in holder_ids and now < parse_token_expiry(token.expires):
-                readers.append(token)
-            elif token.username in owners and Scope.READ in token.scope and now < parse_token_expiry(token.expires):
+            reads_keys = False
+            if token.username in owners and Scope.READ in token.scope:
                 await state.access_index.prepare_lookup(token.read_access)
-                if not token.read_access.is_restricted or any(
+                reads_keys = not token.read_access.is_restricted or any(
                     certificate.key in owners_by_key
                     for certificate in state.access_index.find_accessible(token.read_access)
-                ):
-                    readers.append(token)
-        return sorted(readers, key=lambda reader: (reader.username, reader.purpose, reader.id))
+                )
+            supplies_keys = token.id in holder_ids
+            if (reads_keys or supplies_keys) and now < parse_token_expiry(token.expires):
+                readers.append(
+                    KeyReaderToken(
+                        id=token.id,
+                        owner=token.username,
+                        purpose=token.purpose,
+                        token_name=token.token_name,
+                        reads_keys=reads_keys,
+                        supplies_keys=supplies_keys,
+                    )
+                )
+        return sorted(readers, key=lambda reader: (reader.owner, reader.purpose, reader.id))
 
     async def describe_unmatched_serials(self) -> Sequence[str]:
         """Return warnings about the selected serial numbers that the operation skips."""

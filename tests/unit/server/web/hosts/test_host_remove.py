@@ -213,7 +213,7 @@ async def test_api_lists_readers_of_new_keys_and_revokes_only_those() -> None:
             return response.status_code, await response.get_json()
 
         _, previewed = await ask(preview=True)
-        ((id, owner, purpose, _name),) = [reader.values() for reader in previewed["readers"]]
+        ((id, owner, purpose, *_),) = [reader.values() for reader in previewed["readers"]]
         assert (owner, purpose) == ("alice", "host web-1")
         assert (await ask(preview=True, reason="superseded"))[1]["readers"] == []
         for preview in (True, False):
