@@ -120,6 +120,18 @@ class OperationInProgress(Conflict):
         super().__init__(message)
 
 
+class ChangePending(OperationInProgress):
+    """A request lacks the changes of an order that waits for its host, which can take days."""
+
+
+class KeyHolderWithoutToken(Conflict):
+    """An order needs a CSR from a host that no longer has a token."""
+
+
+class PinnedKeyNotConfirmed(Conflict):
+    """An order would replace a pinned key, and a person has not confirmed the new key yet."""
+
+
 class OrderCancelled(Conflict):
     """A running order was cancelled before the CA received its CSR."""
 

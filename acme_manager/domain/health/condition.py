@@ -46,12 +46,14 @@ class CsrWait(msgspec.Struct, frozen=True, kw_only=True):
     - `names`: the requested names as a short list.
     - `key_type`: the requested key type.
     - `until`: when the order fails without an answer.
+    - `refusal`: why the server has refused the host's last answer, and what to do; empty if it has refused none.
     """
 
     host: str
     names: str
     key_type: str
     until: datetime
+    refusal: str = ""
 
     def describe(self) -> str:
         """Return a noun phrase that says what is waited for, and from whom."""

@@ -270,11 +270,16 @@ def _check_renewal_in_progress(inputs: ConditionInputs, now: datetime) -> Certif
     wait = inputs.attempt.csr_wait
     if wait is not None:
         subject = "An edit is pending. Its order" if inputs.attempt.reason == REQUEST_REASON else "An order"
+        sentence = f"{subject} waits for {wait.describe()}, at most until {format_utc_time(wait.until)}."
+        steps = load_runbook_entries()["waiting for CSR"].steps
+        if wait.refusal:
+            sentence = f"{sentence} The server has refused the host's CSR: {wait.refusal}."
+            steps = build_text_steps("Remove the cause of the refusal, or cancel the order.")
         return CertificateCondition(
             code=ConditionCode.RENEWING,
             severity=Severity.BUSY,
-            sentence=f"{subject} waits for {wait.describe()}, at most until {format_utc_time(wait.until)}.",
-            steps=load_runbook_entries()["waiting for CSR"].steps,
+            sentence=sentence,
+            steps=steps,
             runbook_key="waiting for CSR",
         )
     return CertificateCondition(

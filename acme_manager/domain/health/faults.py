@@ -15,7 +15,13 @@ from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 from acme_manager.domain.renewal.plan import RenewalPlan, ValidityPeriod
 from acme_manager.domain.text.name_lists import MAX_LISTED_NAMES, format_truncated_name_list
 
-_FAULTS_OF_FAILED_DEPLOYMENTS = (FaultCode.REVOKED, FaultCode.UNTRUSTED, FaultCode.LEAKED_KEY, FaultCode.NAME_REMOVED)
+_FAULTS_OF_FAILED_DEPLOYMENTS = (
+    FaultCode.REVOKED,
+    FaultCode.UNTRUSTED,
+    FaultCode.LEAKED_KEY,
+    FaultCode.SERVER_KEY,
+    FaultCode.NAME_REMOVED,
+)
 _FAULTS_OF_ANY_VERSION = (FaultCode.MISSING_CHAIN, FaultCode.UNCOVERED_NAMES)
 
 

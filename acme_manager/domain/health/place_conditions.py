@@ -25,6 +25,7 @@ _FAULT_SENTENCES = {
     FaultCode.REVOKED: "The certificate on {places} is revoked.",
     FaultCode.UNTRUSTED: "The certificate on {places} has no valid path to a trusted root.",
     FaultCode.LEAKED_KEY: "The key on {places} was reported as compromised.",
+    FaultCode.SERVER_KEY: "The new key is from the server, so the agent on {places} needs your consent to install it.",
     FaultCode.NAME_REMOVED: "The certificate no longer covers {names}, so a site on {places} has a hostname mismatch.",
     FaultCode.NOT_SERVED: "The certificate is not served by {places}{for_names}.",
     FaultCode.MISSING_CHAIN: (
@@ -68,14 +69,19 @@ def describe_failed_deployments(judged: JudgedPlaces, now: datetime) -> Certific
     else:
         code = ConditionCode.NOT_SERVED
     worst_status = judged.overdue_statuses[0]
-    first_host = judged.places.hosts[worst_status][0]
+    runbook_key = worst_status.value
+    arguments = {"HOST": judged.places.hosts[worst_status][0]}
+    unaccepted_key = judged.faults.get(FaultCode.SERVER_KEY)
+    if unaccepted_key is not None:
+        runbook_key = "server key not accepted"
+        arguments = {"NAME": unaccepted_key.names[0]}
     return CertificateCondition(
         code=code,
         severity=faults[0].severity,
         sentence=" ".join(sentence for fault in faults for sentence in _iter_sentences(fault, now)),
         remedy=ConditionRemedy.HOSTS,
-        steps=fill_arguments(get_runbook_entry(worst_status).steps, {"HOST": first_host}),
-        runbook_key=worst_status.value,
+        steps=fill_arguments(get_runbook_entry(runbook_key).steps, arguments),
+        runbook_key=runbook_key,
     )
 
 

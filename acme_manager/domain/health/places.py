@@ -22,6 +22,7 @@ class FaultCode(enum.Enum):
     REVOKED = enum.auto()  # that earlier version is revoked
     UNTRUSTED = enum.auto()  # clients reject the chain of that earlier version
     LEAKED_KEY = enum.auto()  # the key of that earlier version is compromised
+    SERVER_KEY = enum.auto()  # keeps that version until root accepts the new key; the name is the agent's entry
     NAME_REMOVED = enum.auto()  # has a site for a name that the certificate no longer has
     NOT_SERVED = enum.auto()  # serves no version of the certificate
     NEVER_DELIVERED = enum.auto()  # the first delivery has failed; the totals count this as NOT_SERVED

@@ -45,6 +45,7 @@ class ManualStepCode(enum.StrEnum):
 
     NOT_LISTED = "not_listed"  # the server no longer lists the certificate
     OLDER_VERSION = "older_version"  # the host keeps its version, because the server's version is older
+    SERVER_KEY = "server_key"  # the host keeps its version until root accepts a key from the server
     ORDER_FAILED = "order_failed"
     RELOAD_FAILED = "reload_failed"
     STALE_MOUNT = "stale_mount"  # a container has mounted an earlier version
@@ -57,8 +58,8 @@ class ManualStepCode(enum.StrEnum):
 class ManualStep:
     """Work that an agent has left for an administrator.
 
-    - `code`: `not_listed`, `older_version`, `order_failed`, `reload_failed`, `stale_mount`, `missing_chain`,
-      `web_server_broken` or `other`.
+    - `code`: `not_listed`, `older_version`, `server_key`, `order_failed`, `reload_failed`, `stale_mount`,
+      `missing_chain`, `web_server_broken` or `other`.
     - `certificate`: the certificate's name, or `issuer/domain`.
     - `action`: the agent's operation that has failed, such as `fetch`.
     - `topic`: identifies a step that concerns no single certificate.

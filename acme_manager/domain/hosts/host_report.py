@@ -289,10 +289,14 @@ class InstalledCertificate:
         """Return the certificate's key (CertificateId.key)."""
         return f"{owner}/{self.name}" if self.name else f"{owner}/{self.issuer}/{self.domain}"
 
-    def is_server_version_refused(self, steps: Iterable[ManualStep]) -> bool:
-        """Return True if a manual step says that the agent keeps this version, because the server's is older."""
+    def has_manual_step(self, steps: Iterable[ManualStep], *codes: ManualStepCode) -> bool:
+        """Return True if a manual step with one of the codes concerns this certificate."""
         identity = self.id_without_owner
-        return any(step.code == ManualStepCode.OLDER_VERSION and step.certificate == identity for step in steps)
+        return any(step.code in codes and step.certificate == identity for step in steps)
+
+    def is_server_version_refused(self, steps: Iterable[ManualStep]) -> bool:
+        """Return True if the agent keeps this version, because the server's is older, or its key needs consent."""
+        return self.has_manual_step(steps, ManualStepCode.OLDER_VERSION, ManualStepCode.SERVER_KEY)
 
     @property
     def installation_time(self) -> datetime | None:

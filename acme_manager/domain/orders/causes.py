@@ -90,6 +90,11 @@ _CAUSE_BY_DNS_FAILURE: Mapping[str, tuple[str, FailureRecovery]] = {
     "dnssec": ("dns", FailureRecovery.PERSON),
     "signature": ("dns", FailureRecovery.PERSON),
 }
+_CAUSE_BY_HOST_KEY_ERROR: Mapping[type[errors.AcmeManagerError], str] = {
+    errors.HostCsrTimedOut: "host_csr",
+    errors.KeyHolderWithoutToken: "host_token",
+    errors.PinnedKeyNotConfirmed: "pinned_key",
+}
 _REJECTED = ("rejected", FailureRecovery.PERSON)
 _FAILED_CHALLENGE = (CHALLENGE, FailureRecovery.TIME)
 _RUNBOOK_KEY_BY_PROBLEM = {
@@ -110,8 +115,9 @@ _RUNBOOK_KEY_BY_DNS_CAUSE = {
 
 def classify_issuance_error(error: errors.AcmeManagerError) -> IssuanceFailureCause:
     """Return the cause of an error that an issuance raised."""
-    if isinstance(error, errors.HostCsrTimedOut):
-        return IssuanceFailureCause(name="host_csr", cure=FailureRecovery.PERSON, sentence=str(error))
+    host_key_cause = _CAUSE_BY_HOST_KEY_ERROR.get(type(error))
+    if host_key_cause is not None:
+        return IssuanceFailureCause(name=host_key_cause, cure=FailureRecovery.PERSON, sentence=str(error))
     name, recovery = _determine_cause_and_recovery(error)
     counted = not isinstance(error, errors.Unavailable) or isinstance(error, errors.IssuerUnavailable)
     allows_fallback = recovery is FailureRecovery.ANOTHER_CA or name in {

@@ -62,7 +62,8 @@ async def test_edit_waits_for_an_hourly_agent_across_a_leader_change(tmp_path, a
         assert len(machine.cluster.deployment.ca.placed) == 2
 
 
-async def test_event_wakes_a_connected_agent_before_the_caller_stops_waiting(tmp_path, autojump_clock):
+@pytest.mark.parametrize("recent_changes", [0, 2])
+async def test_event_wakes_a_connected_agent_before_the_caller_stops_waiting(tmp_path, autojump_clock, recent_changes):
     async with open_machine(tmp_path) as machine:
         woken = WakeupEvent()
         with machine.open_runner() as runner:
@@ -76,6 +77,8 @@ async def test_event_wakes_a_connected_agent_before_the_caller_stops_waiting(tmp
             watch = partial(watch_server_for_changes, runner.wait_for_server_change, runner.list_tracker, woken.notify)
             async with run_in_background(watch, run_when_woken):
                 await machine.cluster.settle()
+                for _ in range(recent_changes):
+                    await machine.send("POST", "/renew")
                 assert (await machine.edit(san=WWW)).status_code == 200
         assert serves_current_version(machine)
 
@@ -115,6 +118,10 @@ async def test_pending_edit_does_not_delay_a_key_replacement(tmp_path, autojump_
         await machine.run()
         assert (machine.certificate.san, machine.problems) == (WWW, ())
         assert read_served_key(machine) not in stolen_keys
+        await machine.cluster.pass_time(timedelta(minutes=5))
+        await machine.run()
+        assert (len(machine.cluster.deployment.ca.placed), is_waiting(machine)) == (2, False)
+        assert len(machine.cluster.deployment.ca.revoked) == 1
 
 
 async def test_host_whose_csr_is_refused_still_installs_a_missed_renewal(tmp_path, autojump_clock):
@@ -125,6 +132,10 @@ async def test_host_whose_csr_is_refused_still_installs_a_missed_renewal(tmp_pat
         await machine.run()
         assert "on each clone" in machine.problems[0]
         assert serves_current_version(machine)
+        assert "on each clone" in (await (await machine.edit(key_type="ec384")).get_json())["detail"]
+        query = f"owner=alice&issuer=test&domain={machine.site}"
+        details = await (await machine.cluster.call("GET", f"/certificates/details?{query}")).get_json()
+        assert "has refused the host's CSR" in details["message"]
 
 
 @pytest.mark.parametrize("changes_leader", [False, True])

@@ -88,7 +88,8 @@ def plan_installation(subject: CertificatePlanInput) -> PlannedStep | None:
         return subject.make_blocked_step(
             "the certificate's key has been on this host, and the server's version has a key from elsewhere, which "
             "the agent doesn't install without your consent. If you have moved the key to the server, run: "
-            f"sudo acme-manager-client accept-server-key {shlex.quote(subject.identity)}"
+            f"sudo acme-manager-client accept-server-key {shlex.quote(subject.identity)}",
+            ManualStepCode.SERVER_KEY,
         )
     step = plan_file_update(subject, server_certificate, backup_enabled=True)
     ignored = _describe_settings_ignored_in_pull_mode(configured, server_certificate) if configured else ""

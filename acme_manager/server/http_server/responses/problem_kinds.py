@@ -200,6 +200,12 @@ PROBLEM_KINDS: Mapping[type[Exception], HttpProblemKind] = {
         "Another operation on this certificate is in progress",
         "Wait until the operation has finished, then try again. The certificate's page shows the progress.",
     ),
+    errors.ChangePending: HttpProblemKind(
+        409,
+        "change-pending",
+        "An earlier change of this certificate waits for its host",
+        "Run the agent on the host, or cancel the order on the certificate's page. Then try again.",
+    ),
     errors.SettingsTestFailed: HttpProblemKind(
         409,
         "settings-test-failed",

@@ -233,5 +233,7 @@ def _list_allowed_methods(path: str, methods: Iterable[str]) -> Iterable[str]:
 def _get_retry_after_seconds(error: BaseException) -> float | None:
     if isinstance(error, errors.RateLimited | errors.Unavailable | errors.IssuerRateLimited):
         return error.retry_after
+    if isinstance(error, errors.ChangePending):
+        return None
     # How long the other operation takes is unknown; most orders take a few seconds.
     return 5.0 if isinstance(error, errors.OperationInProgress) else None

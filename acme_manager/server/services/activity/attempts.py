@@ -245,12 +245,17 @@ class IssuanceAttemptLog:
     def record_csr_wait(self, id: CertificateId, wait: CsrWait) -> Iterator[None]:
         """Show during the block that the current attempt waits for a host's CSR."""
         attempt = self._active[id.key]
-        attempt.record["csr_wait"] = msgspec.to_builtins(wait)
-        self._publish_attempt(id.key, attempt)
+        self.update_csr_wait(id, wait)
         try:
             yield
         finally:
             del attempt.record["csr_wait"]  # the CSR's arrival or the outcome publishes this
+
+    def update_csr_wait(self, id: CertificateId, wait: CsrWait) -> None:
+        """Change what the current attempt shows inside `record_csr_wait`."""
+        attempt = self._active[id.key]
+        attempt.record["csr_wait"] = msgspec.to_builtins(wait)
+        self._publish_attempt(id.key, attempt)
 
     def record_csr_received(self, id: CertificateId) -> None:
         """Record that the host has sent the CSR for the current attempt."""

@@ -115,6 +115,7 @@ class CertificateService(CertificateReader):
         self._get_renames = orders.get_renames
         self._acceptance = orders.acceptance
         self._name_uses = orders.name_uses
+        self._host_csrs = orders.host_csrs
         self._pending_revocations = revocation.pending
         self._limits = limits
         self._restore_reviews = restore_reviews
@@ -364,6 +365,7 @@ class CertificateService(CertificateReader):
         check_csr_has_new_key(requirements, requested, current, reason)
         self.validate_csr_key(requested.csr, requested.key)
         revoke_reason = _choose_revocation_reason(requirements.revoke, revoke=params.revoke, reason=reason)
+        self._host_csrs.reject_unanswerable_edit(requested, current, revoke_reason)
         return attrs.evolve(self.build_order_work(caller, requested, revoke=revoke_reason), supersedes=True)
 
     def find_changes_requiring_reissue(
@@ -651,7 +653,7 @@ class CertificateService(CertificateReader):
     ) -> CertificateJobSpec[StoredCertificate]:
         """Return the work that orders a validated certificate. Without a `caller`, no limits apply.
 
-        Raises NameNotAllowed, and the errors of `reject_order_on_hold`.
+        Raises NameNotAllowed, ChangePending, and the errors of `reject_order_on_hold`.
         """
         request = IssuanceRequest(
             certificate=requested,
@@ -663,6 +665,7 @@ class CertificateService(CertificateReader):
             directive_ids=list_open_directive_ids(self._state.directives),
         )
         self.reject_order_on_hold(caller, requested)
+        self._host_csrs.reject_dropped_changes(request)
         if caller is not None:
             self._authorization.check_deleted_certificate_limit(requested)
         if self._deps.issuers.is_manual(requested.next_issuer):

@@ -117,7 +117,11 @@ class HostKeyActions:
         if request is None or request.id != params.request_id:
             return None
         if not request.keeps_key and (request.is_awaited or not params.has_current_key):
-            self._reject_clone(token, current, params)
+            try:
+                self._reject_clone(token, current, params)
+            except Conflict as error:
+                self.exchange.record_refused_answer(current, str(error))
+                raise
         job = await self.exchange.accept_answer(current, request, params.csr, params.machine_id)
         try:
             return None if job is None else await job.wait_for_result()

@@ -59,6 +59,33 @@ def iter_changed_fields(current: Certificate, requested: Certificate) -> Iterato
             yield ChangedField(field=field, now=str(getattr(current, field)))
 
 
+def list_dropped_changes(before: Certificate, pending: Certificate, requested: Certificate) -> list[str]:
+    """Describe the changes from `before` to `pending` that `requested` neither repeats nor overrides."""
+    dropped = [
+        f"add {name}"
+        for name in pending.identifiers
+        if name not in before.identifiers and name not in requested.identifiers
+    ]
+    dropped += [
+        f"remove {name}"
+        for name in before.identifiers
+        if name not in pending.identifiers and name in requested.identifiers
+    ]
+    if before.key_token == requested.key_token != pending.key_token:
+        dropped.append("move the key to the host")
+    if before.next_issuer == requested.next_issuer != pending.next_issuer:
+        dropped.append(f"move to the issuer '{pending.next_issuer}'")
+    if _effective_key_type(before) == _effective_key_type(requested) != _effective_key_type(pending):
+        dropped.append(f"change the key type to {_effective_key_type(pending).lower()}")
+    dropped += [
+        f"change '{field}'"
+        for field in _USER_SETTABLE_FIELDS
+        if field not in {"san", "key_type", "csr"}
+        and getattr(before, field) == getattr(requested, field) != getattr(pending, field)
+    ]
+    return dropped
+
+
 def copy_editable_metadata(source: Certificate, target: Certificate) -> Certificate:
     """Return `target` with the fields of `source` that can change without a reissue."""
     return replace(target, **{name: getattr(source, name) for name in METADATA_ONLY_FIELDS})

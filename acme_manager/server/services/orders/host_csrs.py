@@ -9,7 +9,9 @@ from __future__ import annotations
 
 import math
 import secrets
-from contextlib import suppress
+import shlex
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from datetime import timedelta
 
 import attrs
@@ -18,13 +20,16 @@ from msgspec.structs import replace
 
 from acme_manager.common.errors import (
     AcmeManagerError,
+    ChangePending,
     Conflict,
     HostCsrTimedOut,
     InvalidRequest,
+    KeyHolderWithoutToken,
     NewKeyRequired,
     OrderInProgress,
     OrderWaitsForHost,
 )
+from acme_manager.common.portable.object_ids import shorten_id
 from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
 from acme_manager.domain.certificates.keys import (
     csrs_have_same_key,
@@ -46,6 +51,7 @@ from acme_manager.server.services.certificate_store.host_csrs import AwaitedCsr,
 from acme_manager.server.services.hosts.key_holders import KeyHolders
 from acme_manager.server.services.hosts.reports.record import HostReport
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
+from acme_manager.server.services.orders.changes import list_dropped_changes
 from acme_manager.server.services.orders.driver import ActiveOrder
 from acme_manager.server.services.orders.key_reuse import KeyReusePolicy
 from acme_manager.server.services.orders.records import OrderRecord
@@ -66,9 +72,27 @@ class _WaitingOrder:
     """An order on this leader that waits for the answer to a request."""
 
     awaited: AwaitedCsr
-    job: Job[StoredCertificate]
+    order: ActiveOrder
+    wait: CsrWait
     csr: str = ""
-    answered: trio.Event = attrs.field(factory=trio.Event)
+    directive_ids: tuple[str, ...] = ()  # that have started during the wait, and before the key of `csr` was generated
+    answered: trio.Event = attrs.field(factory=trio.Event)  # also set if the host can no longer answer
+
+    @property
+    def job(self) -> Job[StoredCertificate]:
+        """The order's job."""
+        return self.order.job
+
+    def release_callers(self) -> None:
+        """Tell the order's callers what it waits for, so that they stop waiting."""
+        message = (
+            f"the order waits for {self.wait.describe()}, which the agent sends at its next run. The order continues, "
+            "so repeat the same request to get the result"
+        )
+        if self.wait.refusal:
+            message = f"the order waits for {self.wait.describe()}, but the last CSR was refused: {self.wait.refusal}"
+        error = OrderWaitsForHost(message, _RETRY_AFTER_SECONDS)
+        self.job.set_interim_response(InterimJobResponse(error, join_timeout=_RETRY_AFTER_SECONDS))
 
 
 @attrs.define(kw_only=True, eq=False, repr=False)
@@ -83,6 +107,18 @@ class HostCsrExchange:
     _attempts: IssuanceAttemptLog
     _waiting: dict[str, _WaitingOrder] = attrs.field(factory=dict, init=False)  # by UID
     request_stated: trio.Event = attrs.field(factory=trio.Event, init=False)  # set and replaced for each awaited CSR
+
+    @contextmanager
+    def subscribed(self) -> Iterator[None]:
+        """End the orders that wait for a token when that token is revoked, while the block runs."""
+        with self._deps.state.tokens.watch_changes(self._end_waits_for_missing_token):
+            yield
+
+    def _end_waits_for_missing_token(self, token_id: str) -> None:
+        if self._deps.state.tokens.get(token_id) is None:
+            for waiting in self._waiting.values():
+                if waiting.awaited.token_id == token_id:
+                    waiting.answered.set()
 
     def find_request(self, certificate: Certificate, token_id: str) -> CsrRequest | None:
         """Return the CSR that the server wants from a token for a certificate."""
@@ -99,7 +135,18 @@ class HostCsrExchange:
         """Return an order's request. After a compromise, no key that the host has had for the request will do."""
         if awaited.replaces_key or not self._must_replace_key(current, None):
             return awaited.request
-        return replace(awaited.request, id=f"{awaited.request.id}-replacement", keeps_key=False)
+        directive_ids = (directive.id for directive in self._key_reuse.list_directives_replacing_key(current))
+        request_id = "-".join((awaited.request.id, "replacement", *sorted(directive_ids)))
+        return replace(awaited.request, id=request_id, keeps_key=False)
+
+    def _list_fulfilled_directives(self, awaited: AwaitedCsr, current: Certificate) -> tuple[str, ...]:
+        """Return the directives in the ID of the current request: the host has generated its key after their start.
+
+        If the key had to be replaced before the wait, or needs another type, a later directive orders once more.
+        """
+        if awaited.replaces_key or self._deps.state.directives.get_requirements(current).new_key_type:
+            return ()
+        return tuple(directive.id for directive in self._key_reuse.list_directives_replacing_key(current))
 
     def choose_supplied_csr(
         self, requested: Certificate, current: Certificate | None, revoke: RevocationReason | None
@@ -135,26 +182,78 @@ class HostCsrExchange:
         if self._must_replace_key(current, None) and self._has_known_key(csr, current):
             raise NewKeyRequired(_NEW_KEY_MESSAGE)
 
+    def reject_dropped_changes(self, request: IssuanceRequest) -> None:
+        """Raise ChangePending if a request lacks a change of the order that waits for the certificate's host.
+
+        A host that sends its own CSR is exempt: it can't use the certificate before it gets a version for that CSR.
+        """
+        requested = request.certificate
+        waiting = self._waiting.get(request.previous.ref.uid) if request.previous else None
+        if waiting is None or (requested.key_token and requested.csr):
+            return
+        assert waiting.order.current is not None
+        record = waiting.order.record
+        dropped = list_dropped_changes(waiting.order.current.certificate, record.certificate, requested)
+        if record.revoke is not None and request.revoke is None:
+            dropped.append("revoke the old certificate")
+        if dropped:
+            raise ChangePending(
+                f"nothing was ordered, because an earlier change ({format_truncated_name_list(dropped)}) still waits "
+                f"for a CSR from {describe_key_host(waiting.wait.host)}. Run the agent there to finish that change, "
+                "include the change in an edit, or cancel it with "
+                f"`acme-manager certificate cancel-order {shlex.quote(requested.key)}`"
+            )
+
+    def reject_unanswerable_edit(
+        self, requested: Certificate, current: Certificate, revoke: RevocationReason | None
+    ) -> None:
+        """Raise KeyHolderWithoutToken if an edit needs a CSR that no host can send."""
+        if self._lacks_token(requested) and not (requested.csr or self.choose_supplied_csr(requested, current, revoke)):
+            raise self._build_missing_token_error(requested)
+
+    def _lacks_token(self, requested: Certificate) -> bool:
+        is_known = bool(requested.key_token) and self._deps.state.loaded.is_set()
+        return is_known and not self._key_holders.has_token(requested.owner, requested.key_token)
+
+    def _build_missing_token_error(self, requested: Certificate) -> KeyHolderWithoutToken:
+        host = describe_key_host(self._key_holders.find_host_name(requested.key_token))
+        return KeyHolderWithoutToken(
+            f"nothing was ordered, because {shorten_id(requested.key)} needs a CSR from {host}, which no longer has "
+            "a token for the certificate. First run a new install command (`acme-manager host add`) on the host"
+        )
+
+    def record_refused_answer(self, certificate: Certificate, reason: str) -> None:
+        """Show why the host's answer has not ended an order's wait. The agent answers again at each run."""
+        waiting = self._waiting.get(certificate.ref.uid)
+        if waiting is None or waiting.answered.is_set() or waiting.wait.refusal == reason:
+            return
+        waiting.wait = replace(waiting.wait, refusal=reason)
+        self._attempts.update_csr_wait(waiting.order.record.certificate.id, waiting.wait)
+        waiting.release_callers()
+
     async def wait_for_csr(self, order: ActiveOrder) -> None:
-        """Ask the host for an order's CSR, and add the answer to the order. Raises HostCsrTimedOut, Unavailable."""
+        """Ask the host for an order's CSR, and add the answer to the order.
+
+        Raises HostCsrTimedOut, KeyHolderWithoutToken, Unavailable.
+        """
         assert order.current is not None
         current = order.current.certificate
-        waiting = _WaitingOrder(awaited=self._build_awaited(order, current), job=order.job)
+        awaited = self._build_awaited(order, current)
+        waiting = _WaitingOrder(awaited=awaited, order=order, wait=self._describe_wait(awaited))
         remaining_seconds = (waiting.awaited.expires_at - self._deps.clock.now()).total_seconds()
         await order.save_record()
         uid = current.ref.uid
-        wait = self._describe_wait(waiting.awaited)
         self._waiting[uid] = waiting
         try:
             await self.store.awaited.edit(uid, lambda _: waiting.awaited)
             self.request_stated.set()
             self.request_stated = trio.Event()
             with (
-                self._attempts.record_csr_wait(order.record.certificate.id, wait),
+                self._attempts.record_csr_wait(order.record.certificate.id, waiting.wait),
                 order.job.waiting_for_host(),
                 trio.move_on_after(max(remaining_seconds, _MIN_WAIT_SECONDS)),
             ):
-                await self._wait_for_answer(waiting, wait)
+                await self._wait_for_answer(waiting)
         finally:
             del self._waiting[uid]
             if not _has_term_ended(order):
@@ -163,22 +262,22 @@ class HostCsrExchange:
                     await self.store.awaited.delete(uid)
         if not waiting.csr:
             await order.discard_record()
-            raise HostCsrTimedOut(f"{describe_key_host(wait.host)} has not sent a CSR, so nothing was ordered")
+            if self._lacks_token(order.record.certificate):
+                raise self._build_missing_token_error(order.record.certificate)
+            raise HostCsrTimedOut(f"{describe_key_host(waiting.wait.host)} has not sent a CSR, so nothing was ordered")
         self._attempts.record_csr_received(order.record.certificate.id)
-        order.record = order.record.with_host_csr(waiting.csr)
+        directive_ids = (*order.record.directive_ids, *waiting.directive_ids)
+        order.record = attrs.evolve(order.record.with_host_csr(waiting.csr), directive_ids=directive_ids)
         await order.save_record()
 
-    async def _wait_for_answer(self, waiting: _WaitingOrder, wait: CsrWait) -> None:
+    async def _wait_for_answer(self, waiting: _WaitingOrder) -> None:
+        if self._lacks_token(waiting.order.record.certificate):
+            return
         if not waiting.job.quiet:  # the scheduler's renewals release their slots at once
             with trio.move_on_after(_CALLER_WAIT_SECONDS):
                 await waiting.answered.wait()
         if not waiting.answered.is_set():
-            message = (
-                f"the order waits for {wait.describe()}, which the agent sends at its next run. The order continues, "
-                "so repeat the same request to get the result"
-            )
-            error = OrderWaitsForHost(message, _RETRY_AFTER_SECONDS)
-            waiting.job.set_interim_response(InterimJobResponse(error, join_timeout=_RETRY_AFTER_SECONDS))
+            waiting.release_callers()
             await waiting.answered.wait()
 
     async def accept_answer(
@@ -207,6 +306,7 @@ class HostCsrExchange:
             await self.store.awaited.delete(uid)
             return None
         waiting.csr = csr
+        waiting.directive_ids = self._list_fulfilled_directives(waiting.awaited, certificate)
         waiting.job.set_interim_response(None)
         waiting.answered.set()
         return waiting.job

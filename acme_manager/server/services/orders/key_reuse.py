@@ -18,6 +18,7 @@ from acme_manager.domain.certificates.keys import (
     read_private_key,
 )
 from acme_manager.domain.orders.causes import REFUSED_KEY
+from acme_manager.domain.renewal.directive import Directive
 from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.server.services.certificate_store.versions import RevokedSerials
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
@@ -126,7 +127,14 @@ class KeyReusePolicy:
             return "the key was exposed"
         if renewal.cause == REFUSED_KEY:
             return "the CA refused the key"
-        for directive in self._state.directives.open:
-            if directive.requires_new_keys and directive.is_pending_for(current, renewal):
-                return f"{directive.title} replaces the key"
-        return ""
+        directives = self.list_directives_replacing_key(current)
+        return f"{directives[0].title} replaces the key" if directives else ""
+
+    def list_directives_replacing_key(self, current: Certificate) -> list[Directive]:
+        """Return the open directives that still require a new key for a certificate."""
+        renewal = self._state.get_renewal_state(current)
+        return [
+            directive
+            for directive in self._state.directives.open
+            if directive.requires_new_keys and directive.is_pending_for(current, renewal)
+        ]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shlex
 
-from acme_manager.common.errors import Conflict
+from acme_manager.common.errors import PinnedKeyNotConfirmed
 from acme_manager.domain.certificates.disclosure import hash_public_key
 from acme_manager.domain.certificates.keys import (
     describe_public_key,
@@ -18,7 +18,7 @@ from acme_manager.server.services.orders.key_reuse import KeyReusePolicy
 
 
 async def require_confirmed_key(order: ActiveOrder, key_reuse: KeyReusePolicy) -> None:
-    """Raise Conflict unless a person has seen the TLSA record of a key that replaces a pinned key.
+    """Raise PinnedKeyNotConfirmed unless a person has seen the TLSA record of a key that replaces a pinned key.
 
     The order's record is stored, so that the confirmed request resumes the order with the same key.
     """
@@ -43,7 +43,7 @@ async def require_confirmed_key(order: ActiveOrder, key_reuse: KeyReusePolicy) -
         return
     await order.save_record()
     holder = "host" if requested.key_token else "server"
-    raise Conflict(
+    raise PinnedKeyNotConfirmed(
         f"nothing was ordered, because the certificate's key is pinned, and would change. Publish the TLSA record "
         f"'3 1 1 {key_hash}' beside the current record, or update your pins. Then run `acme-manager certificate "
         f"move-key {shlex.quote(current.key)} --to {holder} --confirm-key {key_hash}`"

@@ -117,7 +117,6 @@ def build_order_services(  # noqa: PLR0913 one parameter for each dependency
     key_reuse = KeyReusePolicy(deps.state, reports, revocation.revoked)
     host_csr_store = HostCsrStore(deps, activity.changes.wake_token)
     key_holders = KeyHolders(deps.state, reports)
-    deps.tasks.add_subscriptions(host_csr_store.subscribed, key_holders.subscribed)
     host_csrs = HostCsrExchange(
         store=host_csr_store,
         deps=deps,
@@ -126,6 +125,7 @@ def build_order_services(  # noqa: PLR0913 one parameter for each dependency
         key_holders=key_holders,
         attempts=activity.attempts,
     )
+    deps.tasks.add_subscriptions(host_csr_store.subscribed, key_holders.subscribed, host_csrs.subscribed)
     acceptance = OrderAcceptance(deps, version_checker, store)
     renewal_tests = RenewalTestResults(deps, activity.attempts)
     responders = ChallengeResponders(

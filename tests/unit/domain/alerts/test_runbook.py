@@ -53,6 +53,7 @@ FILES_THAT_CAUSE_ALERTS = (
 TESTED_ELSEWHERE = {
     "unit/host_keys/status/test_alerts.py": ["unanswered CSR", "no key holder"],
     "unit/host_keys/status/test_edits.py": ["waiting for CSR", "host_csr"],
+    "unit/host_keys/status/test_waits.py": ["host_token", "pinned_key", "server key not accepted"],
     "unit/host_keys/status/test_replacement.py": ["leaked key waits for host"],
     "unit/server/api/access/test_restricted_keys.py": ["kept key rights"],
     "unit/admin_cli/commands/hosts/test_key_replacement_outage.py": ["host access revoked"],

@@ -37,6 +37,7 @@ from acme_manager.domain.certificates.serials import Serial
 from acme_manager.domain.certificates.version import is_same_version
 from acme_manager.domain.certificates.wildcards import is_name_covered
 from acme_manager.domain.health.places import FaultCode
+from acme_manager.domain.hosts.facts import ManualStepCode
 from acme_manager.domain.hosts.host_report import (
     MAX_PENDING_TIME,
     AgentHostReport,
@@ -418,6 +419,8 @@ class HostReportRegistry:
             FaultCode.NEVER_DELIVERED: status is HostDeploymentStatus.REFUSED and installed.never_delivered,
         }
         faults: dict[FaultCode, Sequence[str]] = {code: () for code, is_present in applies.items() if is_present}
+        if status.is_outdated and installed.has_manual_step(host.report.manual_steps, ManualStepCode.SERVER_KEY):
+            faults[FaultCode.SERVER_KEY] = (installed.id_without_owner,)
         uncovered_names = self.list_uncovered_names(host, installed, certificate)
         if uncovered_names:
             faults[FaultCode.UNCOVERED_NAMES] = uncovered_names
