@@ -9,13 +9,19 @@ import attrs
 import pytest
 from msgspec.structs import asdict
 
-from acme_manager.agent.files.formats import build_base64_csr, generate_private_key_pem, key_matches_certificate
+from acme_manager.agent.files.formats import (
+    build_base64_csr,
+    generate_private_key_pem,
+    key_matches_certificate,
+    parse_rsa_or_ecdsa_key,
+)
 from acme_manager.agent.run.runner import OK
 from acme_manager.agent.server.errors import OrderFailed, ServerRejectedRequest
 from acme_manager.common.errors import IssuanceFailed
 from acme_manager.domain.access.token import decode_bearer_token
 from acme_manager.domain.certificates.certificate import Certificate, CertificateParams
-from acme_manager.domain.certificates.keys import hash_pem_text, parse_leaf_certificate
+from acme_manager.domain.certificates.disclosure import hash_public_key
+from acme_manager.domain.certificates.keys import encode_public_key_info, hash_pem_text, parse_leaf_certificate
 from acme_manager.domain.hosts.key_exchange import HostCsrParams
 from tests.support.agent_node import open_agent_node
 from tests.unit.agent.fake_server import Server
@@ -256,7 +262,8 @@ async def test_renewal_uses_the_next_csr_and_then_the_last_csr(holders_server):
     for _ in range(2):
         assert await holders_server.send_host_csr(params) is None
     (answered,) = await holders_server.list_certificates()
-    assert (answered.serial, answered.csr_request) == (listed.serial, None)
+    key_hash = hash_public_key(encode_public_key_info(parse_rsa_or_ecdsa_key(key)))
+    assert (answered.serial, answered.csr_request.supplied_key_hashes) == (listed.serial, (key_hash,))
     for _ in range(2):
         assert_has_one_key_holder(await holders_server.renew_certificate(listed), key)
     (renewed,) = await holders_server.list_certificates()

@@ -25,7 +25,7 @@ from acme_manager.agent.files.folders import (
     lock_folder,
     write_text_durably,
 )
-from acme_manager.agent.files.formats import generate_private_key_pem, key_matches_csr
+from acme_manager.agent.files.formats import generate_private_key_pem, key_matches_csr, parse_rsa_or_ecdsa_key
 from acme_manager.agent.files.install import (
     get_installed_version_number,
     list_version_numbers,
@@ -34,6 +34,9 @@ from acme_manager.agent.files.install import (
 )
 from acme_manager.agent.files.layout import OFFERED_KEYS_FOLDER_NAME, VERSIONS_FOLDER_NAME, CertificatePaths
 from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.disclosure import hash_public_key
+from acme_manager.domain.certificates.keys import encode_public_key_info
+from acme_manager.domain.hosts.key_exchange import CsrRequest
 
 _NAME_CHARACTERS = 24
 _FIRST_ORDERS_FOLDER_NAME = "new"
@@ -48,6 +51,15 @@ class OfferedKeys(msgspec.Struct, frozen=True):
     def get_or_create_for_request(self, certificate: Certificate, request_id: str, key_type: str) -> str:
         """Return the key for one request that concerns a certificate's current version. Raises InvalidRequest."""
         return self._get_or_create(self._build_request_path(certificate, request_id, key_type), key_type)
+
+    def has_supplied_key(self, certificate: Certificate, request: CsrRequest) -> bool:
+        """Return True if the server has already got a CSR for this host's key for a request."""
+        key = read_stored_key(self._build_request_path(certificate, request.id, request.key_type))
+        try:
+            public_key = encode_public_key_info(parse_rsa_or_ecdsa_key(key))
+        except ValueError:  # this host has no key for the request
+            return False
+        return hash_public_key(public_key) in request.supplied_key_hashes
 
     def discard_for_request(self, certificate: Certificate, request_id: str, key_type: str) -> None:
         """Delete a key that the server or the CA has refused."""

@@ -52,6 +52,15 @@ class CsrSender:
         files = CertificateFiles(common=self._common, identity=identity)
         return await trio.to_thread.run_sync(find_host_key, files, self.offered_keys, certificate)
 
+    async def has_answered(self, certificate: Certificate, request: CsrRequest) -> bool:
+        """Return True if the server has got this host's answer, and this host still has that key. Never raises."""
+        if not request.supplied_key_hashes:
+            return False
+        try:
+            return await trio.to_thread.run_sync(self.offered_keys.has_supplied_key, certificate, request)
+        except OSError:  # the attempt to answer logs the error
+            return False
+
     async def answer(self, identity: str, certificate: Certificate, request: CsrRequest) -> StoredCertificate | None:
         """Answer a request, and return the new version if an order has waited for the answer, and has succeeded."""
         current_key = await self.find_key(identity, certificate)

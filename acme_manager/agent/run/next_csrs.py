@@ -13,10 +13,11 @@ from acme_manager.domain.certificates.certificate import Certificate
 async def send_next_csrs(
     context: RunContext, results: Iterable[PlannedStepResult], received: Mapping[str, Certificate]
 ) -> bool:
-    """Answer the requests for the installed versions. Return True if there were any requests. Never raises.
+    """Answer the requests for the installed versions. Return True if any needed an answer. Never raises.
 
     `received` has the versions that the run has got from the server, which may be newer than the requests.
     """
+    sender = CsrSender(context.server_client, context.common)
     certificates = {}
     for result in results:
         identity = result.step.identity
@@ -24,8 +25,9 @@ async def send_next_csrs(
         request = get_csr_request(listed)
         if listed is None or request is None or request.is_awaited or result.problem or result.order_pending:
             continue
-        if context.config.only_installs(identity) and received.get(identity, listed).serial == listed.serial:
+        is_current = context.config.only_installs(identity) and received.get(identity, listed).serial == listed.serial
+        if is_current and not await sender.has_answered(listed, request):
             certificates[identity] = listed
     if certificates:
-        await CsrSender(context.server_client, context.common).answer_all(certificates)
+        await sender.answer_all(certificates)
     return bool(certificates)

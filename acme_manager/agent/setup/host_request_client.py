@@ -50,7 +50,7 @@ _RETRY_DELAYS_SECONDS = (1, 2, 4, 8, 15)  # outlast a restart of the server
 
 
 def has_request_ended(error: AcmeManagerError) -> bool:
-    """Return True if repeating a message can't help: the server has no such request, or has removed the host."""
+    """Return True if repeating a message can't help: the server has no such request, or refuses this host."""
     if isinstance(error, ServerRejectedRequest):
         return error.status in {HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN, HTTPStatus.NOT_FOUND}
     return isinstance(error, NotAuthenticated)
@@ -154,8 +154,7 @@ class HostRequestClient:
     def restore_removed(self, uids: Iterable[str]) -> Sequence[str]:
         """Have the server give back the certificates that a sync has removed. Return the server's warnings."""
         results = tuple(SwitchResult(key=REMOVAL_KEY_PREFIX + uid, outcome=SwitchOutcome.UNDONE) for uid in uids)
-        params = MigrationResultParams(id=self.request.id, secret=self.request.secret, results=results)
-        return trio.run(self._send, "/results", params).warnings
+        return self._send_results(self.request.id, results).warnings
 
     def fetch_token(self) -> str:
         """Get access to the issued certificates. Return the new API token; empty if the host keeps its token."""
@@ -177,15 +176,24 @@ class HostRequestClient:
                 results_by_part[self.request.get_part_id(result.key)].append(shortened)
         errors = []
         for part_id, results in results_by_part.items():
-            params = MigrationResultParams(id=part_id, secret=self.request.secret, results=tuple(results))
             try:
-                trio.run(self._send, "/results", params)
+                self._send_results(part_id, results)
             except AcmeManagerError as error:
                 if not has_request_ended(error):
                     raise
                 errors.append(error)
         if errors:
             raise errors[0]
+
+    def _send_results(self, part_id: str, results: Iterable[SwitchResult]) -> MigrationStatus:
+        params = MigrationResultParams(
+            id=part_id,
+            secret=self.request.secret,
+            results=tuple(results),
+            host=get_reported_host_name(),
+            machine_id=read_machine_id(),
+        )
+        return trio.run(self._send, "/results", params)
 
     async def _order(self, part_id: str, keys: tuple[str, ...], csrs: dict[str, str]) -> MigrationStatus:
         deadline = trio.current_time() + ORDER_TIMEOUT_SECONDS

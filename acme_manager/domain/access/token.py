@@ -96,6 +96,7 @@ class TokenProvenance(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
     people whose install commands were run on the host: to add a certificate, or before a rotation changed `origin`.
     The list also has everybody who has granted the token a `sync_permission`.
     `issuer_uids` are the UIDs of the granted issuers that have the name of an earlier issuer.
+    `copied_token_id` is the token that a clone has sent with the install command that gave the clone this token.
     """
 
     origin: CredentialOrigin
@@ -104,6 +105,7 @@ class TokenProvenance(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
     account_generation: int = 0
     enrolled_by: tuple[str, ...] = ()
     issuer_uids: tuple[str, ...] = ()
+    copied_token_id: str = ""
 
 
 _PROVENANCE_WITHOUT_GRANTS = TokenProvenance(origin=UNKNOWN_ADMINISTRATOR)

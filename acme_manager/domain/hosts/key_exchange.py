@@ -22,6 +22,8 @@ class CsrRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     - `key_type`: such as `ec256`.
     - `keeps_key`: true if the CSR must be for the certificate's current key.
     - `is_awaited`: true if an order waits for the CSR. Otherwise, the next renewal uses the CSR.
+    - `supplied_key_hashes`: the SHA-256 hashes of the public keys that the server has got for this request. Only a host
+      that has none of these keys answers again, so machines with one token don't keep replacing each other's key.
     """
 
     id: str
@@ -29,6 +31,7 @@ class CsrRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     key_type: str
     keeps_key: bool = False
     is_awaited: bool = False
+    supplied_key_hashes: tuple[str, ...] = ()
 
 
 @attrs.frozen(kw_only=True)

@@ -187,9 +187,14 @@ class SwitchResult:
 
 @attrs.frozen(kw_only=True)
 class MigrationResultParams(MigrationCredentials):
-    """The `id` and `secret` of a migration, and the `results` of selected certificates."""
+    """The `id` and `secret` of a migration, and the `results` of selected certificates.
+
+    `host` and `machine_id` are as in the sender's reports. Agents of 0.6.0 send neither.
+    """
 
     results: tuple[SwitchResult, ...] = ()
+    host: str = ""
+    machine_id: str = ""
 
 
 class SelectedCertificate(msgspec.Struct, frozen=True, kw_only=True):

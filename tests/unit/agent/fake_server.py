@@ -33,12 +33,14 @@ from acme_manager.domain.certificates.certificate import (
     certificate_to_json,
     encode_quoted_text,
 )
+from acme_manager.domain.certificates.disclosure import hash_public_key
 from acme_manager.domain.certificates.keys import (
     DEFAULT_KEY_TYPE,
     build_x509_name,
     csrs_have_same_key,
     encryption_to_key_type,
     hash_pem_text,
+    parse_csr,
     parse_leaf_certificate,
 )
 from acme_manager.domain.hosts.key_exchange import CsrRequest, HostCsrParams, resolve_key_type
@@ -199,9 +201,12 @@ class Server:
         if not certificate.key_token:
             return certificate
         request = None
-        if certificate.serial not in self.next_csrs and not certificate.reuse_key:
+        if not certificate.reuse_key:
             names = tuple(map(str, certificate.identifiers))
             request = CsrRequest(id=certificate.serial, names=names, key_type=resolve_key_type(certificate.key_type))
+            if certificate.serial in self.next_csrs:
+                key_hash = hash_public_key(parse_csr(self.next_csrs[certificate.serial]).public_key_info)
+                request = replace(request, supplied_key_hashes=(key_hash,))
         return ListedCertificate(**asdict(certificate), is_key_holder=True, csr_request=request)
 
     def _renew(self, current: StoredCertificate) -> StoredCertificate:

@@ -55,6 +55,11 @@ class Machine:
     def certificate_folder(self) -> Path:
         return self.folder / "certificates"
 
+    def list_reporting_hosts(self) -> list[str]:
+        """Return the names of the hosts that the server lists for the machine's certificate."""
+        holdings = self.cluster.api.services.hosts.reports.list_holdings(self.certificate)
+        return sorted({host.report.host for host, _ in holdings})
+
     def copy_to(self, folder: Path, **changes) -> Machine:
         """Return a clone or a snapshot. Another folder is another machine ID."""
         shutil.copytree(self.folder, folder, symlinks=True)
@@ -100,7 +105,7 @@ class Machine:
         with self._in_use() as places:
             yield self._create_host(places).runner()
 
-    async def install(self) -> None:
+    async def install(self) -> HostRequestClient:
         """Run an install command, which an administrator confirms."""
         response = await self.cluster.call("POST", "/migrations", owner="alice", issuer="test")
         code = (await read_json(response, 201))["enrollment_token"]
@@ -109,7 +114,8 @@ class Machine:
             client = self._create_client(places, InvitationCode.parse(code).host_id, proposed)
             draft = HostProposal(certificates=(proposed,), holds_keys=True)
             preview = await trio.to_thread.run_sync(client.preview, code, draft)
-            proposed = attrs.evolve(proposed, key_type=preview.key_types.get(self.site, ""))
+            replaced_uid = "" if self.uid in preview.held_uids else self.uid
+            proposed = attrs.evolve(proposed, key_type=preview.key_types.get(self.site, ""), replaced_uid=replaced_uid)
             await trio.to_thread.run_sync(client.propose, code, HostProposal(certificates=(proposed,), holds_keys=True))
             selection = await self._confirm_and_order(client)
             assert selection.order is OrderState.ISSUED, selection
@@ -118,11 +124,13 @@ class Machine:
             if token:
                 places.token.write_text(token)
             self.uid = selection.uid
-            self.identity = selection.entry.get("name") or f"test/{self.site}"
+            holder = self.cluster.api.harness.state.tokens.get(self.certificate.key_token)
+            self.identity = holder.read_access.find_binding(self.certificate).granted_id
             common = {"certificate_dir": str(places.get_certificate_dir())}
             self._create_host(places).write(json.dumps({"common": common, "certificate": [{"install": self.identity}]}))
             await self._report(client, SwitchOutcome.MIGRATED)
         await self.run()
+        return client
 
     async def sync(self, names) -> HostRequestClient:
         """Change the certificate's names, with an administrator's confirmation. Raises AcmeManagerError."""
@@ -135,7 +143,7 @@ class Machine:
         return client
 
     async def undo(self, client: HostRequestClient) -> None:
-        """Undo a `sync`. Raises AcmeManagerError."""
+        """Undo a `sync` or an install command on the server. Raises AcmeManagerError."""
         with self._in_use():
             await self._report(client, SwitchOutcome.UNDONE)
             await trio.to_thread.run_sync(client.wait_for_orders, [self.site])

@@ -214,6 +214,10 @@ class Trial:
         for clone in [machine for machine in self.machines if machine in self.clones]:  # as the alert for clones says
             await self.run_all(clone)
             await self._reinstall(clone)
+        await self.converge()
+        for machine in self.machines:  # before old reports have aged, which would hide a clone that is still listed
+            user_count = sum(other.uid == machine.uid for other in self.machines)
+            assert len(machine.list_reporting_hosts()) <= user_count, "a former clone is still listed"
         await self.cluster.pass_time(timedelta(days=8))
         await self.converge()
         keys = {machine: read_served_key(machine) for machine in self.machines}

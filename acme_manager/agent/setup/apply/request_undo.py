@@ -95,7 +95,8 @@ def confirm_undo(places: AgentInstallation, undone: UndoneRequest, connection: S
         names = ", ".join(request.selections[key].names[0] for key in undone_keys)
         lines = [
             f"\nWarning: the server keeps the certificates for {names} as they are, because the command has expired "
-            "there, or this host was removed. Edit or delete the certificates on the server."
+            "there, this host was removed, or another machine may use the same token. Edit or delete the certificates "
+            "on the server, unless another host uses them."
         ]
     else:
         lines = _describe_kept_certificates(request, ordered_keys, released_keys)

@@ -48,6 +48,7 @@ from acme_manager.server.services.access.install_commands import (
 from acme_manager.server.services.access.invitations import LEAKED_INSTALL_COMMAND_ADVICE, Invitation
 from acme_manager.server.services.access.tokens.versions import get_token_audit_fields
 from acme_manager.server.services.hosts.access.enrollment import EnrollingHost
+from acme_manager.server.services.hosts.reports.machines import Agent
 from acme_manager.server.services.hosts.reports.record import UNVERIFIED_AFTER, HostReport
 from acme_manager.server.services.issuers.shared_roots import list_other_admitted_issuers
 
@@ -322,7 +323,8 @@ async def identify_releasing_host(name: str, machine_id: str, token: Token) -> E
     await hosts.changes.load_reports()
     host = await identify_enrolling_host(name, machine_id, token)
     names = {row.report.delivering_host or row.report.host for row in hosts.token_users.list_current_reports(token)}
-    return attrs.evolve(host, is_cloned=host.is_cloned or bool(names - {name}))
+    row_name = hosts.reports.machines.find_row_name(Agent(token.username, token.id, name, machine_id))
+    return attrs.evolve(host, is_cloned=host.is_cloned or bool(names - {name, row_name}))
 
 
 def audit_host_token(previous: Token | None, token: Token, creator: InstallCommandCreator | None) -> None:

@@ -8,12 +8,19 @@ import attrs
 import msgspec
 from msgspec.structs import replace
 
-from acme_manager.common.errors import Conflict, InvalidRequest, MissingScope, NotFound
+from acme_manager.common.errors import AccessDenied, Conflict, InvalidRequest, MissingScope, NotFound
 from acme_manager.common.util.concurrency import map_concurrently
 from acme_manager.domain.access.invitation_code import InvitationCode
 from acme_manager.domain.access.token import Scope, Token, hash_secret, secret_matches_hash
 from acme_manager.domain.certificates.certificate import SERVER_OWNER
-from acme_manager.domain.hosts.migration import HostProposal, MigrationState, SwitchResult
+from acme_manager.domain.hosts.machine_id import is_same_machine
+from acme_manager.domain.hosts.migration import (
+    HostProposal,
+    MigrationResultParams,
+    MigrationState,
+    SwitchOutcome,
+    SwitchResult,
+)
 from acme_manager.server.actions.access.owners import check_new_owner, require_default_owner
 from acme_manager.server.actions.access.permissions import Viewer
 from acme_manager.server.actions.certificates.request_defaults import (
@@ -22,7 +29,7 @@ from acme_manager.server.actions.certificates.request_defaults import (
     complete_request,
     complete_update,
 )
-from acme_manager.server.actions.hosts.enrollment import describe_creator
+from acme_manager.server.actions.hosts.enrollment import describe_creator, identify_releasing_host
 from acme_manager.server.actions.hosts.removal import revoke_tokens_and_remove_host
 from acme_manager.server.http_server.endpoint import build_install_command
 from acme_manager.server.http_server.requests.request import current_request, current_services, describe_client_address
@@ -295,6 +302,30 @@ async def _choose_challenge_of_change(migration: Migration, selection: Selection
     params, _ = await complete_update(Viewer.from_token(caller), caller, params, current)
     route_names = await migrations.planner.list_route_names(caller, params)
     return replace(selection, dns_challenge=params.dns_challenge, route_names=tuple(route_names))
+
+
+async def reject_results_of_clone(migration: Migration, params: MigrationResultParams) -> None:
+    """Raise AccessDenied if results could take something from another machine. A clone has the migration's secret too.
+
+    The machine that has sent the proposal can always finish its command, which takes nothing that a clone has had.
+    """
+    services = current_services()
+    token = services.state.tokens.get(migration.token_id)
+    if token is None or not token.rules.is_enrolled:
+        return
+    can_compare_ids = bool(params.machine_id and migration.machine_id)
+    has_other_id = can_compare_ids and not is_same_machine(params.machine_id, migration.machine_id)
+    is_proposer = params.host in {"", migration.host} and not has_other_id
+    if is_proposer and all(result.outcome != SwitchOutcome.UNDONE for result in params.results):
+        return
+    await services.hosts.changes.load_reports()
+    name = params.host or services.orders.key_holders.find_host_name(token.id)
+    host = await identify_releasing_host(name, params.machine_id or migration.machine_id, token)
+    if host.is_cloned or has_other_id:
+        raise AccessDenied(
+            f"nothing was changed on the server, because another host or a clone of this host may use the token "
+            f"{token.id}. Edit or delete the certificates on the server, unless another host uses them"
+        )
 
 
 async def record_host_results(migration_id: str, results: Sequence[SwitchResult]) -> Migration:

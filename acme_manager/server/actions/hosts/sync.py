@@ -105,8 +105,10 @@ async def submit_sync(enrolled: EnrollingHost, params: SyncParams) -> Migration:
     assert enrolled.token is not None
     if enrolled.is_cloned or not enrolled.has_own_token:
         raise Conflict(
-            f"another host or a clone of this host may use the token {enrolled.token.id}: run a new install command "
-            "on each clone, which gives the clone its own token"
+            f"another host or a clone of this host may use the token {enrolled.token.id}. After cloning, run a new "
+            "install command on each clone, which gives the clone its own token. After a rename, run no install "
+            "command: once the Hosts page lists the new name, remove the old name with `acme-manager host remove "
+            "OLD_NAME`. If only this host's machine ID has changed, run a new install command on this host"
         )
     proposal, removed_uids = normalize_sync_request(params.proposal, params.removed_uids)
     if not (proposal.certificates or removed_uids):

@@ -211,18 +211,31 @@ async def submit_host_report() -> Response:
     host = current_services().hosts.reports.machines.find_row_name(
         Agent(caller.username, caller.id, host, report.machine_id if caller.rules.is_enrolled else "")
     )
-    is_visible = _build_report_filter(caller, host) if caller.read_access.is_restricted else None
+    copied_token = _find_copied_token(caller, report)
+    is_visible = _build_report_filter(caller, host, copied_token) if caller.read_access.is_restricted else None
     await current_services().hosts.changes.accept_report(
         caller.username, report, can_see=is_visible, sender=caller.id, is_single_host=caller.rules.is_enrolled
     )
+    if copied_token is not None:
+        await current_services().hosts.changes.forget_former_clone(copied_token, report.machine_id)
     await current_services().hosts.renames.merge_former_names(caller)
     return Response(b"", 204)
 
 
-def _build_report_filter(caller: Token, host: str) -> Callable[[InstalledCertificate], bool]:
+def _find_copied_token(caller: Token, report: AgentHostReport) -> Token | None:
+    """Return the token that a former clone has given up, unless the report is about another host than that clone."""
+    if (report.delivering_host or report.host) != caller.enrolled_host:
+        return None
+    return current_services().state.tokens.get(caller.provenance.copied_token_id)
+
+
+def _build_report_filter(
+    caller: Token, host: str, copied_token: Token | None
+) -> Callable[[InstalledCertificate], bool]:
     """Return a test for the entries of a host's report that a restricted token replaces.
 
-    These include the token's own entries from before a rename or a change of its rights, which nobody else updates.
+    These include the token's own entries from before a rename or a change of its rights, which nobody else updates,
+    and a former clone's entries from the time of the copied token.
     An enrolled host also reports the certificates that the server lacks: a restore loses their grants with them.
     """
     services = current_services()
@@ -233,15 +246,19 @@ def _build_report_filter(caller: Token, host: str) -> Callable[[InstalledCertifi
         former_keys |= {binding.former_key, f"{owner}/{binding.granted_as}", f"{owner}/{binding.first_granted_as}"}
     own_keys = {key for key in former_keys if certificates.get(key) is None}
     is_own_row = host == caller.enrolled_host
+    can_view = services.hosts.catalogue.can_view_installed_certificate
     for previous in services.hosts.reports.reports_of_host(owner, host):
         is_own_row |= caller.rules.is_enrolled and list(previous.current_senders) == [caller.id]
         if set(previous.senders) == {caller.id}:
             own_keys.update(installed.build_certificate_key(owner) for installed in previous.report.certificates)
-    can_view = partial(services.hosts.catalogue.can_view_installed_certificate, caller.read_access, owner)
+        elif copied_token is not None and copied_token.id in previous.senders:
+            copied = filter(partial(can_view, copied_token.read_access, owner), previous.report.certificates)
+            own_keys.update(installed.build_certificate_key(owner) for installed in copied)
 
     def is_replaced(installed: InstalledCertificate) -> bool:
         key = installed.build_certificate_key(owner)
-        return key in own_keys or (is_own_row and certificates.get(key) is None) or can_view(installed)
+        is_own = key in own_keys or (is_own_row and certificates.get(key) is None)
+        return is_own or can_view(caller.read_access, owner, installed)
 
     return is_replaced
 

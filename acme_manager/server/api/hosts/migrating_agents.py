@@ -36,6 +36,7 @@ from acme_manager.server.actions.hosts.migration_defaults import find_unselected
 from acme_manager.server.actions.hosts.migrations import (
     examine_draft,
     record_host_results,
+    reject_results_of_clone,
     require_usable_command,
     start_orders,
     submit_proposal,
@@ -176,10 +177,16 @@ async def report_host_migration() -> Response:
     After a sync, `undone` gives a changed certificate its previous names, and the selection is `ordering` meanwhile.
     With the key `removed:UID`, `undone` restores a removed certificate. `warnings` has what could not be undone.
     Repeat the request while the selection has `previous_names`.
+
+    The status is 403 if the results could take something from a clone of the host, or from the original.
     """
     params = await read_json_body(MigrationResultParams)
+    if params.host:
+        validate_host_name(params.host)
+    validate_machine_id(params.machine_id)
     migration = await _authenticate_host(params)
     current_request().audit_detail = ", ".join(_describe_result(migration, result) for result in params.results)
+    await reject_results_of_clone(migration, params)
     return json_response(build_migration_status(await record_host_results(params.id, params.results)))
 
 

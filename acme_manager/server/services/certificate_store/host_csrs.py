@@ -13,10 +13,12 @@ from zlib import crc32
 import msgspec
 
 from acme_manager.common.storage import keys
+from acme_manager.domain.access.token import has_token_expired
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.hosts.key_exchange import CsrRequest
 from acme_manager.domain.relations import STANDALONE
+from acme_manager.server.services.access.tokens.versions import compute_secret_version
 from acme_manager.server.services.collections.declaration import Declaration, Retention, ShareValues
 from acme_manager.server.services.collections.layouts import Grouped, RecordPerKey
 from acme_manager.server.services.runtime.dependencies import NodeDeps
@@ -25,11 +27,17 @@ _STORAGE_SHARDS = 4096  # a new leader reads every record
 
 
 class NextCsr(msgspec.Struct, frozen=True, kw_only=True):
-    """The CSR for the successor of the version with `serial`, from the machine with `machine_id`."""
+    """The CSR for the successor of the version with `serial`, from the machine with `machine_id`.
+
+    `secret_version` identifies the token's secret at that time. `key_hashes` has the keys of the latest CSRs that were
+    supplied for this version, including the key of `csr`.
+    """
 
     serial: str
     csr: str
     machine_id: str
+    secret_version: str
+    key_hashes: tuple[str, ...]
     expires_at: datetime
 
 
@@ -75,6 +83,7 @@ class HostCsrStore:
     def __init__(self, deps: NodeDeps, wake_token: Callable[[str], None]) -> None:
         self.next = deps.collections.open(NEXT_CSRS)
         self.awaited = deps.collections.open(AWAITED_CSRS)
+        self._deps = deps
         self._wake_token = wake_token
         self._token_id_by_uid: dict[str, str] = {}
         self._asked_at_by_token: dict[str, dict[str, datetime]] = {}  # by token ID, then by UID
@@ -86,7 +95,19 @@ class HostCsrStore:
             yield
 
     def find_next(self, certificate: Certificate) -> NextCsr | None:
-        """Return the CSR that the host has supplied for the successor of the current version."""
+        """Return the CSR for the next renewal. Whoever has lost the token or its secret gets no key certified."""
+        entry = self.find_supplied(certificate)
+        return entry if entry is not None and entry.secret_version == self.get_secret_version(certificate) else None
+
+    def get_secret_version(self, certificate: Certificate) -> str:
+        """Return the version of the secret of the key holder's token; empty if that token is no longer valid."""
+        token = self._deps.state.tokens.get(certificate.key_token)
+        if token is None or token.username != certificate.owner or has_token_expired(token, self._deps.clock.now()):
+            return ""
+        return compute_secret_version(token)
+
+    def find_supplied(self, certificate: Certificate) -> NextCsr | None:
+        """Return the CSR that was supplied for the successor of the current version, even if it can't be used."""
         entry = self.next.table.get(certificate.ref.uid)
         return entry if entry is not None and entry.serial == certificate.serial else None
 

@@ -122,7 +122,7 @@ class HostKeyActions:
             except Conflict as error:
                 self.exchange.record_refused_answer(current, str(error))
                 raise
-        job = await self.exchange.accept_answer(current, request, params.csr, params.machine_id)
+        job = await self.exchange.accept_answer(current, request, params.csr, token, params.machine_id)
         try:
             return None if job is None else await job.wait_for_result()
         except OrderInProgress:

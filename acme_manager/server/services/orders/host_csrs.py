@@ -30,7 +30,9 @@ from acme_manager.common.errors import (
     OrderWaitsForHost,
 )
 from acme_manager.common.portable.object_ids import shorten_id
+from acme_manager.domain.access.token import Token
 from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
+from acme_manager.domain.certificates.disclosure import hash_public_key
 from acme_manager.domain.certificates.keys import (
     csrs_have_same_key,
     describe_public_key,
@@ -46,9 +48,11 @@ from acme_manager.domain.hosts.machine_id import is_same_machine
 from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.text.name_lists import format_truncated_name_list
+from acme_manager.server.services.access.tokens.versions import compute_secret_version
 from acme_manager.server.services.activity.attempts import IssuanceAttemptLog
 from acme_manager.server.services.certificate_store.host_csrs import AwaitedCsr, HostCsrStore, NextCsr
 from acme_manager.server.services.hosts.key_holders import KeyHolders
+from acme_manager.server.services.hosts.reports.machines import MAX_MACHINES_PER_TOKEN, Agent
 from acme_manager.server.services.hosts.reports.record import HostReport
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.server.services.orders.changes import list_dropped_changes
@@ -125,11 +129,25 @@ class HostCsrExchange:
         awaited = self.store.find_awaited(certificate)
         if awaited is not None:
             return self._get_current_request(awaited, certificate) if awaited.token_id == token_id else None
-        if not token_id or certificate.key_token != token_id or self.store.find_next(certificate):
+        if not token_id or certificate.key_token != token_id:
             return None
         if self._key_reuse.is_pinned(certificate) or self._key_reuse.find_reason_to_replace_key(certificate):
             return None
-        return _build_request(f"next-{certificate.serial}", certificate)
+        return self._find_next_request(certificate)
+
+    def _find_next_request(self, certificate: Certificate) -> CsrRequest | None:
+        """Return the request for the next CSR. It stays after an answer, because the host may lose that key."""
+        request = _build_request(f"next-{certificate.serial}", certificate)
+        next_csr = self.store.find_next(certificate)
+        if next_csr is None:
+            return request
+        holder = self._key_holders.find_report(certificate.key_token)
+        machine_id = holder.machine.id if holder and holder.machine else ""
+        if self._reports.machines.may_share_token(Agent(certificate.owner, certificate.key_token, "", machine_id)):
+            return None  # a clone must not replace the original's next key
+        if machine_id and next_csr.machine_id and not is_same_machine(machine_id, next_csr.machine_id):
+            return request  # no renewal uses the CSR of a former clone
+        return replace(request, supplied_key_hashes=next_csr.key_hashes)
 
     def _get_current_request(self, awaited: AwaitedCsr, current: Certificate) -> CsrRequest:
         """Return an order's request. After a compromise, no key that the host has had for the request will do."""
@@ -173,6 +191,9 @@ class HostCsrExchange:
             directives = (directive for directive in self._deps.state.directives.open if directive.requires_new_keys)
             is_from_before = any(directive.id not in record.directive_ids for directive in directives)
             return is_from_before or self._has_known_key(csr, current)
+        supplied = self.store.find_supplied(current)
+        if supplied is not None and csrs_have_same_key(csr, supplied.csr) and self.store.find_next(current) is None:
+            return True
         # A key that nobody has confirmed must not hold back the renewals with the pinned key.
         is_held_back = not record.order.url and self._key_reuse.is_pinned(current)
         return is_held_back and not (request.certificate.csr or request.confirmed_key)
@@ -281,7 +302,7 @@ class HostCsrExchange:
             await waiting.answered.wait()
 
     async def accept_answer(
-        self, certificate: Certificate, request: CsrRequest, csr: str, machine_id: str
+        self, certificate: Certificate, request: CsrRequest, csr: str, token: Token, machine_id: str
     ) -> Job[StoredCertificate] | None:
         """Accept the CSR for a current request, and return the job of the order that has waited for the CSR.
 
@@ -294,9 +315,7 @@ class HostCsrExchange:
             raise NewKeyRequired(_NEW_KEY_MESSAGE)
         uid = certificate.ref.uid
         if not request.is_awaited:
-            validity = get_validity_period(certificate)
-            expires_at = validity.end if validity else self._deps.clock.now()
-            entry = NextCsr(serial=certificate.serial, csr=csr, machine_id=machine_id, expires_at=expires_at)
+            entry = self._build_next_csr(certificate, request, csr, token, machine_id)
             await self.store.next.edit(uid, lambda _: entry)
             return None
         waiting = self._waiting.get(uid)
@@ -310,6 +329,21 @@ class HostCsrExchange:
         waiting.job.set_interim_response(None)
         waiting.answered.set()
         return waiting.job
+
+    def _build_next_csr(
+        self, certificate: Certificate, request: CsrRequest, csr: str, token: Token, machine_id: str
+    ) -> NextCsr:
+        validity = get_validity_period(certificate)
+        key_hash = hash_public_key(parse_csr(csr).public_key_info)
+        earlier_hashes = (earlier for earlier in request.supplied_key_hashes if earlier != key_hash)
+        return NextCsr(
+            serial=certificate.serial,
+            csr=csr,
+            machine_id=machine_id,
+            secret_version=compute_secret_version(token),
+            key_hashes=(*earlier_hashes, key_hash)[-MAX_MACHINES_PER_TOKEN:],
+            expires_at=validity.end if validity else self._deps.clock.now(),
+        )
 
     def list_machines(self, certificate: Certificate) -> list[HostReport]:
         """Return the machines that install a certificate, and are not offline. A destination is no machine."""
@@ -364,7 +398,7 @@ class HostCsrExchange:
 
     def _has_known_key(self, csr: str, current: Certificate, *, includes_next: bool = True) -> bool:
         """Return True for the current key, and for the next key, which has been on the same disk."""
-        next_csr = self.store.find_next(current) if includes_next else None
+        next_csr = self.store.find_supplied(current) if includes_next else None
         known_csrs = filter(None, (current.csr, next_csr.csr if next_csr else ""))
         return any(csrs_have_same_key(csr, known_csr) for known_csr in known_csrs)
 

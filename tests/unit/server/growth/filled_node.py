@@ -150,7 +150,14 @@ async def _add_next_csrs(api: Api) -> None:
     expires_at = NOW + timedelta(days=80)
     for held in api.harness.state.certificates.records():
         if held.key_token:
-            entry = NextCsr(serial=held.serial, csr=csr_for(held.domain), machine_id="", expires_at=expires_at)
+            entry = NextCsr(
+                serial=held.serial,
+                csr=csr_for(held.domain),
+                machine_id="",
+                secret_version=api.services.orders.host_csr_store.get_secret_version(held),
+                key_hashes=("0" * 64,),
+                expires_at=expires_at,
+            )
             await api.services.orders.host_csr_store.next.edit(held.ref.uid, lambda _, entry=entry: entry)
 
 

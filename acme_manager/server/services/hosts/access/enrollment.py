@@ -38,6 +38,7 @@ from acme_manager.domain.access.session import compute_truncated_sha256
 from acme_manager.domain.access.sync_permission import SyncPermission
 from acme_manager.domain.access.token import HOST_PURPOSE_PREFIX, Scope, Token
 from acme_manager.domain.certificates.certificate import SERVER_OWNER, Certificate, CertificateId
+from acme_manager.domain.cluster import formats
 from acme_manager.domain.hosts.sharing import explain_unshareable, is_shareable
 from acme_manager.domain.relations import Relation
 from acme_manager.domain.request_bodies import TokenParams
@@ -109,6 +110,7 @@ class HostEnrollment:
     commands: InstallCommands
     tokens: Tokens
     state: ClusterState
+    get_data_format: Callable[[], int]
     sync_permissions: SyncPermissions
     restricted_keys: RestrictedKeys
 
@@ -274,6 +276,7 @@ class HostEnrollment:
         try:
             if host.token is not None:
                 token = await self._copy_grants(host.token, token)
+                token = await self._record_copied_token(host.token, token)
             yield token, bearer
         except AcmeManagerError:
             await self.tokens.revoke_token(token.id)  # noqa: ASYNC120 nobody has its secret
@@ -327,6 +330,17 @@ class HostEnrollment:
             if copied_token.read_access.covers(certificate) and not new_token.read_access.covers(certificate):
                 new_token = await self.tokens.grant_certificates(new_token.id, [certificate], copied_token.origin)
         return new_token
+
+    async def _record_copied_token(self, copied_token: Token, new_token: Token) -> Token:
+        """Let a clone's new token retract what the clone has reported with the copied token."""
+        if self.get_data_format() < formats.RELEASE_0_7:
+            return new_token
+
+        def record(token: Token) -> Token:
+            return attrs.evolve(token, provenance=replace(token.provenance, copied_token_id=copied_token.id))
+
+        await self.tokens.change_keeping_secret(new_token.id, record)
+        return self.tokens.get_token(new_token.id)
 
     def _can_add_binding(self, token: Token) -> bool:
         """Return True if a restricted token can get a read-only binding, which leaves its patterns unchanged."""

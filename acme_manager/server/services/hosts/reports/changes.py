@@ -9,7 +9,9 @@ from msgspec.structs import replace
 
 from acme_manager.common.errors import Conflict, InvalidRequest, StaleVersion, StorageDenied
 from acme_manager.common.util.concurrency import map_concurrently
+from acme_manager.domain.access.token import Token
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, validate_host_report
+from acme_manager.domain.hosts.machine_id import is_same_machine
 from acme_manager.server.services.hosts.reports.destination_names import (
     choose_name,
     qualify_name,
@@ -93,6 +95,25 @@ class HostChanges:
         if remainder != namesake:
             self.reports.publish_report(replace(remainder, at=namesake.at + 1))  # newer than the stored copy
             await self._sync_host(namesake.key)
+
+    async def forget_former_clone(self, copied_token: Token, machine_id: str) -> None:
+        """Stop counting a machine that has its own token now as an earlier user of the copied token.
+
+        A clone usually reports under the original's name before it is renamed, and so leaves a trace in that row.
+        """
+        for host in self.reports.machines.list_rows(copied_token.username, copied_token.id):
+            assert host.machine is not None
+            replaced = tuple(
+                (id, token_id)
+                for id, token_id in host.machine.replaced
+                if token_id != copied_token.id or not is_same_machine(id, machine_id)
+            )
+            if replaced != host.machine.replaced and self.reports.all_reports().get(host.key) is host:
+                machine = replace(host.machine, replaced=replaced)
+                self.reports.publish_report(
+                    replace(host, machine=machine, at=host.at + 1)
+                )  # newer than the stored copy
+                await self._sync_host(host.key)
 
     async def load_reports(self) -> dict[str, int]:
         """Wait until this leader has read all stored reports, and return their number as a worker's statistics."""
