@@ -16,8 +16,9 @@ from msgspec.structs import replace
 
 from acme_manager.agent.cli import setup_host, setup_web_server
 from acme_manager.agent.config_file.removal import remove_config_entry
+from acme_manager.agent.files.certificate_files import CertificateFiles
 from acme_manager.agent.files.host_keys import record_host_key
-from acme_manager.agent.files.layout import STATE_FILE_NAME, get_certificate_paths
+from acme_manager.agent.files.layout import STATE_FILE_NAME
 from acme_manager.agent.run.apply.executor import PlannedStepResult
 from acme_manager.agent.run.plan.model import CertificatePlanInput
 from acme_manager.agent.run.runner import UNREACHABLE, AgentRunResult
@@ -112,9 +113,9 @@ def test_install_command_is_consent_to_a_server_key(
 ) -> None:
     offer(monkeypatch, tmp_path, "web", "ECDSA")
     assert setup("--yes", "--web-server=none")[0] == 0
-    paths = get_certificate_paths(AgentInstallation(tmp_path).load_common_section(), "web")
-    paths.versions.mkdir(parents=True, exist_ok=True)
-    record_host_key(paths)
+    files = CertificateFiles(common=AgentInstallation(tmp_path).load_common_section(), identity="web")
+    record_host_key(files)
+    paths = files.paths
     assert setup("--dry-run", "--web-server=none")[0] == 0
     assert paths.host_key_marker.exists()
     assert setup("--yes", "--web-server=none")[0] == 0
