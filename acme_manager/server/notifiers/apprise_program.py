@@ -66,8 +66,6 @@ _ADVICE_BY_HOST_AND_STATUS = {
     ("graph.microsoft.com", 404): "Check that the sender has a mailbox in Exchange Online.",
 }
 _NOT_ACCEPTED_REASON = "The service did not accept the notification."
-_APOSTROPHE_IN_ADDRESS = re.compile(r"""(?<=[^\s,;:<>"])'(?=[^\s,;:<>"@]*@)""")
-_APOSTROPHE_PLACEHOLDER = "{apostrophe}"  # valid in an address for Apprise
 _NO_CURRENT_TARGET = object()
 _SKIPPED_REASON = "Skipped, because the service was too slow for the earlier recipients."
 
@@ -292,16 +290,17 @@ class _SmtpsClient(_SmtpClient, smtplib.SMTP_SSL):
 
 
 def _patch_email_address_parser() -> None:
-    """Make Apprise keep an apostrophe in any address. It would read o'neil@example.com as neil@example.com."""
+    """Make Apprise accept each valid address. It would refuse a URL whose only recipient is, for example, ben@lan."""
     email_plugin: Any = import_module("apprise.plugins.email.base")
     parse_address = email_plugin.is_email
 
-    def parse_address_with_apostrophes(text: str | None) -> dict[str, str]:
-        masked_text = _APOSTROPHE_IN_ADDRESS.sub(_APOSTROPHE_PLACEHOLDER, text or "")
-        parts = parse_address(masked_text) or {}
-        return {name: value.replace(_APOSTROPHE_PLACEHOLDER, "'") for name, value in parts.items()}
+    def parse_any_valid_address(text: str | None) -> dict[str, str]:
+        parts: dict[str, str] = parse_address(text) or {}
+        if parts or not text or describe_invalid_recipient([text]):
+            return parts
+        return {"name": "", "full_email": text, "domain": text.rpartition("@")[2]}
 
-    email_plugin.is_email = parse_address_with_apostrophes
+    email_plugin.is_email = parse_any_valid_address
 
 
 def correct_email_recipients(service: Any, tracker: AppriseDeliveryTracker, url: str) -> None:
