@@ -31,7 +31,8 @@ ORDER = [
     "key_type", "profile", "updated_at", "deleted_at", "renewal_count", "name",
 ]
 # fmt: on
-OURS = ["issued_at", "issued_by", "leaf_sha256", "others", "still_valid", "ca", "uid"]  # which the Go original skips
+# The Go original skips these fields.
+OURS = ["issued_at", "issued_by", "leaf_sha256", "others", "still_valid", "ca", "uid", "key_certified_at"]
 ALWAYS = ["cert", "ca_issuer", "url"]
 PATH = "/api/v1/certificate"
 SECRET = "s3cret"

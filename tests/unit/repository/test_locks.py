@@ -60,8 +60,14 @@ def test_lock_file_has_its_requirements_in_the_common_version(file: str) -> None
     assert [
         str(requirement)
         for requirement in required
-        if not all(map(requirement.specifier.contains, locked_versions[canonicalize_name(requirement.name)]))
+        if not is_met(requirement, locked_versions[canonicalize_name(requirement.name)])
     ] == []
+
+
+def is_met(requirement, versions):
+    """A requirement for some Pythons needs only one of the locked versions."""
+    matches = list(map(requirement.specifier.contains, versions))
+    return any(matches) if requirement.marker else all(matches)
 
 
 @pytest.mark.parametrize("file", ["config/locks/agent.lock", "config/locks/lexicon.lock"])

@@ -314,7 +314,7 @@ def _print_summary(details: JsonObject) -> None:
             ("Usage", leaf.get("usages")),
             ("Key", details["key_type"] and f"{details['key_type']}, {key_origin} the {details['key_source']}"),
             ("Key kept on", details.get("key_host")),
-            ("Key in use since", format_time_with_distance(details.get("key_certified_at"))),
+            ("Key first used", format_time_with_distance(details.get("key_certified_at"))),
             ("Serial", details["serial"]),
             ("SHA-256", details["sha256"]),
             ("Issued", format_time_with_distance(details["issued_at"])),

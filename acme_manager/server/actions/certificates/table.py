@@ -129,7 +129,7 @@ _EXPORT_COLUMNS = (  # scripts rely on the order
     CertificateTableColumn(key="key_source", label="Key created by", text=_get_key_source),
     CertificateTableColumn(key="key_host", label="Key kept on", text=_find_key_host),
     CertificateTableColumn(
-        key="key_certified_at", label="Key in use since", text=_make_timestamp_getter("key_certified_at")
+        key="key_certified_at", label="Key first used", text=_make_timestamp_getter("key_certified_at")
     ),
 )
 

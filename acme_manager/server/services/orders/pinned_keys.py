@@ -42,9 +42,12 @@ async def require_confirmed_key(order: ActiveOrder, key_reuse: KeyReusePolicy) -
     if public_key == extract_leaf_public_key(order.current.cert) or key_hash == record.confirmed_key:
         return
     await order.save_record()
-    holder = "host" if requested.key_token else "server"
+    certificate = shlex.quote(current.key)
+    if requested.key_token:
+        command = f"acme-manager certificate move-key {certificate} --to host --confirm-key {key_hash}"
+    else:
+        command = f"acme-manager certificate move-key {certificate} --to server --confirm-key {key_hash}"
     raise PinnedKeyNotConfirmed(
         f"nothing was ordered, because the certificate's key is pinned, and would change. Publish the TLSA record "
-        f"'3 1 1 {key_hash}' beside the current record, or update your pins. Then run `acme-manager certificate "
-        f"move-key {shlex.quote(current.key)} --to {holder} --confirm-key {key_hash}`"
+        f"'3 1 1 {key_hash}' beside the current record, or update your pins. Then run `{command}`"
     )

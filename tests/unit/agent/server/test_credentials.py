@@ -234,7 +234,7 @@ async def test_pinned_key_identifies_the_server_regardless_of_its_certificate() 
             authority(),
             LOOPBACK,
             (2101, 2102),
-            "the certificate must be replaced, unless this host's clock is wrong",  # OpenSSL versions differ before this
+            "the certificate must be replaced, unless this host's clock is wrong",
         ),
         (authority(), "elsewhere.test", (2001, 2101), "set --client.manager-url to a host name"),
         (trustme.CA(), LOOPBACK, (2001, 2101), "otherwise set --client.tls-ca-file to a file with"),

@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import errno
 import hashlib
+import io
 import os
 import tempfile
 from pathlib import Path
@@ -88,13 +89,14 @@ async def test_hashed_content_runs_even_if_the_file_is_swapped(tmp_path: Path, m
 async def test_a_file_swapped_while_it_is_hashed_has_neither_checksum(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    program = script(tmp_path / "plugin", "echo good\n" + "#" * 100_000)
+    size = 2 * io.DEFAULT_BUFFER_SIZE  # the first read must not buffer the whole file
+    program = script(tmp_path / "plugin", "echo good\n" + "#" * size)
     monkeypatch.setattr(programs, "_COPY_CHUNK_BYTES", 16)
     see = programs._validate_executable_header
 
     def see_then_write(path: Path, head: bytes) -> None:
         see(path, head)
-        script(path, "echo evil\n" + "%" * 100_000)  # in place: the descriptor that is being read sees it
+        script(path, "echo evil\n" + "%" * size)  # in place: the descriptor that is being read sees it
 
     monkeypatch.setattr(programs, "_validate_executable_header", see_then_write)
     assert "does not match its checksum" in await refusal(program)

@@ -121,7 +121,7 @@ async def test_interfaces_say_where_the_key_is_and_since_when(site):
     assert f"Key kept on: {HOST_NAME}" in " ".join((await site.cli(f"certificate show {SHOP}")).split())
     assert f"host,{HOST_NAME},{first['key_certified_at']}" in await site.cli("certificate list --csv")
     page = await (await administrator(site.api)).get(f"certificate?{QUERY}")
-    assert f"Key kept on {HOST_NAME} Key in use since" in page.text
+    assert f"Key kept on {HOST_NAME} Key first used" in page.text
 
     site.advance(days=1)
     await site.world.send("POST", "/renew")

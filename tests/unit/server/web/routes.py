@@ -76,6 +76,7 @@ GETS: Mapping[str, Get] = {
     "ui_migrations.show_migration_page": Get(who=Role.ADMIN, query={"id": MIGRATION_ID}),
     "ui_hosts.show_dismiss_hosts_form": Get(who=Role.SCOPED, query={"owner": "{owner}", "host": "{host}"}),
     "ui_hosts.show_remove_host_form": Get(who=Role.ADMIN, query={"id": "{machine}"}),
+    "ui_key_moves.show_key_moves_form": Get(who=Role.ADMIN, query={"owner": "{owner}", "host": "{host}"}),
     "ui_emergencies.show_lock_out_host_form": Get(who=Role.ADMIN, query={"owner": "{owner}", "host": "{host}"}),
     "ui_imported_certificates.show_import_form": Get(who=Role.SCOPED, query=_NAMED, about_one=True),
     "ui_imported_certificates.show_automation_form": Get(who=Role.SCOPED, query=_NAMED, about_one=True),
@@ -265,6 +266,7 @@ POSTS: Mapping[str, Post] = {
         who=Role.ADMIN, fields={"owner": "{owner}", "host": "{host}", "allow_sync": "on", "issuer": "test"}
     ),
     "ui_hosts.submit_remove_host": Post(who=Role.ADMIN, fields={"machine": "{machine}:x", "typed": "{owner}"}),
+    "ui_key_moves.submit_key_moves": Post(who=Role.ADMIN, fields={"owner": "{owner}", "host": "{host}"}),
     "ui_emergencies.submit_lock_out_host": Post(who=Role.ADMIN, fields={"owner": "{owner}", "host": "{host}"}),
     "ui_emergencies.submit_replace_key": Post(who=Role.SCOPED, fields=_PLAIN | {"reason": "keyCompromise"}),
     "ui_findings.submit_ignore_discovered_certificate": Post(

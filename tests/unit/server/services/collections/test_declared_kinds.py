@@ -99,6 +99,7 @@ def test_only_listed_modules_read_a_table_without_checking_that_it_is_loaded() -
         "server/services/activity/removed_hosts.py",  # its alert needs minutes of refusals
         "server/services/activity/usage_gap.py",
         "server/services/backup/status.py",  # only imports state.tables
+        "server/services/certificate_store/host_csrs.py",  # without an entry, the server asks again or keeps the key
         "server/services/certificate_store/versions.py",
         "server/services/certificates/disclosures.py",
         "server/services/certificates/former_ids.py",  # without an entry, an old ID is not found, which is true

@@ -27,7 +27,7 @@ FORMS = {
     *("operation-new", "operation-abort", "team", "team-remove"),
     *("receiver-edit", "receiver-delete", "user-demote", "host-migrate"),
     *("issuer-edit", "issuer-delete", "dns-credentials-edit", "dns-credentials-delete"),
-    *("acme-client-refuse", "acme-clients-clear", "endpoints-lan"),
+    *("acme-client-refuse", "acme-clients-clear", "endpoints-lan", "host-move-keys"),
 }
 
 
