@@ -9,7 +9,9 @@ from tests.unit.server.services.harness import NOW
 
 
 def make_next_csr(key: str, number: int) -> NextCsr:
-    return NextCsr(serial=f"{number:x}", csr="Y3Ny", machine_id=key, expires_at=NOW + timedelta(days=1))
+    return NextCsr(
+        serial=f"{number:x}", csr="Y3Ny", machine_id=key, secret_version="1", expires_at=NOW + timedelta(days=1)
+    )
 
 
 def make_awaited_csr(key: str, number: int) -> AwaitedCsr:

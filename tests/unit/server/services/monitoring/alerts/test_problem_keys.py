@@ -10,6 +10,7 @@ import textwrap
 from collections import defaultdict
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -19,7 +20,7 @@ from acme_manager.domain.endpoints.status import build_endpoint_alert_key
 from acme_manager.server.services.features.dane import tlsa_monitor
 from acme_manager.server.services.monitoring.alerts.causes.orders import OrderCauses
 from acme_manager.server.services.monitoring.alerts.health import blocked_renewals
-from acme_manager.server.services.monitoring.alerts.rules import discovery_alerts
+from acme_manager.server.services.monitoring.alerts.rules import discovery_alerts, proposal_alerts
 from acme_manager.server.services.monitoring.alerts.system import build_dependency_problem
 
 ROOT = Path(__file__).parents[6]
@@ -62,12 +63,13 @@ RELEASED_KEYS = {
     "lost names …",
     "more hosts",
     "name … of … in …",
+    "no key holder … …",
+    "no key holder … … …",
     "node …",
     "offboarding",
     "operation …",
     "other CA of …",
     "outdated copy … … …",
-    "proposal …",
     "proposals …",
     "outdated … …",
     "plain callers",
@@ -86,6 +88,8 @@ RELEASED_KEYS = {
     "storage",
     "storage of …",
     "token …",
+    "unanswered CSR …",
+    "unanswered CSR … …",
     "unknown {} for your domains since yesterday …",
     "blocked fallback …",
     "kept key rights",
@@ -102,6 +106,7 @@ COMPUTED_KEYS = {
     "endpoint_alerts: build_endpoint_alert_key(code, endpoint.owner)",
     "endpoint_alerts: f'{group} {endpoint.key}'",
     "linker: orders.find_shared_group(case) or problem.group",
+    "proposal_alerts: build_proposal_problem_key(proposal)",
     "system: part",
     "tlsa_monitor: f'{_RUNBOOK_ENTRIES[status]} {certificate.key}'",
     # Compared with the data of earlier releases, in ../notifications/test_upgrade.py.
@@ -190,6 +195,8 @@ def test_computed_keys_are_unchanged():
     assert blocked_renewals._build_key(blocker, "alice") == "renewal blocked 901f531ef9fd alice"
     assert build_endpoint_alert_key("endpoint_outdated", "alice") == "endpoint_outdated alice"
     assert build_dependency_problem("dns route53").key == "dns route53"
+    proposal = SimpleNamespace(migration=SimpleNamespace(id="7"))
+    assert proposal_alerts.build_proposal_problem_key(proposal) == "proposal 7"
     assert set(tlsa_monitor._RUNBOOK_ENTRIES.values()) == {"TLSA mismatch", "TLSA next key", "TLSA next certificate"}
     discovery_keys = [key for key, _title in discovery_alerts._KEYS_AND_TITLES.values()]
     assert discovery_keys == ["{} seen elsewhere will end soon", "expired {} still served elsewhere"]
