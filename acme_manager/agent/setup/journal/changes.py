@@ -40,7 +40,7 @@ class RecordedBinding(msgspec.Struct, frozen=True, kw_only=True):
     needs_route: bool | None = None  # whether its challenges pass this host's relay; None: unknown
     route_listener: str = ""  # the web server that the command has given the route, or PUBLIC_RELAY
     routed_names: tuple[str, ...] = ()  # whose route has worked there; stored after the change
-    # These keep the route without a certificate, until DNS changes or a person confirms.
+    # These keep the route without a certificate, until DNS changes, a person confirms, or an order succeeds.
     waiting_names: tuple[str, ...] = ()
 
 

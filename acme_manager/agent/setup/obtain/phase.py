@@ -14,6 +14,7 @@ from acme_manager.agent.setup.apply.model import Output
 from acme_manager.agent.setup.apply.steps import run_step
 from acme_manager.agent.setup.desired.model import Binding
 from acme_manager.agent.setup.facts import HostFacts
+from acme_manager.agent.setup.journal.changes import PUBLIC_RELAY
 from acme_manager.agent.setup.journal.recording import CommandRecorder
 from acme_manager.agent.setup.obtain.model import Attempt, RequestSession, WantedCertificate
 from acme_manager.agent.setup.obtain.order_limits import split_into_requests
@@ -118,6 +119,11 @@ class _Phase:
         """Fail attempts without an order. Their names keep the route, like those that wait for DNS."""
         for attempt in attempts:
             attempt.failure = f"the certificate was not ordered, because {obstacle}"
+        self._keep_routes(attempts)
+
+    def _keep_routes(self, attempts: Sequence[Attempt]) -> None:
+        """Record the routed names as waiting, so that the second phase leaves their route in place."""
+        for attempt in attempts:
             attempt.record = replace(attempt.record, waiting_names=attempt.record.routed_names)
         self._recorder.record_bindings([attempt.record for attempt in attempts])
 
@@ -149,6 +155,17 @@ class _Phase:
             if selection.order is not OrderState.ISSUED:
                 reason = selection.error or "the order has not finished in time"
                 attempt.failure = "\n".join(filter(None, [reason, self._describe_forwarding(attempt)]))
+        self._keep_routes([attempt for attempt in attempts if attempt.failure and self._may_serve_partner(attempt)])
+
+    def _may_serve_partner(self, attempt: Attempt) -> bool:
+        """Return True if another host with the same names may need the route of a failed order.
+
+        The CA can connect to either host of a pair, so no order succeeds reliably until both hosts have the route.
+        The names of a `sync` without a confirmation are verified to reach only this host. The relay doesn't keep
+        port 80 without a certificate, because a web server or another ACME client may need that port.
+        """
+        is_only_host = self._request.is_sync and not self._request.needs_confirmation
+        return not is_only_host and attempt.record.route_listener != PUBLIC_RELAY
 
     def _build_enrollment(self, wanted: WantedCertificate, readable: Sequence[Certificate]) -> HostEnrollment:
         """Return what the certificate's own install command would grant."""

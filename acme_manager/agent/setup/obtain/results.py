@@ -21,7 +21,7 @@ class RequestResult:
 
     unobtained: Sequence[CertificateProgress] = ()
     deployed: HostResult = attrs.field(factory=HostResult)
-    has_waiting_names: bool = False  # which have got their route, but no order
+    has_waiting_names: bool = False  # which have got their route, but no certificate
 
     @property
     def progress_by_key(self) -> Mapping[str, CertificateProgress]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shutil
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from pathlib import Path
 
 import pytest
@@ -163,13 +163,16 @@ class MigratingHost:
         files = self.root.glob("etc/letsencrypt/renewal/*")
         return {file.stem for file in files if "autorenew = False" in file.read_text()}
 
-    def expect_migrated(self, *names: str) -> None:
-        """Check that exactly these certificates have their site, entry with a hook, route and result."""
+    def expect_migrated(self, *names: str, waiting_names: Collection[str] = ()) -> None:
+        """Check that exactly these certificates have their site, entry with a hook, route and result.
+
+        The `waiting_names` have only their route.
+        """
         entries = self.places.load_config(pull_only=True).certificates
         assert {entry.identity for entry in entries} == {f"le/{name}" for name in names}
         assert all(entry.post_cmd_run for entry in entries)
         assert self.sites.read_text().count(f"ssl_certificate {self.places.get_certificate_dir()}") == len(names)
-        assert self.list_routed_sites() == set(names)
+        assert self.list_routed_sites() == {*names, *waiting_names}
         assert self.list_sockets() == (["LOOPBACK"] if names else [])
         assert {name for name, outcome in self.server.results.items() if outcome == "migrated"} == set(names)
         assert not self.list_stopped_renewals()

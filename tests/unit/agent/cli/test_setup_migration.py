@@ -94,7 +94,7 @@ def test_failed_certificate_stays_with_certbot_and_holds_back_no_other(host, ste
         host.server.order_states["b.test"] = OrderState.FAILED if step == "order" else OrderState.AWAITING_APPROVAL
     assert host.migrate() == 3, host.output
     assert "b.test: not migrated, and stays with certbot" in host.output
-    host.expect_migrated("a.test", "new.test")
+    host.expect_migrated("a.test", "new.test", waiting_names=["b.test"] if step in {"order", "approval"} else [])
 
     host.rejected_text = ""
     host.unrouted = {}
@@ -111,6 +111,29 @@ def test_host_is_not_enrolled_if_every_certificate_fails(host):
     assert host.migrate() == 3
     host.expect_migrated()
     assert not host.places.token.exists()
+
+
+@pytest.mark.parametrize("is_retried", [False, True])
+def test_failed_order_keeps_the_route_for_the_other_host_of_a_pair(empty_host, is_retried):
+    host = empty_host
+    host.add_site("a.test")
+    files = host.read_files()
+    host.server.order_states["a.test"] = OrderState.FAILED
+    assert host.migrate() == 3, host.output
+    assert (host.list_routed_sites(), host.list_sockets()) == ({"a.test"}, ["LOOPBACK"])
+    assert not host.places.token.exists()
+    if is_retried:
+        assert host.setup("--retry") == 0, host.output
+        host.expect_migrated("a.test")
+    expect_undo(host, files)
+
+
+def test_failed_order_releases_port_80(empty_host):
+    host = empty_host
+    host.http_server = None
+    configure_postfix(host, host.add_lineage("mail.test", authenticator="standalone"))
+    host.server.order_states["mail.test"] = OrderState.FAILED
+    assert (host.migrate(), host.list_sockets()) == (3, [])
 
 
 def test_nothing_is_ordered_unless_all_sites_of_a_certificate_can_be_switched(empty_host):

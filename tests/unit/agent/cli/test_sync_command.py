@@ -17,7 +17,7 @@ from acme_manager.agent.setup.web_servers.change import WebServerDriver, WebServ
 from acme_manager.agent.site_changes.history import load_history
 from acme_manager.agent.web_config.files import ConfigFiles
 from acme_manager.common.errors import Conflict
-from acme_manager.domain.hosts.migration import MigrationState
+from acme_manager.domain.hosts.migration import MigrationState, OrderState
 from acme_manager.domain.hosts.sync import NameResult, NameStatus
 from tests.unit.agent.cli.syncing_host import SyncingHost
 
@@ -105,6 +105,24 @@ def test_confirmation_counts_only_for_its_unchanged_certificates(host):
     confirm(host)
     assert list_states(host.sync()) == {"grown.test": "done", "later.test": "done"}
     assert host.list_ordered_names() == ["grown.test", "later.test", "same.test"]
+
+
+def test_failed_order_of_a_confirmed_proposal_keeps_the_route_for_the_other_host_of_a_pair(host):
+    propose_sites(host, "pair.test")
+    host.sync()
+    confirm(host)
+    host.order_states["pair.test"] = OrderState.FAILED
+    assert list_states(host.sync()) == {"pair.test": "failed"}
+    assert "pair.test" in host.list_routed_sites()
+    assert list_states(host.sync()) == {"pair.test": "done"}
+
+
+def test_failed_order_for_a_name_that_reaches_only_this_host_leaves_nothing_behind(host):
+    host.add_site("new.test")
+    files = host.read_files()
+    host.order_states["new.test"] = OrderState.FAILED
+    result = host.sync()
+    assert (list_states(result), result["changed"], host.read_files()) == ({"new.test": "failed"}, False, files)
 
 
 def test_replaced_proposal_is_not_taken_for_a_refusal(host):

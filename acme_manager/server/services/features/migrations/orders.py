@@ -69,7 +69,8 @@ _MISSING_ROUTE_CAUSES = frozenset(
 )
 _OTHER_HOST_ADVICE = (
     "The CA's request has not reached this host's challenge route. Check that all A and AAAA records of the name lead "
-    "to this host, and that any proxy in front of the host forwards `/.well-known/acme-challenge/`."
+    "to this host, and that any proxy in front of the host forwards `/.well-known/acme-challenge/`. If several web "
+    "servers share the name, each needs the route: run an install command or `sync` on the other hosts first."
 )
 _MOVED_NAME_ADVICE = (
     "If a name has moved to another machine, run a new install command, and confirm its proposal with "
