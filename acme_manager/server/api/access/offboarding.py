@@ -102,7 +102,8 @@ class ChangedSetting(msgspec.Struct, frozen=True, kw_only=True):
 class AccessReviewResponse(msgspec.Struct, frozen=True, kw_only=True):
     """The credentials of a person, token or team, and the certificates whose private keys they may have.
 
-    - `downloadable_keys`: certificates with a server-generated key that they could have downloaded.
+    - `downloadable_keys`: certificates with a server-generated key that they could have downloaded, or with a key on
+      a host that one of their tokens belongs to.
     - `own_keys`: certificates that they have requested with a key of their own.
     - `pending_csrs`: CSRs for a key of their own that wait for an imported certificate. An offboarding cancels them.
     - `deleted_certificates`: certificates of both kinds that were deleted without revocation, and are still valid.

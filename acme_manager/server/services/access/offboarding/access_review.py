@@ -19,6 +19,7 @@ from acme_manager.domain.access.origin import Person
 from acme_manager.domain.access.pattern_index import PatternIndex
 from acme_manager.domain.access.token import Scope, Token
 from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.custody import MANAGED_KEY_HOLDERS
 from acme_manager.domain.certificates.identity import is_same_certificate
 from acme_manager.domain.relations import Relation
 from acme_manager.server.services.access.install_commands import InstallCommands, OpenInstallCommand
@@ -114,7 +115,8 @@ class ObtainedCredentials:
 class AccessReview:
     """The credentials of a person, token or team, and the certificates whose private keys they may have.
 
-    - `downloadable_keys`: certificates with a key that they have downloaded, or could have downloaded.
+    - `downloadable_keys`: certificates with a key that they have downloaded, or could have downloaded, and the
+      certificates whose host keys belong to their tokens. A replacement of the key ends their access to both kinds.
     - `own_keys`: certificates that they have requested with a key of their own.
     - `pending_csrs`: CSRs for a key of their own that wait for an imported certificate.
     - `deleted_certificates`: certificates of both kinds that were deleted without revocation, and are still valid.
@@ -256,7 +258,9 @@ class AccessReviewer:
         everything = [CertificateAccessFilter(owner)]
         token_ids = {token.id for token in tokens}
         token_ids.update(token_id for token_id, token_owner in history.owner_by_token.items() if token_owner == owner)
-        review = await self._find_keys(credentials, history, token_ids, server_keys=everything, own_keys=everything)
+        review = await self._find_keys(
+            credentials, history, token_ids, server_keys=everything, own_keys=everything, host_keys=everything
+        )
         has_keys = review.downloadable_keys or review.own_keys or review.pending_csrs or review.deleted_certificates
         if history.is_complete and not tokens and not has_keys and self.deps.state.teams.get(owner) is None:
             raise NotFound(f"there is no team '{owner}', and no token or certificate has this owner: check the name")
@@ -345,21 +349,29 @@ class AccessReviewer:
         *,
         server_keys: Iterable[CertificateAccessFilter],
         own_keys: Iterable[CertificateAccessFilter],
+        host_keys: Iterable[CertificateAccessFilter] = (),
     ) -> AccessReview:
-        """Complete a review with the downloaded keys, and with what the filters select now or before a transfer."""
+        """Complete a review with the downloaded keys, and with what the filters select now or before a transfer.
+
+        The host keys of the tokens count too. A request or an edit gives nobody a host key.
+        """
         with_server_key = _CertificateSelection(history.former_keys)
         await with_server_key.add_filters(server_keys)
         with_csr = _CertificateSelection(history.former_keys)
         await with_csr.add_filters(own_keys)
+        with_host_key = _CertificateSelection(history.former_keys)
+        await with_host_key.add_filters(host_keys)
         downloaded = DownloadedKeys()
 
         def has_downloadable_key(certificate: Certificate) -> bool:
-            return downloaded.includes(certificate) or (
-                certificate.is_key_on_server and with_server_key.includes(certificate)
-            )
+            if downloaded.includes(certificate):
+                return True
+            if certificate.key_token:
+                return certificate.key_token in token_ids or with_host_key.includes(certificate)
+            return certificate.is_key_on_server and with_server_key.includes(certificate)
 
         def has_own_key(certificate: Certificate) -> bool:
-            return not certificate.is_key_on_server and with_csr.includes(certificate)
+            return certificate.key_holder not in MANAGED_KEY_HOLDERS and with_csr.includes(certificate)
 
         def is_selected(certificate: Certificate) -> bool:
             return has_downloadable_key(certificate) or has_own_key(certificate)
