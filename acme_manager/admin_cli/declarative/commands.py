@@ -57,8 +57,8 @@ _plan_options = combine_options(
         "--prune",
         is_flag=True,
         help="Also delete the issuers, DNS credentials, teams, named tokens, endpoints and certificates with "
-        "server-generated keys that no file has. A section that all files omit is not pruned. "
-        "Deleting a team revokes all its tokens.",
+        "server-generated keys that no file has. Certificates with host keys, and a section that all files omit, are "
+        "not pruned. Deleting a team revokes all its tokens.",
     ),
     _owner_option("Change and prune only this owner's resources, and refuse declarations for other owners."),
     click.option("--out", metavar="PLAN", help="Save the plan in this file, for 'apply --plan'."),
@@ -85,9 +85,13 @@ def export(session: Session, output: str | None, owners: Sequence[str]) -> None:
 
     Resources are issuers, DNS credentials, teams, named tokens, certificates and endpoints.
 
-    The file has no secrets. It leaves out tokens without a name, and the certificates of agents, ACME clients and
-    others that hold their own keys. A read-only API key is enough. An API token exports the certificates and
-    endpoints of its owner. Issuers and DNS credentials in config.yml are not exported.
+    The file has no secrets. It leaves out tokens without a name, imported certificates, and the certificates that an
+    agent's configuration, an ACME client or anyone else requests with a CSR. A read-only API key is enough. An API
+    token exports the certificates and endpoints of its owner. Issuers and DNS credentials in config.yml are not
+    exported.
+
+    The certificates that an install command or 'sync' has ordered are exported, but not the location of their keys.
+    If such a certificate is missing, 'apply' creates it with a key on the server.
     """
     import json
 

@@ -23,7 +23,7 @@ from acme_manager.admin_cli.declarative.model import (
     Kind,
 )
 from acme_manager.admin_cli.declarative.parser import Declaration
-from acme_manager.admin_cli.declarative.pruning import plan_deletions
+from acme_manager.admin_cli.declarative.pruning import is_prunable, plan_deletions
 from acme_manager.admin_cli.declarative.restorable import add_restore_notes
 from acme_manager.admin_cli.declarative.server_check import CheckedDeclaration, CheckResults, check_declarations
 from acme_manager.admin_cli.declarative.server_settings import fill_omitted_issuer_keys
@@ -60,8 +60,9 @@ def compute_plan(client: ApiClient, request: PlanRequest) -> Plan:
     if CERTIFICATE.section in existing:
         results = _check_again_with_kept_chains(client, results, existing[CERTIFICATE.section])
     undeclared = list(_find_undeclared(request, existing, results.checked))
+    prunable = [(kind, resource) for kind, resource in undeclared if is_prunable(kind, resource)]
     if request.prune:
-        results = _check_again_with_deletions(client, results, undeclared)
+        results = _check_again_with_deletions(client, results, prunable)
     mistakes = [mistake for checked in results.checked for mistake in checked.list_mistakes()]
     mistakes += _find_owners_outside_limit(request, results.checked)
     mistakes += _find_duplicates(results.checked)
@@ -80,7 +81,7 @@ def compute_plan(client: ApiClient, request: PlanRequest) -> Plan:
                 )
     if request.prune:
         tokens = existing.get(TOKEN.section, ExistingResources((), ()))
-        changes += plan_deletions(undeclared, tokens, declarations, client.context.token)
+        changes += plan_deletions(prunable, tokens, declarations, client.context.token)
     deleted = {(change.kind.noun, change.name) for change in changes if change.action == "delete"}
     left = [(kind, resource.name) for kind, resource in undeclared if (kind.noun, resource.name) not in deleted]
     changes = add_restore_notes(client, changes)

@@ -8,9 +8,17 @@ from contextlib import suppress
 
 from acme_manager.admin_cli.declarative.changes import Change
 from acme_manager.admin_cli.declarative.mistakes import InvalidFile
-from acme_manager.admin_cli.declarative.model import TEAM, TOKEN, Kind
+from acme_manager.admin_cli.declarative.model import CERTIFICATE, TEAM, TOKEN, Kind
 from acme_manager.admin_cli.declarative.parser import Declaration
 from acme_manager.admin_cli.declarative.server_state import ExistingResource, ExistingResources
+
+
+def is_prunable(kind: Kind, resource: ExistingResource) -> bool:
+    """Return False for a certificate with a host key.
+
+    No file can create such a certificate, and each further host of a declared site orders its own.
+    """
+    return not (kind is CERTIFICATE and resource.record.get("key_token"))
 
 
 def plan_deletions(

@@ -107,7 +107,7 @@ def _fetch_records(client: ApiClient, kind: Kind) -> list[JsonObject]:
 
 
 def _can_describe(kind: Kind, record: JsonObject) -> bool:
-    """Return False for unnamed tokens, tokens of hosts, and certificates whose key or renewal is not the server's."""
+    """Return False for unnamed tokens, tokens of hosts, and certificates whose key or renewal others manage."""
     if not kind.has_owner:
         return bool(record["source"] == "storage")  # not in config.yml
     if kind is TOKEN:

@@ -143,3 +143,12 @@ async def test_queued_edit_with_a_repeated_csr_survives_a_renewal(site):
     await site.world.send("POST", "/renew")
     assert site.world.certificate.csr != edited.csr
     assert services.certificates.actions.find_changes_requiring_reissue(caller, queued.params) == ["san"]
+
+
+async def test_prune_keeps_an_undeclared_certificate_until_its_key_is_on_the_server(site):
+    file = site.world.folder / "certificates.yml"
+    file.write_text("version: 1\ncertificates: []\n")
+    output = await site.cli(f"apply -f {file} --prune --yes --allow-in-use")
+    assert f"left on the server: certificate alice/test/{SHOP}" in output
+    await site.world.send("POST", "/move-key", to="server")
+    assert "1 to delete" in await site.cli(f"diff -f {file} --prune", 1)
