@@ -18,7 +18,7 @@ from acme_manager.agent.setup.journal.changes import PUBLIC_RELAY
 from acme_manager.agent.setup.journal.recording import CommandRecorder
 from acme_manager.agent.setup.obtain.model import Attempt, RequestSession, WantedCertificate
 from acme_manager.agent.setup.obtain.order_limits import split_into_requests
-from acme_manager.agent.setup.obtain.routes import add_order_routes, describe_manual_forwarding
+from acme_manager.agent.setup.obtain.routes import add_order_routes, describe_manual_forwarding, is_forwarded_manually
 from acme_manager.agent.setup.transaction.interruption import Interruption, defer_interruption
 from acme_manager.common.errors import AcmeManagerError, Conflict
 from acme_manager.domain.certificates.certificate import Certificate
@@ -66,13 +66,15 @@ class _Phase:
     def _route(self, attempts: Sequence[Attempt]) -> None:
         """Add the routes that the orders need.
 
-        On a host without the relay, a certificate is held back once. The next order shows whether forwarding works.
+        On a host without the relay, a certificate is held back until its challenges are forwarded. A retry of the same
+        request orders anyway, because another machine may forward the challenges.
         """
         unrouted = []
         for attempt in attempts:
             instructions = self._describe_forwarding(attempt)
             if instructions and attempt.wanted.key not in self._request.results:
-                attempt.failure = instructions
+                if not is_forwarded_manually(self._facts, attempt.wanted.route_names):
+                    attempt.failure = instructions
             elif attempt.wanted.route_names and not instructions:
                 unrouted.append(attempt)
         if unrouted:

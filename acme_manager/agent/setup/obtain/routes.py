@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from acme_manager.agent.setup.apply.routes import adding_route
 from acme_manager.agent.setup.challenges.relay_service import RelaySocket, enable_relay
-from acme_manager.agent.setup.challenges.route_check import find_unrouted_names
+from acme_manager.agent.setup.challenges.route_check import find_unrouted_names, probe_routes_once
 from acme_manager.agent.setup.challenges.routes import advise_on_left_out_names, format_manual_route
 from acme_manager.agent.setup.enrollment.enroller import HostEnroller
 from acme_manager.agent.setup.facts import HostFacts
@@ -31,6 +31,13 @@ def describe_manual_forwarding(facts: HostFacts, host: HostEnroller, names: Sequ
     if server:
         return f"{obstacle}.\n{format_manual_route(server, names, host.url)}"
     return f"{obstacle}.\nForward {ACME_CHALLENGE_PATH} from port 80 to {host.url}, or use DNS-01."
+
+
+def is_forwarded_manually(facts: HostFacts, names: Sequence[str]) -> bool:
+    """Return True if the challenges of these names already reach the server from this host."""
+    server = facts.web_servers.on_port_80
+    change = facts.web_servers.predict_route_change(server, (), add=names) if server else None
+    return not probe_routes_once(names, change)
 
 
 def add_order_routes(

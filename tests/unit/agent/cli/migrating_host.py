@@ -104,6 +104,7 @@ class MigratingHost:
         self.sites = root / "etc/nginx/sites"
         self.http_server: WebServerDriver | None = nginx.WEB_SERVER
         self.relay_obstacle = ""
+        self.manually_forwarded_names = set()
         self.unrouted: dict[str, str] = {}
         self.rejected_text = ""  # fails nginx's configuration test
         self.uninstallable = ""
@@ -255,6 +256,7 @@ class MigratingHost:
             "is_relay_enabled": lambda _, socket: get_marker(socket).exists(),
             "enable_relay": lambda _, socket: get_marker(socket).touch(),
             "disable_relay": lambda _, socket: get_marker(socket).unlink(missing_ok=True),
+            "probe_routes_once": lambda names, _: set(names) - self.manually_forwarded_names,
             "find_unrouted_names": lambda names, *_: {
                 name: self.unrouted[name] for name in self.unrouted.keys() & names
             },

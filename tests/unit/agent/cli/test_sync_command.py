@@ -125,6 +125,20 @@ def test_failed_order_for_a_name_that_reaches_only_this_host_leaves_nothing_behi
     assert (list_states(result), result["changed"], host.read_files()) == ({"new.test": "failed"}, False, files)
 
 
+def test_host_without_the_relay_orders_once_the_challenges_are_forwarded(host):
+    host.relay_obstacle = "the relay needs systemd"
+    propose_sites(host, "new.test")
+    host.sync()
+    confirm(host)
+    assert (list_states(host.sync()), host.list_ordered_names()) == ({"new.test": "failed"}, [])
+    assert "proxy_pass" in host.output
+
+    host.manually_forwarded_names = {"new.test"}
+    host.sync()
+    confirm(host)
+    assert list_states(host.sync()) == {"new.test": "done"}
+
+
 def test_replaced_proposal_is_not_taken_for_a_refusal(host):
     propose_sites(host, "first.test")
     host.sync()

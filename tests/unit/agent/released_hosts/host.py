@@ -148,6 +148,7 @@ class Host:
             "find_unrouted_names": lambda *_: {},
             "is_address_in_use": lambda _address: False,
             "list_listening_addresses": list_listening_addresses,
+            "probe_routes_once": lambda names, _: names,
             "verify_served_certificate": verify_served_certificate,
         }
         for name, fake in fakes.items():
