@@ -189,7 +189,8 @@ def _resolve_api_token(flags: AgentFlags, environ: Mapping[str, str]) -> tuple[s
         return token, (
             f"the token is read from {flags.token_file}: write a valid token to that file, and the next run uses it. "
             "If an install command set up this host, run a new command from `acme-manager host add CERTIFICATE` "
-            "instead, or from `acme-manager host add --domain NAMES` if the server has lost the certificate too"
+            "instead, or from `acme-manager host add --domain NAMES` if this host has generated the key, or if the "
+            "server has lost the certificate too"
         )
     if credential is not None and has_credential:
         token = _read_token_file("CREDENTIALS_DIRECTORY", credential)

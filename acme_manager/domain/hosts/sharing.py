@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shlex
 
+from acme_manager.domain.alerts.advice import Steps, fill_argument
 from acme_manager.domain.certificates.certificate import SERVER_OWNER, Certificate
 from acme_manager.domain.certificates.custody import CertificateAction, Renewer
 
@@ -11,6 +12,11 @@ from acme_manager.domain.certificates.custody import CertificateAction, Renewer
 def is_shareable(certificate: Certificate) -> bool:
     """Return True if the server has the certificate's private key, and may send the key to hosts."""
     return certificate.permits(CertificateAction.SHARE) and certificate.owner != SERVER_OWNER
+
+
+def adapt_steps_to_host_keys(steps: Steps, owner: str) -> Steps:
+    """Return the steps with install commands that name no certificate, so that the host orders for its own keys."""
+    return fill_argument(steps, "host add CERTIFICATE", f"host add --owner {shlex.quote(owner)}")
 
 
 def format_key_move_advice(certificate: Certificate) -> str:

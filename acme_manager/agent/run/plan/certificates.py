@@ -41,7 +41,8 @@ from acme_manager.domain.text.name_lists import format_truncated_name_list
 _OTHER_VERSION_REASON = "the server has a different version of the certificate"
 _GRANT_ADVICE = (
     "To grant access, run the install command from `acme-manager host add CERTIFICATE` here, or, for a token that you "
-    "created, `acme-manager token update TOKEN_ID --install CERTIFICATE` with each certificate of this host"
+    "created, `acme-manager token update TOKEN_ID --install CERTIFICATE` with each certificate of this host. For a "
+    "key that this host has generated, use `acme-manager host add` without a certificate"
 )
 
 

@@ -45,6 +45,9 @@ async def test_revoked_token_leads_to_an_install_command_that_takes_over_the_cer
     site.advance(hours=2)
     _, commands = await get_only_alert(site)
     assert commands == ["acme-manager host add --owner alice"]
+    output = await site.cli(f"certificate show {SHOP}")
+    assert "host add --owner alice" in output
+    assert "host add alice/" not in output
 
 
 @pytest.mark.parametrize("fix", ["delete", "rebuild"])
@@ -58,3 +61,12 @@ async def test_certificate_of_a_removed_host_is_reported_until_it_is_deleted_or_
     else:
         await site.world.install("rebuilt")
     assert await site.list_alerts() == []
+
+
+async def test_refused_agent_gets_an_install_command_without_a_certificate(site):
+    await site.api.harness.tokens.rotate_secret(site.world.certificate.key_token)
+    for _ in range(2):
+        site.advance(minutes=15)
+        await site.host.run()
+    (alert,) = (alert for alert in await site.get("alerts") if "refused repeatedly" in alert["title"])
+    assert "acme-manager host add --domain NAMES" in [step.get("command") for step in alert["steps"]]

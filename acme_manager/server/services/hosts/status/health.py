@@ -11,6 +11,7 @@ from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.certificates.titles import build_host_page_url, format_certificate_title
 from acme_manager.domain.health.health import HealthProblem, HealthReason, SubjectKind, evaluate_health
 from acme_manager.domain.health.reasons import ReasonCode
+from acme_manager.domain.hosts.sharing import adapt_steps_to_host_keys
 from acme_manager.server.services.hosts.reports.record import HostReport
 from acme_manager.server.services.hosts.status.outages import HostOutage, OutagePhase
 
@@ -64,10 +65,13 @@ def _build_reason(outage: HostOutage, code: ReasonCode, message: str, runbook_ke
     prediction = outage.prediction
     has_known_start = outage.phase in {OutagePhase.PAST, OutagePhase.FUTURE} and prediction.at > 0
     arguments = {"HOST": prediction.host, "CERTIFICATE": prediction.certificate}  # any viewer may read a reason
+    steps = get_runbook_entry(runbook_key).steps
+    if outage.has_agent_key:
+        steps = adapt_steps_to_host_keys(steps, prediction.host_owner)
     return HealthReason(
         code=code,
         message=message,
-        steps=fill_arguments(get_runbook_entry(runbook_key).steps, arguments),
+        steps=fill_arguments(steps, arguments),
         runbook_key=runbook_key,
         outage_at=datetime.fromtimestamp(min(prediction.at, _LATEST_UNIX_TIME), UTC) if has_known_start else None,
         is_outage=not has_known_start and outage.phase is not OutagePhase.UNKNOWN,

@@ -48,6 +48,7 @@ class HostOutage(msgspec.Struct, frozen=True):
     refusal: Refusal | None = None
     is_unreported: bool = False  # the host still reports, but not this certificate
     failed_deployment: HostDeploymentStatus | None = None  # as a current report shows it
+    has_agent_key: bool = False  # no other token can install the certificate
 
     @property
     def sort_key(self) -> tuple[int, float]:
@@ -93,6 +94,7 @@ class HostOutagePredictor(msgspec.Struct, frozen=True, kw_only=True):
                     outage,
                     is_unreported=self._is_unreported(installed),
                     failed_deployment=status if is_failure_current else None,
+                    has_agent_key=bool(facts.certificate.key_token),
                 )
 
     def _predict_for_deleted_certificate(self, key: str, installed: InstalledCertificate) -> Iterator[HostOutage]:

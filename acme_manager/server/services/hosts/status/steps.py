@@ -9,6 +9,7 @@ from acme_manager.domain.alerts.advice import AdviceStep, Steps, build_text_step
 from acme_manager.domain.alerts.runbook import get_runbook_entry
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 from acme_manager.domain.hosts.legacy_reports import shorten_failed_reload
+from acme_manager.domain.hosts.sharing import adapt_steps_to_host_keys
 from acme_manager.domain.hosts.sites import SiteStatus
 from acme_manager.domain.text.sentences import punctuate
 from acme_manager.server.services.hosts.reports.verified_sites import list_site_names
@@ -72,8 +73,8 @@ def choose_steps(fault: HostFault, *, may_name_token: bool) -> Steps:
         steps = fill_argument(steps, "SITE", shlex.join(names[0] for names in sites if names))
     if host.has_only_trust_targets:
         steps = fill_argument(steps, "CERTIFICATE", "--target TARGET --issuer ISSUER")
-    if any(deployment.has_agent_key for deployment in host.managed_deployments):  # the host orders for new keys
-        steps = fill_argument(steps, "host add CERTIFICATE", f"host add --owner {shlex.quote(host.owner)}")
+    if any(deployment.has_agent_key for deployment in host.managed_deployments):
+        steps = adapt_steps_to_host_keys(steps, host.owner)
     arguments = {"HOST": host.name}
     deployment = fault.deployment or next(iter(host.managed_deployments), None)
     if deployment is not None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from datetime import datetime
 from functools import partial
 
 from acme_manager.common.util.concurrency import CooperativeIterator
@@ -16,6 +15,7 @@ from acme_manager.domain.endpoints.endpoint import AutomaticEndpoint
 from acme_manager.domain.endpoints.state import AddressResult, EndpointProblemCode
 from acme_manager.domain.endpoints.status import EndpointStatus, build_endpoint_alert_key, describe_endpoints
 from acme_manager.domain.health.health import HealthLevel, HealthProblem, SubjectKind, evaluate_health
+from acme_manager.domain.hosts.sharing import adapt_steps_to_host_keys
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.server.services.monitoring.alerts.node_state import NodeState
@@ -69,7 +69,7 @@ def _iter_problems(status: EndpointStatus, subject: Subject, state: NodeState) -
             group=" ".join((group, *addresses)),
             notified_as=group,
             facts=status,
-            describe=partial(_describe, now, addresses),
+            describe=partial(_describe, state, addresses),
         )
 
 
@@ -101,7 +101,8 @@ def _list_addresses_without_agent(code: str, status: EndpointStatus, state: Node
     return sorted({result.address for result in results if result.address in faulty and has_old_version(result)})
 
 
-def _describe(now: datetime, addresses: Sequence[str], problems: Sequence[Problem], _reader: Reader) -> AlertText:
+def _describe(state: NodeState, addresses: Sequence[str], problems: Sequence[Problem], _reader: Reader) -> AlertText:
+    now = state.now
     code = problems[0].code
     statuses = select_facts(problems, EndpointStatus)
     if not addresses:
@@ -111,6 +112,9 @@ def _describe(now: datetime, addresses: Sequence[str], problems: Sequence[Proble
         cause += " No agent reports this fault."
     text = describe_endpoints(code, statuses, now, cause=cause, case=_NO_AGENT_CASE)
     first_key, *other_keys = dict.fromkeys(key for status in statuses for key in status.certificate_keys)
+    for certificate in map(state.cluster_state.certificates.get, (first_key, *other_keys)):
+        if certificate is not None and certificate.key_token:  # one command covers all sites of the machine
+            return text.with_advice(text.reason, adapt_steps_to_host_keys(text.steps, certificate.owner))
     if other_keys:
         repetition = AdviceStep(f"Repeat this step for {format_truncated_name_list(other_keys)}.")
         text = text.with_advice(text.reason, (*text.steps[:-1], repetition, text.steps[-1]))

@@ -37,7 +37,7 @@ async def find_refused_agents(state: NodeState) -> Sequence[Problem]:
             if token_id in host.former_senders:
                 continue
             hosts_by_token[token_id].append(host.report.host)
-            certificate_by_token[token_id] = _find_managed_certificate(state, host)
+            certificate_by_token[token_id] = _find_certificate_to_install(state, host)
             if find_refusal(host, state.cluster_state.tokens, state.now):
                 alerted_token_ids.add(token_id)
     agents = [agent for agent in agents if agent.token_id not in alerted_token_ids]
@@ -69,10 +69,16 @@ async def find_refused_agents(state: NodeState) -> Sequence[Problem]:
     ]
 
 
-def _find_managed_certificate(state: NodeState, host: HostReport) -> str:
-    """Return the key of the first reported certificate that the server still has; empty if there is none."""
+def _find_certificate_to_install(state: NodeState, host: HostReport) -> str:
+    """Return the key of the first reported certificate that the server still has.
+
+    The result is empty if there is no such certificate, or if the host needs new certificates for its own keys.
+    """
     keys = (installed.build_certificate_key(host.owner) for installed in host.report.certificates)
-    return next((key for key in keys if state.cluster_state.certificates.get(key) is not None), "")
+    certificates = list(filter(None, map(state.cluster_state.certificates.get, keys)))
+    if not certificates or any(certificate.key_token for certificate in certificates):
+        return ""
+    return certificates[0].key
 
 
 def _describe(now: datetime, problems: Sequence[Problem], reader: Reader) -> AlertText:

@@ -9,6 +9,7 @@ from ipaddress import ip_address
 from unittest import mock
 
 import pytest
+from msgspec.structs import force_setattr
 from structlog.testing import capture_logs
 
 from acme_manager.server.services.hosts.name_lookup import HostNameLookup
@@ -109,6 +110,19 @@ async def test_closed_port_needs_an_install_command_only_if_no_host_has_the_cert
         (alert,) = await shop.monitor.list_notified_alerts()
         assert alert.key == "endpoint_unreachable alice"
         assert alert.steps[0].command == ("" if has_host else "acme-manager host add alice/shop")
+
+
+async def test_install_command_for_a_host_key_names_no_certificate():
+    async with open_shop() as shop:
+        await shop.report(HTTPS)
+        await shop.check()
+        shop.serve(REFUSED)
+        await shop.check_repeatedly()
+        shop.services.hosts.reports.collection.remove("alice/web1")
+        (certificate,) = shop.monitor.api.harness.state.certificates.records()
+        force_setattr(certificate, "key_token", "token of web1")
+        alerts = {alert.key: alert for alert in await shop.monitor.list_notified_alerts()}
+        assert alerts["endpoint_unreachable alice"].steps[0].command == "acme-manager host add --owner alice"
 
 
 async def test_destination_keeps_its_time_to_apply_a_version():
