@@ -10,6 +10,7 @@ from acme_manager.common.errors import TokenNotFound
 from acme_manager.common.util.concurrency import run_in_thread_if
 from acme_manager.domain.access.restrictions import allows_issuer
 from acme_manager.domain.access.token import Scope, Token
+from acme_manager.domain.access.token_versions import get_token_audit_fields
 from acme_manager.domain.audit.changes import describe_field_changes
 from acme_manager.domain.certificates.certificate import IMPORTED_ISSUER
 from acme_manager.domain.certificates.names import normalize_for_search
@@ -27,7 +28,6 @@ from acme_manager.server.services.access.tokens.validation import (
     normalize_token_params,
     reject_view_scope_change,
 )
-from acme_manager.server.services.access.tokens.versions import get_token_audit_fields
 from acme_manager.server.services.impact.model import Impact, build_missing_impact
 
 

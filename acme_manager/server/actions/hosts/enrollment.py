@@ -20,6 +20,7 @@ from acme_manager.common.tls_probe.handshake import is_ip_address
 from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.access.invitation_code import InvitationCode
 from acme_manager.domain.access.token import Token
+from acme_manager.domain.access.token_versions import get_token_audit_fields
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.audit.changes import describe_field_changes
 from acme_manager.domain.certificates.certificate import SERVER_OWNER, Certificate, CertificateId
@@ -46,7 +47,6 @@ from acme_manager.server.services.access.install_commands import (
     build_new_host_subject,
 )
 from acme_manager.server.services.access.invitations import LEAKED_INSTALL_COMMAND_ADVICE, Invitation
-from acme_manager.server.services.access.tokens.versions import get_token_audit_fields
 from acme_manager.server.services.hosts.access.enrollment import EnrollingHost
 from acme_manager.server.services.hosts.reports.machines import Agent
 from acme_manager.server.services.hosts.reports.record import UNVERIFIED_AFTER, HostReport

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from acme_manager.common.errors import Conflict, InvalidRequest, NotFound
 from acme_manager.domain.access.sync_permission import SyncPermission
 from acme_manager.domain.access.token import Token
+from acme_manager.domain.access.token_versions import get_token_audit_fields
 from acme_manager.domain.audit.changes import describe_field_changes
 from acme_manager.domain.audit.subjects import build_owned_subject
 from acme_manager.domain.refs import ObjectKind
@@ -21,7 +22,6 @@ from acme_manager.server.actions.hosts.migrations import (
     require_right_to_order,
 )
 from acme_manager.server.http_server.requests.request import current_request, current_services
-from acme_manager.server.services.access.tokens.versions import get_token_audit_fields
 from acme_manager.server.services.hosts.access.enrollment import EnrollingHost
 
 

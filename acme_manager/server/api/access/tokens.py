@@ -14,6 +14,7 @@ from quart import Blueprint, Response
 from acme_manager.common.errors import EditConflict, Unavailable
 from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.access.token import Scope, Token
+from acme_manager.domain.access.token_versions import compute_token_version
 from acme_manager.domain.hosts.host_report import validate_host_name
 from acme_manager.domain.hosts.machine_id import validate_machine_id
 from acme_manager.domain.refs import ObjectKind, Ref
@@ -60,7 +61,6 @@ from acme_manager.server.http_server.requests.query import SearchParameter, pars
 from acme_manager.server.http_server.requests.request import current_request, current_services
 from acme_manager.server.http_server.responses.json import build_struct_from_attributes, json_response
 from acme_manager.server.http_server.responses.paging import PageQuery, paginate_as_json
-from acme_manager.server.services.access.tokens.versions import compute_token_version
 from acme_manager.server.services.impact.model import Impact
 
 routes = Blueprint("tokens", __name__, url_prefix="/api/v1/token")

@@ -14,11 +14,11 @@ import msgspec
 
 from acme_manager.common.storage import keys
 from acme_manager.domain.access.token import has_token_expired
+from acme_manager.domain.access.token_versions import compute_secret_version
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.hosts.key_exchange import CsrRequest
 from acme_manager.domain.relations import STANDALONE
-from acme_manager.server.services.access.tokens.versions import compute_secret_version
 from acme_manager.server.services.collections.declaration import Declaration, Retention, ShareValues
 from acme_manager.server.services.collections.layouts import Grouped, RecordPerKey
 from acme_manager.server.services.runtime.dependencies import NodeDeps

@@ -31,6 +31,7 @@ from acme_manager.common.errors import (
 )
 from acme_manager.common.portable.object_ids import shorten_id
 from acme_manager.domain.access.token import Token
+from acme_manager.domain.access.token_versions import compute_secret_version
 from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
 from acme_manager.domain.certificates.disclosure import hash_public_key
 from acme_manager.domain.certificates.keys import (
@@ -48,7 +49,6 @@ from acme_manager.domain.hosts.machine_id import is_same_machine
 from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.text.name_lists import format_truncated_name_list
-from acme_manager.server.services.access.tokens.versions import compute_secret_version
 from acme_manager.server.services.activity.attempts import IssuanceAttemptLog
 from acme_manager.server.services.certificate_store.host_csrs import AwaitedCsr, HostCsrStore, NextCsr
 from acme_manager.server.services.hosts.key_holders import KeyHolders

@@ -26,6 +26,7 @@ from acme_manager.domain.access.token import (
     parse_token_lifetime,
     remove_issuer_grants,
 )
+from acme_manager.domain.access.token_versions import compute_secret_version, compute_token_version
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.titles import format_certificate_title
 from acme_manager.domain.refs import ObjectKind, Ref
@@ -47,7 +48,6 @@ from acme_manager.server.services.access.tokens.update_fields import (
     get_sent_installs,
     token_to_params,
 )
-from acme_manager.server.services.access.tokens.versions import compute_secret_version, compute_token_version
 from acme_manager.server.services.impact.model import Impact, ImpactAction
 from acme_manager.server.web.access.token_coverage import restrict_to_chosen_certificates
 from acme_manager.server.web.access.token_forms import (

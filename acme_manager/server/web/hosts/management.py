@@ -24,6 +24,7 @@ from quart import Blueprint, Response
 from acme_manager.common.errors import InvalidRequest, NotFound
 from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.access.token import Token
+from acme_manager.domain.access.token_versions import compute_secret_version
 from acme_manager.domain.certificates.certificate import SERVER_OWNER, Certificate, CertificateId
 from acme_manager.domain.certificates.titles import (
     build_certificate_page_url,
@@ -78,7 +79,6 @@ from acme_manager.server.http_server.middleware import with_audit_action
 from acme_manager.server.http_server.requests.query import DEFAULT_IF_INVALID, parse_query
 from acme_manager.server.http_server.requests.request import current_request, current_services
 from acme_manager.server.http_server.responses.json import stream_json_list
-from acme_manager.server.services.access.tokens.versions import compute_secret_version
 from acme_manager.server.services.hosts.status.evaluator import HostState
 from acme_manager.server.services.hosts.status.queries import HostQuery
 from acme_manager.server.services.issuers.shared_roots import list_other_admitted_issuers

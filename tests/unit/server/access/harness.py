@@ -32,6 +32,7 @@ from acme_manager.domain.access.restrictions import build_administrator_token
 from acme_manager.domain.access.session import OidcIdentity
 from acme_manager.domain.access.team import Team
 from acme_manager.domain.access.token import FULL_ACCESS_SCOPES, Scope, Token, encode_bearer_token, hash_secret
+from acme_manager.domain.access.token_versions import compute_secret_version
 from acme_manager.domain.bulk_operations.operation import BulkOperationKind
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.keys import compute_ari_certificate_id
@@ -48,7 +49,6 @@ from acme_manager.domain.request_bodies import OperationParams, RenewParams, Tok
 from acme_manager.server.acme_server.clients import CA_METADATA_PREFIX
 from acme_manager.server.acme_server.eab_key_id import EabKeyId
 from acme_manager.server.services.access.install_commands import InstallCommandCreator
-from acme_manager.server.services.access.tokens.versions import compute_secret_version
 from acme_manager.server.services.backup.backup import track_backup_outcome
 from acme_manager.server.services.certificate_store.archive import compute_deletion_id
 from acme_manager.server.services.features.imports.uploads import UploadedFile

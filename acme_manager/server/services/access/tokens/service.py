@@ -39,6 +39,7 @@ from acme_manager.domain.access.token import (
     token_from_json,
     verify_token_secret,
 )
+from acme_manager.domain.access.token_versions import compute_secret_version, compute_token_version
 from acme_manager.domain.certificates.certificate import SERVER_OWNER, Certificate
 from acme_manager.domain.refs import Ref
 from acme_manager.domain.relations import Relation
@@ -65,7 +66,6 @@ from acme_manager.server.services.access.tokens.validation import (
     parse_renewal_period,
     parse_requested_lifetime,
 )
-from acme_manager.server.services.access.tokens.versions import compute_secret_version, compute_token_version
 from acme_manager.server.services.access.tokens.writer import TokenPathListing, TokenWriter, is_same_token
 from acme_manager.server.services.access.users.store import UserDirectory
 from acme_manager.server.services.runtime.dependencies import NodeDeps

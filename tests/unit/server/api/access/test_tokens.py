@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from acme_manager.domain.access.token import Scope
-from acme_manager.server.services.access.tokens.versions import compute_secret_version
+from acme_manager.domain.access.token_versions import compute_secret_version
 from tests.fakes.storage import MemoryStorage
 from tests.unit.server.api.audit.helpers import audited
 from tests.unit.server.api.harness import ADMIN, Api, open_api
