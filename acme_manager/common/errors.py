@@ -121,7 +121,7 @@ class OperationInProgress(Conflict):
 
 
 class ChangePending(OperationInProgress):
-    """A request lacks the changes of an order that waits for its host, which can take days."""
+    """A request conflicts with an order that waits for its host, which can take days."""
 
 
 class KeyHolderWithoutToken(Conflict):
@@ -484,9 +484,13 @@ class OrderInProgress(IssuerUnavailable):
 
 
 class OrderWaitsForHost(OrderInProgress):
-    """An order continues once the host that holds the certificate's key has sent a CSR."""
+    """An order continues once the host that holds the certificate's key has sent a CSR. `wait` is a CsrWait."""
 
     runbook_key = "waiting for CSR"
+
+    def __init__(self, message: str, retry_after: float, wait: msgspec.Struct) -> None:
+        super().__init__(message, retry_after)
+        self.wait = wait
 
 
 class RevocationPending(IssuerUnavailable):

@@ -29,6 +29,7 @@ class Change(NamedTuple):
     impact: JsonObject | None = None  # the server's analysis, for a change that takes something away
     required_secrets: Sequence[str] = ()  # the fields that `--secret-dir` must have
     required_deletions: Sequence[str] = ()  # the resources of this kind that have to free their quota first
+    cancels_order: bool = False  # of a pending edit that the declaration lacks
 
     @property
     def creates_secret(self) -> bool:

@@ -11,7 +11,7 @@ from typing import Literal, NamedTuple
 from acme_manager.admin_cli.api.client import ORDER_TIMEOUT_SECONDS, ApiClient, build_path
 from acme_manager.admin_cli.api.session import Session
 from acme_manager.admin_cli.commands.certificates.lookup import CertificateRef
-from acme_manager.admin_cli.commands.certificates.order import WaitingForHost, explain_csr_wait
+from acme_manager.admin_cli.commands.certificates.order import WaitingForHost, cancel_running_order, explain_csr_wait
 from acme_manager.admin_cli.declarative.changes import Change
 from acme_manager.admin_cli.declarative.impacts import list_lost_names
 from acme_manager.admin_cli.declarative.model import CERTIFICATE, ENDPOINT, ISSUER, TEAM, TOKEN, Kind
@@ -330,7 +330,10 @@ def _change_certificate(client: ApiClient, change: Change, version_after_rename:
         body["moved_from"] = moved_from
     if list_lost_names(change):  # as the plan has shown
         body["allow_in_use"] = True
-    with explain_csr_wait(client, CertificateRef.from_json(change.existing.record)):
+    reference = CertificateRef.from_json(change.existing.record)
+    if change.cancels_order:
+        cancel_running_order(client, reference)
+    with explain_csr_wait(reference):
         client.request(
             "PUT", "/certificate", query=query, body=body, headers=headers, timeout_seconds=ORDER_TIMEOUT_SECONDS
         )

@@ -224,7 +224,7 @@ def _plan_declaration(
         yield Change("rename", kind, name, declaration.settings, existing=existing, note="; ".join(notes))
     changed_keys = [field.key for field in kind.fields if field.api_key in result["changed_fields"]]
     if not result["replaces"]:
-        if changed_keys:
+        if changed_keys or result.get("cancelled_changes"):
             note = "; ".join(result.get("warnings", ())) if kind is ISSUER else ""
             yield Change("update", kind, name, declaration.settings, changed_keys, existing, note)
         return
@@ -242,6 +242,10 @@ def _add_requirements(change: Change, checked: CheckedDeclaration) -> Change:
     if deletions and change.action in {"create", "rename"}:
         note = f"first deletes {', '.join(deletions)}, because the quota is full"
         return change._replace(required_deletions=deletions, note="; ".join(filter(None, [change.note, note])))
+    cancelled_changes = checked.result.get("cancelled_changes")
+    if cancelled_changes and change.action != "rename":
+        note = f"cancels a pending edit: {', '.join(cancelled_changes)}"
+        return change._replace(cancels_order=True, note="; ".join(filter(None, [change.note, note])))
     fields = checked.result.get("required_secrets")
     return change._replace(required_secrets=fields, note=f"needs {', '.join(fields)}") if fields else change
 

@@ -160,6 +160,11 @@ class AuditOrigin(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     cause: str = ""
     on_behalf_of: str = ""
 
+    @property
+    def token_id(self) -> str:
+        """The ID of the actor's token; empty for other actors."""
+        return self.actor.removeprefix("token ") if self.actor.startswith("token ") else ""
+
     def to_entry_fields(self) -> dict[str, str]:
         """Return the fields that an AuditRecord has too."""
         fields = msgspec.structs.asdict(self)

@@ -245,6 +245,13 @@ class BulkOperation:
             on_behalf_of=self.created_by.partition(", request ")[0],
         )
 
+    @property
+    def renewal_reason(self) -> str:
+        """The reason of the orders that this operation starts."""
+        if self.kind is BulkOperationKind.REPLACE:  # often of a single certificate
+            return f"key replacement (operation {self.id})"
+        return f"bulk operation {self.id}: {self.kind}"
+
     def is_pending_for(self, certificate: Certificate, state: RenewalState) -> bool:
         """Return whether the operation still has to process a certificate."""
         started_at = self.started_at
@@ -396,12 +403,7 @@ def compute_bulk_requirements(
     ]
     leaks = [operation for operation in pending if operation.reason is RevocationReason.keyCompromise]
     earliest = min(renewing, key=lambda operation: operation.compute_scheduled_time(certificate), default=None)
-    if earliest is None or hold_reason:
-        force_reason = ""
-    elif earliest.kind is BulkOperationKind.REPLACE:  # often of a single certificate
-        force_reason = f"key replacement (operation {earliest.id})"
-    else:
-        force_reason = f"bulk operation {earliest.id}: {earliest.kind}"
+    force_reason = "" if earliest is None or hold_reason else earliest.renewal_reason
     return RenewalRequirements(
         force_reason=force_reason,
         scheduled_at=earliest.compute_scheduled_time(certificate) if earliest else 0,

@@ -104,6 +104,7 @@ class DeclarationResultResponse(msgspec.Struct, frozen=True, kw_only=True):
     - `moved_from`: the ID from which the object has yet to be renamed. The other fields then describe that object.
     - `required_secrets`: the secret fields without which an issuer or DNS credentials can't be saved.
     - `required_deletions`: the planned deletions that have to come first, because the owner's quota is full.
+    - `cancelled_changes`: the changes of a pending edit that the declaration lacks. Cancel that edit's order first.
     - `warnings`: signs of a mistake that the server would accept, such as a new owner without a team.
     """
 
@@ -114,6 +115,7 @@ class DeclarationResultResponse(msgspec.Struct, frozen=True, kw_only=True):
     moved_from: str
     required_secrets: list[str]
     required_deletions: list[str]
+    cancelled_changes: list[str]
     warnings: list[str]
     errors: list[DeclarationErrorResponse]
 
@@ -238,6 +240,7 @@ async def _check_secrets_and_build_results(
                 moved_from=result.moved_from,
                 required_secrets=result.required_secrets,
                 required_deletions=result.required_deletions,
+                cancelled_changes=result.cancelled_changes,
                 warnings=result.warnings,
                 errors=errors,
             )

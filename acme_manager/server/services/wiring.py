@@ -407,6 +407,7 @@ def _build_administration(
         remove_approval_requests=approvals.remove_owner_requests,
         acme_clients=acme_clients,
         analyze_revocations=analyze_revocations,
+        cancel_waiting_orders=core.orders.cancellation.cancel_waiting_orders,
     )
     deps.tasks.add_subscriptions(approvals.subscribed)
     sync_permissions = build_sync_permissions(deps, core, access)

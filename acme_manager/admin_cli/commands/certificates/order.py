@@ -50,14 +50,19 @@ def cancel_order(session: Session, /, yes: bool, **selection: Any) -> None:
         if not attempts or attempts[0]["outcome"] != "running":
             raise CliError(f"{reference.label} has no running order")
     confirm_action(session, f"Cancel the order of {reference.label}", yes=yes)
-    session.client.request(
+    cancel_running_order(session.client, reference)
+    session.print_result({"id": reference.id}, f"Cancelled the order of {reference.label}.")
+
+
+def cancel_running_order(client: ApiClient, reference: CertificateRef) -> None:
+    """Cancel a certificate's order, and wait for its cleanup."""
+    client.request(
         "POST",
         "/certificate/cancel-order",
         query={"owner": reference.owner},
         body=reference.body,
         timeout_seconds=ORDER_TIMEOUT_SECONDS,
     )
-    session.print_result({"id": reference.id}, f"Cancelled the order of {reference.label}.")
 
 
 class WaitingForHost(CliError):
@@ -78,20 +83,17 @@ def describe_csr_outlook(wait: JsonObject) -> str:
 
 
 @contextmanager
-def explain_csr_wait(client: ApiClient, reference: CertificateRef) -> Iterator[None]:
+def explain_csr_wait(reference: CertificateRef) -> Iterator[None]:
     """Raise WaitingForHost if the block's request has left an order that waits for a host."""
     try:
         yield
     except ApiError as error:
-        attempts = []
-        if error.problem_type == "order-under-way":
-            with suppress(CliError):  # the token can't read
-                attempts = client.get("/certificate/attempts", reference.query)
-        if not attempts or not attempts[0].get("csr_wait"):
+        wait = error.problem.get("csr_wait")
+        if not wait:
             raise
         raise WaitingForHost(
-            f"the order of {reference.label} is pending: it waits for {describe_csr_wait(attempts[0]['csr_wait'])}",
-            f"{describe_csr_outlook(attempts[0]['csr_wait'])} To cancel the order, run: "
+            f"the order of {reference.label} is pending: it waits for {describe_csr_wait(wait)}",
+            f"{describe_csr_outlook(wait)} To cancel the order, run: "
             f"{format_certificate_command('cancel-order', reference.id)}",
             exit_code=ExitCode.NEEDS_ATTENTION,
         ) from None
@@ -100,7 +102,7 @@ def explain_csr_wait(client: ApiClient, reference: CertificateRef) -> Iterator[N
 @contextmanager
 def follow_order(session: Session, client: ApiClient, reference: CertificateRef) -> Iterator[None]:
     """Show the steps of a certificate's order on a terminal, while the block waits. Raises WaitingForHost."""
-    with explain_csr_wait(client, reference), _show_order_steps(session, client, reference):
+    with explain_csr_wait(reference), _show_order_steps(session, client, reference):
         yield
 
 

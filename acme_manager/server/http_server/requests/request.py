@@ -203,6 +203,10 @@ class ApiRequest(TrioRequest):
         """
         self.audit_action = "approval.request" if pending.new_names or always else AuditSkip.UNCHANGED
         self.audit_detail = " ".join(pending.new_names or [pending.name])
+        self.audit_as_accepted()
+
+    def audit_as_accepted(self) -> None:
+        """Make the audit log record that the request continues, although its response is an error."""
         self.continues_after_response = True
         self.failure = ""
 

@@ -23,6 +23,7 @@ from acme_manager.common import errors
 from acme_manager.common.util.concurrency import flatten_exception_group
 from acme_manager.domain.alerts.advice import Steps, format_advice
 from acme_manager.domain.alerts.runbook import select_steps
+from acme_manager.domain.health.condition import CsrWait
 from acme_manager.domain.limits.sizes import truncate_keeping_final_link, truncate_text
 from acme_manager.domain.orders.causes import classify_issuance_error
 from acme_manager.domain.text.go_json import encode_go_json
@@ -52,6 +53,7 @@ class ProblemDocument(msgspec.Struct, frozen=True, kw_only=True):
     - `issuer_problem`: the CA's own error response.
     - `pending_approvals`: the IDs of the approval requests that must be approved first.
     - `unconfirmed_addresses`: the LAN addresses to send as `confirmed_addresses`, if the server should check them.
+    - `csr_wait`: the CSR for which the request's order waits, which can take days.
     - `nothing_changed`: true if no leader has run the request, so it is safe to repeat. Otherwise missing.
     - `error`, `err`, `owner`, `issuer`, `domain`, `name`: the fields of the Go program's errors.
     """
@@ -74,6 +76,7 @@ class ProblemDocument(msgspec.Struct, frozen=True, kw_only=True):
     issuer_problem: dict[str, Any] = {}
     pending_approvals: tuple[str, ...] = ()
     unconfirmed_addresses: tuple[str, ...] = ()
+    csr_wait: CsrWait | None = None
     nothing_changed: bool = False
 
 
@@ -92,6 +95,8 @@ def build_problem_response(error: BaseException, request: ApiRequest) -> Respons
     request.set_failure(error, kind.title if isinstance(error, errors.NotAuthenticated) else detail)
     if isinstance(error, errors.ApprovalPending):
         request.audit_pending_approval(error)
+    if isinstance(error, errors.OrderWaitsForHost):
+        request.audit_as_accepted()
     document = {
         "type": f"/problems/{kind.slug}",
         "title": kind.title,
@@ -182,6 +187,8 @@ def _build_error_specific_fields(error: BaseException, request: ApiRequest) -> d
         }
     if isinstance(error, errors.ApprovalPending):
         return {"pending_approvals": list(error.ids)}
+    if isinstance(error, errors.OrderWaitsForHost):
+        return {"csr_wait": msgspec.to_builtins(error.wait)}
     if isinstance(error, errors.EditConflict):
         return {"changes": [{"field": change.field, "now": change.now} for change in error.changes]}
     if isinstance(error, errors.IssuanceFailed) and error.problem is not None:

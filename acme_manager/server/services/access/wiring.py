@@ -21,7 +21,11 @@ from acme_manager.server.services.access.offboarding.access_review import (
     TokenUserLookup,
 )
 from acme_manager.server.services.access.offboarding.offboarded_users import OffboardedUsers
-from acme_manager.server.services.access.offboarding.service import PENDING_OFFBOARDINGS, Offboarding
+from acme_manager.server.services.access.offboarding.service import (
+    PENDING_OFFBOARDINGS,
+    Offboarding,
+    WaitingOrderCanceller,
+)
 from acme_manager.server.services.access.pending_requests import PendingRequests
 from acme_manager.server.services.access.restore_review import RestoreReviews
 from acme_manager.server.services.access.sessions.service import WebSessions
@@ -81,6 +85,7 @@ def build_access_services(  # noqa: PLR0913 one parameter for each dependency
     remove_approval_requests: Callable[[str], Awaitable[None]],
     acme_clients: AcmeClientAdministration,
     analyze_revocations: RevocationAnalyzer,
+    cancel_waiting_orders: WaitingOrderCanceller,
 ) -> AccessServices:
     """Build the remaining access services, and bundle them with the parts that were built earlier."""
     context = deps.context
@@ -158,6 +163,7 @@ def build_access_services(  # noqa: PLR0913 one parameter for each dependency
             audit=audit,
             pending=PendingRequests(deps, PENDING_OFFBOARDINGS),
             revoked=RevokedCredentials(deps),
+            cancel_waiting_orders=cancel_waiting_orders,
             users=users,
             invited_users=invited_users,
             directory=directory,

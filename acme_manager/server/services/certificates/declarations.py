@@ -78,6 +78,7 @@ class DeclarationResult:
     moved_from: str = ""  # the ID from which the resource has yet to be moved
     required_secrets: list[str] = attrs.field(factory=list)
     required_deletions: list[str] = attrs.field(factory=list)  # the IDs that have to free their quota first
+    cancelled_changes: list[str] = attrs.field(factory=list)  # of a pending edit that has to be cancelled first
     warnings: list[str] = attrs.field(factory=list)
     errors: list[ValidationError] = attrs.field(factory=list)
 
@@ -120,6 +121,7 @@ class DeclarationChecker:
         self._tokens = access.tokens
         self._certificates = certificates.actions
         self._authorization = certificates.authorization
+        self._host_csrs = certificates.host_keys.exchange
         self._moves = moves
         self._limits = limits
         self._declared_teams: dict[str, Team] = {}
@@ -425,8 +427,10 @@ class DeclarationChecker:
     ) -> Certificate | None:
         """Fill in the changed fields. Return the requested certificate if it would have to be ordered."""
         if _get_comparable_settings(params) == _get_comparable_settings(current):
+            result.cancelled_changes = self._host_csrs.list_undeclared_changes(current, current)
             return None  # an unchanged certificate may have settings that are no longer valid
         requested = self._certificates.validate_changes(self._get_caller(current.owner), params, current)
+        result.cancelled_changes = self._host_csrs.list_undeclared_changes(current, requested)
         if self.token is not None:
             check_token_may_modify(self.token, current)
         reissue_fields = changes.fields_requiring_reissue(current, requested)

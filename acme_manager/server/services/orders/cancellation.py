@@ -1,4 +1,4 @@
-"""Cancels running orders, on request or because their DNS credentials were deleted."""
+"""Cancels running orders, on request or because their requester or their DNS credentials are gone."""
 
 from __future__ import annotations
 
@@ -11,6 +11,8 @@ import trio
 from acme_manager.common.errors import AcmeManagerError, Conflict, OrderCancelled, OutcomeUnknown
 from acme_manager.common.portable.object_ids import shorten_id
 from acme_manager.common.util.concurrency import map_concurrently, raise_on_timeout
+from acme_manager.domain.access.origin import Person
+from acme_manager.domain.audit.entries import format_actor_name
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.server.services.orders.acceptance import AcceptedChain
 from acme_manager.server.services.orders.driver import ActiveOrder
@@ -52,7 +54,7 @@ class OrderCancellation:
             await self.open_orders.discard(record)
         raise OrderCancelled(order.cancel_message)
 
-    async def cancel(self, id: CertificateId) -> None:
+    async def cancel(self, id: CertificateId, message: str = "the order was cancelled on request") -> None:
         """Cancel a certificate's running order, and wait for its cleanup. Raises Conflict, Unavailable."""
         jobs = self.deps.jobs
         with trio.move_on_after(_START_TIMEOUT_SECONDS):
@@ -67,7 +69,25 @@ class OrderCancellation:
             f"the order of {shorten_id(id.key)} has not ended yet: check the certificate's latest order"
         )
         with raise_on_timeout(_CLEANUP_TIMEOUT_SECONDS, timeout_error):
-            await _cancel_and_wait(order, "the order was cancelled on request")
+            await _cancel_and_wait(order, message)
+
+    async def cancel_waiting_orders(self, person: Person) -> list[CertificateId]:
+        """Cancel a person's orders that wait for a host, and return their certificates. Raises Unavailable."""
+        await self.deps.jobs.wait_until_admitted()
+        message = (
+            f"the order was cancelled, because its requester '{person.name}' has lost access: repeat the request if "
+            "you still want the change"
+        )
+        cancelled = []
+        for key in tuple(self.open_orders.records):
+            record = self.open_orders.records.get(key)
+            if record is None or record.csr:
+                continue
+            if person.has_actor_name(format_actor_name(record.origin.actor, record.origin.purpose)):
+                with suppress(Conflict):  # the order has just ended, or has reached the CA
+                    await self.cancel(record.certificate.id, message)
+                    cancelled.append(record.certificate.id)
+        return cancelled
 
     async def clean_up_deleted_credentials(self, name: str) -> None:
         """Cancel the orders that use deleted DNS credentials, and remove the TXT records of the credentials.

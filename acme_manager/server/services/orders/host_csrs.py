@@ -26,6 +26,7 @@ from acme_manager.common.errors import (
     InvalidRequest,
     KeyHolderWithoutToken,
     NewKeyRequired,
+    OrderCancelled,
     OrderInProgress,
     OrderWaitsForHost,
 )
@@ -80,7 +81,7 @@ class _WaitingOrder:
     wait: CsrWait
     csr: str = ""
     directive_ids: tuple[str, ...] = ()  # that have started during the wait, and before the key of `csr` was generated
-    answered: trio.Event = attrs.field(factory=trio.Event)  # also set if the host can no longer answer
+    answered: trio.Event = attrs.field(factory=trio.Event)  # also set if the order can't continue
 
     @property
     def job(self) -> Job[StoredCertificate]:
@@ -95,8 +96,12 @@ class _WaitingOrder:
         )
         if self.wait.refusal:
             message = f"the order waits for {self.wait.describe()}, but the last CSR was refused: {self.wait.refusal}"
-        error = OrderWaitsForHost(message, _RETRY_AFTER_SECONDS)
-        self.job.set_interim_response(InterimJobResponse(error, join_timeout=_RETRY_AFTER_SECONDS))
+        error = OrderWaitsForHost(message, _RETRY_AFTER_SECONDS, self.wait)
+        conflict = ChangePending(
+            f"nothing was changed, because an order still waits for {self.wait.describe()}. Run the agent there to "
+            f"finish that order, or cancel it with {_format_cancel_command(self.job.key)}"
+        )
+        self.job.set_interim_response(InterimJobResponse(error, join_timeout=_RETRY_AFTER_SECONDS, conflict=conflict))
 
 
 @attrs.define(kw_only=True, eq=False, repr=False)
@@ -114,14 +119,14 @@ class HostCsrExchange:
 
     @contextmanager
     def subscribed(self) -> Iterator[None]:
-        """End the orders that wait for a token when that token is revoked, while the block runs."""
+        """End a waiting order when the token of its host or its requester is revoked, while the block runs."""
         with self._deps.state.tokens.watch_changes(self._end_waits_for_missing_token):
             yield
 
     def _end_waits_for_missing_token(self, token_id: str) -> None:
         if self._deps.state.tokens.get(token_id) is None:
             for waiting in self._waiting.values():
-                if waiting.awaited.token_id == token_id:
+                if token_id in {waiting.awaited.token_id, waiting.order.record.origin.token_id}:
                     waiting.answered.set()
 
     def find_request(self, certificate: Certificate, token_id: str) -> CsrRequest | None:
@@ -221,9 +226,25 @@ class HostCsrExchange:
             raise ChangePending(
                 f"nothing was ordered, because an earlier change ({format_truncated_name_list(dropped)}) still waits "
                 f"for a CSR from {describe_key_host(waiting.wait.host)}. Run the agent there to finish that change, "
-                "include the change in an edit, or cancel it with "
-                f"`acme-manager certificate cancel-order {shlex.quote(requested.key)}`"
+                f"include the change in an edit, or cancel it with {_format_cancel_command(requested.key)}"
             )
+
+    def list_undeclared_changes(self, current: Certificate, declared: Certificate) -> list[str]:
+        """Describe the changes of a pending edit that a declaration lacks. Works on any node.
+
+        Only the names and the key type make an edit wait. A bulk operation's key type is no edit.
+        """
+        awaited = self.store.find_awaited(current)
+        if awaited is None:
+            return []
+        domain, *other_names = awaited.request.names
+        pending = replace(current, san=",".join(other_names))
+        if domain != str(current.identifiers[0]):
+            pending = replace(pending, domain=domain)
+        required_key_type = self._deps.state.directives.get_requirements(current).new_key_type
+        if awaited.request.key_type != resolve_key_type(required_key_type or current.key_type):
+            pending = replace(pending, key_type=awaited.request.key_type)
+        return list_dropped_changes(current, pending, declared)
 
     def reject_unanswerable_edit(
         self, requested: Certificate, current: Certificate, revoke: RevocationReason | None
@@ -235,6 +256,11 @@ class HostCsrExchange:
     def _lacks_token(self, requested: Certificate) -> bool:
         is_known = bool(requested.key_token) and self._deps.state.loaded.is_set()
         return is_known and not self._key_holders.has_token(requested.owner, requested.key_token)
+
+    def _has_lost_requester(self, record: OrderRecord) -> bool:
+        state = self._deps.state
+        token_id = record.origin.token_id
+        return bool(token_id) and state.loaded.is_set() and state.tokens.get(token_id) is None
 
     def _build_missing_token_error(self, requested: Certificate) -> KeyHolderWithoutToken:
         host = describe_key_host(self._key_holders.find_host_name(requested.key_token))
@@ -255,7 +281,7 @@ class HostCsrExchange:
     async def wait_for_csr(self, order: ActiveOrder) -> None:
         """Ask the host for an order's CSR, and add the answer to the order.
 
-        Raises HostCsrTimedOut, KeyHolderWithoutToken, Unavailable.
+        Raises HostCsrTimedOut, KeyHolderWithoutToken, OrderCancelled, Unavailable.
         """
         assert order.current is not None
         current = order.current.certificate
@@ -281,18 +307,27 @@ class HostCsrExchange:
                 # An entry that stays is removed when the host answers, or when the entry expires.
                 with trio.move_on_after(_CLEANUP_TIMEOUT_SECONDS, shield=True), suppress(AcmeManagerError):
                     await self.store.awaited.delete(uid)
-        if not waiting.csr:
+        if not waiting.csr or self._has_lost_requester(order.record):
             await order.discard_record()
-            if self._lacks_token(order.record.certificate):
-                raise self._build_missing_token_error(order.record.certificate)
-            raise HostCsrTimedOut(f"{describe_key_host(waiting.wait.host)} has not sent a CSR, so nothing was ordered")
+            raise self._explain_ended_wait(waiting)
         self._attempts.record_csr_received(order.record.certificate.id)
         directive_ids = (*order.record.directive_ids, *waiting.directive_ids)
         order.record = attrs.evolve(order.record.with_host_csr(waiting.csr), directive_ids=directive_ids)
         await order.save_record()
 
+    def _explain_ended_wait(self, waiting: _WaitingOrder) -> AcmeManagerError:
+        record = waiting.order.record
+        if self._lacks_token(record.certificate):
+            return self._build_missing_token_error(record.certificate)
+        if self._has_lost_requester(record):
+            return OrderCancelled(
+                f"the order was cancelled, because the token {record.origin.token_id} that requested it no longer "
+                "exists: repeat the request if you still want the change"
+            )
+        return HostCsrTimedOut(f"{describe_key_host(waiting.wait.host)} has not sent a CSR, so nothing was ordered")
+
     async def _wait_for_answer(self, waiting: _WaitingOrder) -> None:
-        if self._lacks_token(waiting.order.record.certificate):
+        if self._lacks_token(waiting.order.record.certificate) or self._has_lost_requester(waiting.order.record):
             return
         if not waiting.job.quiet:  # the scheduler's renewals release their slots at once
             with trio.move_on_after(_CALLER_WAIT_SECONDS):
@@ -417,6 +452,10 @@ class HostCsrExchange:
             key_type=awaited.request.key_type,
             until=awaited.expires_at.replace(microsecond=0),
         )
+
+
+def _format_cancel_command(certificate_key: str) -> str:
+    return f"`acme-manager certificate cancel-order {shlex.quote(certificate_key)}`"
 
 
 def _has_term_ended(order: ActiveOrder) -> bool:

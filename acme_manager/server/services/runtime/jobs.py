@@ -41,11 +41,13 @@ class InterimJobResponse(msgspec.Struct, frozen=True):
     """The error that callers get while a job continues.
 
     Retrying is pointless before `retry_at`. A caller that joins still waits `join_timeout` seconds for the result.
+    `conflict` replaces the usual error for different work on the same key.
     """
 
     error: Exception
     retry_at: float = 0.0
     join_timeout: float = 0.0
+    conflict: OperationInProgress | None = None
 
 
 @attrs.define(eq=False)
@@ -85,7 +87,7 @@ class Job(Generic[T]):
         while not self.response_ready.is_set():  # `set_interim_response` may have replaced the event
             await self.response_ready.wait()
         error = self.error if self.ended.is_set() or self.interim is None else self.interim.error
-        if isinstance(error, OrderInProgress) and self.interim is not None:
+        if isinstance(error, OrderInProgress) and self.interim is not None and self.interim.retry_at:
             error = type(error)(str(error), max(1.0, self.interim.retry_at - trio.current_time()))
         if error is not None:
             raise error.with_traceback(None)
@@ -231,7 +233,8 @@ class JobRunner:
             if running_job.signature == signature:
                 return running_job
             if not (running_job.is_waiting_for_ca and supersedes):
-                raise OperationInProgress
+                conflict = running_job.interim.conflict if running_job.interim else None
+                raise (conflict or OperationInProgress()).with_traceback(None)
             running_job.scope.cancel(reason="its certificate is no longer wanted")
         self._running[key] = job  # type: ignore[assignment]
         self._nursery.start_soon(self._execute_job, job, work, running_job)

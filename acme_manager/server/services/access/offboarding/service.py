@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import enum
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
 
 import attrs
@@ -17,6 +17,7 @@ from acme_manager.domain.access.session import compute_truncated_sha256
 from acme_manager.domain.access.token import Token, remove_creator_from_purpose
 from acme_manager.domain.audit.entries import SYSTEM_ACTOR
 from acme_manager.domain.audit.subjects import AuditSubject
+from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.relations import UNFINISHED_WORK
 from acme_manager.domain.text.name_lists import format_truncated_name_list
@@ -40,6 +41,8 @@ from acme_manager.server.services.runtime.dependencies import NodeDeps
 
 AuditRecorder = Callable[[str, AuditSubject, str], None]
 """Records a step in the audit log, given the action, its subject and the owner."""
+WaitingOrderCanceller = Callable[[Person], Awaitable[Sequence[CertificateId]]]
+"""Cancels a person's orders that wait for a host, and returns their certificates."""
 
 
 class InUseDecision(enum.StrEnum):
@@ -128,6 +131,7 @@ class Offboarding:
     audit: AuditLog
     pending: PendingRequests[PendingOffboarding]
     revoked: RevokedCredentials
+    cancel_waiting_orders: WaitingOrderCanceller
 
     def find_invited_namesake(self, person: Person) -> User | None:
         """Return the invited user who has the name of an SSO user."""
@@ -201,6 +205,8 @@ class Offboarding:
         for certificate in review.pending_csrs:  # otherwise, a colleague would buy a certificate for the person's key
             await self.csrs.delete_host_csr(certificate.id)
             record("certificate.cancel_csr", certificate.id, certificate.owner)
+        for certificate_id in await self.cancel_waiting_orders(request.person):
+            record("certificate.cancel_order", certificate_id, certificate_id.owner)
         await self._hand_over_accounts(request, kept_ids, result, record)
         await self._hand_over_tokens(request, kept_ids, result, record)
         if result.new_secrets and not result.error:

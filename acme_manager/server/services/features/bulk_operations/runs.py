@@ -154,28 +154,29 @@ class BulkOperationRunner:
         for ended_id in self._run_states.keys() - {operation.id for operation in self._directives.open}:
             self._drop_run_state(ended_id)
         for record in tuple(self._open_orders.records.values()):
-            await self._withdraw_if_aborted(record.certificate.id)
+            await self._withdraw_if_stopped(record.certificate.id)
         for operation in self._directives.open:
             await self._check_operation(operation)
         self._revocation_queue.start_queued_revocations(self._nursery, self.wakeup.notify)
         self._cooldown_until = began + _SCAN_COOLDOWN_FACTOR * (trio.current_time() - began)
 
-    async def _withdraw_if_aborted(self, id: CertificateId) -> None:
-        """End an order that an aborted operation has started, and that still waits for its host's CSR."""
+    async def _withdraw_if_stopped(self, id: CertificateId) -> None:
+        """End an order that a paused or aborted operation has started, and that still waits for its host's CSR."""
 
         async def withdraw(_job: Job[None]) -> None:
             await self._open_orders.withdraw(id)
             self._attempts.delete_interrupted_attempts(id)
 
         record = self._open_orders.get_record(id)
-        if record is not None and not record.csr and self._is_for_aborted_operation(record):
+        if record is not None and not record.csr and self._is_for_stopped_operation(record):
             with suppress(AcmeManagerError):  # the next check tries again
                 await self._deps.jobs.start_or_join(id.key, "withdraw", withdraw, supersedes=True).wait_for_result()
 
-    def _is_for_aborted_operation(self, record: OrderRecord) -> bool:
+    def _is_for_stopped_operation(self, record: OrderRecord) -> bool:
         operations = filter(None, map(self._directives.table.get, record.directive_ids))
+        stopped_states = {BulkOperationState.PAUSED, BulkOperationState.ABORTED}
         return any(
-            operation.state is BulkOperationState.ABORTED and operation.id in record.reason for operation in operations
+            operation.state in stopped_states and operation.renewal_reason in record.reason for operation in operations
         )
 
     def _on_operation_changed(self, _id: str = "") -> None:
