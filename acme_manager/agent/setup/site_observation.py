@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 
 import structlog
@@ -19,8 +19,16 @@ from acme_manager.agent.site_changes.blocks import HAPROXY, NGINX, list_haproxy_
 from acme_manager.agent.site_changes.certificates import CertificateFileReader, read_managed_certificates
 from acme_manager.agent.site_changes.comparison import compare_sites
 from acme_manager.agent.site_changes.history import add_to_history, is_history_damaged, load_history, update_history
-from acme_manager.agent.site_changes.model import HostBlocks, ManagedCertificate, SiteBlock, SiteComparison, SiteSource
-from acme_manager.agent.site_changes.names import select_site_names
+from acme_manager.agent.site_changes.model import (
+    HostBlocks,
+    ManagedCertificate,
+    SiteBlock,
+    SiteComparison,
+    SiteHistory,
+    SiteSource,
+)
+from acme_manager.agent.site_changes.names import remove_redundant_names, select_site_names
+from acme_manager.agent.site_changes.removals import RemovalFinder
 from acme_manager.agent.state.state_file import open_state_file
 from acme_manager.agent.verification.evidence_store import EvidenceStore
 from acme_manager.agent.web_config.files import ConfigFiles
@@ -48,6 +56,25 @@ def compare_host_sites(
     former_blocks = _list_former_blocks(facts, host, certificates, reader)
     history = add_to_history(history, former_blocks, {certificate.identity for certificate in certificates})
     return compare_sites(host, certificates, history, [normalize_name(name) for name in named])
+
+
+def index_renamed_sites(facts: HostFacts) -> Mapping[str, Sequence[str]]:
+    """Return by identity the names of the sites that have a certificate's files, if nothing needs any of its names.
+
+    Blocks. Raises AcmeManagerError and OSError if the agent's own files can't be read.
+    """
+    host, certificates, _ = _read_host(facts)
+    removals = RemovalFinder(host, SiteHistory())
+    names_by_identity = {}
+    for certificate in certificates:
+        blocks = [block for block in host.blocks if certificate.identity in block.identities]
+        may_serve_other_names = any(block.is_catch_all or not block.is_editable for block in blocks)
+        if may_serve_other_names or set(removals.list_unlisted_names(certificate)) != set(certificate.names):
+            continue
+        names = select_site_names([name for block in blocks for name in block.names])
+        if names:
+            names_by_identity[certificate.identity] = remove_redundant_names(names)
+    return names_by_identity
 
 
 def record_site_history(facts: HostFacts, left_out_names: Collection[str]) -> None:

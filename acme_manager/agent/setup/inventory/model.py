@@ -75,6 +75,7 @@ class Candidate(msgspec.Struct, frozen=True, kw_only=True):
     ca: CurrentCa | None = None
     installed_uid: str = ""  # of the managed certificate that `sync` gives these names
     replaced_uid: str = ""  # of the managed certificate whose key this host doesn't hold; its entry gets the new one
+    former_names: Sequence[str] = ()  # of that certificate, if its sites have other names now
 
     @property
     def reuses_key(self) -> bool:

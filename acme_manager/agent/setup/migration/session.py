@@ -25,7 +25,7 @@ from acme_manager.agent.setup.migration.proposal import (
     choose_candidates,
     describe_unproposed_certificates,
 )
-from acme_manager.agent.setup.migration.stranded_entries import list_stranded_entries
+from acme_manager.agent.setup.migration.stranded_entries import add_stranded_entries
 from acme_manager.agent.setup.obtain.model import RequestSession, WantedCertificate
 from acme_manager.agent.setup.plan.planner import HostPlan, plan_host
 from acme_manager.common.errors import Conflict
@@ -76,9 +76,7 @@ class MigrationSession(RequestSession):
         places = self.host.places
         request = self.request
         preview = self.client.preview(enrollment_token)
-        inventory = take_inventory(places)
-        stranded = list_stranded_entries(HostFacts(places), preview.held_uids)
-        inventory = replace(inventory, candidates=[*stranded, *inventory.candidates])
+        inventory = add_stranded_entries(take_inventory(places), HostFacts(places), preview.held_uids)
         request.candidates = choose_candidates(inventory, preview.given_names)
         if not request.candidates:
             # The Ansible module `host_migration` recognizes these words.
@@ -131,7 +129,8 @@ class MigrationSession(RequestSession):
         """Take over a status, and return each selected certificate that is not migrated yet."""
         request = self.request
         request.update(status)
-        dropped_names = {name for key in request.selections for name in request.candidates[key].names}
+        selected = [request.candidates[key] for key in request.selections]
+        dropped_names = {name for candidate in selected for name in (*candidate.names, *candidate.former_names)}
         dropped_names -= {name for selection in request.selections.values() for name in selection.names}
         return [
             WantedCertificate(

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from acme_manager.agent.cli.service_flags import ServiceRemoveFlags
 from acme_manager.agent.cli.service_remove import remove_service
+from acme_manager.agent.files.layout import get_certificate_paths
 from acme_manager.agent.operations.access_release import HostAccess
 from acme_manager.agent.server.client import HostEnrollment
 from acme_manager.agent.server.errors import ServerUnavailable
@@ -29,6 +30,7 @@ from acme_manager.agent.setup.plan.description import describe_plan
 from acme_manager.agent.setup.plan.planner import plan_host
 from acme_manager.agent.setup.targets import local_questions
 from acme_manager.agent.setup.web_servers import nginx
+from acme_manager.agent.state.model import CertificateStateEntry
 from acme_manager.agent.state.state_file import open_state_file
 from acme_manager.common.errors import Conflict
 from acme_manager.domain.certificates.certificate import Certificate
@@ -134,6 +136,32 @@ def test_failed_order_releases_port_80(empty_host):
     configure_postfix(host, host.add_lineage("mail.test", authenticator="standalone"))
     host.server.order_states["mail.test"] = OrderState.FAILED
     assert (host.migrate(), host.list_sockets()) == (3, [])
+
+
+@pytest.fixture
+def clone(empty_host):
+    """A copy of a host with a host key for a.test and www.a.test, before the copy's own install command."""
+    host = empty_host
+    host.add_site("a.test", "www.a.test")
+    host.server.status = replace(host.server.status, given_names=(("a.test", "www.a.test"),))
+    assert host.migrate("--yes") == 0, host.output
+    common = host.places.load_config(pull_only=True).common
+    entry = CertificateStateEntry(issuer="le", domain="a.test", san="www.a.test", uid="original")
+    trio.run(trio.run(open_state_file, common).set_entry, "le/a.test", entry)
+    marker = get_certificate_paths(common, "le/a.test").host_key_marker
+    marker.parent.mkdir(parents=True)
+    marker.touch()
+    host.server = FakeServer()
+    return host
+
+
+def test_clone_gets_a_certificate_for_the_names_of_its_renamed_site(clone, monkeypatch):
+    monkeypatch.setenv("ACME_MANAGER_CODE", "aaaa-a3ub-vcgi-tric-gj2g-yvjm")
+    clone.sites.write_text(clone.sites.read_text().replace("name a.test www.a.test;", "name staging.test;"))
+    assert clone.migrate() == 0, clone.output
+    assert [selection.names for selection in clone.server.selected.values()] == [("staging.test",)]
+    (candidate,) = next(iter(HostFacts(clone.places).host_requests.values())).candidates.values()
+    assert candidate.replaced_uid == "original"
 
 
 def test_nothing_is_ordered_unless_all_sites_of_a_certificate_can_be_switched(empty_host):
