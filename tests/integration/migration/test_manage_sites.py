@@ -97,6 +97,7 @@ async def test_certificates_follow_the_sites_with_one_command(tmp_path: Path) ->
         assert list_certificates(lab).keys() == {frozenset([MAIN]), frozenset([TEMPLATED])}
         assert list_alerts(lab) == []
         await lock_out_and_enroll_again(lab, first)
+        await make_staging_copy(lab, first, second)
 
 
 def list_alerts(lab: Lab):
@@ -326,10 +327,7 @@ rm -r /etc/nginx/sites-*/*.com /etc/letsencrypt/renewal
 
 async def clone_host(lab: Lab, original: Machine, clone: Machine) -> None:
     """Give a clone one certificate with an install command, and the other with `sync`. Then retire the clone."""
-    for folder in ("/etc/nginx", "/etc/acme-manager", "/var/lib/acme-manager-client", "/etc/letsencrypt"):
-        clone.run(f"rm -rf {folder}")
-        await trio.run_process(["cp", "-a", original.file(folder), clone.file(folder)])
-    clone.run("systemctl reload nginx")
+    await copy_host(original, clone)
     site_files = [get_site_file(clone, name) for name in (MAIN, TEMPLATED)]
     site_texts = [file.read_text() for file in site_files]
     with observe(lab, clone, MAIN, TEMPLATED).expect_no_failed_handshake():
@@ -342,6 +340,37 @@ async def clone_host(lab: Lab, original: Machine, clone: Machine) -> None:
         assert sorted(serials) == sorted(list_serials(lab, name))
     assert [file.read_text() for file in site_files] == site_texts
     assert not (await sync_as_script(clone))["changed"]
+    await retire_clone(lab, clone)
+
+
+async def make_staging_copy(lab: Lab, original: Machine, clone: Machine) -> None:
+    """Rename a clone's site before the install command. The clone stays independent after an undo."""
+    name = f"staging.{ZONE}"
+    await copy_host(original, clone)
+    await lab.publish(clone, name)
+    set_site_names(clone, MAIN, name)
+    await enroll(lab, clone, "--allow-sync")
+    assert list_serials(lab, name) == {read_served_serial(lab, clone, name)}
+    assert list_serials(lab, MAIN) == {read_served_serial(lab, original, MAIN)}
+    assert "The agent keeps its token" in await run_on(clone, UNDO)
+    (certificate,) = (item for item in lab.server.read_api("/certificates") if name in item["names"])
+    await lab.run_admin_cli("certificate", "renew", certificate["id"])
+
+    async def is_renewal_served() -> bool:
+        return list_serials(lab, name) == {read_served_serial(lab, clone, name)}
+
+    await eventually(is_renewal_served, SETTLE_TIMEOUT_SECONDS)
+    await retire_clone(lab, clone)
+
+
+async def copy_host(original: Machine, clone: Machine) -> None:
+    for folder in ("/etc/nginx", "/etc/acme-manager", "/var/lib/acme-manager-client", "/etc/letsencrypt"):
+        clone.run(f"rm -rf {folder}")
+        await trio.run_process(["cp", "-a", original.file(folder), clone.file(folder)])
+    clone.run("systemctl reload nginx")
+
+
+async def retire_clone(lab: Lab, clone: Machine) -> None:
     disable_site(clone, MAIN)
     disable_site(clone, TEMPLATED)
     await sync_as_script(clone, "--files-only --prune")

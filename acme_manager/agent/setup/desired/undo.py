@@ -33,7 +33,7 @@ class Undo:
         group = records[0].undo_group
         self._undone = records if undoes_all else list(takewhile(lambda record: record.undo_group == group, records))
         self.remaining = records[len(self._undone) :]
-        reverted_files = compute_reverted_agent_files(self._undone)
+        reverted_files = compute_reverted_agent_files(self._undone, facts.places.token)
         self.reverts_agent_files = reverted_files is not None
         self._agent_files: Mapping[Path, str | None] = reverted_files or {}
         self._force = force
@@ -94,11 +94,23 @@ class Undo:
             )
         for path, text in self._agent_files.items():
             yield f"{'Delete' if text is None else 'Restore'} {path}"
+        if self._keeps_new_token():
+            yield (
+                "The agent keeps its token, because the previous token is invalid or belongs to another machine. The "
+                "remaining entries keep their current certificates."
+            )
         if self.uninstalls_package:
             yield f"Uninstall the package {AGENT_SERVICE}"
         modules = _list_remaining_modules(self._undone)
         if modules:
             yield f"Apache keeps the modules {', '.join(modules)}. If no site needs them, disable them with a2dismod."
+
+    def _keeps_new_token(self) -> bool:
+        """Return True if an undone command has replaced the token, and the undo does not delete the token."""
+        token_file = self._facts.places.token.absolute()
+        copies = (record.read_saved_copies(token_file) for record in self._undone)
+        was_replaced = any(before and after and before != after for before, after in copies)
+        return was_replaced and token_file not in self._agent_files
 
     def _warn_about_restored_passwords(self) -> Iterator[str]:
         """Yield a warning for each keystore that gets its previous password, which its service may no longer have."""

@@ -11,36 +11,46 @@ from acme_manager.agent.setup.journal.changes import ChangeRecord
 from acme_manager.agent.setup.web_servers.change import read_text_losslessly
 
 
-def compute_reverted_agent_files(records: Sequence[ChangeRecord]) -> dict[Path, str | None] | None:
+def compute_reverted_agent_files(records: Sequence[ChangeRecord], token_file: Path) -> dict[Path, str | None] | None:
     """Return the content of the agent's files without these changes, the most recent first. None deletes a file.
 
-    Returns None if later changes to the files prevent the undo.
+    Returns None if later changes to the files prevent the undo. The token is deleted with the change that has created
+    its file, and otherwise stays: an install command replaces only an invalid token, or that of another machine.
     """
     contents = dict[Path, str | None]()
     own_files = dict.fromkeys(file for record in records for file in record.metadata.own)
     for path in map(Path, own_files):
         copies = [record.read_saved_copies(path) for record in records if str(path) in record.metadata.own]
+        original_text = copies[-1][0]
         if not path.exists():
             was_deleted_by_change = copies[0][1] is None
-            if was_deleted_by_change and copies[-1][0] is not None:
-                contents[path] = copies[-1][0]
-            continue
-        text = read_text_losslessly(path)
-        if _differs_only_by_setup_lines(text, copies):
-            contents[path] = copies[-1][0]
-            continue
-        reverted_text: str | None = text
-        for before, after in copies:
-            if reverted_text == after:
-                reverted_text = before
-            elif reverted_text is not None:
-                if before is None or after is None:
-                    return None
-                reverted_text = revert_text_change(before, after, reverted_text)
-                if reverted_text is None:
-                    return None
-        contents[path] = reverted_text
+            if was_deleted_by_change and original_text is not None:
+                contents[path] = original_text
+        elif path == token_file.absolute():
+            if original_text is None:
+                contents[path] = None
+        else:
+            is_revertible, contents[path] = _revert_file(read_text_losslessly(path), copies)
+            if not is_revertible:
+                return None
     return contents
+
+
+def _revert_file(text: str, copies: Sequence[tuple[str | None, str | None]]) -> tuple[bool, str | None]:
+    """Return whether a file's changes can be reverted, and the file's text without those changes."""
+    if _differs_only_by_setup_lines(text, copies):
+        return True, copies[-1][0]
+    reverted_text: str | None = text
+    for before, after in copies:
+        if reverted_text == after:
+            reverted_text = before
+        elif reverted_text is not None:
+            if before is None or after is None:
+                return False, None
+            reverted_text = revert_text_change(before, after, reverted_text)
+            if reverted_text is None:
+                return False, None
+    return True, reverted_text
 
 
 def _differs_only_by_setup_lines(text: str, copies: Sequence[tuple[str | None, str | None]]) -> bool:

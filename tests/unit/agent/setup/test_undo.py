@@ -49,9 +49,22 @@ def test_backups_are_private_to_root_and_later_edits_are_preserved(tmp_path: Pat
         token.write_text("t")
     assert journal.folder.stat().st_mode & 0o777 == 0o700
     records = journal.list_changes()
-    assert compute_reverted_agent_files(records) == {config: None, token: None}
+    assert compute_reverted_agent_files(records, token) == {config: None, token: None}
 
     config.write_text("one: 1\ntwo: 2\n")
-    assert compute_reverted_agent_files(records) is None
+    assert compute_reverted_agent_files(records, token) is None
     journal.delete_changes(records)
     assert journal.list_changes() == []
+
+
+def test_replaced_token_does_not_return_and_does_not_prevent_the_next_undo(tmp_path: Path) -> None:
+    places = AgentInstallation(tmp_path)
+    files = (places.config, places.token)
+    with record_agent_files(places, *files):
+        places.config.write_text("one: 1\n")
+        places.token.write_text("original")
+    with record_agent_files(places, *files):
+        places.token.write_text("clone")
+    second, first = Journal(places).list_changes()
+    assert places.token not in compute_reverted_agent_files([second], places.token)
+    assert compute_reverted_agent_files([first], places.token) == dict.fromkeys(files)
