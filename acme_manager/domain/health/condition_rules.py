@@ -350,7 +350,8 @@ def _check_key_disclosed(inputs: ConditionInputs, now: datetime) -> CertificateC
     order = _check_renewal_in_progress(inputs, now)
     if order is not None and order.runbook_key == "waiting for CSR":
         runbook_key = "leaked key waits for host"
-        steps = load_runbook_entries()[runbook_key].steps
+        wait = inputs.attempt.csr_wait if inputs.attempt else None
+        steps = load_runbook_entries()[runbook_key].with_case("refused" if wait and wait.refusal else "").steps
         return replace(condition, sentence=f"{sentence} {order.sentence}", steps=steps, runbook_key=runbook_key)
     if order is not None:
         step = AdviceStep("Follow the order", "on the certificate's page", "acme-manager certificate show CERTIFICATE")

@@ -12,6 +12,10 @@ from acme_manager.domain.certificates.keys import DEFAULT_KEY_TYPE
 from acme_manager.domain.limits.sizes import MAX_CSR_BYTES, limited_text_field
 
 HOST_CSR_API_PATH = "/host-csr"
+CLONE_ADVICE = (
+    "Run a new install command (`acme-manager host add`) on each clone, which gives the clone its own token and "
+    "certificates. Remove a machine that no longer exists with `acme-manager host remove HOST`"
+)
 
 
 class CsrRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -645,6 +645,7 @@ def _build_impact_analysis(
         unrevoked=core.revocation.unrevoked,
         deps=deps,
         is_key_pinned=core.orders.key_reuse.is_pinned,
+        is_host_key_cloned=core.orders.host_csrs.is_key_cloned,
         shared_keys=core.revocation.shared_keys,
         archive=core.revocation.archive,
     )

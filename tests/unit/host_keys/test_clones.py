@@ -138,3 +138,39 @@ async def test_advice_for_a_renamed_host_with_another_machine_id_helps(tmp_path,
         assert (await renamed.cluster.call("DELETE", "/hosts/alice/web")).status_code == 204
         await renamed.sync(NAMES)
         assert renamed.certificate.san == NAMES[1]
+
+
+async def preview_key_replacement(machine):
+    response = await machine.cluster.call("POST", "/impact", action="replace", certificates=[machine.certificate.key])
+    (impact,) = (await read_json(response, 200))["impacts"]
+    return impact
+
+
+async def test_preview_and_alert_of_a_key_replacement_say_that_a_clone_blocks_it(tmp_path, autojump_clock):
+    async with open_original(tmp_path) as (original, _):
+        clone = original.copy_to(tmp_path / "clone", name="clone")
+        await clone.run()
+        impact = await preview_key_replacement(original)
+        assert "on each clone" in impact["warnings"][0]
+        assert ["until no clone has its key" in host["effect"] for host in impact["dependents"]] == [True, True]
+
+        await original.send("POST", "/replace-key")
+        await original.run()
+        alerts = await read_json(await original.cluster.call("GET", "/alerts"), 200)
+        (alert,) = (alert for alert in alerts if alert["title"].startswith("Key exposed"))
+        assert alert["steps"][0]["command"].startswith("acme-manager host add")
+
+        await clone.install()
+        assert (await preview_key_replacement(original))["warnings"] == []
+
+
+async def test_preview_of_a_key_replacement_treats_a_restored_host_like_any_other(tmp_path, autojump_clock):
+    async with open_original(tmp_path) as (machine, _):
+        snapshot = machine.copy_to(tmp_path / "snapshot")
+        await assert_key_rotates(machine)
+        await assert_key_rotates(machine)
+        (before,) = (await preview_key_replacement(machine))["dependents"]
+        machine.restore(snapshot)
+        await machine.run()
+        (after,) = (await preview_key_replacement(machine))["dependents"]
+        assert after["effect"] == before["effect"]

@@ -24,7 +24,7 @@ from acme_manager.domain.certificates.certificate import (
     encode_quoted_text,
 )
 from acme_manager.domain.certificates.keys import csrs_have_same_key, parse_csr, validate_csr_names
-from acme_manager.domain.hosts.key_exchange import HostCsrParams, resolve_key_type
+from acme_manager.domain.hosts.key_exchange import CLONE_ADVICE, HostCsrParams, resolve_key_type
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.server.services.access.issuance_policy import CertificateAuthorizer
 from acme_manager.server.services.certificates.actions import CertificateService
@@ -33,10 +33,6 @@ from acme_manager.server.services.orders.host_csrs import HostCsrExchange, read_
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 from acme_manager.server.services.runtime.jobs import CertificateJobSpec
 
-_CLONE_ADVICE = (
-    "Run a new install command (`acme-manager host add`) on each clone, which gives the clone its own token and "
-    "certificates. Remove a machine that no longer exists with `acme-manager host remove HOST`"
-)
 # For a machine without the key, whether that is the clone or the original: the token never gives it a key again.
 _REINSTALL_ADVICE = (
     "Run a new install command (`acme-manager host add`) on this host, which gives it its own token and certificates"
@@ -159,7 +155,7 @@ class HostKeyActions:
         if not params.has_current_key:
             is_cloned = is_cloned or self.token_users.may_be_cloned(token, params.host, params.machine_id)
         if is_cloned:
-            advice = _CLONE_ADVICE if params.has_current_key else _REINSTALL_ADVICE
+            advice = CLONE_ADVICE if params.has_current_key else _REINSTALL_ADVICE
             raise Conflict(
                 f"{current.key} gets no new key from this host, because another machine may use the same certificate "
                 f"or the token {token.id}. {advice}"

@@ -31,6 +31,7 @@ from acme_manager.server.services.impact.effects import (
     EFFECTS,
     REVOKED_UNTIL_NEXT_RUN,
     REVOKED_WITHOUT_TOKEN,
+    WAITS_FOR_CLONES,
     Notice,
     get_outages,
 )
@@ -95,7 +96,10 @@ class ImpactAnalyzer:
         for certificate, warnings in zip(certificates, warning_lists, strict=True):
             if action is ImpactAction.REPLACE:
                 warnings.extend(await self.side_effects.describe_key_replacement([certificate]))
-            dependents = await self.list_dependents(certificate, action, revoked_token_ids)
+            waits_for_clones = action is ImpactAction.REPLACE and self.side_effects.is_host_key_cloned(certificate)
+            dependents = await self.list_dependents(
+                certificate, action, revoked_token_ids, waits_for_clones=waits_for_clones
+            )
             records = await self.list_affected_records(
                 ObjectKind.CERTIFICATE, [certificate.key], action, has_names=access.covers(OwnerData(certificate.owner))
             )
@@ -243,7 +247,12 @@ class ImpactAnalyzer:
         return self.fetches.get_download_gap_end(state.certificates.get(object_id) if kind == "certificate" else None)
 
     async def list_dependents(
-        self, certificate: Certificate, action: ImpactAction, revoked_token_ids: AbstractSet[str] = frozenset()
+        self,
+        certificate: Certificate,
+        action: ImpactAction,
+        revoked_token_ids: AbstractSet[str] = frozenset(),
+        *,
+        waits_for_clones: bool = False,
     ) -> list[Dependent]:
         """Return the hosts and clients that an action affects. Hosts that also lose a token can't recover."""
         if action is ImpactAction.REVOKE_EARLIER:
@@ -263,6 +272,8 @@ class ImpactAnalyzer:
                 can_recover = gets_new_version and revoked_token_ids.isdisjoint(holder.token_ids)
                 if outage.is_immediate and self._is_host_without_token(holder, revoked_token_ids):
                     dependents.append(holder.predict(REVOKED_WITHOUT_TOKEN, now))
+                elif waits_for_clones and holder.kind is DependentKind.HOST:
+                    dependents.append(holder.to_dependent(WAITS_FOR_CLONES, None))
                 elif action is ImpactAction.REPLACE and can_recover and not holder.is_connected:
                     dependents.append(holder.predict(REVOKED_UNTIL_NEXT_RUN, now))
                 elif action is ImpactAction.DELETE and self.holders.is_replaced_on_host(holder):

@@ -110,6 +110,10 @@ REVOKED_UNTIL_NEXT_RUN = Outage(
     "The agent is not known to be connected, so the host keeps the revoked certificate until the agent's next run.",
     is_immediate=True,
 )
+WAITS_FOR_CLONES = (
+    "The host keeps the current certificate until no clone has its key. That certificate stays valid meanwhile, unless "
+    "you revoke it without waiting."
+)
 _REVOKED_AT_ENDPOINT = Outage(
     "The endpoint serves the revoked certificate until a new certificate is deployed there.", is_immediate=True
 )

@@ -189,12 +189,15 @@ class HolderFinder:
             token for token in tokens if Scope.READ.is_granted_by(token.scope) and token.read_access.covers(certificate)
         ]
         can_read = bool(readers)
+        # A restored host has an earlier version only for want of the current key, and supplies the next key itself.
+        is_key_holder = any(token.id == certificate.key_token for token in readers)
+        serves_what_it_installs = has_only_current_version or (is_key_holder and len(holder.versions) == 1)
         can_read_renamed = any(
             not token.read_access.keys or token.read_access.find_binding(certificate) for token in readers
         )
         return replace(
             holder,
-            installs_new_versions=is_online and can_read and has_only_current_version,
+            installs_new_versions=is_online and can_read and serves_what_it_installs,
             is_connected=host.keeps_stream and not host.disconnected_at,
             is_only_installed=installed.served is None and not installed.unseen,
             follows_rename=installed.only_installs and can_read_renamed,

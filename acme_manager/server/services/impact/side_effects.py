@@ -14,6 +14,7 @@ from acme_manager.common.portable.object_ids import shorten_id
 from acme_manager.common.util.concurrency import CooperativeIterator, map_concurrently
 from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.hosts.key_exchange import CLONE_ADVICE
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.server.services.certificate_store.archive import CertificateArchive, compute_id_digest
 from acme_manager.server.services.revocation.shared_keys import SharedKeyFinder
@@ -33,23 +34,32 @@ class SideEffectFinder:
 
     deps: NodeDeps
     is_key_pinned: Callable[[Certificate], bool]
+    is_host_key_cloned: Callable[[Certificate], bool]
     shared_keys: SharedKeyFinder
     archive: CertificateArchive
     unrevoked: UnrevokedCertificates
 
     async def describe_key_replacement(self, certificates: Iterable[Certificate]) -> list[str]:
-        """Return a warning if any of the certificates that get a new key has a pinned key."""
-        pinned_ids = [
-            shorten_id(certificate.key)
-            async for certificate in CooperativeIterator(certificates)
-            if self.is_key_pinned(certificate)
-        ]
-        if not pinned_ids:
-            return []
-        return [
-            f"The pinned key of {format_truncated_name_list(pinned_ids)} is replaced. TLSA records and key pins that "
-            "name the old key stop matching."
-        ]
+        """Return warnings if any of the certificates that get a new key has a pinned key, or a key on clones."""
+        pinned_ids = []
+        cloned_ids = []
+        async for certificate in CooperativeIterator(certificates):
+            if self.is_key_pinned(certificate):
+                pinned_ids.append(shorten_id(certificate.key))
+            if self.is_host_key_cloned(certificate):
+                cloned_ids.append(shorten_id(certificate.key))
+        warnings = []
+        if pinned_ids:
+            warnings.append(
+                f"The pinned key of {format_truncated_name_list(pinned_ids)} is replaced. TLSA records and key pins "
+                "that name the old key stop matching."
+            )
+        if cloned_ids:
+            warnings.append(
+                f"The key of {format_truncated_name_list(cloned_ids)} can't be replaced while several machines have "
+                f"that key, so the order will wait. {CLONE_ADVICE}."
+            )
+        return warnings
 
     async def describe_revocation(
         self, groups: Sequence[Sequence[Certificate]], access: CertificateAccessFilter

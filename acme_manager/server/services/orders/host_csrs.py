@@ -394,6 +394,10 @@ class HostCsrExchange:
         reported_ids = [host.machine.id for host in hosts if host.machine and machine_id]
         return len(hosts) > 1 or not all(is_same_machine(reported_id, machine_id) for reported_id in reported_ids)
 
+    def is_key_cloned(self, certificate: Certificate) -> bool:
+        """Return True if a host key can't be replaced at present, because several machines install its certificate."""
+        return bool(certificate.key_token) and self.has_other_machine(certificate, "")
+
     def _build_awaited(self, order: ActiveOrder, current: Certificate) -> AwaitedCsr:
         requested = order.record.certificate
         revoke = order.record.revoke
