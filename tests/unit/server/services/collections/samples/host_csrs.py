@@ -10,7 +10,12 @@ from tests.unit.server.services.harness import NOW
 
 def make_next_csr(key: str, number: int) -> NextCsr:
     return NextCsr(
-        serial=f"{number:x}", csr="Y3Ny", machine_id=key, secret_version="1", expires_at=NOW + timedelta(days=1)
+        serial=f"{number:x}",
+        csr="Y3Ny",
+        machine_id=key,
+        secret_version="1",
+        key_hashes=(),
+        expires_at=NOW + timedelta(days=1),
     )
 
 
