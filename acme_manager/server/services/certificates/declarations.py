@@ -121,7 +121,7 @@ class DeclarationChecker:
         self._tokens = access.tokens
         self._certificates = certificates.actions
         self._authorization = certificates.authorization
-        self._host_csrs = certificates.host_keys.exchange
+        self._host_csrs = certificates.host_csrs
         self._moves = moves
         self._limits = limits
         self._declared_teams: dict[str, Team] = {}

@@ -33,6 +33,7 @@ from acme_manager.server.services.hosts.takeover import TakeoverGuard
 from acme_manager.server.services.hosts.token_users import TokenUsers
 from acme_manager.server.services.impact.analysis import ImpactAnalyzer
 from acme_manager.server.services.limits.wiring import LimitServices
+from acme_manager.server.services.orders.host_csrs import HostCsrExchange
 from acme_manager.server.services.orders.wiring import OrderServices
 from acme_manager.server.services.revocation.requests import RevocationEffect
 from acme_manager.server.services.revocation.revoker import Revoker
@@ -52,6 +53,7 @@ class CertificateServices:
     authorization: CertificateAuthorizer
     actions: CertificateService
     host_keys: HostKeyActions
+    host_csrs: HostCsrExchange
     deletion: DeletionService
     restoration: RestorationService
     deleted: DeletedCertificateList
@@ -132,6 +134,7 @@ def build_certificate_services(  # noqa: PLR0913 one parameter for each dependen
     return CertificateServices(
         authorization=authorization,
         actions=certificates,
+        host_csrs=orders.host_csrs,
         host_keys=HostKeyActions(
             deps=deps,
             certificates=certificates,

@@ -84,6 +84,11 @@ class _WaitingOrder:
     answered: trio.Event = attrs.field(factory=trio.Event)  # also set if the order can't continue
 
     @property
+    def record(self) -> OrderRecord:
+        """The order's record."""
+        return self.order.record
+
+    @property
     def job(self) -> Job[StoredCertificate]:
         """The order's job."""
         return self.order.job
@@ -126,7 +131,7 @@ class HostCsrExchange:
     def _end_waits_for_missing_token(self, token_id: str) -> None:
         if self._deps.state.tokens.get(token_id) is None:
             for waiting in self._waiting.values():
-                if token_id in {waiting.awaited.token_id, waiting.order.record.origin.token_id}:
+                if token_id in {waiting.awaited.token_id, waiting.record.origin.token_id}:
                     waiting.answered.set()
 
     def find_request(self, certificate: Certificate, token_id: str) -> CsrRequest | None:
@@ -218,7 +223,7 @@ class HostCsrExchange:
         if waiting is None or (requested.key_token and requested.csr):
             return
         assert waiting.order.current is not None
-        record = waiting.order.record
+        record = waiting.record
         dropped = list_dropped_changes(waiting.order.current.certificate, record.certificate, requested)
         if record.revoke is not None and request.revoke is None:
             dropped.append("revoke the old certificate")
@@ -275,7 +280,7 @@ class HostCsrExchange:
         if waiting is None or waiting.answered.is_set() or waiting.wait.refusal == reason:
             return
         waiting.wait = replace(waiting.wait, refusal=reason)
-        self._attempts.update_csr_wait(waiting.order.record.certificate.id, waiting.wait)
+        self._attempts.update_csr_wait(waiting.record.certificate.id, waiting.wait)
         waiting.release_callers()
 
     async def wait_for_csr(self, order: ActiveOrder) -> None:
@@ -316,7 +321,7 @@ class HostCsrExchange:
         await order.save_record()
 
     def _explain_ended_wait(self, waiting: _WaitingOrder) -> AcmeManagerError:
-        record = waiting.order.record
+        record = waiting.record
         if self._lacks_token(record.certificate):
             return self._build_missing_token_error(record.certificate)
         if self._has_lost_requester(record):
@@ -327,7 +332,7 @@ class HostCsrExchange:
         return HostCsrTimedOut(f"{describe_key_host(waiting.wait.host)} has not sent a CSR, so nothing was ordered")
 
     async def _wait_for_answer(self, waiting: _WaitingOrder) -> None:
-        if self._lacks_token(waiting.order.record.certificate) or self._has_lost_requester(waiting.order.record):
+        if self._lacks_token(waiting.record.certificate) or self._has_lost_requester(waiting.record):
             return
         if not waiting.job.quiet:  # the scheduler's renewals release their slots at once
             with trio.move_on_after(_CALLER_WAIT_SECONDS):
