@@ -11,7 +11,6 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from acme_manager.agent.cli.subcommands import AgentSubcommands
 from acme_manager.agent.host.identity import get_reported_host_name
 from acme_manager.common.config.model import CommonConfig
 from acme_manager.common.errors import Conflict, InputRejected
@@ -23,6 +22,7 @@ from acme_manager.domain.cluster import formats
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
 from acme_manager.domain.limits.ca_rate_limits import CaRateLimits, TokenBucketLimit
 from acme_manager.server.services.hosts.access.enrollment import EnrollingHost
+from tests.unit.host_keys.steps import accept_server_key
 from tests.unit.host_keys.world import IDENTITY, open_world
 from tests.unit.server.api.harness import ADMIN
 from tests.unit.server.api.hosts.migrating_host import (
@@ -65,10 +65,6 @@ async def move_key(api, to, expect=200, headers=ADMIN, **fields):
 
 async def move_keys(api, name="web-7", expect=200, **body):
     return await post(api, f"/hosts/alice/{name}/move-keys", expect, **body)
-
-
-async def accept_server_key(host, **flags):
-    return await AgentSubcommands(runner=host.runner(**flags)).run("accept-server-key", [SHOP])
 
 
 async def install_with_server_key(world, **proposed):

@@ -10,7 +10,7 @@ from acme_manager.agent.files.layout import OFFERED_KEYS_FOLDER_NAME
 from acme_manager.common.errors import IssuerUnavailable
 from acme_manager.domain.certificates.keys import csrs_have_same_key
 from tests.unit.host_keys.observer import read_served_key
-from tests.unit.host_keys.test_pending_orders import open_machine, serves_current_version
+from tests.unit.host_keys.steps import open_machine, serves_current_version
 
 pytestmark = pytest.mark.exhaustive
 

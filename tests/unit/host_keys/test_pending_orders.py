@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import shutil
-from contextlib import asynccontextmanager
 from datetime import timedelta
 from functools import partial
 
@@ -13,21 +12,13 @@ import trio
 from acme_manager.agent.run.daemon import watch_server_for_changes
 from acme_manager.common.errors import IssuerUnavailable
 from acme_manager.common.util.concurrency import WakeupEvent, run_in_background
-from tests.unit.host_keys.cluster import SITES, open_cluster
-from tests.unit.host_keys.machine import Machine
-from tests.unit.host_keys.observer import Observer, read_served, read_served_key
+from tests.unit.host_keys.cluster import SITES
+from tests.unit.host_keys.observer import Observer, read_served_key
+from tests.unit.host_keys.steps import open_machine, serves_current_version
 
 pytestmark = pytest.mark.exhaustive
 
 WWW = f"www.{SITES[0]}"
-
-
-@asynccontextmanager
-async def open_machine(tmp_path, *, is_pinned=False):
-    async with open_cluster() as cluster:
-        machine = Machine(cluster, tmp_path / "web", "web", SITES[0], is_pinned)
-        await machine.install()
-        yield machine
 
 
 async def start_edit(machine):
@@ -37,10 +28,6 @@ async def start_edit(machine):
 
 def is_waiting(machine) -> bool:
     return machine.cluster.api.harness.jobs.is_running(machine.certificate.key)
-
-
-def serves_current_version(machine) -> bool:
-    return read_served(machine) == Observer(machine.cluster).read_current_versions()[machine.uid]
 
 
 async def add_clone(machine):

@@ -7,7 +7,7 @@ import json
 import pytest
 
 from tests.unit.host_keys.status.site import HOST_NAME, QUERY, SHOP, WWW, wait_until
-from tests.unit.host_keys.test_moves import accept_server_key
+from tests.unit.host_keys.steps import accept_server_key
 from tests.unit.host_keys.world import IDENTITY
 from tests.unit.server.web.browser import administrator
 
