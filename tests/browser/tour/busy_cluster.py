@@ -152,7 +152,7 @@ def _host_scenes(admin: BrowserUser, data: SampleData) -> Iterator[Scene]:
     yield Scene("install-commands", admin, "install-commands")
     yield Scene("host-lock-out", admin, f"host-lock-out?{_HOST}")
     yield Scene("host-lock-out-error", admin, f"host-lock-out?{_HOST}", submit("Lock out host"), status=400)
-    yield Scene("host-move-keys", admin, f"host-move-keys?{_HOST}")
+    yield Scene("host-move-keys", admin, "host-move-keys?owner=web&host=shop-1")
     yield Scene("hosts-dismiss", admin, f"hosts-dismiss?{_HOST}")
     yield Scene("host-remove", admin, f"host-remove?id={data.host_token_id}")
 

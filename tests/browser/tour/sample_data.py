@@ -32,6 +32,16 @@ class SampleData:
     discovered_id: str
 
 
+async def _enroll_reporting_host(stage: Stage, admin: httpx.AsyncClient) -> None:
+    """Enroll the host `shop-1`, whose agent could hold keys, for a certificate with a key on the server."""
+    certificate = {"issuer": "public", "domain": "shop.example.test"}
+    command = (await admin.post("/api/v1/enrollments?owner=web", json=certificate)).raise_for_status().json()
+    enrolled = await admin.post("/api/v1/invitation/host", json={"code": command["enrollment_token"], "host": "shop-1"})
+    async with stage.leader.client(enrolled.raise_for_status().json()["token"]) as client:
+        report = {"host": "shop-1", "holds_keys": True, "certificates": [certificate]}
+        (await client.post(f"{_CERTIFICATES}/report", json=report)).raise_for_status()
+
+
 async def add_sample_data(stage: Stage) -> SampleData:
     """Fill the pages that the demo cluster leaves empty."""
     async with stage.leader.anonymous(**AS_ADMINISTRATOR) as admin:
@@ -39,6 +49,7 @@ async def add_sample_data(stage: Stage) -> SampleData:
         web = await _create_token(admin, scope=[*EVERYTHING, "report"], token_name="ci", duration="90d")
         reader = await _create_token(admin, scope=["read"], token_name="dashboard")
         host_token_id = await enroll_spare_host(admin, "web", issuer="public", domain="shop.example.test")
+        await _enroll_reporting_host(stage, admin)
         async with stage.leader.client(web["token"]) as client:
             await _request_protected_names(client, admin)
             (await client.delete(f"{_CERTIFICATES}/public/staging.example.test?revoke=false")).raise_for_status()
