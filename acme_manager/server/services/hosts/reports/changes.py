@@ -110,9 +110,8 @@ class HostChanges:
             )
             if replaced != host.machine.replaced and self.reports.all_reports().get(host.key) is host:
                 machine = replace(host.machine, replaced=replaced)
-                self.reports.publish_report(
-                    replace(host, machine=machine, at=host.at + 1)
-                )  # newer than the stored copy
+                updated = replace(host, machine=machine, at=host.at + 1)  # newer than the stored copy
+                self.reports.publish_report(updated)
                 await self._sync_host(host.key)
 
     async def load_reports(self) -> dict[str, int]:
