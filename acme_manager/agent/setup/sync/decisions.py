@@ -80,7 +80,7 @@ class TaskReview:
     def remove_forbidden_names(self) -> None:
         """Leave out the added names that the owner may not have, so that they hold back no other name."""
         for name in self._checks.select(self.task.added_names, NameStatus.NOT_ALLOWED):
-            self._skip_added_names([name], f"gets no certificate: {self._checks.describe(name)}.", is_failure=True)
+            self._skip_added_names([name], f"gets no certificate: {self._checks.describe(name)}.")
 
     @property
     def needs_examination(self) -> bool:
@@ -175,11 +175,11 @@ class TaskReview:
             absent = checks.list_departed(self.task.added_names)
             if absent:
                 message = f"does not point to this host: {checks.describe_all(absent)}. {_ABSENT_ADVICE}"
-                self._skip_added_names(absent, message)
+                self._skip_added_names(absent, message, waits_for_dns=True)
             unknown = checks.select(self.task.added_names, NameStatus.UNREACHABLE)
             if unknown:
                 message = f"could not be verified: {checks.describe_all(unknown)}. {_UNKNOWN_ADVICE}"
-                self._skip_added_names(unknown, message, is_failure=True)
+                self._skip_added_names(unknown, message)
         departed = checks.list_departed(self.task.kept_names)
         if not departed or (self._options.always_proposes and self.task.needs_order):
             return
@@ -232,8 +232,9 @@ class TaskReview:
             message = f"does not point to this host: {self._checks.describe(name)}. {advice}"
             self.notices.append(SyncNotice(subjects=[name], message=message))
 
-    def _skip_added_names(self, names: Sequence[str], message: str, *, is_failure: bool = False) -> None:
-        self.notices.append(SyncNotice(subjects=names, message=message, is_failure=is_failure))
+    def _skip_added_names(self, names: Sequence[str], message: str, *, waits_for_dns: bool = False) -> None:
+        notice = SyncNotice(subjects=names, message=message, is_failure=not waits_for_dns, waits_for_dns=waits_for_dns)
+        self.notices.append(notice)
         self.task = attrs.evolve(self.task, added_names=[name for name in self.task.added_names if name not in names])
 
     def cancel_order(self, message: str) -> None:

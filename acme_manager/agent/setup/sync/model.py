@@ -105,6 +105,7 @@ class SyncNotice:
     subjects: Sequence[str]
     message: str
     is_failure: bool = False  # a site that may reach this host stays without its certificate
+    waits_for_dns: bool = False  # the subjects get their certificate once they point to this host
 
 
 @attrs.frozen(kw_only=True)

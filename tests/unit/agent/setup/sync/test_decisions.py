@@ -50,6 +50,8 @@ def test_name_that_does_not_point_here_holds_back_no_other_name(status) -> None:
     result = review(build_task(added_names=[APEX, WWW]), {APEX: status})
 
     assert (result.task.names, result.task.confirmation_reason, list_subjects(result)) == ([WWW], "", [APEX])
+    waits_for_dns = status in {NameStatus.MISSING, NameStatus.ELSEWHERE}
+    assert (result.notices[0].waits_for_dns, result.notices[0].is_failure) == (waits_for_dns, not waits_for_dns)
 
 
 def test_unknown_result_is_a_failure_with_its_real_reason() -> None:
