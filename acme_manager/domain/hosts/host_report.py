@@ -16,6 +16,15 @@ from cattrs.gen import make_dict_unstructure_fn
 from acme_manager.common.errors import InvalidRequest, ValidationError, raise_validation_errors
 from acme_manager.domain.certificates.serials import Serial, normalize_serial
 from acme_manager.domain.dane import parse_check_ports
+from acme_manager.domain.hosts.automatic_sync import (
+    MAX_PENDING_NAMES,
+    MAX_PENDING_RELOADS,
+    MAX_REPORTED_CHANGES,
+    AutomaticChange,
+    AutomaticSyncReport,
+    PendingName,
+    PendingReload,
+)
 from acme_manager.domain.hosts.facts import ManualStep, ManualStepCode, ServiceFault, ServiceFaultCode
 from acme_manager.domain.hosts.installed_crl import InstalledCrl
 from acme_manager.domain.hosts.machine_id import validate_machine_id
@@ -47,6 +56,8 @@ _MAX_CHARACTERS_BY_FIELD = {
     "unseen": MAX_REASON_CHARACTERS,
     "message": MAX_REASON_CHARACTERS,
     "topic": MAX_REASON_CHARACTERS,
+    "detail": MAX_REASON_CHARACTERS,
+    "error": MAX_REASON_CHARACTERS,
     "certificate": MAX_REASON_CHARACTERS,
     "service": MAX_REASON_CHARACTERS,
     "sites": MAX_REASON_CHARACTERS,
@@ -55,6 +66,8 @@ _MAX_CHARACTERS_BY_FIELD = {
     "extra_names": MAX_NAMES_CHARACTERS,
 }
 _TIME_FIELDS = frozenset({"installed_at", "at", "not_after", "this_update", "next_update", "pending_until"})
+_SYNC_TIME_FIELDS = frozenset({"at", "since", "error_since", "retry_at"})
+_SYNC_TIME_YEARS = range(1970, 9000)  # the server adds delays to these times
 _EARLIEST_CRL_TIME = datetime(1950, 1, 1, tzinfo=UTC)  # X.509 has no earlier times
 _LATEST_TIME = datetime.max.replace(tzinfo=UTC)
 _INVALID_HOST_MESSAGE = "'host' must be a name of 1 to 253 letters, digits and the characters '.', '_', ':', '-'"
@@ -349,6 +362,7 @@ class AgentHostReport:
       sites are unknown. The server omits the sites if it lacks the room.
     - `omitted_sites`: the number of further sites, which exceed that limit.
     - `holds_keys`: true if the agent answers the server's requests for CSRs, so that keys can move to its host.
+    - `automatic_sync`: the status of automatic sync. Without the field, automatic sync is off.
     """
 
     host: str = ""
@@ -363,6 +377,7 @@ class AgentHostReport:
     sites: tuple[ReportedSite, ...] | None = None
     omitted_sites: int = 0
     holds_keys: bool = False
+    automatic_sync: AutomaticSyncReport | None = None
 
     @property
     def delivering_host(self) -> str:
@@ -381,6 +396,10 @@ class AgentHostReport:
         reported = tuple(ordered[:MAX_REPORTED_SITES])
         return attrs.evolve(self, sites=reported, omitted_sites=len(ordered) - len(reported))
 
+    def with_automatic_sync(self, status: AutomaticSyncReport) -> AgentHostReport:
+        """Return the report with this status of automatic sync, within the limits of a report."""
+        return attrs.evolve(self, automatic_sync=_fit_automatic_sync(status))
+
     def is_site_removed(self, installed: InstalledCertificate) -> bool:
         """Return True if the agent reports that a certificate's last site is gone."""
         certificate_id = installed.id_without_owner
@@ -389,8 +408,9 @@ class AgentHostReport:
         )
 
     def without_sites(self) -> AgentHostReport:
-        """Return the report with unknown sites."""
-        return attrs.evolve(self, sites=None, omitted_sites=0)
+        """Return the report with unknown sites, and with only a summary of automatic sync."""
+        summary = None if self.automatic_sync is None else self.automatic_sync.summarize()
+        return attrs.evolve(self, sites=None, omitted_sites=0, automatic_sync=summary)
 
     def without_facts(self) -> AgentHostReport:
         """Return a smaller report, whose faults and manual steps the server derives from its sentences."""
@@ -433,6 +453,7 @@ class AgentHostReport:
             self.sites,
             self.omitted_sites,
             self.holds_keys,
+            self.automatic_sync,
         )
 
 
@@ -449,6 +470,10 @@ def _get_converter() -> Converter:
         UnmanagedCertificate,
         InstalledCrl,
         ReportedSite,
+        PendingReload,
+        PendingName,
+        AutomaticChange,
+        AutomaticSyncReport,
         AgentHostReport,
     ):
         converter.register_unstructure_hook(
@@ -523,6 +548,8 @@ def validate_host_report(report: AgentHostReport) -> None:
     for index, crl in enumerate(report.crls[:MAX_CRLS]):
         errors += _validate_installed_crl(crl, f"crls/{index}/")
     errors += _validate_sites(report)
+    if report.automatic_sync is not None:
+        errors += _validate_automatic_sync(report.automatic_sync, "automatic_sync/")
     raise_validation_errors(errors)
     validate_machine_id(report.machine_id)
 
@@ -537,24 +564,82 @@ def _validate_sites(report: AgentHostReport) -> Iterable[ValidationError]:
     for index, site in enumerate(sites):
         yield from _validate_text_fields(f"sites/{index}/", _select_text_fields(site))
         for list_name, names in site.name_lists.items():
-            field = f"sites/{index}/{list_name}"
-            if len(names) > MAX_SITE_NAMES or any(name != _fit_text_field(name) for name in names):
-                limits = f"{MAX_SITE_NAMES} names, each with at most {_MAX_FIELD_CHARACTERS} printable characters"
-                yield ValidationError(field, f"'{field}' may have at most {limits}")
+            yield from _validate_names(names, f"sites/{index}/{list_name}")
+
+
+def _validate_names(names: tuple[str, ...], field: str) -> Iterable[ValidationError]:
+    if names != _fit_names(names):
+        limits = f"{MAX_SITE_NAMES} names, each with at most {_MAX_FIELD_CHARACTERS} printable characters"
+        yield ValidationError(field, f"'{field}' may have at most {limits}")
+
+
+def _fit_names(names: tuple[str, ...]) -> tuple[str, ...]:
+    return tuple(map(_fit_text_field, names[:MAX_SITE_NAMES]))
+
+
+def _validate_automatic_sync(status: AutomaticSyncReport, path: str) -> Iterable[ValidationError]:
+    yield from _validate_sync_texts(status, path, required=("error_since",) if status.error else ())
+    if status.omitted_names < 0:
+        yield ValidationError(f"{path}omitted_names", f"'{path}omitted_names' must not be negative")
+    lists: tuple[tuple[str, Collection[attrs.AttrsInstance], int, tuple[str, ...]], ...] = (
+        (f"{path}pending_reloads", status.pending_reloads, MAX_PENDING_RELOADS, ("web_server", "since")),
+        (f"{path}names", status.names, MAX_PENDING_NAMES, ("name", "state", "since")),
+        (f"{path}changes", status.changes, MAX_REPORTED_CHANGES, ("id", "at", "kind")),
+    )
+    for field, parts, max_parts, required in lists:
+        if len(parts) > max_parts:
+            yield ValidationError(field, f"'{field}' has {len(parts)} elements; at most {max_parts} are allowed")
+            continue
+        for index, part in enumerate(parts):
+            yield from _validate_sync_texts(part, f"{field}/{index}/", required=required)
+    for index, change in enumerate(status.changes[:MAX_REPORTED_CHANGES]):
+        yield from _validate_names(change.names, f"{path}changes/{index}/names")
+
+
+def _validate_sync_texts(part: attrs.AttrsInstance, path: str, required: Collection[str]) -> Iterable[ValidationError]:
+    for field, text in _select_text_fields(part).items():
+        if not text and field in required:
+            yield ValidationError(path + field, f"'{path}{field}' is missing")
+        elif not text or field not in _SYNC_TIME_FIELDS:
+            yield from _validate_text_fields(path, {field: text})
+        elif not _is_sync_time(text):
+            yield ValidationError(
+                path + field, f"'{path}{field}' must be a time like '2026-11-24T12:00:00Z' (RFC 3339)"
+            )
+
+
+def _is_sync_time(text: str) -> bool:
+    is_time = text == _fit_text_field(text) and _is_rfc3339_time(text)
+    return is_time and datetime.fromisoformat(text).year in _SYNC_TIME_YEARS
+
+
+def _fit_automatic_sync(status: AutomaticSyncReport) -> AutomaticSyncReport:
+    status = status.with_most_urgent_names(MAX_PENDING_NAMES)
+    names = (
+        attrs.evolve(pending, name=_fit_text_field(pending.name), detail=sanitize_report_text(pending.detail))
+        for pending in status.names
+    )
+    changes = (
+        attrs.evolve(change, names=_fit_names(change.names)) for change in status.changes[-MAX_REPORTED_CHANGES:]
+    )
+    return attrs.evolve(
+        status,
+        pending_reloads=status.pending_reloads[:MAX_PENDING_RELOADS],
+        error=sanitize_report_text(status.error),
+        names=tuple(names),
+        changes=tuple(changes),
+    )
 
 
 def _fit_site(site: ReportedSite) -> ReportedSite:
-    def fit_names(names: tuple[str, ...]) -> tuple[str, ...]:
-        return tuple(map(_fit_text_field, names[:MAX_SITE_NAMES]))
-
     return attrs.evolve(
         site,
         web_server=_fit_text_field(site.web_server),
         certificate=sanitize_report_text(site.certificate),
-        names=fit_names(site.names),
-        added_names=fit_names(site.added_names),
-        dropped_names=fit_names(site.dropped_names),
-        uncovered_names=fit_names(site.uncovered_names),
+        names=_fit_names(site.names),
+        added_names=_fit_names(site.added_names),
+        dropped_names=_fit_names(site.dropped_names),
+        uncovered_names=_fit_names(site.uncovered_names),
     )
 
 

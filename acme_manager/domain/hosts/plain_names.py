@@ -12,7 +12,8 @@ import msgspec
 
 from acme_manager.domain.hosts.host_report import AgentHostReport
 
-_MESSAGE_FIELDS = frozenset({"message", "undone", "unseen", "why"})  # the agent's own sentences, with its commands
+# The agent's own sentences, with its commands.
+_MESSAGE_FIELDS = frozenset({"detail", "error", "message", "undone", "unseen", "why"})
 
 
 def remove_markup_from_names(report: AgentHostReport) -> AgentHostReport:

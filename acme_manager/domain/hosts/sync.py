@@ -93,10 +93,14 @@ class NameVerification(msgspec.Struct, frozen=True, kw_only=True):
 
 @attrs.frozen(kw_only=True)
 class SyncExaminationParams:
-    """The new and changed certificates that a host wants, and the UIDs of those that the host would stop installing."""
+    """The new and changed certificates that a host wants, and the UIDs of those that the host would stop installing.
+
+    `is_automatic` is true for a request of automatic sync, which must leave a reserve in the budgets for orders.
+    """
 
     proposal: HostProposal = attrs.field(factory=HostProposal)
     removed_uids: tuple[str, ...] = ()
+    is_automatic: bool = False
 
 
 class ExaminedCertificate(msgspec.Struct, frozen=True, kw_only=True):
@@ -161,6 +165,7 @@ class SyncParams:
     The host chooses the `id` and the `secret` of the resulting migration at random, so the request can be repeated.
     With `uses_permission`, the host's permission confirms the request, and each order needs a recent verification of
     its names. Otherwise a person has to confirm the proposal, and `removed_uids` must be empty.
+    `is_automatic` is true for a request of automatic sync, which must leave a reserve in the budgets for orders.
     """
 
     id: str = ""
@@ -170,3 +175,4 @@ class SyncParams:
     proposal: HostProposal = attrs.field(factory=HostProposal)
     removed_uids: tuple[str, ...] = ()
     uses_permission: bool = False
+    is_automatic: bool = False

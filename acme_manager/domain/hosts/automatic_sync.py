@@ -1,0 +1,126 @@
+"""The status of automatic sync on a host, as an agent reports it. Times are in RFC 3339, by the host's clock."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Iterable
+
+import attrs
+
+from acme_manager.domain.hosts.sites import SYNC_COMMAND
+
+AUTOMATIC_SYNC_COMMAND = f"{SYNC_COMMAND} --automatic"
+MAX_PENDING_RELOADS = 10
+MAX_PENDING_NAMES = 500
+MAX_REPORTED_CHANGES = 50
+_MAX_NAMES_IN_SUMMARY = 20
+
+
+class PendingNameState(enum.StrEnum):
+    """Why automatic sync has not given a name a managed certificate. The most urgent state comes first.
+
+    - `reverted`: something keeps reverting the edits, so automatic sync has stopped for the name's site.
+    - `failed`: the last attempt has failed, and automatic sync retries.
+    - `waits_for_confirmation`: a person has to confirm the host's proposal.
+    - `waits_for_dns`: the name does not point to the host.
+    - `other_client`: the name's site keeps the working certificate of another ACME client.
+    """
+
+    REVERTED = "reverted"
+    FAILED = "failed"
+    WAITS_FOR_CONFIRMATION = "waits_for_confirmation"
+    WAITS_FOR_DNS = "waits_for_dns"
+    OTHER_CLIENT = "other_client"
+
+
+_URGENCY_RANKS: dict[str, int] = {state: rank for rank, state in enumerate(PendingNameState)}
+
+
+class AutomaticChangeKind(enum.StrEnum):
+    """What automatic sync has changed.
+
+    - `order`: a site has got a new certificate.
+    - `update`: names were added to a site's certificate.
+    - `repair`: a site was pointed to the files of its managed certificate, or has got its challenge route back.
+    - `redirect`: a site has got a redirect from HTTP to HTTPS.
+    """
+
+    ORDER = "order"
+    UPDATE = "update"
+    REPAIR = "repair"
+    REDIRECT = "redirect"
+
+
+@attrs.frozen(kw_only=True)
+class PendingReload:
+    """A web server whose files have had edits since `since` that no person has reloaded."""
+
+    web_server: str = ""
+    since: str = ""
+
+
+@attrs.frozen(kw_only=True)
+class PendingName:
+    """A name that is not served with a managed certificate yet.
+
+    - `state`: a `PendingNameState`. The server shows an unknown value as it is.
+    - `detail`: the cause, such as the addresses that the name points to, or the CA's error.
+    - `since`: when the name has entered the state. A further failed attempt does not change the time.
+    - `retry_at`: the time of the next attempt after a failure.
+    """
+
+    name: str = ""
+    state: str = ""
+    detail: str = ""
+    since: str = ""
+    retry_at: str = ""
+
+
+@attrs.frozen(kw_only=True)
+class AutomaticChange:
+    """A change that automatic sync has completed at the time `at`.
+
+    - `id`: a random value that stays the same in all reports, so that the audit log records the change once.
+    - `kind`: an `AutomaticChangeKind`. The server shows an unknown value as it is.
+    - `names`: up to 100 affected names.
+    """
+
+    id: str = ""
+    at: str = ""
+    kind: str = ""
+    names: tuple[str, ...] = ()
+
+
+@attrs.frozen(kw_only=True)
+class AutomaticSyncReport:
+    """The status of automatic sync. A name that `sync` would add, and that `names` does not list, is being added.
+
+    - `files_only`: true if automatic sync installs certificates, but edits no site.
+    - `pending_reloads`: up to 10 web servers for which automatic sync waits until a person reloads them.
+    - `error`, `error_since`: what stops whole runs, such as a configuration that the web server rejects.
+    - `names`: up to 500 names that are not served yet. `omitted_names` is the number of further names.
+    - `changes`: up to 50 of the most recent changes, the oldest first.
+    """
+
+    files_only: bool = False
+    pending_reloads: tuple[PendingReload, ...] = ()
+    error: str = ""
+    error_since: str = ""
+    names: tuple[PendingName, ...] = ()
+    omitted_names: int = 0
+    changes: tuple[AutomaticChange, ...] = ()
+
+    def with_most_urgent_names(self, max_names: int) -> AutomaticSyncReport:
+        """Return the status with at most `max_names` names, and count the other names as omitted."""
+        kept = tuple(sort_names_by_urgency(self.names)[:max_names])
+        return attrs.evolve(self, names=kept, omitted_names=self.omitted_names + len(self.names) - len(kept))
+
+    def summarize(self) -> AutomaticSyncReport:
+        """Return a status for a report that lacks room: with the most urgent names, and one name of each change."""
+        changes = tuple(attrs.evolve(change, names=change.names[:1]) for change in self.changes)
+        return attrs.evolve(self.with_most_urgent_names(_MAX_NAMES_IN_SUMMARY), changes=changes)
+
+
+def sort_names_by_urgency(names: Iterable[PendingName]) -> list[PendingName]:
+    """Return the names in the order of their states, and then alphabetically."""
+    return sorted(names, key=lambda pending: (_URGENCY_RANKS.get(pending.state, len(_URGENCY_RANKS)), pending.name))
