@@ -548,8 +548,7 @@ def validate_host_report(report: AgentHostReport) -> None:
     for index, crl in enumerate(report.crls[:MAX_CRLS]):
         errors += _validate_installed_crl(crl, f"crls/{index}/")
     errors += _validate_sites(report)
-    if report.automatic_sync is not None:
-        errors += _validate_automatic_sync(report.automatic_sync, "automatic_sync/")
+    errors += _validate_automatic_sync(report.automatic_sync, "automatic_sync/")
     raise_validation_errors(errors)
     validate_machine_id(report.machine_id)
 
@@ -577,7 +576,9 @@ def _fit_names(names: tuple[str, ...]) -> tuple[str, ...]:
     return tuple(map(_fit_text_field, names[:MAX_SITE_NAMES]))
 
 
-def _validate_automatic_sync(status: AutomaticSyncReport, path: str) -> Iterable[ValidationError]:
+def _validate_automatic_sync(status: AutomaticSyncReport | None, path: str) -> Iterable[ValidationError]:
+    if status is None:
+        return
     yield from _validate_sync_texts(status, path, required=("error_since",) if status.error else ())
     if status.omitted_names < 0:
         yield ValidationError(f"{path}omitted_names", f"'{path}omitted_names' must not be negative")
