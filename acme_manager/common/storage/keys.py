@@ -210,6 +210,7 @@ DNS_TEST_RESULTS = RecordKind("dns-status/tests/{shard}", OnRestore.REVERT)
 DNS_ORDER_RESULTS = RecordKind("dns-status/orders/{shard}", OnRestore.REVERT)
 DNS_ZONE_FAILURES = RecordKind("dns-status/failures/{shard}", OnRestore.REVERT)
 RENEWAL_TEST_RESULTS = RecordKind("renewal-tests/{shard}", OnRestore.REVERT)
+NAME_HISTORIES = RecordKind("name-histories/{shard}", OnRestore.REVERT)
 HELD_NAMES = RecordKind("restore-holds/{shard}", OnRestore.KEEP)
 IDENTITY_REPORTS = RecordKind("identity-scan/{shard}", OnRestore.REVERT)
 IGNORE_RULES = RecordKind("ignore-rules/{shard}", OnRestore.KEEP)  # of discovered certificates

@@ -10,7 +10,7 @@ import enum
 import functools
 import hashlib
 import json
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from sys import intern
 from typing import Annotated, Any, TypeAlias
 
@@ -181,6 +181,9 @@ class Certificate(
     key_certified_at: int = 0  # when this certificate got its first version with the current key; 0: unknown
     # Only in the request of an edit that changes the ID: the current key, which identifies the request and its order.
     edited_key: str = ""
+    # The comma-separated names that are wanted, but that this version lacks because the CA has rejected them. In an
+    # order's record: the names that the order leaves out.
+    missing_names: str = ""
 
     def __hash__(self) -> int:
         return hash((self.owner, self.domain, self.name, self.fingerprint, self.updated_at))
@@ -279,8 +282,29 @@ class Certificate(
 
     @property
     def identifiers(self) -> tuple[Identifier, ...]:
-        """All names, the primary name first. Raises InvalidRequest if another program has stored an invalid name."""
+        """All wanted names, the primary name first. Raises InvalidRequest if another program has stored a bad name."""
         return _parse_certificate_identifiers(self.domain, self.san)
+
+    @property
+    def missing_identifiers(self) -> tuple[Identifier, ...]:
+        """The wanted names that this version lacks."""
+        if not self.missing_names:
+            return ()
+        missing_names = set(self.missing_names.split(","))
+        return tuple(identifier for identifier in self.identifiers if str(identifier) in missing_names)
+
+    @property
+    def issued_identifiers(self) -> tuple[Identifier, ...]:
+        """The names of this version, or of an order: the wanted names without the missing names."""
+        if not self.missing_names:
+            return self.identifiers
+        missing_names = set(self.missing_names.split(","))
+        return tuple(identifier for identifier in self.identifiers if str(identifier) not in missing_names)
+
+    def with_missing_names(self, names: Collection[str]) -> Certificate:
+        """Return a copy that lacks exactly these of its wanted names."""
+        missing_names = (name for name in map(str, self.identifiers) if name in names) if names else ()
+        return replace(self, missing_names=",".join(missing_names))
 
 
 @functools.lru_cache(maxsize=64)  # a request needs the identifiers several times, and there may be many

@@ -152,7 +152,7 @@ def _find_specific_runbook_key(error: errors.AcmeManagerError, cause: str) -> st
         case errors.OrderLost(problem=None):
             return "order failed"
         case errors.IssuanceFailed(problem=errors.AcmeProblemDocument() as problem):
-            leaves = list(_iter_leaf_problems(problem))
+            leaves = list(iter_leaf_problems(problem))
             if cause in {"dns", CHALLENGE} and all(_SECONDARY_VALIDATION in leaf.detail for leaf in leaves):
                 return "secondary validation"
             codes = [leaf.code for leaf in leaves]
@@ -171,13 +171,13 @@ def is_paused_names_problem(problem: errors.AcmeProblemDocument | None) -> bool:
 
 def is_connection_problem(problem: errors.AcmeProblemDocument | None) -> bool:
     """Return True if the CA could not connect to any of the names that have failed validation."""
-    return problem is not None and all(leaf.code in {"connection", "tls"} for leaf in _iter_leaf_problems(problem))
+    return problem is not None and all(leaf.code in {"connection", "tls"} for leaf in iter_leaf_problems(problem))
 
 
 def is_wrong_response_problem(problem: errors.AcmeProblemDocument | None) -> bool:
     """Return True if the CA has got a wrong response for each name that has failed validation."""
     codes = {"unauthorized", "incorrectResponse"}
-    return problem is not None and all(leaf.code in codes for leaf in _iter_leaf_problems(problem))
+    return problem is not None and all(leaf.code in codes for leaf in iter_leaf_problems(problem))
 
 
 def _determine_cause_and_recovery(error: errors.AcmeManagerError) -> tuple[str, FailureRecovery]:
@@ -234,9 +234,9 @@ def _classify_acme_problem(
     """Return the cause and recovery of an ACME problem. With subproblems, the hardest one to fix decides."""
     if problem is None:
         return "rejected", FailureRecovery.TIME
-    if any(is_key_refusal(leaf.code, leaf.detail) for leaf in _iter_leaf_problems(problem)):
+    if any(is_key_refusal(leaf.code, leaf.detail) for leaf in iter_leaf_problems(problem)):
         return REFUSED_KEY, FailureRecovery.PERSON
-    kinds = [_CAUSE_BY_ACME_PROBLEM.get(leaf.code, default) for leaf in _iter_leaf_problems(problem)]
+    kinds = [_CAUSE_BY_ACME_PROBLEM.get(leaf.code, default) for leaf in iter_leaf_problems(problem)]
     return next((kind for kind in kinds if kind[1] is FailureRecovery.PERSON), kinds[0])
 
 
@@ -245,11 +245,12 @@ def is_key_refusal(code: str, detail: str) -> bool:
     return code == "badCSR" and _MENTIONS_KEY.search(detail) is not None
 
 
-def _iter_leaf_problems(problem: errors.AcmeProblemDocument) -> Iterator[errors.AcmeProblemDocument]:
+def iter_leaf_problems(problem: errors.AcmeProblemDocument) -> Iterator[errors.AcmeProblemDocument]:
+    """Yield a problem's innermost subproblems, or the problem itself if it has none."""
     if not problem.subproblems:
         yield problem
     for subproblem in problem.subproblems:
-        yield from _iter_leaf_problems(subproblem)
+        yield from iter_leaf_problems(subproblem)
 
 
 def record_renewal_failure(

@@ -33,6 +33,8 @@ EXPIRY_WARNING = ExpiryThreshold(5, timedelta(days=14))
 HOLD_DEADLINE = ExpiryThreshold(5, timedelta(days=7))
 # The renewal calendar delays a renewal no further.
 CALENDAR_DEADLINE = ExpiryThreshold(10, timedelta(days=7))
+# A renewal leaves out the names that the CA keeps rejecting.
+NAME_OMISSION = ExpiryThreshold(10, timedelta(days=3))
 # The expiry is near.
 EXPIRY_CRITICAL = ExpiryThreshold(10, timedelta(days=3))
 # The latest time to plan the first attempt of a renewal for.

@@ -106,6 +106,7 @@ def normalize_for_comparison(requested: Certificate) -> Certificate:
         acme_replaces="",
         acme_not_after=0,
         uid="",
+        missing_names="",  # each order decides which names it leaves out
     )
 
 
@@ -200,6 +201,7 @@ def build_reissue_request(current: Certificate) -> Certificate:
         updated_at=0,
         revoked_at=0,
         others="",
+        missing_names="",
         imported=False,
         expires_with_ca=False,
         renewal_paused=False,

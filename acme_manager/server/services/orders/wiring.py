@@ -27,6 +27,7 @@ from acme_manager.server.services.orders.fallback import IssuerFailover
 from acme_manager.server.services.orders.host_csrs import HostCsrExchange
 from acme_manager.server.services.orders.issuing import IssuanceService
 from acme_manager.server.services.orders.key_reuse import KeyReusePolicy
+from acme_manager.server.services.orders.omitted_names import OmittedNames
 from acme_manager.server.services.orders.open_orders import OpenOrders, OrphanedTxtRecords
 from acme_manager.server.services.orders.preparation import OrderPreparer
 from acme_manager.server.services.orders.records import CertificateSpool, OrderRecordStore
@@ -56,6 +57,7 @@ class OrderServices:
     host_csrs: HostCsrExchange
     host_csr_store: HostCsrStore
     key_holders: KeyHolders
+    omitted_names: OmittedNames
     version_checker: VersionChecker
     name_uses: NameUseFinder
     acceptance: OrderAcceptance
@@ -115,6 +117,7 @@ def build_order_services(  # noqa: PLR0913 one parameter for each dependency
     dns_status = DnsStatusRecords(deps.collections, deps.ring, deps.settings, deps.clock)
     cancellation = OrderCancellation(deps, open_orders, orphaned_txt_records)
     key_reuse = KeyReusePolicy(deps.state, reports, revocation.revoked)
+    omitted_names = OmittedNames(deps)
     host_csr_store = HostCsrStore(deps, activity.changes.wake_token)
     key_holders = KeyHolders(deps.state, reports)
     host_csrs = HostCsrExchange(
@@ -198,6 +201,7 @@ def build_order_services(  # noqa: PLR0913 one parameter for each dependency
         host_csrs=host_csrs,
         host_csr_store=host_csr_store,
         key_holders=key_holders,
+        omitted_names=omitted_names,
         version_checker=version_checker,
         name_uses=name_uses,
         acceptance=acceptance,

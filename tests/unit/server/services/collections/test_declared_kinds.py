@@ -145,6 +145,7 @@ def test_retention_is_enforced_by_the_collection_or_by_a_listed_service() -> Non
         keys.IDENTITY_REPORTS,
         keys.RENEWAL_TEST_RESULTS,
         keys.LAST_BACKUP,
+        keys.NAME_HISTORIES,
         keys.NOTIFICATION_ATTEMPTS,
         keys.NOTIFICATIONS,
         keys.ORDER_COUNTS,

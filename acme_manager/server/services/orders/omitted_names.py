@@ -1,0 +1,181 @@
+"""Stores the history of each certificate's names, and applies domain/renewal/omitted_names.py to orders."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, suppress
+
+from msgspec.structs import replace
+
+from acme_manager.common.errors import AcmeManagerError, Unavailable
+from acme_manager.common.storage import keys
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.custody import Renewer
+from acme_manager.domain.certificates.names import Identifier
+from acme_manager.domain.cluster import formats
+from acme_manager.domain.health.condition import REQUESTED_RENEWAL_REASON_PREFIX
+from acme_manager.domain.relations import HISTORY
+from acme_manager.domain.renewal.name_history import (
+    EMPTY_NAME_HISTORY,
+    NameHistory,
+    NameReadiness,
+    drop_needless_records,
+    format_names,
+    record_failed_return,
+    record_issuance,
+    record_readiness,
+    record_rejections,
+    summarize_failure,
+)
+from acme_manager.domain.renewal.omitted_names import RETURN_REASON, NameSituation, OrderPurpose
+from acme_manager.domain.request_bodies import RevocationReason
+from acme_manager.server.services.collections.declaration import Declaration, Retention, ShareValues, Writes
+from acme_manager.server.services.collections.layouts import GrowingShards
+from acme_manager.server.services.runtime.dependencies import NodeDeps
+
+
+def _select_later_history(stored: NameHistory, shared: NameHistory) -> NameHistory:
+    if stored.updated_at is None or (shared.updated_at is not None and shared.updated_at > stored.updated_at):
+        return shared
+    return stored
+
+
+NAME_HISTORIES = Declaration[NameHistory](
+    kind=keys.NAME_HISTORIES,
+    title="Histories of rejected names",
+    entry_type=NameHistory,
+    layout=GrowingShards(),
+    sharing=ShareValues("name-history/"),
+    retention=Retention("Until all names of the certificate work again, or the certificate is deleted"),
+    references=HISTORY,
+    writes=Writes.PERIODIC,
+    merge=_select_later_history,
+    first_format=formats.RELEASE_0_7,
+)
+
+
+class OmittedNames:
+    """The histories by certificate UID, which every node reads. Only the leader writes."""
+
+    def __init__(self, deps: NodeDeps) -> None:
+        self._deps = deps
+        self._histories = deps.collections.open(NAME_HISTORIES)
+        self.table = self._histories.table
+
+    def watch_changes(self, listener: Callable[[str], None]) -> AbstractContextManager[None]:
+        """Call `listener` with the UID of each certificate whose history changes, while the block runs."""
+        return self.table.watch_changes(listener)
+
+    def can_omit_names(self, certificate: Certificate) -> bool:
+        """Return True if the server can get a CSR for fewer names, and every node understands such a version."""
+        has_exchangeable_csr = certificate.renewer is Renewer.SERVER and certificate.has_managed_key
+        return has_exchangeable_csr and self._deps.ring.get_data_format() >= formats.RELEASE_0_7
+
+    def find_situation(self, certificate: Certificate) -> NameSituation | None:
+        """Return the evidence about a version's names; None if no name is rejected, missing or has left."""
+        has_evidence = certificate.missing_names or self.table.get(certificate.ref.uid) is not None
+        return self._build_situation(certificate) if has_evidence and self.can_omit_names(certificate) else None
+
+    def list_names_to_leave_out(self, certificate: Certificate) -> tuple[Identifier, ...]:
+        """Return the names that the next version lacks if nothing changes: the missing and the announced names."""
+        situation = self.find_situation(certificate)
+        if situation is None:
+            return ()
+        names = situation.missing_names | situation.announced_names
+        omitted = tuple(identifier for identifier in certificate.identifiers if str(identifier) in names)
+        return omitted if omitted != certificate.identifiers else certificate.missing_identifiers
+
+    def list_dispensable_names(self, certificate: Certificate) -> frozenset[str]:
+        """Return the names that can't hold back an added name: the order continues without them if they fail."""
+        situation = self.find_situation(certificate)
+        return situation.missing_names | situation.departed_names if situation else frozenset()
+
+    def apply_to_first_order(self, requested: Certificate, current: Certificate | None, reason: str) -> Certificate:
+        """Return a request with the names that its first order leaves out."""
+        situation = self.find_situation(current) if current and self.can_omit_names(requested) else None
+        if situation is None:
+            return requested.with_missing_names(())
+        purpose = _determine_purpose(requested, situation.current, reason)
+        return requested.with_missing_names(situation.choose_first_omissions(requested, purpose))
+
+    def record_failed_order(
+        self, order: Certificate, current: Certificate, reason: str, errors: Sequence[AcmeManagerError]
+    ) -> Certificate | None:
+        """Record an order's errors. Return the request with fewer names to order next; None if the failure is final."""
+        if not (self.can_omit_names(order) and self.can_omit_names(current)):
+            return None
+        situation = self._build_situation(current)
+        purpose = _determine_purpose(order, current, reason)
+        failure = summarize_failure(errors, order.issued_identifiers)
+        if _changes_validation(order, current):  # the new settings may be at fault, and not a name
+            if not situation.missing_names.issuperset(failure.rejected):
+                return None
+        else:
+            tried_names = situation.missing_names & format_names(order.issued_identifiers)
+            if failure.rejected and purpose is not OrderPurpose.RETURN:
+                tried_names &= frozenset(failure.rejected)
+            is_counted = bool(failure.rejected) or not failure.is_temporary
+            history = record_rejections(situation.history, order, failure, situation.now)
+            history = record_failed_return(history, tried_names, is_counted=is_counted, now=situation.now)
+            self._publish(current, history)
+            situation = replace(situation, history=history)
+        omitted = situation.choose_next_omissions(order, failure, purpose)
+        return None if omitted is None else order.with_missing_names(omitted)
+
+    def record_issuance(self, issued: Certificate) -> None:
+        """Forget the rejections of the names that a new version has."""
+        history = self.table.get(issued.ref.uid)
+        if history is not None:
+            self._publish(issued, record_issuance(history, issued, self._deps.clock.now()))
+
+    def record_readiness(self, certificate: Certificate, readiness: Mapping[str, NameReadiness]) -> None:
+        """Record the conclusive results of a test. Does nothing on a follower."""
+        if self.can_omit_names(certificate):
+            history = self.table.get(certificate.ref.uid) or EMPTY_NAME_HISTORY
+            self._publish(certificate, record_readiness(history, readiness, self._deps.clock.now()))
+
+    def remove(self, uid: str) -> None:
+        """Remove the history of a deleted certificate. Raises Unavailable."""
+        self._histories.remove(uid)
+
+    def _build_situation(self, certificate: Certificate) -> NameSituation:
+        state = self._deps.state
+        is_withdrawn = (
+            state.serials.look_up(certificate).is_revoked
+            or state.get_renewal_state(certificate).is_unusable
+            or state.is_key_disclosed(certificate)
+            or state.directives.get_requirements(certificate).revoke is RevocationReason.keyCompromise
+        )
+        return NameSituation(
+            current=certificate,
+            history=self.table.get(certificate.ref.uid) or EMPTY_NAME_HISTORY,
+            now=self._deps.clock.now(),
+            is_withdrawn=is_withdrawn,
+        )
+
+    def _publish(self, certificate: Certificate, history: NameHistory) -> None:
+        uid = certificate.ref.uid
+        history = drop_needless_records(history, certificate)
+        if history.names == (self.table.get(uid) or EMPTY_NAME_HISTORY).names:
+            return
+        with suppress(Unavailable):  # not the leader
+            if history.names:
+                self._histories.put(uid, replace(history, updated_at=self._deps.clock.now()))
+            else:
+                self._histories.remove(uid)
+            self._histories.request_early_flush()
+
+
+def _changes_validation(requested: Certificate, current: Certificate) -> bool:
+    """Return True if a request changes the challenge, or is an edit of the issuer."""
+    return any(
+        getattr(requested, field) != getattr(current, field) for field in ("issuer", "dns_challenge", "http_challenge")
+    )
+
+
+def _determine_purpose(requested: Certificate, current: Certificate, reason: str) -> OrderPurpose:
+    if reason == RETURN_REASON:
+        return OrderPurpose.RETURN
+    if reason.startswith(REQUESTED_RENEWAL_REASON_PREFIX) or _changes_validation(requested, current):
+        return OrderPurpose.ALL_NAMES
+    return OrderPurpose.ROUTINE
