@@ -431,7 +431,8 @@ def count_quota_patterns(token: Token) -> int:
     The token of an enrolled host repeats the names of its certificates, so its first names are free.
     """
     domains = token.domains[_FREE_NAMES_PER_HOST:] if token.has_copied_patterns else token.domains
-    return sum(1 + len(pattern) // _CHARACTERS_PER_PATTERN for pattern in (*domains, *token.issuers))
+    grants = token.sync_permission.grants if token.sync_permission else ()
+    return sum(1 + len(pattern) // _CHARACTERS_PER_PATTERN for pattern in (*domains, *token.issuers, *grants))
 
 
 def parse_token_expiry(expires: str) -> datetime:

@@ -6,6 +6,7 @@ import hashlib
 from collections.abc import Mapping
 from typing import Any
 
+from acme_manager.domain.access.sync_permission import SyncPermission
 from acme_manager.domain.access.token import (
     Token,
 )
@@ -33,8 +34,20 @@ def get_token_audit_fields(token: Token) -> Mapping[str, Any]:
         "names": token.domains,
         "issuers": token.issuers,
         "installs" if token.has_read_only_bindings else "certificates": token.certificates,
-        **({"sync issuer": token.sync_permission.issuer} if token.sync_permission else {}),
+        **_get_permission_audit_fields(token.sync_permission),
         "valid for": token.duration,
         "rate limit": f"{token.rate_limit_max_requests or ''} {token.rate_limit_window}".strip(),
         "renewable until": token.renewal.until if token.renewal else "",
     }
+
+
+def _get_permission_audit_fields(permission: SyncPermission | None) -> Mapping[str, Any]:
+    if permission is None:
+        return {}
+    fields = {
+        "sync issuer": "" if permission.only_grants else permission.issuer,
+        "issuer of grants": permission.issuer if permission.grants else "",
+        "granted names": permission.names,
+        "granted zones": permission.zones,
+    }
+    return {name: value for name, value in fields.items() if value}

@@ -348,6 +348,11 @@ def get_registered_domain(identifier: Identifier) -> str:
     return _get_public_suffix_list().privatesuffix(identifier.base) or identifier.base
 
 
+def is_public_suffix(name: str) -> bool:
+    """Return True if the Public Suffix List has a name, such as `co.uk`. A company's `corp` is not on the list."""
+    return bool(_get_public_suffix_list().publicsuffix(name, accept_unknown=False) == name)
+
+
 def guess_dns_zone(domain: str) -> str:
     """Return the zone that a name is probably in: its registered domain."""
     try:

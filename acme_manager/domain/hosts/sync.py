@@ -43,6 +43,22 @@ class NameStatus(enum.StrEnum):
     NOT_CHECKED = "not_checked"
 
 
+class GrantStatus(enum.StrEnum):
+    """What the names and zones that a person has granted to a host mean for one name.
+
+    - `granted`: the host needs no proof, and nothing shows that the CA's HTTP-01 request would fail.
+    - `only_dns`: the host needs no proof, but HTTP-01 has to wait. The name is missing from DNS, its lookup has failed,
+      or it reaches something that does not pass challenges to the server.
+    - `needs_public_address`: a granted zone covers the name once the name has a public address.
+    - `none`: no grant covers the name.
+    """
+
+    GRANTED = "granted"
+    ONLY_DNS = "only_dns"
+    NEEDS_PUBLIC_ADDRESS = "needs_public_address"
+    NONE = "none"
+
+
 class NameChallenge(msgspec.Struct, frozen=True, kw_only=True):
     """A random `value` with which this host's relay answers the request for `token`, during one verification."""
 
@@ -77,12 +93,20 @@ class HttpsResult(msgspec.Struct, frozen=True, kw_only=True):
 class NameResult(msgspec.Struct, frozen=True, kw_only=True):
     """The result for one name. `detail` is a clause with the addresses and what has answered there.
 
-    `https` is null if the server has not checked port 443, or if the result is unknown.
+    `https` is null if the server has not checked port 443, or if the result is unknown. `is_internal` is true for a
+    `missing` name that has addresses, which are all private.
     """
 
     status: NameStatus
     detail: str = ""
     https: HttpsResult | None = None
+    grant: GrantStatus = GrantStatus.NONE
+    is_internal: bool = False
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether the host's permission allows an order with HTTP-01 for the name now."""
+        return self.status is NameStatus.REACHES_HOST or self.grant is GrantStatus.GRANTED
 
 
 class NameVerification(msgspec.Struct, frozen=True, kw_only=True):
@@ -146,7 +170,7 @@ class SyncExamination(msgspec.Struct, frozen=True, kw_only=True):
     """The server's answer to a host's wishes.
 
     - `issuer`: of new certificates.
-    - `has_permission`: true if the host may get certificates for the names that it answers for.
+    - `has_permission`: true if the host has a usable permission, which may cover only granted names.
     - `certificates`: by the proposal's keys.
     - `removals`: by UID.
     """
@@ -164,7 +188,7 @@ class SyncParams:
 
     The host chooses the `id` and the `secret` of the resulting migration at random, so the request can be repeated.
     With `uses_permission`, the host's permission confirms the request, and each order needs a recent verification of
-    its names. Otherwise a person has to confirm the proposal, and `removed_uids` must be empty.
+    the names that are not granted. Otherwise a person has to confirm the proposal, and `removed_uids` must be empty.
     `is_automatic` is true for a request of automatic sync, which must leave a reserve in the budgets for orders.
     """
 

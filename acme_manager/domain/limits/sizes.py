@@ -62,6 +62,10 @@ MAX_SELECTION_BYTES = 400 * KIB
 MAX_TOKENS_PER_OWNER = 25_000
 MAX_TOKEN_PATTERNS_PER_OWNER = 250_000
 
+# The names and zones that are granted to one host. They are part of the host's token.
+MAX_GRANTS_PER_HOST = 1000
+MAX_GRANT_BYTES_PER_HOST = 48 * KIB
+
 # Monitored endpoints. Those of one owner are one JSON string in a secret, where escapes take further space.
 MAX_ENDPOINTS = 10_000
 MAX_ENDPOINTS_PER_OWNER = 1000

@@ -66,6 +66,7 @@ from acme_manager.server.services.features.search.wiring import SearchServices, 
 from acme_manager.server.services.get_started import DismissedChecklistSteps
 from acme_manager.server.services.hosts.access.enrollment import HostEnrollment
 from acme_manager.server.services.hosts.access.inspector import HostAccessInspector
+from acme_manager.server.services.hosts.access.name_grants import NameGrants
 from acme_manager.server.services.hosts.access.name_verifier import NameVerifier
 from acme_manager.server.services.hosts.access.sync_permissions import SyncPermissions
 from acme_manager.server.services.hosts.reports.record import HostReport
@@ -444,7 +445,9 @@ def _build_administration(
         access=access,
         enrollment=enrollment,
         sync_permissions=sync_permissions,
-        name_verifier=NameVerifier(deps, sync_permissions, core.certificates.authorization),
+        name_verifier=NameVerifier(
+            deps, sync_permissions, NameGrants(deps=deps, reports=core.host_reports), core.certificates.authorization
+        ),
         host_access=host_access,
         deployments=deployments,
         downloads=downloads,

@@ -9,11 +9,10 @@ import attrs
 from acme_manager.agent.setup.sync.model import SyncAction, SyncNotice, SyncOptions, SyncTask
 from acme_manager.common.net.http01 import ACME_CHALLENGE_PATH
 from acme_manager.domain.hosts.sites import SYNC_COMMAND
-from acme_manager.domain.hosts.sync import ExaminedCertificate, ExaminedRemoval, NameResult, NameStatus
+from acme_manager.domain.hosts.sync import ExaminedCertificate, ExaminedRemoval, GrantStatus, NameResult, NameStatus
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 
 _NOT_CHECKED = NameResult(status=NameStatus.NOT_CHECKED)
-_UNREADY_STATUSES = (NameStatus.MISSING, NameStatus.ELSEWHERE, NameStatus.UNREACHABLE, NameStatus.NOT_ALLOWED)
 _MOVED_SITE_ADVICE = (
     "If the site has moved, remove the site (in HAProxy, also its `crt` in `bind`). Then run this command again."
 )
@@ -24,7 +23,16 @@ _DEPARTED_NAME_ADVICE = (
 )
 _PROPOSE_ADVICE = f"If the CA can validate the name anyway, or for a private CA, run `{SYNC_COMMAND} --propose NAME`."
 _ABSENT_ADVICE = f"Once the name points here, run this command again. {_PROPOSE_ADVICE}"
-_UNKNOWN_ADVICE = f"Fix that cause, and run this command again. {_PROPOSE_ADVICE}"
+_GRANT_COMMAND = "`acme-manager host update HOST --grant-name NAME`"
+_INTERNAL_ADVICE = (
+    f"To get a certificate anyway, and publish the name in CT logs, run {_GRANT_COMMAND} on the server. "
+    f"For a private CA, run `{SYNC_COMMAND} --propose NAME`."
+)
+_PARTNER_ADVICE = "Add the site to each machine that shares the name, run `sync` there, and run this command again."
+_UNKNOWN_ADVICE = (
+    "Fix that cause, and run this command again. If the CA can validate the name anyway, as behind NAT, run "
+    f"{_GRANT_COMMAND} on the server, or `{SYNC_COMMAND} --propose NAME` here."
+)
 
 
 @attrs.frozen
@@ -46,13 +54,34 @@ class NameChecks:
         """Return the names that have one of some statuses."""
         return [name for name in names if self.get_result(name).status in statuses]
 
+    def select_unready(self, names: Iterable[str], *statuses: NameStatus) -> Sequence[str]:
+        """Like `select`, but without the granted names, whose status does not keep them from an order."""
+        return [name for name in self.select(names, *statuses) if not self.get_result(name).is_ready]
+
+    def select_by_grant(self, names: Iterable[str], *grants: GrantStatus) -> Sequence[str]:
+        """Return the names with one of some grant statuses, whether their sites have the route or not."""
+        return [name for name in names if self.results.get(name, _NOT_CHECKED).grant in grants]
+
+    def list_waiting_for_partner(self, names: Iterable[str]) -> Sequence[str]:
+        """Return the granted names that reach this host, and also a machine that would fail the validation."""
+        return self.select_by_grant(self.select(names, NameStatus.SHARED), GrantStatus.ONLY_DNS)
+
+    def are_granted_or_verified(self, names: Sequence[str]) -> bool:
+        """Return True if the host needs no confirmation to prove its claim to any of the names."""
+        granted = self.select_by_grant(names, GrantStatus.GRANTED, GrantStatus.ONLY_DNS)
+        return {*granted, *self.select(names, NameStatus.REACHES_HOST)}.issuperset(names)
+
     def list_departed(self, names: Iterable[str]) -> Sequence[str]:
-        """Return the names that certainly don't point to this host."""
-        return self.select(names, NameStatus.MISSING, NameStatus.ELSEWHERE)
+        """Return the names that certainly don't point to this host, and that no grant lets the CA validate."""
+        return self.select_unready(names, NameStatus.MISSING, NameStatus.ELSEWHERE)
 
     def is_waiting(self, task: SyncTask) -> bool:
         """Return True if DNS or the owner's limits keep the host's permission from covering any part of an order."""
-        unready = self.select(task.added_names, *_UNREADY_STATUSES)
+        unready = [
+            *self.list_departed(task.added_names),
+            *self.list_waiting_for_partner(task.added_names),
+            *self.select_unready(task.added_names, NameStatus.UNREACHABLE, NameStatus.NOT_ALLOWED),
+        ]
         has_ready_change = task.dropped_names or len(unready) < len(task.added_names)
         return not has_ready_change or bool(self.list_departed(task.kept_names))
 
@@ -78,9 +107,14 @@ class TaskReview:
         self._options = options
 
     def remove_forbidden_names(self) -> None:
-        """Leave out the added names that the owner may not have, so that they hold back no other name."""
+        """Leave out the added names that the host may not have now, so that they hold back no other name.
+
+        These are the names that the owner may not have, and those that a granted zone covers only with an address.
+        """
         for name in self._checks.select(self.task.added_names, NameStatus.NOT_ALLOWED):
             self._skip_added_names([name], f"gets no certificate: {self._checks.describe(name)}.")
+        if not self._options.always_proposes:
+            self._skip_unready(self._checks.select_by_grant(self.task.added_names, GrantStatus.NEEDS_PUBLIC_ADDRESS))
 
     @property
     def needs_examination(self) -> bool:
@@ -114,9 +148,9 @@ class TaskReview:
                 notes=[*self.task.notes, *examined.warnings],
             )
         if (examined.existing_key or examined.sibling_key) and self.task.needs_order:
-            reaches_host = self._checks.select(self.task.names, NameStatus.REACHES_HOST) == self.task.names
+            has_claim = self._checks.are_granted_or_verified(self.task.names)
             is_takeover = bool(examined.existing_key and self.task.replaced_uid)
-            if examined.confirmation_reason or self._options.always_proposes or is_takeover or not reaches_host:
+            if examined.confirmation_reason or self._options.always_proposes or is_takeover or not has_claim:
                 self._propose_for_existing(examined)
                 return
             if examined.existing_key:
@@ -170,16 +204,11 @@ class TaskReview:
         for an hour, or a CDN may refuse the server's probe.
         """
         checks = self._checks
+        if not self.task.needs_route:  # the CA sends no request to the names
+            return
         if not self._options.always_proposes:
             self.remove_forbidden_names()
-            absent = checks.list_departed(self.task.added_names)
-            if absent:
-                message = f"does not point to this host: {checks.describe_all(absent)}. {_ABSENT_ADVICE}"
-                self._skip_added_names(absent, message, waits_for_dns=True)
-            unknown = checks.select(self.task.added_names, NameStatus.UNREACHABLE)
-            if unknown:
-                message = f"could not be verified: {checks.describe_all(unknown)}. {_UNKNOWN_ADVICE}"
-                self._skip_added_names(unknown, message)
+            self._skip_unready(self.task.added_names)
         departed = checks.list_departed(self.task.kept_names)
         if not departed or (self._options.always_proposes and self.task.needs_order):
             return
@@ -197,10 +226,31 @@ class TaskReview:
             self._report_departed(departed, _DEPARTED_NAME_ADVICE)
             self._postpone_order(departed[0])
 
+    def _skip_unready(self, names: Sequence[str]) -> None:
+        """Leave out those of some added names that HTTP-01 can't validate now. Only a wait for DNS is no failure."""
+        checks = self._checks
+        departed = checks.list_departed(names)
+        internal = [name for name in departed if checks.get_result(name).is_internal]
+        absent = [name for name in departed if name not in internal]
+        if absent:
+            message = f"does not point to this host: {checks.describe_all(absent)}. {_ABSENT_ADVICE}"
+            self._skip_added_names(absent, message, waits_for_dns=True)
+        if internal:
+            message = f"gets no certificate: {checks.describe_all(internal)}. {_INTERNAL_ADVICE}"
+            self._skip_added_names(internal, message)
+        shared = checks.list_waiting_for_partner(names)
+        if shared:
+            message = f"also points to a machine without the route: {checks.describe_all(shared)}. {_PARTNER_ADVICE}"
+            self._skip_added_names(shared, message, waits_for_dns=True)
+        unknown = checks.select_unready(names, NameStatus.UNREACHABLE)
+        if unknown:
+            message = f"could not be verified: {checks.describe_all(unknown)}. {_UNKNOWN_ADVICE}"
+            self._skip_added_names(unknown, message)
+
     def explain_unverified_names(self) -> str:
         """Return why the host's permission does not cover names that the CA may be able to validate."""
         unverified = [
-            *self._checks.select(self.task.names, NameStatus.SHARED, NameStatus.UNREACHABLE),
+            *self._checks.select_unready(self.task.names, NameStatus.SHARED, NameStatus.UNREACHABLE),
             *self._checks.list_departed(self.task.names),
         ]
         if not (unverified and self.task.needs_route):

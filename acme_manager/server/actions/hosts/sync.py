@@ -13,6 +13,7 @@ from acme_manager.domain.access.restrictions import build_administrator_token
 from acme_manager.domain.access.token import Scope, Token, hash_secret, secret_matches_hash
 from acme_manager.domain.hosts.migration import HostProposal
 from acme_manager.domain.hosts.sync import SyncParams
+from acme_manager.server.actions.hosts.granted_challenges import add_challenges
 from acme_manager.server.actions.hosts.migrations import describe_for_audit, is_same_proposal
 from acme_manager.server.http_server.requests.request import current_request, current_services, describe_client_address
 from acme_manager.server.services.access.install_commands import InstallCommandCreator
@@ -188,7 +189,8 @@ async def _confirm_with_permission(migration: Migration, host: SyncingHost, remo
     for proposed in migration.proposal.certificates:
         if migrations.planner.replaces_pinned_key(migration, proposed):
             raise AccessDenied(f"a person has to confirm {proposed.names[0]}, because {PINNED_KEY_REASON}")
-    return migrations.planner.select(migration, [proposed.key for proposed in migration.proposal.certificates], ())
+    keys = [proposed.key for proposed in migration.proposal.certificates]
+    return await add_challenges(host, migrations.planner.select(migration, keys, ()))
 
 
 async def _add_uncollected(migration: Migration, host: SyncingHost) -> Migration:

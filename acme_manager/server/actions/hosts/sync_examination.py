@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from contextlib import suppress
 
 import attrs
@@ -13,9 +14,11 @@ from acme_manager.domain.access.token import Token
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.hosts.migration import HostProposal, ProposedCertificate
 from acme_manager.domain.hosts.sync import ExaminedCertificate, SyncExamination, SyncExaminationParams
+from acme_manager.server.actions.hosts.granted_challenges import choose_dns_challenge, decide_draft_grants
 from acme_manager.server.actions.hosts.migration_warnings import list_order_warnings
 from acme_manager.server.actions.hosts.sync import PINNED_KEY_REASON, build_draft
 from acme_manager.server.http_server.requests.request import current_services
+from acme_manager.server.services.features.migrations.planner import MISSING_DNS_CHALLENGE_MESSAGE
 from acme_manager.server.services.features.migrations.record import (
     Migration,
     list_certificate_names,
@@ -23,6 +26,7 @@ from acme_manager.server.services.features.migrations.record import (
 )
 from acme_manager.server.services.features.migrations.sync_rules import SyncingHost
 from acme_manager.server.services.features.migrations.validation import normalize_sync_request
+from acme_manager.server.services.hosts.access.name_grants import Coverage
 
 
 async def examine_sync(token: Token, params: SyncExaminationParams) -> SyncExamination:
@@ -39,16 +43,18 @@ async def examine_sync(token: Token, params: SyncExaminationParams) -> SyncExami
     name_lists = [proposed.names for proposed in new_certificates]
     draft = await migrations.planner.add_existing(draft, name_lists)
     risks = await _find_replacement_risks(draft, new_certificates)
+    coverages = await decide_draft_grants(host, draft)
     certificates = {}
     for proposed in proposal.certificates:
         if proposed.changed_uid:
-            certificates[proposed.key] = await _examine_change(host, proposed)
+            certificates[proposed.key] = await _examine_change(host, draft, proposed, coverages)
         else:
-            certificates[proposed.key] = _examine_new_certificate(host, draft, proposed, risks.get(proposed.key, ""))
+            risk = risks.get(proposed.key, "")
+            certificates[proposed.key] = await _examine_new_certificate(host, draft, proposed, coverages, risk)
     return SyncExamination(
         owner=draft.owner,
         issuer=draft.issuer,
-        has_permission=not migrations.sync_rules.explain_uncovered_names(host, ()),
+        has_permission=not migrations.sync_rules.explain_unusable_permission(host),
         certificates=certificates,
         removals={uid: await migrations.removals.examine(host, uid) for uid in removed_uids},
     )
@@ -75,8 +81,8 @@ async def _find_replacement_risks(draft: Migration, certificates: list[ProposedC
     return {proposed.key: proposed.unselected_reason for proposed in examined.certificates}
 
 
-def _examine_new_certificate(
-    host: SyncingHost, draft: Migration, proposed: ProposedCertificate, risk: str
+async def _examine_new_certificate(
+    host: SyncingHost, draft: Migration, proposed: ProposedCertificate, coverages: Mapping[str, Coverage], risk: str
 ) -> ExaminedCertificate:
     services = current_services()
     migrations = services.features.migrations
@@ -87,18 +93,18 @@ def _examine_new_certificate(
     requested = replace(planned, name=planned_key.partition("/")[2] if planned_key != planned.key else "")
     obstacle = migrations.planner.describe_obstacle(draft, proposed)
     refusal = obstacle or _predict_refusal(requested)
-    reason = migrations.sync_rules.explain_uncovered_names(host, proposed.names) or _predict_denial(host, requested)
-    reason = reason or risk
+    reason = migrations.sync_rules.explain_uncovered_names(host, proposed.names, coverages)
+    reason = reason or _predict_denial(host, requested) or risk
     if migrations.planner.replaces_pinned_key(draft, proposed):
         reason = PINNED_KEY_REASON
     existing = services.state.certificates.get(reusable.key) if reusable else None
     if existing is not None and refusal:  # an existing certificate needs no place in a quota
         reason = refusal
         refusal = obstacle
-    return ExaminedCertificate(
+    examined = ExaminedCertificate(
         confirmation_reason=reason,
         refusal=refusal,
-        needs_route=not reason or _uses_route(existing or planned),
+        needs_route=_uses_route(existing or planned),
         existing_key=existing.key if existing else "",
         sibling_key=sibling.key if sibling and not existing else "",
         sibling_host=sibling.host if sibling and not existing else "",
@@ -106,9 +112,29 @@ def _examine_new_certificate(
         key_type=sibling.key_type if sibling and not proposed.key_type else "",
         warnings=tuple(list_order_warnings(draft, proposed)),
     )
+    return examined if reason else await _add_permitted_challenge(host, draft, proposed, coverages, examined)
 
 
-async def _examine_change(host: SyncingHost, proposed: ProposedCertificate) -> ExaminedCertificate:
+async def _add_permitted_challenge(
+    host: SyncingHost,
+    draft: Migration,
+    proposed: ProposedCertificate,
+    coverages: Mapping[str, Coverage],
+    examined: ExaminedCertificate,
+) -> ExaminedCertificate:
+    """Return the examination of a certificate that the host's permission covers, with what its challenge needs."""
+    if current_services().issuers.is_private_ca(draft.issuer):
+        return replace(examined, needs_route=False)
+    if await choose_dns_challenge(host, draft, proposed, coverages):
+        return replace(examined, needs_route=False)
+    if any(name.startswith("*.") for name in proposed.names):
+        return replace(examined, needs_route=False, refusal=examined.refusal or MISSING_DNS_CHALLENGE_MESSAGE)
+    return replace(examined, needs_route=True)
+
+
+async def _examine_change(
+    host: SyncingHost, draft: Migration, proposed: ProposedCertificate, coverages: Mapping[str, Coverage]
+) -> ExaminedCertificate:
     rules = current_services().features.migrations.sync_rules
     try:
         current = rules.get_changeable(host, proposed.changed_uid)
@@ -116,13 +142,17 @@ async def _examine_change(host: SyncingHost, proposed: ProposedCertificate) -> E
         return ExaminedCertificate(refusal=str(error))
     requested = with_further_names(current, proposed.names)
     is_unchanged = set(list_certificate_names(current)) == set(proposed.names)
-    reason = await rules.explain_uncovered_change(host, current, proposed.names) or _predict_denial(host, requested)
-    return ExaminedCertificate(
+    reason = await rules.explain_uncovered_change(host, current, proposed.names, coverages)
+    reason = reason or _predict_denial(host, requested)
+    examined = ExaminedCertificate(
         confirmation_reason=reason,
         refusal=_predict_refusal(requested),
-        needs_route=_uses_route(requested) if reason or is_unchanged else True,
+        needs_route=_uses_route(requested),
         other_holders=tuple(await rules.list_other_holders(host, current, proposed.names)),
     )
+    if reason or is_unchanged:
+        return examined
+    return await _add_permitted_challenge(host, draft, proposed, coverages, examined)
 
 
 def _uses_route(certificate: Certificate) -> bool:

@@ -97,7 +97,8 @@ class HostNameLookup:
 
     def has_sync_permission(self, host: HostReport) -> bool:
         """Return True if a host may get certificates for its sites without a person's confirmation."""
-        return any(token.sync_permission is not None for token in self.token_users.list_valid_tokens(host))
+        permissions = filter(None, (token.sync_permission for token in self.token_users.list_valid_tokens(host)))
+        return any(not permission.only_grants for permission in permissions)
 
     def _is_eligible(self, host: HostReport, access: CertificateAccessFilter) -> bool:
         if self.reports.is_offline(host) or select_visible_certificates(self.state, host, access) is None:

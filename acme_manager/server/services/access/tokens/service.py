@@ -296,7 +296,9 @@ class Tokens:
         """Apply a function to the stored token, and store the result. Raises the errors of `grant_certificates`."""
         async with self.lock_token(token_id):
             token, version = await self._read_for_update(token_id)
-            await self._writer.update_keeping_secret(change(token), version)
+            changed = change(token)
+            with self._quota.reserve(changed, token):
+                await self._writer.update_keeping_secret(changed, version)
 
     async def set_uses_server_keys(self, token_id: str, *, uses_server_keys: bool) -> Token:
         """Store where the token's host gets new keys, and return the token. Raises as `change_keeping_secret` does."""

@@ -11,7 +11,6 @@ import attrs
 from msgspec.structs import replace
 
 from acme_manager.common.errors import (
-    AccessDenied,
     AcmeManagerError,
     ApprovalRequired,
     Conflict,
@@ -102,26 +101,24 @@ class NameChanges:
     ) -> None:
         if not _has_names(current, expected_names):
             raise Conflict(f"{shorten_id(current.key)} has got other names in the meantime: {migration.restart_advice}")
-        names = [params.domain, *split_comma_list(params.san)]
-        caller = await self._authorize(migration, current, names, names_to_verify)
+        caller = await self._authorize(migration, current, params, names_to_verify)
         with suppress(ApprovalRequired):  # the edit requests the approval
-            self.authorization.authorize_certificate(caller, with_further_names(current, names))
+            self.authorization.authorize_certificate(caller, with_further_names(current, _list_names(params)))
             await require_no_dns_fault(self.preflight, caller, attrs.evolve(params, move_to=current.moved_to))
-        caller = await self._authorize(migration, current, names, names_to_verify)  # the DNS checks take a while
+        caller = await self._authorize(migration, current, params, names_to_verify)  # the DNS checks take a while
         name = self._choose_name(migration, caller, current, params.domain, original_name)
         await self._order(migration, caller, current, attrs.evolve(params, name=name))
 
     async def _authorize(
-        self, migration: Migration, current: Certificate, names: Sequence[str], names_to_verify: Sequence[str]
+        self, migration: Migration, current: Certificate, params: CertificateParams, names_to_verify: Sequence[str]
     ) -> Token:
         """Return the rights with which the change is made. Raises AccessDenied, Conflict."""
         host = self.rights.get_host(migration)
+        names = _list_names(params)
         await self.rules.require_droppable(host, current, names)
         if migration.uses_permission:
-            reason = await self.rules.explain_uncovered_change(host, current, names)
-            if reason:
-                raise AccessDenied(f"a person has to confirm the change, because {reason}")
-            self.rules.require_verified(host, names_to_verify)
+            uses_dns = bool(params.dns_challenge)
+            await self.rules.require_covered_change(host, current, names, names_to_verify, uses_dns=uses_dns)
         caller = self.rights.get_caller(migration)
         if not Scope.UPDATE.is_granted_by(caller.scope):
             raise MissingScope(Scope.UPDATE)
@@ -177,6 +174,10 @@ class NameChanges:
             status=HTTPStatus.OK.value,
             detail="; ".join([*summaries, f"for the sites of {migration.host}"]),
         )
+
+
+def _list_names(params: CertificateParams) -> Sequence[str]:
+    return [params.domain, *split_comma_list(params.san)]
 
 
 def _has_names(certificate: Certificate, names: Sequence[str]) -> bool:

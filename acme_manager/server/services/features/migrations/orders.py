@@ -239,21 +239,22 @@ class MigrationOrders:
             certificate = self.rights.find_certificate(migration, selection)
             if certificate is None or not self.planner.is_usable(certificate):
                 raise _build_changed_error(migration, selection)
-            self._authorize_order(migration, selection)
+            await self._authorize_order(migration, selection)
             self.rights.authorize_key(migration, certificate)
             return certificate
         planned = migration.build_planned_certificate(selection.names, selection.dns_challenge)
         missing_challenge = self.planner.explain_missing_dns_challenge(planned)
-        if missing_challenge and not migration.uses_permission:  # a permission covers no wildcard
+        if missing_challenge:
+            await self._authorize_order(migration, selection)  # a missing grant is the first thing to fix
             raise InvalidRequest(missing_challenge)
         profile = await self.changes.choose_profile(migration.get_proposed(selection.key), migration.issuer)
         params = migration.build_request(selection)
         params = attrs.evolve(params, profile=profile or params.profile, csr=csr)
         # An order of a former leader, or of an identical selection, can finish at any time.
         if not self.rights.find_certificate(migration, selection):
-            await self._check_request(self._authorize_order(migration, selection), params)
+            await self._check_request(await self._authorize_order(migration, selection), params)
+        caller = await self._authorize_order(migration, selection)  # the DNS checks take a while
         if not self.rights.find_certificate(migration, selection):
-            caller = self._authorize_order(migration, selection)
             if selection.has_host_key:
                 certificate_id = await self.host_keys.begin_request(caller, params, migration.key_token)
             else:
@@ -270,7 +271,7 @@ class MigrationOrders:
                 raise _build_changed_error(migration, selection)
             keeps_holder = self.planner.is_held_by_host(migration, current)
             return self.host_keys.build_key_move(
-                self._authorize_order(migration, selection),
+                self.rights.get_caller(migration),
                 current.id,
                 current.key_token if keeps_holder else migration.key_token,
                 csr=csr,
@@ -280,6 +281,7 @@ class MigrationOrders:
         certificate = self._get_certificate(migration, selection)
         is_holder = certificate.key_token in {migration.key_token, migration.token_id}
         if not (is_holder and csrs_have_same_key(certificate.csr, csr)):
+            await self._authorize_order(migration, selection)
             certificate_id = await self.certificates.validate_and_start(certificate.id, build_work)
             await finish_or_dismiss(self.jobs, self.deletion, certificate_id)
         return self._get_certificate(migration, selection)
@@ -290,12 +292,12 @@ class MigrationOrders:
             raise _build_changed_error(migration, selection)
         return certificate
 
-    def _authorize_order(self, migration: Migration, selection: Selection) -> Token:
+    async def _authorize_order(self, migration: Migration, selection: Selection) -> Token:
         """Return the rights with which a new certificate is ordered. Raises AccessDenied, Conflict."""
-        caller = self.rights.get_caller(migration)
         if migration.uses_permission:
-            self.sync_rules.require_covered_order(self.rights.get_host(migration), selection.names)
-        return caller
+            host = self.rights.get_host(migration)
+            await self.sync_rules.require_covered_order(host, selection.names, uses_dns=bool(selection.dns_challenge))
+        return self.rights.get_caller(migration)
 
     async def _check_request(self, caller: Token, params: CertificateParams) -> None:
         """Raise the errors of a request that the server or the CA would refuse. Approvals are requested later."""

@@ -48,6 +48,7 @@ DNS_CREDENTIALS_ADVICE = (
     "add DNS credentials for the zones of the certificate's names on the DNS providers page, or with "
     "'acme-manager dns create NAME --provider PROVIDER --zone DOMAIN'"
 )
+MISSING_DNS_CHALLENGE_MESSAGE = f"a wildcard needs DNS-01: {DNS_CREDENTIALS_ADVICE}"
 _MAX_CONCURRENT_NAME_CHECKS = 16
 
 
@@ -158,7 +159,7 @@ class MigrationPlanner:
         """Return the fix for a wildcard that would be ordered with HTTP-01; empty for other certificates."""
         _, responder = self.resolve_challenges(planned)
         if responder and any(name.wildcard for name in planned.identifiers):
-            return f"a wildcard needs DNS-01: {DNS_CREDENTIALS_ADVICE}"
+            return MISSING_DNS_CHALLENGE_MESSAGE
         return ""
 
     async def add_existing(self, migration: Migration, name_lists: Iterable[Sequence[str]]) -> Migration:

@@ -116,6 +116,7 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     certificate_key: str
     key_type: str = ""
     dns_challenge: str = ""
+    needs_no_challenge: bool = False  # the host's permission orders from a private CA
     route_names: tuple[str, ...] = ()
     has_host_key: bool = False  # the order needs a CSR from the host; false for a change, whose order asks for one
     confirmed_key: str = ""  # the hash of the only key that may be ordered, whose TLSA record the person has seen
@@ -280,7 +281,7 @@ class Migration(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
             san=",".join(selection.names[1:]),
             key_type=selection.key_type,
             dns_challenge=selection.dns_challenge,
-            http_challenge=STORED_BUILTIN if self.uses_permission else "",
+            http_challenge=STORED_BUILTIN if self._requires_builtin_http01(selection) else "",
             reuse_key=proposed.reuse_key or bool(sibling and sibling.is_pinned),
             labels=_build_label(self.grant_id),
         )
@@ -291,6 +292,10 @@ class Migration(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
             return params
         return attrs.evolve(params, dns_challenge=sibling.dns_challenge, http_challenge=sibling.http_challenge)
 
+    def _requires_builtin_http01(self, selection: Selection) -> bool:
+        """Return True if an order must not use the issuer's default challenge, which may be DNS-01."""
+        return self.uses_permission and not (selection.dns_challenge or selection.needs_no_challenge)
+
     def build_csr_request(self, selection: Selection) -> CsrRequest:
         """Return the CSR that the order of a selection with a host key needs."""
         return CsrRequest(id=selection.key, names=selection.names, key_type=resolve_key_type(selection.key_type))
@@ -298,8 +303,8 @@ class Migration(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     def build_update(self, selection: Selection, current: Certificate) -> CertificateParams:
         """Return the edit that gives a certificate the names of a selection."""
         params = _build_edit(current, selection.names)
-        if self.uses_permission:
-            return attrs.evolve(params, http_challenge=STORED_BUILTIN)
+        if self._requires_builtin_http01(selection):
+            return attrs.evolve(params, dns_challenge="", http_challenge=STORED_BUILTIN)
         if selection.dns_challenge:
             return attrs.evolve(params, dns_challenge=selection.dns_challenge, http_challenge="")
         has_wildcard = any(name.startswith("*.") for name in selection.names)

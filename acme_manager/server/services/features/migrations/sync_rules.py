@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from types import MappingProxyType
 
 import attrs
 
@@ -24,6 +25,7 @@ from acme_manager.server.services.access.tokens.installs import find_bound_certi
 from acme_manager.server.services.deployments.collector import MonitoredEndpoints
 from acme_manager.server.services.features.migrations.record import is_ordered_by, list_certificate_names
 from acme_manager.server.services.features.migrations.store import MigrationStore
+from acme_manager.server.services.hosts.access.name_grants import Coverage, NameGrants, decide_dropped_name
 from acme_manager.server.services.hosts.access.name_verifier import NameVerifier
 from acme_manager.server.services.hosts.access.sync_permissions import SyncPermissions
 from acme_manager.server.services.impact.analysis import ImpactAnalyzer
@@ -54,6 +56,7 @@ class SyncRules:
     impact: ImpactAnalyzer
     endpoints: MonitoredEndpoints
     name_verifier: NameVerifier
+    name_grants: NameGrants
 
     def find_installed(self, host: SyncingHost, uid: str) -> Certificate | None:
         """Return the certificate with a UID, if the host's token is bound to that certificate."""
@@ -77,35 +80,72 @@ class SyncRules:
             )
         return certificate
 
-    def explain_uncovered_names(self, host: SyncingHost, names: Sequence[str]) -> str:
-        """Return why the host's permission doesn't cover a certificate with these names; empty if it does."""
+    def explain_unusable_permission(self, host: SyncingHost) -> str:
+        """Return why a host has no permission, or can't use it; empty if the host can."""
         try:
             self.permissions.get_acting_token(host.token)
         except AccessDenied as error:
             return str(error)
-        for identifier in map(parse_identifier, names):
-            if identifier.wildcard:
-                return f"the host's permission covers no wildcard, such as {identifier}"
-            if identifier.type is not IdentifierType.DNS:
-                return f"the host's permission covers only DNS names, and not {identifier}"
         return ""
 
-    async def explain_uncovered_change(self, host: SyncingHost, certificate: Certificate, names: Sequence[str]) -> str:
-        """Return why the host's permission can't give a certificate these names, or (none) delete it; else empty."""
-        reason = self.explain_uncovered_names(host, (*list_certificate_names(certificate), *names))
+    async def decide_grants(
+        self, host: SyncingHost, names: Iterable[str], issued_names: Collection[str] = ()
+    ) -> Mapping[str, Coverage]:
+        """Return what the host's grants cover now. `issued_names` are those of the certificates that change."""
+        token = self.deps.state.tokens.get(host.token.id) or host.token
+        return await self.name_grants.decide(token, names, issued_names=issued_names)
+
+    def explain_uncovered_names(
+        self, host: SyncingHost, names: Sequence[str], coverages: Mapping[str, Coverage], *, uses_dns: bool = False
+    ) -> str:
+        """Return why the host's permission doesn't cover a certificate with these names; empty if it does.
+
+        The names that are not granted still need a verification. With `uses_dns`, the CA validates with DNS-01.
+        """
+        reason = self.explain_unusable_permission(host)
+        ungranted = [parse_identifier(name) for name in names if not coverages[name].is_covered]
+        if reason or not ungranted:
+            return reason
+        for identifier in ungranted:
+            if identifier.wildcard:
+                return f"the host's permission covers no wildcard without a grant: {coverages[identifier.value].reason}"
+            if identifier.type is not IdentifierType.DNS:
+                return f"the host's permission covers only DNS names, and not {identifier}"
+        reason = coverages[ungranted[0].value].reason
+        if uses_dns or any(name.startswith("*.") for name in names):
+            return f"DNS-01 needs a grant for each name of the certificate: {reason}"
+        permission = host.token.sync_permission
+        return reason if permission is None or permission.only_grants else ""
+
+    async def explain_uncovered_change(
+        self,
+        host: SyncingHost,
+        certificate: Certificate,
+        names: Sequence[str],
+        coverages: Mapping[str, Coverage] = MappingProxyType({}),
+    ) -> str:
+        """Return why the host's permission can't give a certificate these names, or (none) delete it; else empty.
+
+        `coverages` has the result of `decide_grants` for the names.
+        """
+        permission = host.token.sync_permission
+        all_names = tuple(dict.fromkeys((*list_certificate_names(certificate), *names)))
+        coverages = {name: coverages.get(name) or decide_dropped_name(permission, name) for name in all_names}
+        reason = self.explain_uncovered_names(host, all_names, coverages, uses_dns=bool(certificate.dns_challenge))
         if reason:
             return reason
-        assert host.token.sync_permission is not None
-        issuer = host.token.sync_permission.issuer
+        assert permission is not None
         title = shorten_id(certificate.key)
         holders = await self.list_other_holders(host, certificate, names)
         if holders:
             return f"{title} is also used by {format_truncated_name_list(holders)}"
-        if not await self._was_ordered_for(host, certificate):
+        is_granted = bool(names) and all(coverage.is_covered for coverage in coverages.values())
+        holds_key = certificate.key_token == host.token.id
+        if not ((is_granted and holds_key) or await self._was_ordered_for(host, certificate)):
             return f"{title} was not ordered for this host"
-        if {certificate.issuer, self.deps.state.get_renewal_issuer(certificate)} != {issuer}:
-            return f"the host's permission covers only the issuer '{issuer}', and {title} has another issuer"
-        if certificate.dns_challenge or certificate.http_challenge not in {"", STORED_BUILTIN}:
+        if {certificate.issuer, self.deps.state.get_renewal_issuer(certificate)} != {permission.issuer}:
+            return f"the host's permission covers only the issuer '{permission.issuer}', and {title} has another issuer"
+        if certificate.http_challenge not in {"", STORED_BUILTIN}:
             return f"the host's permission covers only the built-in HTTP-01 responder, which {title} doesn't use"
         return ""
 
@@ -123,12 +163,30 @@ class SyncRules:
                 f"also used by {format_truncated_name_list(holders)}: edit the certificate on the server instead"
             )
 
-    def require_covered_order(self, host: SyncingHost, names: Sequence[str]) -> None:
+    async def require_covered_order(self, host: SyncingHost, names: Sequence[str], *, uses_dns: bool) -> None:
         """Raise AccessDenied unless the host's permission covers a new certificate with these names."""
-        reason = self.explain_uncovered_names(host, names)
+        coverages = await self.decide_grants(host, names)
+        reason = self.explain_uncovered_names(host, names, coverages, uses_dns=uses_dns)
         if reason:
             raise AccessDenied(f"a person has to confirm the certificate, because {reason}")
-        self.require_verified(host, names)
+        self._require_verified(host, names, coverages)
+
+    async def require_covered_change(
+        self,
+        host: SyncingHost,
+        certificate: Certificate,
+        names: Sequence[str],
+        names_to_verify: Sequence[str],
+        *,
+        uses_dns: bool,
+    ) -> None:
+        """Raise AccessDenied unless the host's permission covers giving a certificate these names."""
+        coverages = await self.decide_grants(host, names, list_certificate_names(certificate))
+        reason = await self.explain_uncovered_change(host, certificate, names, coverages)
+        reason = reason or self.explain_uncovered_names(host, names, coverages, uses_dns=uses_dns)
+        if reason:
+            raise AccessDenied(f"a person has to confirm the change, because {reason}")
+        self._require_verified(host, names_to_verify, coverages)
 
     async def list_uncollected(self, host: SyncingHost, certificates: Iterable[Certificate]) -> list[Certificate]:
         """Return the certificates that an interrupted sync has ordered for the host, and that nothing uses yet."""
@@ -146,9 +204,10 @@ class SyncRules:
                 uncollected.append(certificate)
         return uncollected
 
-    def require_verified(self, host: SyncingHost, names: Sequence[str]) -> None:
-        """Raise AccessDenied unless all names were recently seen to reach the host."""
-        unverified = self.name_verifier.list_unverified(host.token.id, names)
+    def _require_verified(self, host: SyncingHost, names: Sequence[str], coverages: Mapping[str, Coverage]) -> None:
+        """Raise AccessDenied unless each name is granted, or was recently seen to reach the host."""
+        ungranted = [name for name in names if not coverages[name].is_covered]
+        unverified = self.name_verifier.list_unverified(host.token.id, ungranted)
         if unverified:
             raise AccessDenied(
                 f"the server has not recently verified that {format_truncated_name_list(unverified)} reaches this "

@@ -20,6 +20,7 @@ from acme_manager.server.services.features.migrations.store import MigrationStor
 from acme_manager.server.services.features.migrations.sync_rules import SyncRules
 from acme_manager.server.services.features.migrations.waiting import WaitingProposals
 from acme_manager.server.services.hosts.access.enrollment import HostEnrollment
+from acme_manager.server.services.hosts.access.name_grants import NameGrants
 from acme_manager.server.services.hosts.access.name_verifier import NameVerifier
 from acme_manager.server.services.hosts.access.sync_permissions import SyncPermissions
 from acme_manager.server.services.impact.analysis import ImpactAnalyzer
@@ -84,6 +85,7 @@ def build_migration_services(  # noqa: PLR0913 one parameter for each dependency
         impact=impact,
         endpoints=endpoints,
         name_verifier=name_verifier,
+        name_grants=NameGrants(deps=deps, reports=core.host_reports),
     )
     name_changes = NameChanges(
         deps=deps,

@@ -51,6 +51,7 @@ class HostProof:
         self._only_presence = only_presence
         self._samples = defaultdict[tuple[str, Responder], _Samples](_Samples)
         self._mixed_addresses = set[str]()
+        self.closed_names = set[str]()  # at whose addresses nothing has accepted a connection
 
     async def check_name(self, name: str, addresses: Sequence[str]) -> NameResult:
         """Return where a name leads, from the answers at all of its addresses."""
@@ -60,6 +61,8 @@ class HostProof:
             for address, answer_list in zip(addresses, answer_lists, strict=True)
             for answer in answer_list
         ]
+        if all(answer.responder in {Responder.CLOSED, Responder.NOT_ROUTABLE} for _, answer in answers):
+            self.closed_names.add(name)
         details = dict.fromkeys(answer.detail for _, answer in answers)
         own_addresses = list(
             dict.fromkeys(address for address, answer in answers if answer.responder is Responder.HOST)

@@ -8,14 +8,14 @@ from __future__ import annotations
 
 import math
 import secrets
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 
 import attrs
 import trio
 from cachetools import TTLCache
+from msgspec.structs import replace
 
-from acme_manager.common.config.known_cas import KNOWN_CAS, extract_acme_host
 from acme_manager.common.errors import (
     AccessDenied,
     Conflict,
@@ -26,12 +26,15 @@ from acme_manager.common.errors import (
 )
 from acme_manager.common.net.http01 import NAME_CHALLENGE_PREFIX
 from acme_manager.common.util.concurrency import map_concurrently
+from acme_manager.domain.access.grants import matches_grant
+from acme_manager.domain.access.sync_permission import SyncPermission
 from acme_manager.domain.access.throttle import PerSourceTokenBuckets
 from acme_manager.domain.access.token import Token
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.names import Identifier, IdentifierType, parse_identifier
 from acme_manager.domain.hosts.sync import (
     MAX_NAMES_PER_VERIFICATION,
+    GrantStatus,
     NameChallenge,
     NameResult,
     NameStatus,
@@ -41,9 +44,9 @@ from acme_manager.domain.hosts.sync import (
 from acme_manager.server.dns.challenge import MAX_DNS_NAME_LENGTH
 from acme_manager.server.services.access.issuance_policy import CertificateAuthorizer
 from acme_manager.server.services.hosts.access.host_proof import HostProof
+from acme_manager.server.services.hosts.access.name_grants import Coverage, NameGrants
 from acme_manager.server.services.hosts.access.sync_permissions import SyncPermissions
-from acme_manager.server.services.preflight.dns import is_private_address, is_public_ca, resolve_addresses
-from acme_manager.server.services.preflight.request import IssuerMetadataCache
+from acme_manager.server.services.preflight.dns import is_private_address, resolve_addresses
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
 CHALLENGE_LIFETIME_SECONDS = 60.0
@@ -59,7 +62,7 @@ _MAX_CONCURRENT_NAMES_PER_SERVER = 256
 _TIMEOUT_SECONDS = 25.0  # for all names of a request
 _RANDOM_BYTES = 32
 _ALL_TOKENS = ""
-_KNOWN_PUBLIC_CA_HOSTS = frozenset(extract_acme_host(ca.ca_dir_url) for ca in KNOWN_CAS.values())
+_PROBES_OF_SHARED_NAME = 8  # at once, so that a load balancer shows a machine without the challenge route
 
 
 @attrs.frozen(kw_only=True)
@@ -67,16 +70,29 @@ class _Permit:
     """The rights of a host that has the permission. `is_public_ca` is None if the issuer's CA does not respond."""
 
     acting_token: Token
-    issuer: str
+    permission: SyncPermission
     is_public_ca: bool | None
+    coverages: Mapping[str, Coverage]  # by normalized name
+
+    @property
+    def issuer(self) -> str:
+        """The issuer of the host's orders."""
+        return self.permission.issuer
+
+    def applies_to(self, name: str) -> bool:
+        """Return True if the permission could cover a name. For other names, the host is like any other host."""
+        return not self.permission.only_grants or matches_grant(self.permission, name)
 
 
 class NameVerifier:
     """Gives challenges to hosts, requests the challenges at the hosts' names, and remembers the results."""
 
-    def __init__(self, deps: NodeDeps, permissions: SyncPermissions, authorization: CertificateAuthorizer) -> None:
+    def __init__(
+        self, deps: NodeDeps, permissions: SyncPermissions, grants: NameGrants, authorization: CertificateAuthorizer
+    ) -> None:
         self._deps = deps
         self._permissions = permissions
+        self._grants = grants
         self._authorization = authorization
         self._challenge_values = TTLCache[str, str](_MAX_CACHE_ENTRIES, CHALLENGE_LIFETIME_SECONDS, trio.current_time)
         self._token_ids_by_name = TTLCache[str, str](
@@ -112,20 +128,25 @@ class NameVerifier:
                 checks_https=params.check_https,
                 only_presence=params.only_presence,
             )
-        permit = await self._find_permit(host_token)
-        timed_out = _build_unknown_result(permit, f"the server could not check the name within {_TIMEOUT_SECONDS:g} s")
-        results = dict.fromkeys(params.names, timed_out)
+        deadline = trio.current_time() + _TIMEOUT_SECONDS
+        host_permit = await self._find_permit(host_token, params.names)
+        permits = {
+            name: host_permit if host_permit and host_permit.applies_to(_normalize_name(name)) else None
+            for name in params.names
+        }
+        timeout_detail = f"the server could not check the name within {_TIMEOUT_SECONDS:g} s"
+        results = {name: _build_unknown_result(permit, timeout_detail) for name, permit in permits.items()}
 
         async def check_name(name: str) -> None:
             async with self._name_slots:
-                results[name] = await self._check_name(name, permit, proof)
+                results[name] = await self._check_name(name, permits[name], proof)
 
-        with trio.move_on_after(_TIMEOUT_SECONDS):
+        with trio.move_on_at(deadline):
             await map_concurrently(check_name, list(results), max_concurrency=_MAX_CONCURRENT_NAMES_PER_REQUEST)
         for name, result in results.items():
             if not (params.only_presence and result.status is NameStatus.REACHES_HOST):
                 self._remember(host_token.id, name, result.status)
-        return NameVerification(names=results)
+        return NameVerification(names={name: _add_grant(name, results[name], permits[name]) for name in results})
 
     def list_unverified(self, token_id: str, names: Iterable[str]) -> Sequence[str]:
         """Return the names that have not recently reached the host with this API token."""
@@ -158,17 +179,19 @@ class NameVerifier:
         self._challenge_values.pop(key, None)
         return NameChallenge(token=challenge_token, value=value)
 
-    async def _find_permit(self, host_token: Token) -> _Permit | None:
+    async def _find_permit(self, host_token: Token, names: Sequence[str]) -> _Permit | None:
         if host_token.sync_permission is None:
             return None
         try:
             acting_token = self._permissions.get_acting_token(host_token)
         except AccessDenied:  # the examination tells the host why
             return None
-        issuer = host_token.sync_permission.issuer
-        is_known_ca = extract_acme_host(self._deps.settings.issuers[issuer].ca_dir_url) in _KNOWN_PUBLIC_CA_HOSTS
-        is_public = is_known_ca or await is_public_ca(IssuerMetadataCache(self._deps.issuers, issuer))
-        return _Permit(acting_token=acting_token, issuer=issuer, is_public_ca=is_public)
+        return _Permit(
+            acting_token=acting_token,
+            permission=host_token.sync_permission,
+            is_public_ca=await self._grants.is_public_issuer(host_token.sync_permission.issuer),
+            coverages=await self._grants.decide(host_token, map(_normalize_name, names)),
+        )
 
     async def _check_name(self, name: str, permit: _Permit | None, proof: HostProof | None) -> NameResult:
         try:
@@ -208,13 +231,39 @@ class NameVerifier:
             detail = (
                 f"a public CA can't reach the name, which has only private addresses such as {private_addresses[0]}"
             )
-            return NameResult(status=NameStatus.MISSING, detail=detail)
+            return NameResult(status=NameStatus.MISSING, detail=detail, is_internal=True)
         if len(addresses) > _MAX_ADDRESSES_PER_NAME:
             detail = f"the name has more than {_MAX_ADDRESSES_PER_NAME} addresses"
             return _build_unknown_result(permit, detail)
         if proof is None:
             return NameResult(status=NameStatus.NOT_CHECKED, detail=f"the name resolves to {', '.join(addresses)}")
-        return await proof.check_name(name, addresses)
+        result = await proof.check_name(name, addresses)
+        if result.status is NameStatus.REACHES_HOST or not permit.coverages[name].is_covered:
+            return result
+        if name in proof.closed_names:  # as behind NAT, where the CA takes another path than the server
+            return replace(result, grant=GrantStatus.GRANTED)
+        return await self._check_responder(name, addresses, result)
+
+    async def _check_responder(self, name: str, addresses: Sequence[str], result: NameResult) -> NameResult:
+        """Check a granted name that reaches other machines. The CA is content with any machine that has the route."""
+        count = _PROBES_OF_SHARED_NAME if result.status is NameStatus.SHARED else 1
+        probes = await map_concurrently(lambda _number: self._deps.probe_http01(name, addresses), range(count))
+        failure = next((probe for probe in probes if probe.ok is False), None)
+        return replace(result, detail=failure.detail) if failure else replace(result, grant=GrantStatus.GRANTED)
+
+
+def _add_grant(name: str, result: NameResult, permit: _Permit | None) -> NameResult:
+    """Return a result with what the host's grants mean for the name."""
+    if permit is None or result.status is NameStatus.NOT_ALLOWED:
+        return result
+    coverage = permit.coverages[_normalize_name(name)]
+    if coverage.needs_public_address:
+        return replace(result, grant=GrantStatus.NEEDS_PUBLIC_ADDRESS)
+    if not coverage.is_covered:
+        return result
+    # With split-horizon DNS, the CA finds a public address for a name that is internal for the server.
+    may_validate = result.is_ready or result.is_internal or result.status is NameStatus.NOT_CHECKED
+    return replace(result, grant=GrantStatus.GRANTED if may_validate else GrantStatus.ONLY_DNS)
 
 
 def _build_unknown_result(permit: _Permit | None, detail: str) -> NameResult:

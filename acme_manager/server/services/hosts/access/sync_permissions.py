@@ -1,24 +1,30 @@
-"""A host's permission to get certificates for the names that it answers for: who can grant it, and what it allows."""
+"""A host's permission to get certificates without a confirmation: who can grant it, and with which rights it acts."""
 
 from __future__ import annotations
 
 import shlex
+from collections.abc import Collection, Sequence
 from functools import partial
 
 import attrs
 from msgspec.structs import replace
 
+from acme_manager.common.config.model import IssuerConfig
 from acme_manager.common.errors import AccessDenied, Conflict, InvalidRequest
+from acme_manager.domain.access.grants import explain_excess
 from acme_manager.domain.access.holder import TokenHolder
 from acme_manager.domain.access.origin import CreatorRole, CredentialOrigin
 from acme_manager.domain.access.patterns import escape_glob_pattern
 from acme_manager.domain.access.sync_permission import SyncPermission
 from acme_manager.domain.access.token import Scope, Token, TokenProvenance, has_token_expired
+from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.cluster import formats
 from acme_manager.domain.refs import ObjectKind
 from acme_manager.server.services.access.issuance_policy import CertificateAuthorizer
 from acme_manager.server.services.access.tokens.service import Tokens
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.server.services.hosts.token_users import TokenUsers
+from acme_manager.server.services.issuers.ca_identity import identify_ca, is_known_public_ca
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 from acme_manager.server.services.runtime.identities import Identities
 
@@ -38,7 +44,7 @@ class SyncPermissions:
         """Return the rights with which a host's orders are authorized. Raises AccessDenied.
 
         The result has the ID and the purpose of the host's token, so that approvals and the audit log name the host.
-        The result has no secret, and reads no key. The caller must verify that the names reach the host.
+        The result has no secret, and reads no key. The caller must check that the names are granted, or reach the host.
         """
         token = self.deps.state.tokens.get(host_token.id)  # an order can outlast the permission
         if token is None or has_token_expired(token, self.deps.clock.now()):
@@ -56,17 +62,12 @@ class SyncPermissions:
 
     def describe_obstacle(self, token: Token, permission: SyncPermission) -> str:
         """Return why a host can't use a permission, with the fix; empty if the host can."""
-        issuer = permission.issuer
-        advice = f"Run '{self.format_grant_command(token)} --issuer ISSUER'"
-        is_same_issuer = self.identities.get(ObjectKind.ISSUER, issuer).accepts((permission.issuer_uid,))
-        if issuer not in self.deps.settings.issuers or not is_same_issuer:
-            return f"the issuer '{issuer}' was deleted or renamed. {advice}"
-        if not self.deps.settings.issuers[issuer].can_use_builtin_http01:
-            return f"the issuer '{issuer}' doesn't use the built-in HTTP-01 responder. {advice}"
-        is_same_team = self.identities.get(ObjectKind.TEAM, token.username).accepts((permission.team_uid,))
-        has_team = self.deps.state.teams.get(token.username) is not None and is_same_team
-        if permission.granted_by.role is CreatorRole.MEMBER and not has_team:
-            return f"a member of the deleted team '{token.username}' has granted the permission. {advice}"
+        reason = self._explain_end(token, permission)
+        if not (reason or self._suits(self.deps.settings.issuers[permission.issuer], permission.only_grants)):
+            reason = f"the issuer '{permission.issuer}' doesn't use the built-in HTTP-01 responder"
+        if reason:
+            option = "--grant-name NAME" if permission.only_grants else "--allow-sync"
+            return f"{reason}. Run '{self.format_grant_command(token, option)} --issuer ISSUER'"
         if len(self._list_online_agents(token)) > 1:
             return (
                 f"several hosts share the token {token.id}, and could change each other's certificates. Give each "
@@ -74,27 +75,71 @@ class SyncPermissions:
             )
         return ""
 
-    def list_issuers(self, caller: Token) -> list[str]:
-        """Return the issuers for which a person with these rights can grant the permission."""
+    def _explain_end(self, token: Token, permission: SyncPermission) -> str:
+        """Return why a permission has ended for good, together with its grants; empty if it has not."""
+        issuer = permission.issuer
+        is_same_issuer = self.identities.get(ObjectKind.ISSUER, issuer).accepts((permission.issuer_uid,))
+        if issuer not in self.deps.settings.issuers or not is_same_issuer:
+            return f"the issuer '{issuer}' was deleted or renamed"
+        is_same_team = self.identities.get(ObjectKind.TEAM, token.username).accepts((permission.team_uid,))
+        has_team = self.deps.state.teams.get(token.username) is not None and is_same_team
+        if permission.granted_by.role is CreatorRole.MEMBER and not has_team:
+            return f"a member of the deleted team '{token.username}' has granted the permission"
+        return ""
+
+    def find_current(self, token: Token) -> SyncPermission | None:
+        """Return a token's permission, unless the deletion of its issuer or team has ended the permission."""
+        permission = token.sync_permission
+        return None if permission is None or self._explain_end(token, permission) else permission
+
+    def _suits(self, issuer: IssuerConfig, only_grants: bool) -> bool:
+        """Return True if a permission can use an issuer. Granted names need no proof, and therefore no HTTP-01."""
+        needs_no_http = bool(issuer.dns_challenge) or self.deps.issuers.is_private_ca(issuer.name)
+        return issuer.can_use_builtin_http01 or (only_grants and needs_no_http)
+
+    def list_issuers(self, caller: Token, *, only_grants: bool = False) -> list[str]:
+        """Return the issuers for which a person with these rights can grant the permission, or only names and zones."""
         return [
             name
             for name, issuer in self.deps.settings.issuers.items()
-            if issuer.can_use_builtin_http01 and self.authorization.may_use_issuer(caller, name)
+            if self._suits(issuer, only_grants) and self.authorization.may_use_issuer(caller, name)
         ]
 
-    def build_permission(self, caller: Token, issuer: str, granted_by: CredentialOrigin) -> SyncPermission:
-        """Return the permission that a person with the rights of `caller` grants. Raises InvalidRequest."""
-        issuers = self.list_issuers(caller)
+    def build_permission(
+        self,
+        caller: Token,
+        issuer: str,
+        granted_by: CredentialOrigin,
+        *,
+        names: Sequence[str] = (),
+        zones: Sequence[str] = (),
+        only_grants: bool = False,
+    ) -> SyncPermission:
+        """Return the permission that a person with the rights of `caller` grants, with normalized names and zones.
+
+        Raises InvalidRequest, NameNotAllowed, and Conflict during an upgrade.
+        """
+        if (names or zones) and self.deps.ring.get_data_format() < formats.RELEASE_0_7:
+            raise Conflict("no name or zone can be granted while some nodes run an older release: upgrade all nodes")
+        issuers = self.list_issuers(caller, only_grants=only_grants)
         if issuer not in issuers:
             advice = f"choose one of {', '.join(issuers)}" if issuers else f"'{caller.username}' has no such issuer"
-            raise InvalidRequest(
-                "the permission to get certificates needs an ACME issuer with the built-in HTTP-01 responder: "
-                f"{advice}",
-                "issuer",
-            )
-        issuer_uid = self.identities.get(ObjectKind.ISSUER, issuer).uid
-        team_uid = self.identities.get(ObjectKind.TEAM, caller.username).uid
-        return SyncPermission(issuer=issuer, issuer_uid=issuer_uid, team_uid=team_uid, granted_by=granted_by)
+            need = "the permission to get certificates needs an ACME issuer with the built-in HTTP-01 responder"
+            if only_grants:
+                need = "a grant needs a private CA, or an ACME issuer with DNS-01 or the built-in HTTP-01 responder"
+            raise InvalidRequest(f"{need}: {advice}", "issuer")
+        if names:
+            granted = Certificate(owner=caller.username, issuer=issuer, domain=names[0], san=",".join(names[1:]))
+            self.authorization.check_limits_of_new_issuer(caller, granted)
+        return SyncPermission(
+            issuer=issuer,
+            issuer_uid=self.identities.get(ObjectKind.ISSUER, issuer).uid,
+            team_uid=self.identities.get(ObjectKind.TEAM, caller.username).uid,
+            granted_by=granted_by,
+            names=tuple(names),
+            zones=tuple(zones),
+            only_grants=only_grants,
+        )
 
     def explain_refusal(self, token: Token, permission: SyncPermission) -> str:
         """Return why a token can't be given a permission, with the fix; empty if it can."""
@@ -102,15 +147,46 @@ class SyncPermissions:
             return f"the token {token.id} can't install certificates. Use an agent's token with the scope 'read'"
         if not self.authorization.may_use_issuer(_build_acting_token(token, permission), permission.issuer):
             return f"the token {token.id} may not use the issuer. Add '{permission.issuer}' to the team's issuers"
-        return self.describe_obstacle(token, permission)
+        current = self.find_current(token)
+        merged = merge_permissions(current, permission)
+        refusal = self._explain_fixed_issuer(token, current, permission) if current else ""
+        return refusal or explain_excess(merged) or self.describe_obstacle(token, merged)
+
+    def _explain_fixed_issuer(self, token: Token, current: SyncPermission, added: SyncPermission) -> str:
+        """Return why a permission can't move to the issuer of an addition; empty if it can, or has that issuer."""
+        if added.issuer == current.issuer:
+            return ""
+        if added.only_grants:
+            return (
+                f"a host's permission has one issuer, and that is '{current.issuer}'. Use that issuer, or first run "
+                f"'{self.format_grant_command(token, '--no-allow-sync')}'"
+            )
+        if current.names and not is_known_public_ca(identify_ca(self.deps.settings.issuers[current.issuer])):
+            return (
+                f"the host's exact names were granted for '{current.issuer}', and another CA could publish them. "
+                "Withdraw these names first"
+            )
+        return ""
 
     async def grant(self, token: Token, permission: SyncPermission) -> Token:
-        """As the leader, store a permission, and return the token. Raises Conflict, TokenNotFound, storage errors."""
-        refusal = self.explain_refusal(token, permission)
-        if refusal:
-            raise Conflict(f"the permission to get certificates was not granted: {refusal}")
-        await self.tokens.change_keeping_secret(token.id, partial(_add_permission, permission))
+        """As the leader, add a permission to a token's earlier grants, and return the token.
+
+        Raises Conflict, TokenNotFound and storage errors.
+        """
+
+        def add_permission(stored: Token) -> Token:
+            refusal = self.explain_refusal(stored, permission)
+            if refusal:
+                raise Conflict(f"the permission to get certificates was not granted: {refusal}")
+            return _with_permission(stored, merge_permissions(self.find_current(stored), permission))
+
+        await self.tokens.change_keeping_secret(token.id, add_permission)
         return self.tokens.get_token(token.id)
+
+    async def withdraw_grants(self, token_id: str, names: Collection[str], zones: Collection[str]) -> Token:
+        """As the leader, remove granted names and zones, and return the token. Raises as `withdraw` does."""
+        await self.tokens.change_keeping_secret(token_id, partial(_remove_grants, set(names), set(zones)))
+        return self.tokens.get_token(token_id)
 
     async def withdraw(self, token_id: str) -> Token:
         """As the leader, remove any permission, and return the token. Raises TokenNotFound and storage errors."""
@@ -130,10 +206,10 @@ class SyncPermissions:
                     tokens[token.id] = token
         return list(tokens.values())
 
-    def format_grant_command(self, token: Token) -> str:
-        """Return the command that grants the permission to a token's host."""
+    def format_grant_command(self, token: Token, option: str = "--allow-sync") -> str:
+        """Return the command that changes the permission of a token's host."""
         hosts = self._list_online_agents(token) or self.token_users.list_hosts(token)
-        return f"acme-manager host update {shlex.quote(hosts[0]) if hosts else 'HOST'} --allow-sync"
+        return f"acme-manager host update {shlex.quote(hosts[0]) if hosts else 'HOST'} {option}"
 
     def _list_online_agents(self, token: Token) -> list[str]:
         """Return a name for each machine that reports with a token. The destinations of an agent are no machines."""
@@ -164,7 +240,32 @@ def _build_acting_token(token: Token, permission: SyncPermission) -> Token:
     )
 
 
-def _add_permission(permission: SyncPermission, token: Token) -> Token:
+def merge_permissions(current: SyncPermission | None, added: SyncPermission) -> SyncPermission:
+    """Return what two permissions cover together, with the issuer and the granting person of the newer one."""
+    if current is None:
+        return added
+    return replace(
+        added,
+        names=tuple(sorted({*current.names, *added.names})),
+        zones=tuple(sorted({*current.zones, *added.zones})),
+        only_grants=current.only_grants and added.only_grants,
+    )
+
+
+def _remove_grants(names: Collection[str], zones: Collection[str], token: Token) -> Token:
+    permission = token.sync_permission
+    if permission is None:
+        return token
+    permission = replace(
+        permission,
+        names=tuple(name for name in permission.names if name not in names),
+        zones=tuple(zone for zone in permission.zones if zone not in zones),
+    )
+    covers_nothing = permission.only_grants and not permission.grants
+    return attrs.evolve(token, sync_permission=None if covers_nothing else permission)
+
+
+def _with_permission(token: Token, permission: SyncPermission) -> Token:
     """Return a token with a permission. `enrolled_by` makes the token part of the granting person's offboarding."""
     enrolled_by = tuple(dict.fromkeys((*token.provenance.enrolled_by, permission.granted_by.creator)))
     provenance = replace(token.provenance, enrolled_by=enrolled_by)
