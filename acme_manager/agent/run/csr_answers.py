@@ -74,10 +74,18 @@ class CsrSender:
         if not request.keeps_key:
             create_key = self.offered_keys.get_or_create_for_request
             key = await trio.to_thread.run_sync(create_key, certificate, request.id, request.key_type)
-        return await self.send(certificate, build_csr(key, request.names), request.id, has_current_key=has_current_key)
+        csr = build_csr(key, request.names)
+        subset_csrs = tuple(build_csr(key, names) for names in request.name_subsets)
+        return await self.send(certificate, csr, request.id, subset_csrs, has_current_key=has_current_key)
 
     async def send(
-        self, certificate: Certificate, csr: str, request_id: str = "", *, has_current_key: bool = False
+        self,
+        certificate: Certificate,
+        csr: str,
+        request_id: str = "",
+        subset_csrs: tuple[str, ...] = (),
+        *,
+        has_current_key: bool = False,
     ) -> StoredCertificate | None:
         """Send a CSR. Without a `request_id`, the server orders a version for the CSR."""
         params = HostCsrParams(
@@ -85,6 +93,7 @@ class CsrSender:
             serial=certificate.serial,
             request_id=request_id,
             csr=csr,
+            subset_csrs=subset_csrs,
             has_current_key=has_current_key,
             host=get_reported_host_name(),
             machine_id=read_machine_id(),

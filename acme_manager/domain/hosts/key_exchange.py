@@ -9,9 +9,10 @@ import attrs
 import msgspec
 
 from acme_manager.domain.certificates.keys import DEFAULT_KEY_TYPE
-from acme_manager.domain.limits.sizes import MAX_CSR_BYTES, limited_text_field
+from acme_manager.domain.limits.sizes import MAX_CSR_BYTES, limited_list_field, limited_text_field
 
 HOST_CSR_API_PATH = "/host-csr"
+_MAX_NAME_SUBSETS = 2  # the names of the current version, and those of an announced version
 CLONE_ADVICE = (
     "Run a new install command (`acme-manager host add`) on each clone, which gives the clone its own token and "
     "certificates. Remove a machine that no longer exists with `acme-manager host remove HOST`"
@@ -23,6 +24,7 @@ class CsrRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     - `id`: identifies the request. The host generates one key for each request, and can repeat its answer.
     - `names`: the primary name comes first.
+    - `name_subsets`: the names of further CSRs for the same key, with which a renewal can leave names out.
     - `key_type`: such as `ec256`.
     - `keeps_key`: true if the CSR must be for the certificate's current key.
     - `is_awaited`: true if an order waits for the CSR. Otherwise, the next renewal uses the CSR.
@@ -32,6 +34,7 @@ class CsrRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     id: str
     names: tuple[str, ...]
+    name_subsets: tuple[tuple[str, ...], ...] = ()
     key_type: str
     keeps_key: bool = False
     is_awaited: bool = False
@@ -44,6 +47,7 @@ class HostCsrParams:
 
     - `request_id`: of the answered `csr_request`. Without an ID, the host can't use the current version, and asks for
       a version with this CSR.
+    - `subset_csrs`: a CSR for each of the request's `name_subsets`, in that order, with the key of `csr`.
     - `has_current_key`: true if the host has the key of the current version.
     - `host`, `machine_id`: as in the host's reports.
     """
@@ -52,6 +56,7 @@ class HostCsrParams:
     serial: str = ""
     request_id: str = ""
     csr: str = limited_text_field(MAX_CSR_BYTES)
+    subset_csrs: tuple[str, ...] = limited_list_field(_MAX_NAME_SUBSETS * MAX_CSR_BYTES, _MAX_NAME_SUBSETS)
     has_current_key: bool = False
     host: str = ""
     machine_id: str = ""

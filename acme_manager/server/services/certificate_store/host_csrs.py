@@ -5,7 +5,7 @@ A restore erases both kinds of entry, so that no CSR from before a key compromis
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import datetime
 from zlib import crc32
@@ -26,11 +26,18 @@ from acme_manager.server.services.runtime.dependencies import NodeDeps
 _STORAGE_SHARDS = 4096  # a new leader reads every record
 
 
+class SubsetCsr(msgspec.Struct, frozen=True, kw_only=True):
+    """A CSR for a version that has only some of the certificate's names."""
+
+    names: tuple[str, ...]
+    csr: str
+
+
 class NextCsr(msgspec.Struct, frozen=True, kw_only=True):
     """The CSR for the successor of the version with `serial`, from the machine with `machine_id`.
 
     `secret_version` identifies the token's secret at that time. `key_hashes` has the keys of the latest CSRs that were
-    supplied for this version, including the key of `csr`.
+    supplied for this version, including the key of `csr`. `csr` has all names, and `subsets` have the same key.
     """
 
     serial: str
@@ -39,12 +46,18 @@ class NextCsr(msgspec.Struct, frozen=True, kw_only=True):
     secret_version: str
     key_hashes: tuple[str, ...]
     expires_at: datetime
+    subsets: tuple[SubsetCsr, ...] = ()
+
+    def find_subset_csr(self, names: Sequence[str]) -> str:
+        """Return the CSR for exactly these names, in this order; empty if the host has supplied none."""
+        return next((subset.csr for subset in self.subsets if subset.names == tuple(names)), "")
 
 
 class AwaitedCsr(msgspec.Struct, frozen=True, kw_only=True):
     """The request for which an order has waited since `asked_at`. Only the token with `token_id` may answer.
 
-    `replaces_key` is true if the current key already had to be replaced at that time.
+    `replaces_key` is true if the current key already had to be replaced at that time. `wanted_names` are the
+    certificate's names after the order, of which the request lacks the names that the order leaves out.
     """
 
     certificate_key: str
@@ -53,6 +66,7 @@ class AwaitedCsr(msgspec.Struct, frozen=True, kw_only=True):
     asked_at: datetime
     expires_at: datetime
     replaces_key: bool = False
+    wanted_names: tuple[str, ...] = ()
 
 
 NEXT_CSRS = Declaration[NextCsr](

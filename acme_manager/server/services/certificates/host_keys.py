@@ -108,6 +108,8 @@ class HostKeyActions:
             is_fulfilled = current.key_token == token.id and csrs_have_same_key(current.csr, params.csr)
             return await self.certificates.get(current.id, token.read_access) if is_fulfilled else None
         if not params.request_id:
+            if params.subset_csrs:
+                raise InvalidRequest("`subset_csrs` only answer a `csr_request`: omit the field", "subset_csrs")
             return await self.certificates.validate_and_run(current.id, partial(self._build_recovery, token, params))
         request = self.exchange.find_request(current, token.id)
         if request is None or request.id != params.request_id:
@@ -118,7 +120,7 @@ class HostKeyActions:
             except Conflict as error:
                 self.exchange.record_refused_answer(current, str(error))
                 raise
-        job = await self.exchange.accept_answer(current, request, params.csr, token, params.machine_id)
+        job = await self.exchange.accept_answer(current, request, params, token)
         try:
             return None if job is None else await job.wait_for_result()
         except OrderInProgress:
@@ -165,7 +167,9 @@ class HostKeyActions:
         requested = replace(self.certificates.validate_renewal(current), key_token=key_token)
         if not csr:
             return requested
-        validate_csr_names(parse_csr(csr), current.identifiers)
+        parsed_csr = parse_csr(csr)
+        has_current_names = set(parsed_csr.names) == set(current.issued_identifiers)
+        validate_csr_names(parsed_csr, current.issued_identifiers if has_current_names else current.identifiers)
         if read_csr_key_type(csr) != resolve_key_type(requested.key_type):
             raise InvalidRequest(f"the CSR needs a key of the type '{resolve_key_type(requested.key_type)}'", "csr")
         self.certificates.validate_csr_key(csr, current.key)

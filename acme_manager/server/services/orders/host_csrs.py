@@ -1,8 +1,8 @@
 """Gets the CSR of an order from the host that holds the certificate's key (`Certificate.key_token`).
 
-A renewal uses the CSR that the host has supplied in advance, or else the last CSR, and never waits. An order that
-needs another CSR is stored, states its request, and waits for the answer. Like any order, it is visible, can be
-cancelled, and is resumed by the next leader. See docs/internals/host-keys.md.
+A renewal uses a CSR that the host has supplied in advance, or else the last CSR. An order that needs another CSR is
+stored, states its request, and waits for the answer. Like any order, it is visible, can be cancelled, and is resumed
+by the next leader. See docs/internals/host-keys.md.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 import secrets
 import shlex
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 
@@ -43,15 +43,15 @@ from acme_manager.domain.certificates.keys import (
     parse_csr,
     validate_csr_names,
 )
-from acme_manager.domain.certificates.names import parse_identifier
+from acme_manager.domain.certificates.names import Identifier, parse_identifier
 from acme_manager.domain.health.condition import CsrWait
-from acme_manager.domain.hosts.key_exchange import CsrRequest, describe_key_host, resolve_key_type
+from acme_manager.domain.hosts.key_exchange import CsrRequest, HostCsrParams, describe_key_host, resolve_key_type
 from acme_manager.domain.hosts.machine_id import is_same_machine
 from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.server.services.activity.attempts import IssuanceAttemptLog
-from acme_manager.server.services.certificate_store.host_csrs import AwaitedCsr, HostCsrStore, NextCsr
+from acme_manager.server.services.certificate_store.host_csrs import AwaitedCsr, HostCsrStore, NextCsr, SubsetCsr
 from acme_manager.server.services.hosts.key_holders import KeyHolders
 from acme_manager.server.services.hosts.reports.machines import MAX_MACHINES_PER_TOKEN, Agent
 from acme_manager.server.services.hosts.reports.record import HostReport
@@ -59,6 +59,7 @@ from acme_manager.server.services.hosts.reports.registry import HostReportRegist
 from acme_manager.server.services.orders.changes import list_dropped_changes
 from acme_manager.server.services.orders.driver import ActiveOrder
 from acme_manager.server.services.orders.key_reuse import KeyReusePolicy
+from acme_manager.server.services.orders.omitted_names import OmittedNames
 from acme_manager.server.services.orders.records import OrderRecord
 from acme_manager.server.services.orders.request import IssuanceRequest
 from acme_manager.server.services.runtime.dependencies import NodeDeps
@@ -70,6 +71,8 @@ _MIN_WAIT_SECONDS = 60.0
 _CLEANUP_TIMEOUT_SECONDS = 10.0
 _REQUEST_ID_BYTES = 16
 _NEW_KEY_MESSAGE = "the CSR must be for a new key: create a new key, and send a CSR for the new key"
+
+_NameSubsets = tuple[tuple[str, ...], ...]
 
 
 @attrs.define(kw_only=True, eq=False, repr=False)
@@ -118,6 +121,7 @@ class HostCsrExchange:
     _reports: HostReportRegistry
     _key_reuse: KeyReusePolicy
     _key_holders: KeyHolders
+    _omitted_names: OmittedNames
     _attempts: IssuanceAttemptLog
     _waiting: dict[str, _WaitingOrder] = attrs.field(factory=dict, init=False)  # by UID
     request_stated: trio.Event = attrs.field(factory=trio.Event, init=False)  # set and replaced for each awaited CSR
@@ -141,20 +145,44 @@ class HostCsrExchange:
             return self._get_current_request(awaited, certificate) if awaited.token_id == token_id else None
         if not token_id or certificate.key_token != token_id:
             return None
-        if self._key_reuse.is_pinned(certificate) or self._key_reuse.find_reason_to_replace_key(certificate):
+        if self._key_reuse.find_reason_to_replace_key(certificate):
             return None
-        return self._find_next_request(certificate)
+        subsets = self._list_name_subsets(certificate)
+        if subsets and self._is_key_needed(certificate, certificate):
+            return self._find_current_key_request(certificate, subsets)
+        if self._key_reuse.is_pinned(certificate):
+            return None
+        return self._find_next_request(certificate, subsets)
 
-    def _find_next_request(self, certificate: Certificate) -> CsrRequest | None:
+    def _list_name_subsets(self, certificate: Certificate) -> _NameSubsets:
+        """Return the lists of names, other than all names, that the next renewal may order."""
+        omitted = self._omitted_names.list_names_to_leave_out(certificate)
+        announced = certificate.with_missing_names(_format_names(omitted))
+        shortened = (version for version in (certificate, announced) if version.missing_names)
+        subsets = (_format_names(version.issued_identifiers) for version in shortened)
+        return tuple(dict.fromkeys(filter(None, subsets)))
+
+    def _find_current_key_request(self, certificate: Certificate, subsets: _NameSubsets) -> CsrRequest | None:
+        """Return the request for the CSRs with which a renewal keeps the key, and drops names or gets them back."""
+        next_csr = self.store.find_next(certificate)
+        if next_csr and _has_subsets(next_csr, subsets) and csrs_have_same_key(next_csr.csr, certificate.csr):
+            return None
+        return replace(_build_advance_request(f"current-{certificate.serial}", certificate, subsets), keeps_key=True)
+
+    def _find_next_request(self, certificate: Certificate, subsets: _NameSubsets) -> CsrRequest | None:
         """Return the request for the next CSR. It stays after an answer, because the host may lose that key."""
-        request = _build_request(f"next-{certificate.serial}", certificate)
+        request = _build_advance_request(f"next-{certificate.serial}", certificate, subsets)
         next_csr = self.store.find_next(certificate)
         if next_csr is None:
             return request
         holder = self._key_holders.find_report(certificate.key_token)
         machine_id = holder.machine.id if holder and holder.machine else ""
+        has_subsets = _has_subsets(next_csr, subsets)
         if self._reports.machines.may_share_token(Agent(certificate.owner, certificate.key_token, "", machine_id)):
-            return None  # a clone must not replace the original's next key
+            # A clone must not replace the original's next key with a key that the original lacks.
+            return None if has_subsets else self._find_current_key_request(certificate, subsets)
+        if not has_subsets:
+            return request
         if machine_id and next_csr.machine_id and not is_same_machine(machine_id, next_csr.machine_id):
             return request  # no renewal uses the CSR of a former clone
         return replace(request, supplied_key_hashes=next_csr.key_hashes)
@@ -185,12 +213,19 @@ class HostCsrExchange:
                 "the certificate needs a new key, and only its host can generate that key: run 'sudo "
                 "acme-manager-client sync' on the host"
             )
-        if requested.identifiers != current.identifiers or not self._may_keep_key(requested, current, revoke):
+        if not self._may_keep_key(requested, current, revoke):
             return ""
+        names = requested.issued_identifiers
+        last_csr = current.csr if names == current.issued_identifiers else ""
         next_csr = self.store.find_next(current)
-        if next_csr is None or self._is_key_needed(requested, current, next_csr.machine_id):
-            return current.csr
-        return next_csr.csr
+        if next_csr is None:
+            return last_csr
+        is_key_needed = self._is_key_needed(requested, current, next_csr.machine_id)
+        if is_key_needed and not csrs_have_same_key(next_csr.csr, current.csr):
+            return last_csr
+        if names == current.identifiers:
+            return next_csr.csr
+        return next_csr.find_subset_csr(_format_names(names)) or last_csr
 
     def is_csr_outdated(self, record: OrderRecord, current: Certificate, request: IssuanceRequest) -> bool:
         """Return True if a request must not resume an interrupted order with the CSR that the holder has sent."""
@@ -242,7 +277,7 @@ class HostCsrExchange:
         awaited = self.store.find_awaited(current)
         if awaited is None:
             return []
-        domain, *other_names = awaited.request.names
+        domain, *other_names = awaited.wanted_names or awaited.request.names
         pending = replace(current, san=",".join(other_names))
         if domain != str(current.identifiers[0]):
             pending = replace(pending, domain=domain)
@@ -342,20 +377,22 @@ class HostCsrExchange:
             await waiting.answered.wait()
 
     async def accept_answer(
-        self, certificate: Certificate, request: CsrRequest, csr: str, token: Token, machine_id: str
+        self, certificate: Certificate, request: CsrRequest, answer: HostCsrParams, token: Token
     ) -> Job[StoredCertificate] | None:
         """Accept the CSR for a current request, and return the job of the order that has waited for the CSR.
 
         Raises InvalidRequest, Conflict and storage errors.
         """
+        csr = answer.csr
         validate_requested_csr(request, csr)
+        _validate_subset_csrs(request, answer)
         if request.keeps_key and not csrs_have_same_key(csr, certificate.csr):
             raise InvalidRequest("the CSR must be for the certificate's current key: sign it with that key", "csr")
         if not request.keeps_key and self._has_known_key(csr, certificate, includes_next=request.is_awaited):
             raise NewKeyRequired(_NEW_KEY_MESSAGE)
         uid = certificate.ref.uid
         if not request.is_awaited:
-            entry = self._build_next_csr(certificate, request, csr, token, machine_id)
+            entry = self._build_next_csr(certificate, request, answer, token)
             await self.store.next.edit(uid, lambda _: entry)
             return None
         waiting = self._waiting.get(uid)
@@ -371,15 +408,19 @@ class HostCsrExchange:
         return waiting.job
 
     def _build_next_csr(
-        self, certificate: Certificate, request: CsrRequest, csr: str, token: Token, machine_id: str
+        self, certificate: Certificate, request: CsrRequest, answer: HostCsrParams, token: Token
     ) -> NextCsr:
         validity = get_validity_period(certificate)
-        key_hash = hash_public_key(parse_csr(csr).public_key_info)
+        key_hash = hash_public_key(parse_csr(answer.csr).public_key_info)
         earlier_hashes = (earlier for earlier in request.supplied_key_hashes if earlier != key_hash)
         return NextCsr(
             serial=certificate.serial,
-            csr=csr,
-            machine_id=machine_id,
+            csr=answer.csr,
+            subsets=tuple(
+                SubsetCsr(names=names, csr=csr)
+                for names, csr in zip(request.name_subsets, answer.subset_csrs, strict=True)
+            ),
+            machine_id=answer.machine_id,
             secret_version=compute_secret_version(token),
             key_hashes=(*earlier_hashes, key_hash)[-MAX_MACHINES_PER_TOKEN:],
             expires_at=validity.end if validity else self._deps.clock.now(),
@@ -407,7 +448,13 @@ class HostCsrExchange:
         requested = order.record.certificate
         revoke = order.record.revoke
         keeps_key = self._may_keep_key(requested, current, revoke) and self._is_key_needed(requested, current)
-        request = _build_request(secrets.token_hex(_REQUEST_ID_BYTES), requested, keeps_key=keeps_key, is_awaited=True)
+        request = CsrRequest(
+            id=secrets.token_hex(_REQUEST_ID_BYTES),
+            names=_format_names(requested.issued_identifiers),
+            key_type=resolve_key_type(requested.key_type),
+            keeps_key=keeps_key,
+            is_awaited=True,
+        )
         now = self._deps.clock.now()
         expires_at = now + timedelta(seconds=self._compute_timeout(order, current))
         earlier = self.store.find_awaited(current)
@@ -423,6 +470,7 @@ class HostCsrExchange:
             asked_at=now,
             expires_at=expires_at,
             replaces_key=self._must_replace_key(current, revoke),
+            wanted_names=_format_names(requested.identifiers),
         )
 
     def _may_keep_key(self, requested: Certificate, current: Certificate, revoke: RevocationReason | None) -> bool:
@@ -473,16 +521,35 @@ def _has_term_ended(order: ActiveOrder) -> bool:
     return trio.current_effective_deadline() == -math.inf and not is_withdrawn
 
 
-def _build_request(
-    request_id: str, certificate: Certificate, *, keeps_key: bool = False, is_awaited: bool = False
-) -> CsrRequest:
+def _format_names(identifiers: Iterable[Identifier]) -> tuple[str, ...]:
+    return tuple(map(str, identifiers))
+
+
+def _build_advance_request(request_id: str, certificate: Certificate, subsets: _NameSubsets) -> CsrRequest:
+    """Return a request for which no order waits. It has all names, so that missing names can return at any time."""
     return CsrRequest(
         id=request_id,
-        names=tuple(map(str, certificate.identifiers)),
+        names=_format_names(certificate.identifiers),
+        name_subsets=subsets,
         key_type=resolve_key_type(certificate.key_type),
-        keeps_key=keeps_key,
-        is_awaited=is_awaited,
     )
+
+
+def _has_subsets(next_csr: NextCsr, subsets: _NameSubsets) -> bool:
+    return all(map(next_csr.find_subset_csr, subsets))
+
+
+def _validate_subset_csrs(request: CsrRequest, answer: HostCsrParams) -> None:
+    """Raise InvalidRequest unless an answer has a CSR for each subset of a request, and all CSRs have one key."""
+    if len(answer.subset_csrs) != len(request.name_subsets):
+        raise InvalidRequest(
+            "send exactly one CSR for each of the `name_subsets` in the certificate's current `csr_request`",
+            "subset_csrs",
+        )
+    for names, csr in zip(request.name_subsets, answer.subset_csrs, strict=True):
+        validate_requested_csr(replace(request, names=names), csr)
+        if not csrs_have_same_key(csr, answer.csr):
+            raise InvalidRequest("all CSRs must be for one key: sign them with the key of `csr`", "subset_csrs")
 
 
 def validate_requested_csr(request: CsrRequest, csr: str) -> None:

@@ -126,6 +126,7 @@ def build_order_services(  # noqa: PLR0913 one parameter for each dependency
         reports=reports,
         key_reuse=key_reuse,
         key_holders=key_holders,
+        omitted_names=omitted_names,
         attempts=activity.attempts,
     )
     deps.tasks.add_subscriptions(host_csr_store.subscribed, key_holders.subscribed, host_csrs.subscribed)
