@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 
 from msgspec.structs import replace
 
@@ -12,6 +12,7 @@ from acme_manager.agent.operations.status import THIS_HOST, HostStatus, collect_
 from acme_manager.agent.operations.status_rows import NOT_SERVED, NOT_VERIFIED
 from acme_manager.agent.run.runner import AgentRunner
 from acme_manager.domain.hosts.verification import ServedNameStatus
+from acme_manager.domain.text.name_lists import format_truncated_name_list
 
 _SEE_BELOW = "see below"
 _SERVED_LABELS: Mapping[str, str] = {
@@ -40,6 +41,13 @@ async def show_status(runner: AgentRunner, names: Collection[str]) -> int:
     return status.exit_code
 
 
+def _describe_missing_names(names: Sequence[str]) -> str:
+    return (
+        f"the current version lacks {format_truncated_name_list(names)}, which the CA has rejected. The server adds "
+        "each name again automatically, once the CA can validate the name"
+    )
+
+
 def _print_status_table(status: HostStatus) -> None:
     """Print short cells in the table, and explanations and remedies below the table."""
     details: list[str] = []
@@ -55,11 +63,14 @@ def _print_status_table(status: HostStatus) -> None:
             served=_SERVED_LABELS.get(row.verification or ""),
             verification=None,
             not_verified=None,
+            missing_names=None,
             tlsa=None,
             error=None,
         )
         explanations = [text for text in (row.served, row.delivered) if text not in {None, "yes"}]
         explanations += row.not_verified or ()
+        if row.missing_names:
+            explanations.append(_describe_missing_names(row.missing_names))
         if row.delivered not in {None, "yes"}:
             short_row = replace(short_row, delivered=_SEE_BELOW)
         if row.certificate in status.to_do:

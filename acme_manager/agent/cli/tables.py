@@ -83,7 +83,7 @@ def _format_table_cell(column: str, value: Any) -> Text:
         return value
     if column == "action":
         return Text(value, _ACTION_COLOURS.get(value, "cyan"))
-    if column == "names":
+    if column in {"names", "missing_names"}:
         return Text("\n".join(value) if value else "-")
     if column in {"installed", "served", "delivered"}:
         return Text(value, "green" if value == "yes" else "yellow")

@@ -60,6 +60,7 @@ from acme_manager.agent.trust.trust_store import load_trust_store
 from acme_manager.agent.verification.probe import (
     RELOAD_WAIT_SECONDS,
     TlsProbeResult,
+    is_at_name,
     make_unverified_result,
     verify_served_certificate,
 )
@@ -201,10 +202,12 @@ class DestinationDeliveryPass:
         for name in self._selected_destination_names(configured):
             is_refused = bool(self.context.config.refused.get_delivery_reason(configured.identity, name))
             only_verifies = is_refused or (held and name not in self.redeliver)
+            destination = self.context.config.destinations[name]
+            entry = self.context.state.certificates.get(configured.identity)
+            if entry and is_at_name(destination.check, entry.missing_names):  # the name may lead to another machine
+                destination = attrs.evolve(destination, check="")
             async with self._locks.hold(name):
-                status = await self._verify_and_deliver_if_due(
-                    configured, parts, self.context.config.destinations[name], held=only_verifies
-                )
+                status = await self._verify_and_deliver_if_due(configured, parts, destination, held=only_verifies)
             held = held or status.delivery.blocks_later_destinations(self.context.unix_now)
             labels = (name, configured.issuer, configured.name, configured.domain)
             served = status.delivery.done and not status.error

@@ -60,7 +60,11 @@ async def collect_host_status(runner: AgentRunner, names: Collection[str]) -> Ho
         context = prepared.context
         state = context.state
         verification = await runner.verifier.verify_deployments(
-            context.config, prepared.identities_to_verify, context.server_time, prepared.hook_activity
+            context.config,
+            prepared.identities_to_verify,
+            context.server_time,
+            prepared.hook_activity,
+            missing_names=state.missing_names,
         )
         to_do = {identity: reason for identity, (_, reason) in prepared.manual_actions.items()}
         comparison = await runner.compare_sites(context, read_only=True)

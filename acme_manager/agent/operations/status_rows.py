@@ -40,6 +40,7 @@ class StatusRow(msgspec.Struct, frozen=True, kw_only=True):
 
     certificate: str
     names: Sequence[str] = ()
+    missing_names: Sequence[str] | None = None  # of `names`, which the server has left out of its current version
     days_left: int | None = None
     expiry_severity: Severity = Severity.GOOD  # only selects the colour of `days_left`
     next_renewal: str | None = None
@@ -69,6 +70,7 @@ def build_status_row(identity: str, server_certificate: Certificate | None, now:
     return StatusRow(
         certificate=identity,
         names=names,
+        missing_names=list(map(str, server_certificate.missing_identifiers)) or None,
         days_left=days_left,
         expiry_severity=_rate_expiry(validity, now) if validity else Severity.GOOD,
         next_renewal=None if server_certificate.renewal_paused else renewal,
@@ -150,9 +152,12 @@ def _build_row_from_installed_files(prepared: PreparedRun, identity: str) -> Sta
                 get_certificate_paths(prepared.context.common, identity).certificate.read_text()
             )
             now = prepared.context.clock.now()
+            entry = prepared.context.state.certificates.get(identity)
+            missing_names = sorted(set(entry.missing_names) - leaf.names) if entry else []
             return StatusRow(
                 certificate=identity,
-                names=sorted(leaf.names),
+                names=sorted([*leaf.names, *missing_names]),
+                missing_names=missing_names or None,
                 days_left=_days_until(leaf.not_after, now),
                 expiry_severity=_rate_expiry(ValidityPeriod(leaf.not_before, leaf.not_after), now),
             )

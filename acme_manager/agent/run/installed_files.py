@@ -113,7 +113,7 @@ def _read_state_on_disk(common: CommonSection, subject: CertificatePlanInput) ->
         reusable_key_type=reusable_key_type,
         pending_key_matches=has_pending_key,
         renewed_on_server=_is_other_version_of_server_certificate(
-            subject.server_certificate, version.fingerprint, certificate_text, key_text
+            subject, version.fingerprint, certificate_text, key_text
         ),
         has_outdated_chain=_is_chain_outdated(subject.server_certificate, certificate_text + chain_text),
         stored_key_matches=key is FileState.MISSING and _has_stored_key_for(paths, subject.server_certificate),
@@ -172,9 +172,10 @@ def _does_key_match_certificate(
 
 
 def _is_other_version_of_server_certificate(
-    server_certificate: Certificate | None, installed_fingerprint: str, certificate: str, key: str
+    subject: CertificatePlanInput, installed_fingerprint: str, certificate: str, key: str
 ) -> bool:
-    """Return True if the installed certificate differs from the server's, but has the same names and key."""
+    """Return True if the installed certificate differs from the server's, but has the same wanted names and key."""
+    server_certificate = subject.server_certificate
     if (
         server_certificate is None
         or not installed_fingerprint
@@ -182,9 +183,9 @@ def _is_other_version_of_server_certificate(
     ):
         return False
     with suppress(ValueError):
-        has_same_names = get_certificate_names(server_certificate) == {
-            name.value for name in parse_leaf_certificate(certificate).names
-        }
+        wanted_names = {name.value for name in parse_leaf_certificate(certificate).names}
+        wanted_names.update(subject.entry.missing_names if subject.entry else ())
+        has_same_names = get_certificate_names(server_certificate) == wanted_names
         return has_same_names and (not server_certificate.csr or key_matches_csr(key, server_certificate.csr))
     return False
 

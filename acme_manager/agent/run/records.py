@@ -50,7 +50,13 @@ def record_installed_certificates(plan_input: PlanInput, state: AgentState) -> A
         listed = plan_input.listed_certificates.get(identity)
         if listed and is_same_version(entry.fingerprint, listed):  # the entry describes the installed version
             entry = attrs.evolve(
-                entry, uid=listed.ref.uid, issuer=listed.issuer, domain=listed.domain, name=listed.name, san=listed.san
+                entry,
+                uid=listed.ref.uid,
+                issuer=listed.issuer,
+                domain=listed.domain,
+                name=listed.name,
+                san=listed.san,
+                missing_names=tuple(map(str, listed.missing_identifiers)),
             )
         entries[identity] = entry
     return attrs.evolve(state, certificates=entries)

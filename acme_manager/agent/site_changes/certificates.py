@@ -43,7 +43,10 @@ class _Leaf(NamedTuple):
 def read_managed_certificates(
     config: AgentConfig, entries: EntriesByIdentity, evidence: EvidenceByIdentity
 ) -> Iterator[ManagedCertificate]:
-    """Yield the server certificates that the agent has installed, with the names in their files."""
+    """Yield the server certificates that the agent has installed, with the names in their files.
+
+    A name that the server has left out counts as present: the server brings it back, and has an alert until then.
+    """
     if config.common.certificate_dir is None:
         return
     for identity in dict.fromkeys([*config.certificates_by_identity, *entries]):
@@ -54,7 +57,8 @@ def read_managed_certificates(
         recorded_names = [name for name in (entry.domain, *entry.san.split(",")) if name] if entry else []
         names = list(dict.fromkeys(recorded_names))
         if leaf:
-            names = [name for name in dict.fromkeys([*names, *sorted(leaf.names)]) if name in leaf.names]
+            present_names = {*leaf.names, *(entry.missing_names if entry else ())}
+            names = [name for name in dict.fromkeys([*names, *sorted(leaf.names)]) if name in present_names]
         if not names or (leaf.client_only if leaf else configured is None or configured.device_key):
             continue
         yield ManagedCertificate(

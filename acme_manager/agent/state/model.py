@@ -67,6 +67,7 @@ class CertificateStateEntry:
     fingerprint: str = ""  # of the last installed version
     issued_at: int = 0  # when that version was issued, in Unix milliseconds by the server's clock; 0: unknown
     next_issuer: str = ""  # for the renewal of that version, which differs from `issuer` after a move; empty: unknown
+    missing_names: tuple[str, ...] = ()  # that are wanted, but that the server has left out of that version
     lost_names: tuple[str, ...] = ()  # of that version, which the server has lost in a restore
     files: tuple[str, ...] = ()  # that the agent wrote, relative to certificate_dir
     installed_at: float = 0.0
@@ -129,6 +130,11 @@ class AgentState:
     command_failed: bool = False  # in the last run
     ran_at: float = 0.0  # when the last run began, in Unix seconds
     next_by: float = 0.0  # when the next run is overdue; 0: the service was stopped
+
+    @property
+    def missing_names(self) -> Mapping[str, tuple[str, ...]]:
+        """The names that the server has left out of the installed versions, by identity."""
+        return {identity: entry.missing_names for identity, entry in self.certificates.items() if entry.missing_names}
 
     def with_run_started(self, unix_now: float, interval: float) -> AgentState:
         """Return the state after a run has started.

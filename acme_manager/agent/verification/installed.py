@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from datetime import datetime
 from pathlib import Path
 
@@ -11,7 +11,7 @@ from acme_manager.agent.verification.evidence import EvidenceByIdentity, KnownPo
 from acme_manager.agent.verification.probe import list_hostnames_to_probe
 from acme_manager.common.tls_probe.leaf import LeafCertificate
 from acme_manager.common.util.clock import SystemClock
-from acme_manager.domain.certificates.wildcards import get_covering_wildcard
+from acme_manager.domain.certificates.wildcards import get_covering_wildcard, is_name_covered
 
 _MAX_CERTIFICATES_TO_PROBE_EVERYWHERE = 10
 
@@ -20,6 +20,8 @@ class InstalledCertificateIndex:
     """The installed certificates by identity (`leaves`), and unmanaged certificates by file path (`unmanaged`).
 
     `folder` contains the installed files, and `evidence` has the ports that have served the certificates before.
+    `missing_names` has the names that the server has left out of each certificate. The server has an alert for such
+    a name, so a site that gets no certificate for the name is no fault of this host.
     """
 
     def __init__(
@@ -30,9 +32,11 @@ class InstalledCertificateIndex:
         *,
         folder: Path | None = None,
         evidence: EvidenceByIdentity | None = None,
+        missing_names: Mapping[str, Collection[str]] | None = None,
     ) -> None:
         self.leaves = leaves
         self.folder = folder
+        self._missing_names = missing_names or {}
         self.known_ports: dict[str, dict[str, KnownPort]] = defaultdict(dict)  # by endpoint, then by identity
         self._last_served_with: dict[tuple[str, str], list[str]] = defaultdict(list)  # by endpoint and name
         for identity, known in (evidence or {}).items():
@@ -40,7 +44,8 @@ class InstalledCertificateIndex:
                 for endpoint, port in known.ports.items():
                     self.known_ports[endpoint][identity] = port
                     for name in port.names:
-                        self._last_served_with[endpoint, name].append(identity)
+                        if not self.is_name_missing(identity, name):
+                            self._last_served_with[endpoint, name].append(identity)
         # With few certificates, every service can be probed for each certificate.
         self.has_few_certificates = len(leaves) <= _MAX_CERTIFICATES_TO_PROBE_EVERYWHERE
         self.now = now or SystemClock().now()
@@ -61,6 +66,10 @@ class InstalledCertificateIndex:
     def is_installed(self, leaf: LeafCertificate) -> bool:
         """Return True if exactly this certificate is installed."""
         return leaf.fingerprint in self._by_fingerprint
+
+    def is_name_missing(self, identity: str, name: str) -> bool:
+        """Return True if the server has left a name, or its wildcard, out of an installed certificate."""
+        return is_name_covered(self._missing_names.get(identity, ()), name)
 
     def find_certificates_covering(self, name: str) -> list[str]:
         """Return the identities of the installed server certificates that are valid for a name."""

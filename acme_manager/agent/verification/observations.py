@@ -86,7 +86,7 @@ class PortAnswers:
                 yield from self._evaluate_name(name, leaves)
                 continue
             defaults[leaves[0]] = None
-            if name in self.required_names:
+            if name in self.required_names and not self._is_missing_from(leaves[0], name):
                 for identity in self.installed.find_responsible_certificates(name, self.listener.endpoint):
                     yield self._observe(identity, name, leaves[0], ServedNameStatus.FOREIGN)
         served_by_name = {
@@ -96,6 +96,12 @@ class PortAnswers:
             for name in sorted(() if leaf in served_by_name else leaf.names):
                 if name not in self.leaves_by_name:
                     yield from self._evaluate_name(name, [leaf])
+
+    def _is_missing_from(self, served: LeafCertificate, name: str) -> bool:
+        """Return True if a name gets its own installed certificate, from which the server has left the name out."""
+        return any(
+            self.installed.is_name_missing(identity, name) for identity in self.installed.find_identities(served)
+        )
 
     def _evaluate_name(self, name: str, leaves: Sequence[LeafCertificate]) -> Iterator[ServedCertificateObservation]:
         preferred = leaves[0]

@@ -25,7 +25,7 @@ from acme_manager.common.tls_probe.starttls import (
     TlsHandshakeRefused,
     TlsUnavailable,
 )
-from acme_manager.common.tls_probe.target import ProbeTarget
+from acme_manager.common.tls_probe.target import ProbeTarget, parse_probe_target
 from acme_manager.common.util.clock import SystemClock
 from acme_manager.common.util.concurrency import map_concurrently
 from acme_manager.domain.certificates.client_validation import UNKNOWN_ROOTS, TrustStore
@@ -125,6 +125,11 @@ def get_fault_code(status: ServedNameStatus) -> ServiceFaultCode:
     if status is ServedNameStatus.FOREIGN:
         return ServiceFaultCode.WRONG_CERTIFICATE
     return ServiceFaultCode.EXPIRED if status is ServedNameStatus.EXPIRED else ServiceFaultCode.OUTDATED
+
+
+def is_at_name(check: str, names: Collection[str]) -> bool:
+    """Return True if the host of a `check` is among some names, or is below one of their wildcards."""
+    return bool(check and names) and is_name_covered(names, normalize_name(parse_probe_target(check).host))
 
 
 def make_unverified_result(reason: str) -> TlsProbeResult:

@@ -50,6 +50,7 @@ from acme_manager.agent.verification.probe import (
     INITIAL_RETRY_DELAY_SECONDS,
     RELOAD_WAIT_SECONDS,
     TlsProbeResult,
+    is_at_name,
     make_unverified_result,
     select_worst_probe_result,
     verify_served_certificate,
@@ -93,6 +94,7 @@ class _Findings(msgspec.Struct, kw_only=True):
     activity: HookActivity
     now: datetime
     evidence: _Evidence
+    missing_names: Mapping[str, Collection[str]]
     boot: Boot = Boot()
     leaves: Mapping[str, LeafCertificate] = {}
     checks: dict[str, Mapping[str, TlsProbeResult]] = {}  # then by address
@@ -191,11 +193,13 @@ class DeploymentVerifier:
         now: datetime,
         activity: HookActivity,
         *,
+        missing_names: Mapping[str, Collection[str]],
         read_only: bool = True,
     ) -> DeploymentVerificationResult:
         """Verify the certificates with these identities, and update the metrics. Never raises.
 
-        With `read_only`, no service is reloaded, and nothing is stored.
+        `missing_names` are those that the server has left out of the installed versions, by identity. With `read_only`,
+        no service is reloaded, and nothing is stored.
         """
         common = config.common
         with_check = [
@@ -208,7 +212,9 @@ class DeploymentVerifier:
         for service in list_local_services(config):
             services[service.identity].append(service)
         evidence: _Evidence = defaultdict(CertificateEvidence)
-        findings = _Findings(common=common, services=services, activity=activity, now=now, evidence=evidence)
+        findings = _Findings(
+            common=common, services=services, activity=activity, now=now, evidence=evidence, missing_names=missing_names
+        )
         stored: Mapping[str, CertificateEvidence] = {}
         sites = HostSites()
         task = OptionalTask.VERIFICATION if with_check or common.verify else OptionalTask.DISCOVERY
@@ -260,7 +266,12 @@ class DeploymentVerifier:
         evidence = findings.evidence
         activity = findings.activity
         installed = InstalledCertificateIndex(
-            leaves, self._unmanaged, now, folder=findings.common.certificate_dir, evidence=stored
+            leaves,
+            self._unmanaged,
+            now,
+            folder=findings.common.certificate_dir,
+            evidence=stored,
+            missing_names=findings.missing_names,
         )
         identity_by_key = {service.key: service.identity for service in chain.from_iterable(findings.services.values())}
         changed = {identity_by_key.get(key, key) for key in activity.changed}
@@ -369,7 +380,8 @@ class DeploymentVerifier:
         """Probe the checks of an installed certificate's services, and add the results to the `findings`."""
         common = findings.common
         activity = findings.activity
-        addresses = certificate.check_addresses
+        missing_names = findings.missing_names.get(certificate.identity, ())
+        addresses = [address for address in certificate.check_addresses if not is_at_name(address, missing_names)]
         known = findings.evidence[certificate.identity]
         wait_seconds_by_address = {
             address: activity.wait_seconds.get(service.key, RELOAD_WAIT_SECONDS)

@@ -19,7 +19,8 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from msgspec.structs import asdict, replace
 
 from acme_manager.agent.config.model import ListedCertificate
-from acme_manager.agent.files.formats import build_base64_csr, generate_private_key_pem
+from acme_manager.agent.files.formats import generate_private_key_pem
+from acme_manager.agent.run.csr_answers import build_csr
 from acme_manager.agent.server.client import EabCredentials
 from acme_manager.agent.server.errors import OrderFailed, ServerRejectedRequest, ServerUnavailable
 from acme_manager.agent.server.offered_trust import OfferedTrust
@@ -190,6 +191,11 @@ class Server:
         """Renew a certificate without a request from the agent."""
         return self._store(self._renew(self.stored[identity]))
 
+    def renew_without(self, identity: str, *names: str) -> StoredCertificate:
+        """Renew a certificate whose key the server has, and leave out exactly these of its names."""
+        current = self.stored[identity]
+        return self._store(self._issue(current.certificate.with_missing_names(names), current))
+
     def add_certificate(self, params: Mapping[str, Any]) -> StoredCertificate:
         """Issue a certificate without a request from the agent. Without `csr`, the server generates the key.
 
@@ -241,7 +247,8 @@ class Server:
             raise OrderInProgress("the CA is still working on it")
         self.issued += 1
         private_key = "" if requested.csr else _choose_server_key(requested, current)
-        leaf, chain = self.sign_csr(requested.csr or build_base64_csr(private_key, requested.domain, requested.san))
+        csr = requested.csr or build_csr(private_key, list(map(str, requested.issued_identifiers)))
+        leaf, chain = self.sign_csr(csr)
         pem = leaf + chain if requested.bundle else leaf
         leaf_info = parse_leaf_certificate(leaf)
         certificate = certificate_from_json(

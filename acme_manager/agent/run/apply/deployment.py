@@ -252,6 +252,7 @@ class ServiceDeployer:
             self._identities_to_verify,
             self._context.server_time,
             replace(self._prepared.hook_activity, changed=self._hooks.attempted, wait_seconds=wait_seconds),
+            missing_names=self._context.state.missing_names,
             read_only=False,
         )
         results = {

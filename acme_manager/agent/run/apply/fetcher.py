@@ -23,7 +23,7 @@ from acme_manager.agent.run.apply.restore_advice import (
     describe_older_server_version,
     describe_renewal_without_lost_names,
     find_lost_issuer_move,
-    find_missing_names,
+    find_lost_names,
 )
 from acme_manager.agent.run.plan.diff import (
     digest_configured_settings,
@@ -137,7 +137,7 @@ class CertificateFetcher:
         if await self._is_server_version_older(step, stored):
             entry = self.context.state_file.entries.get(step.identity)
             installed = await self.installer.read_installed_files(step)
-            if find_missing_names(stored, installed.certificate) or find_lost_issuer_move(certificate, entry):
+            if find_lost_names(stored, installed.certificate) or find_lost_issuer_move(certificate, entry):
                 await self._replace_older_server_version(step, stored)  # only a person can repeat the lost edit
             if would_renewal_be_expired(stored, server_now=self.context.server_time, now=self.context.clock.now()):
                 await self.installer.fail_if_expired_replaces_valid(step, stored)
@@ -213,7 +213,7 @@ class CertificateFetcher:
             if entry and self.context.config.only_installs(
                 step.identity
             ):  # otherwise, the configuration decides the names
-                lost_names = find_missing_names(stored, installed.certificate)
+                lost_names = find_lost_names(stored, installed.certificate)
                 await self.context.state_file.update_entry(step.identity, lost_names=lost_names)
             raise OlderVersionRefused(describe_older_server_version(stored, installed.certificate, entry))
         _log.info(

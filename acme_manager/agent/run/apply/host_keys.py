@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property
 
@@ -77,13 +77,14 @@ class HostKeySteps:
         is_server_behind = is_server_behind or await trio.to_thread.run_sync(has_replaced_key, paths, certificate)
         if is_working and not is_server_behind:
             await self._fail_while_installed_version_lasts(step, certificate, installed.certificate)
+        names = _choose_recovery_names(certificate, installed.certificate if is_server_behind else "")
         try:
             stored = None
             # A restored server may have forgotten that the installed key is compromised, so only a pinned key stays.
             if is_working and is_server_behind and not rotates_keys(step.configured, certificate):
                 with suppress(KeyRefused):  # for example if the server wants another key type
-                    stored = await self._order(certificate, installed.key)
-            stored = stored or await self._order_with_new_key(certificate)
+                    stored = await self.sender.send(certificate, build_csr(installed.key, names))
+            stored = stored or await self._order_with_new_key(certificate, names)
         except ServerRejectedRequest as error:  # starts the backoff
             raise OrderFailed(
                 f"this host can't use the server's version, and gets no other version: {error}"
@@ -92,15 +93,12 @@ class HostKeySteps:
             raise OrderInProgress("the server has got another version meanwhile")
         await self.install(step, stored)
 
-    async def _order(self, certificate: Certificate, key: str) -> StoredCertificate | None:
-        return await self.sender.send(certificate, build_csr(key, [str(name) for name in certificate.identifiers]))
-
-    async def _order_with_new_key(self, certificate: Certificate) -> StoredCertificate | None:
+    async def _order_with_new_key(self, certificate: Certificate, names: Sequence[str]) -> StoredCertificate | None:
         offered = self.sender.offered_keys
         request = (certificate, _RECOVERY_REQUEST_ID, resolve_key_type(certificate.key_type))
         key = await trio.to_thread.run_sync(offered.get_or_create_for_request, *request)
         try:
-            return await self._order(certificate, key)
+            return await self.sender.send(certificate, build_csr(key, names))
         except KeyRefused as error:
             offered.discard_for_request(*request)
             raise OrderFailed(str(error)) from error
@@ -121,7 +119,7 @@ class HostKeySteps:
         if self.context.forced or self.context.clock.now() >= half_lifetime_at:
             return
         entry = self.context.state_file.entries.get(step.identity)
-        if entry is None or set(installed.names) != set(certificate.identifiers):
+        if entry is None or set(installed.names) != set(certificate.issued_identifiers):
             return
         if not await self.context.server_client.is_version_revoked(entry, entry.fingerprint):
             raise PlannedStepFailed(
@@ -129,3 +127,12 @@ class HostKeySteps:
                 f"backup. The installed version stays, and is replaced on {half_lifetime_at:%Y-%m-%d}, automatically. "
                 "To replace it now, run: systemctl reload acme-manager-client"
             )
+
+
+def _choose_recovery_names(certificate: Certificate, newer_pem: str) -> Sequence[str]:
+    """Return the names of the server's version, or all names if they have returned in a version that it has lost."""
+    identifiers = certificate.issued_identifiers
+    with suppress(ValueError):  # this host has no newer version
+        if set(parse_leaf_certificate(newer_pem).names).issuperset(certificate.identifiers):
+            identifiers = certificate.identifiers
+    return [str(identifier) for identifier in identifiers]

@@ -241,6 +241,7 @@ class CertificateInstaller:
             domain=metadata.domain,
             name=metadata.name,
             san=metadata.san,
+            missing_names=tuple(map(str, metadata.missing_identifiers)),
             uid=metadata.ref.uid,
             from_install_entry=isinstance(step.configured, InstallEntry),
             was_created_here=not self.context.config.only_installs(step.identity)

@@ -23,9 +23,14 @@ _IMPORT_ADVICE = (
 )
 
 
-def find_missing_names(stored: StoredCertificate, installed_pem: str) -> tuple[str, ...]:
-    """Return the names of the installed version that the server's version does not cover."""
-    server_names = set(map(str, parse_leaf_certificate(stored.cert).names))
+def _list_wanted_names(stored: StoredCertificate) -> set[str]:
+    """Return the names of the server's version, and the names that the server has left out and still wants."""
+    return set(map(str, (*parse_leaf_certificate(stored.cert).names, *stored.certificate.missing_identifiers)))
+
+
+def find_lost_names(stored: StoredCertificate, installed_pem: str) -> tuple[str, ...]:
+    """Return the names of the installed version that the server's certificate no longer has."""
+    server_names = _list_wanted_names(stored)
     installed_names = map(str, parse_leaf_certificate(installed_pem).names)
     return tuple(name for name in installed_names if not is_name_covered(server_names, name))
 
@@ -36,7 +41,7 @@ def describe_renewal_without_lost_names(
     """Return why a version from after a restore must not replace the installed version yet; empty if it may."""
     installed = parse_leaf_certificate(installed_pem)
     hold_until = installed.not_before + (installed.not_after - installed.not_before) * _MAX_HOLD_LIFETIME_FRACTION
-    if now >= hold_until or set(entry.lost_names).isdisjoint(find_missing_names(stored, installed_pem)):
+    if now >= hold_until or set(entry.lost_names).isdisjoint(find_lost_names(stored, installed_pem)):
         return ""
     return (
         f"the server's new version lacks names that were lost in a restore, so this host keeps its version until "
@@ -91,8 +96,8 @@ def _list_update_options(
     """Return the options of `certificate update` that bring back the installed version's names, key type and issuer."""
     installed_leaf = parse_leaf_certificate(installed_pem)
     server_leaf = parse_leaf_certificate(stored.cert)
-    installed_names = set(map(str, installed_leaf.names))
-    server_names = set(map(str, server_leaf.names))
+    installed_names = {*map(str, installed_leaf.names), *(entry.missing_names if entry else ())}
+    server_names = _list_wanted_names(stored)
     options = []
     if entry and entry.domain != stored.certificate.domain:
         for name in (entry.domain, *sorted(installed_names - {entry.domain})):

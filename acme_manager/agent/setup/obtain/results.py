@@ -76,11 +76,15 @@ def _describe_sites(item: BindingResult) -> Iterator[str]:
     candidate = item.binding.candidate
     if item.confirmed is None or candidate is None or not item.plan.edits_sites:
         return
+    missing_names = [str(name) for name in item.certificate.missing_identifiers] if item.certificate else []
     for switch in item.plan.switches:
-        yield from (str(result).strip() for result in list_name_results(switch, item.confirmed) if not result.reason)
+        results = list_name_results(switch, item.confirmed)
+        yield from (str(result).strip() for result in results if not (result.reason or result.name in missing_names))
         if switch.change.redirected_names:
             yield describe_added_redirect(switch.change.redirected_names)
         yield from switch.change.warnings
+    for name in missing_names:
+        yield f"{name}: missing from this version, because the CA has rejected the name. It returns automatically."
     for name in candidate.names:
         if name not in item.binding.enrollment.names:
             yield f"{name}: dropped from the certificate. You can remove the name from its site."
