@@ -95,10 +95,10 @@ def evaluate_endpoint(endpoint: MonitoredEndpoint, state: EndpointState, now: da
 
 
 def split_monitorable_names(certificate: Certificate) -> tuple[list[str], list[str]]:
-    """Return the names of a certificate that are hosts, and the other names: wildcards and SPIFFE IDs."""
+    """Return the names of the current version that are hosts, and the other names: wildcards and SPIFFE IDs."""
     hosts = []
     others = []
-    for identifier in certificate.identifiers:
+    for identifier in certificate.issued_identifiers:
         if identifier.type in {IdentifierType.DNS, IdentifierType.IP} and not identifier.wildcard:
             hosts.append(identifier.value)
         else:

@@ -298,6 +298,7 @@ def _print_summary(details: JsonObject) -> None:
         [
             ("ID", format_id(details["id"])),
             ("Names", details["names"]),
+            ("Missing names", details.get("missing_names")),
             *merge_status_fields(
                 details,
                 ("Health", format_health(details)),

@@ -91,6 +91,8 @@ class RenewalPlanResponse(msgspec.Struct, frozen=True, kw_only=True):
 class ListedCertificate(Certificate, frozen=True, kw_only=True):
     """The metadata of a certificate in a list. Empty fields are omitted.
 
+    - `missing_names`: the names of `domain` and `san` that this version lacks because the CA has rejected them,
+      separated by commas.
     - `key_disclosed`: true if the private key is compromised, or was pasted into a request. Update the certificate
       with a CSR for a new key.
     - `revoked_at`: set if the holder of the private key has revoked the certificate. The certificate needs a new key.

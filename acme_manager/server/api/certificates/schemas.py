@@ -90,6 +90,8 @@ class CertificateResponse(Certificate, frozen=True, kw_only=True):
 
     Empty fields are omitted, except `cert`, `ca_issuer` and `url`.
 
+    - `missing_names`: the names of `domain` and `san` that this version lacks because the CA has rejected them,
+      separated by commas.
     - `private_key`: included if the server generated the key and the token has the scope `read`. The admin API key
       gets a key only from POST `/api/v1/certificates/key`.
     - `still_valid`: after an update, a notice about earlier versions that are still valid, and how to revoke them.

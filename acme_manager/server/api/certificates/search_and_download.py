@@ -159,7 +159,8 @@ class CertificateSearchQuery(PageQuery, frozen=True, kw_only=True):
 class CertificateSummary(CertificateReference, frozen=True, kw_only=True):
     """A certificate with its status. Times are in RFC 3339.
 
-    - `names`: all names in the certificate, the primary name first.
+    - `names`: all wanted names, the primary name first.
+    - `missing_names`: the wanted names that the current version lacks, because the CA has rejected them.
     - `health`: what clients get. `status` is only the most urgent condition of the certificate and its deployment.
     - `message`, `remedy`: a description of the status, and the recommended action if there is a problem.
     - `key_source`: who generated the private key: `server` or `host`.
@@ -171,6 +172,7 @@ class CertificateSummary(CertificateReference, frozen=True, kw_only=True):
     """
 
     names: list[str]
+    missing_names: list[str]
     health: HealthResponse
     display_status: DisplayStatusResponse
     status: ConditionCode
@@ -620,6 +622,7 @@ def _build_certificate_summary(entry: CatalogueEntry, health: Health, *, is_admi
     return CertificateSummary(
         **msgspec.structs.asdict(build_certificate_reference(certificate)),
         names=list(dict.fromkeys(names)),
+        missing_names=list(map(str, certificate.missing_identifiers)),
         health=build_health_response(health, is_admin=is_admin),
         display_status=build_display_status(entry.status),
         status=condition.code,

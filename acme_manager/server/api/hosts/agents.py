@@ -530,7 +530,7 @@ async def enroll_agent() -> Response:
                 trusted_issuer=invitation.trusted_issuer,
             )
         )
-    names = [str(identifier) for identifier in certificate.identifiers]
+    names = [str(identifier) for identifier in certificate.issued_identifiers]
     entry = build_agent_config_entry(certificate)
     key_type = encryption_to_key_type(certificate.encryption)
     return json_response(

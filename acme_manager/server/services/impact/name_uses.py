@@ -58,7 +58,7 @@ class NameUseFinder:
         self, current: Certificate, new_names: Collection[str], issuer: str, caller_id: str
     ) -> list[NameUse]:
         """Return the names that endpoints, and hosts other than the caller, lose by an order from `issuer`."""
-        current_names = _list_names(current)
+        current_names = _list_names(current) - set(current.missing_names.split(","))
         if all(is_name_covered(new_names, name) for name in current_names):
             return []
         if self.deps.issuers.is_manual(issuer):  # the edit only yields a CSR, and the import checks the names

@@ -109,7 +109,7 @@ class TlsaMonitor:
         """Return the DNS names that are checked for a certificate, each with its port."""
         try:
             ports = self._get_ports_to_check(certificate)
-            return list_tlsa_record_names(certificate.identifiers, ports) if ports else {}
+            return list_tlsa_record_names(certificate.issued_identifiers, ports) if ports else {}
         except InvalidRequest:  # a record that another program wrote has an invalid name
             return {}
 

@@ -104,7 +104,8 @@ class NamePlan:
     def _covers(self, certificate: Certificate, name: str) -> bool:
         if certificate.key not in self._names_by_certificate:
             names = collect_certificate_names(certificate.domain, certificate.san)
-            self._names_by_certificate[certificate.key] = set(names)
+            # A missing name has its own alert. Its endpoint returns when a host verifies the name's site again.
+            self._names_by_certificate[certificate.key] = set(names) - set(certificate.missing_names.split(","))
         return is_name_covered(self._names_by_certificate[certificate.key], name)
 
     def _has_capacity(self, name: MonitoredName, host: str) -> bool:
