@@ -250,7 +250,10 @@ AUDIT_ACTIONS: Mapping[str, AuditActionDescription] = {
     "host.sync": AuditActionDescription(
         "Requested certificate changes for the sites of a host",
         "name of the host",
-        "the migration's ID, the issuer, the names, and the UIDs of removed certificates",
+        "the migration's ID, the issuer, the names, the UIDs of removed certificates, and whether automatic",
+    ),
+    "host.change_site": AuditActionDescription(
+        "Changed a site automatically", "name of the host", "`repair` or `redirect`, and the names"
     ),
     "host.confirm": AuditActionDescription(
         "Confirmed the proposal of a host", "name of the host", "the migration's ID, the issuer and the names"

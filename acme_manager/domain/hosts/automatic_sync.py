@@ -7,7 +7,7 @@ from collections.abc import Iterable
 
 import attrs
 
-from acme_manager.domain.hosts.sites import SYNC_COMMAND
+from acme_manager.domain.hosts.sites import SYNC_COMMAND, ReportedSite, SiteStatus
 
 AUTOMATIC_SYNC_COMMAND = f"{SYNC_COMMAND} --automatic"
 MAX_PENDING_RELOADS = 10
@@ -109,6 +109,21 @@ class AutomaticSyncReport:
     names: tuple[PendingName, ...] = ()
     omitted_names: int = 0
     changes: tuple[AutomaticChange, ...] = ()
+
+    def list_names_to_add(self, site: ReportedSite) -> tuple[str, ...]:
+        """Return the names of a site that lack their managed certificate, and for which no person has to run `sync`."""
+        if not site.needs_sync or site.status == SiteStatus.REMOVED:
+            return ()
+        needs_edit = site.status == SiteStatus.OTHER_FILES and not self.files_only
+        return site.names if site.status == SiteStatus.NEW or needs_edit else site.added_names
+
+    def list_names_being_added(self, sites: Iterable[ReportedSite]) -> list[str]:
+        """Return the names that automatic sync should be adding now, because nothing is known to hold them back."""
+        if self.error or self.pending_reloads or self.omitted_names:
+            return []
+        pending_names = {pending.name for pending in self.names}
+        names = {name for site in sites for name in self.list_names_to_add(site)}
+        return sorted(names - pending_names)
 
     def with_most_urgent_names(self, max_names: int) -> AutomaticSyncReport:
         """Return the status with at most `max_names` names, and count the other names as omitted."""

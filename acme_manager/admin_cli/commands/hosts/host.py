@@ -14,6 +14,7 @@ from acme_manager.admin_cli.commands.certificates.certificate import print_deplo
 from acme_manager.admin_cli.commands.certificates.lookup import find_certificate
 from acme_manager.admin_cli.commands.certificates.move_key import OLD_KEYS_NOTE
 from acme_manager.admin_cli.commands.hosts import migration
+from acme_manager.admin_cli.commands.hosts.automatic_sync import describe_automatic_sync, print_automatic_sync
 from acme_manager.admin_cli.commands.hosts.removal import RemovalOutcome
 from acme_manager.admin_cli.commands.hosts.sites import describe_proposal, print_sites
 from acme_manager.admin_cli.local_io.output import (
@@ -209,6 +210,7 @@ def show_host(session: Session, name: str, owner: str | None) -> None:
             ("Reported", format_time_with_distance(host["reported_at"])),
             ("Tokens", host["token_ids"]),
             ("Sync", describe_host_permission(host)),
+            ("Automatic sync", describe_automatic_sync(host)),
             ("New keys", "generated on the server" if host.get("server_keys") else ""),
             *(("Manual step", step) for step in host["manual_steps"]),
             ("Old client", host["old_client_hint"]),
@@ -216,6 +218,7 @@ def show_host(session: Session, name: str, owner: str | None) -> None:
     )
     print_deployments("Certificate", host["deployments"], lambda deployment: format_id(deployment["certificate"]["id"]))
     print_sites(host)
+    print_automatic_sync(host)
     print_section(
         "Unmanaged certificates",
         host["unmanaged_certificates"],

@@ -32,6 +32,8 @@ def print_sites(host: JsonObject) -> None:
     if omitted_count:
         print_note(f"The agent's report has no room for {format_count(omitted_count, 'more site')}.")
     print_note(f"{host['sync_hint']}\n  {host['sync_command']}")
+    if host.get("automatic_sync_hint"):
+        print_note(host["automatic_sync_hint"])
 
 
 def describe_proposal(proposal: JsonObject) -> str:

@@ -213,6 +213,7 @@ async def submit_host_report() -> Response:
     )
     copied_token = _find_copied_token(caller, report)
     is_visible = _build_report_filter(caller, host, copied_token) if caller.read_access.is_restricted else None
+    await current_services().hosts.automatic_changes.record_new_changes(caller, host, report.automatic_sync)
     await current_services().hosts.changes.accept_report(
         caller.username, report, can_see=is_visible, sender=caller.id, is_single_host=caller.rules.is_enrolled
     )

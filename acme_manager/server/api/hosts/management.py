@@ -17,7 +17,6 @@ from acme_manager.domain.access.token import Token
 from acme_manager.domain.alerts.advice import Steps, format_advice
 from acme_manager.domain.audit.subjects import build_owned_subject
 from acme_manager.domain.hosts.host_report import UnmanagedCertificate
-from acme_manager.domain.hosts.sites import SYNC_COMMAND
 from acme_manager.domain.refs import ObjectKind
 from acme_manager.domain.request_bodies import EnrollmentParams
 from acme_manager.domain.targets.catalogue import require_target
@@ -59,6 +58,7 @@ from acme_manager.server.actions.schemas import (
     build_display_status,
 )
 from acme_manager.server.api.certificates.ownership import OwnerQuery, parse_certificate_lookup, parse_owner
+from acme_manager.server.api.hosts.automatic_sync import AutomaticSyncResponse, convert_automatic_sync
 from acme_manager.server.http_server.endpoint import make_command_unattended
 from acme_manager.server.http_server.forwarding.forward import runs_on_leader
 from acme_manager.server.http_server.middleware import with_audit_action
@@ -98,7 +98,8 @@ class HostSiteResponse(msgspec.Struct, frozen=True, kw_only=True):
     - `status`: `current`, `new`, `names_changed`, `other_files`, `removed`, `left_out` or `own_certificate`. A newer
       agent may report other values.
     - `certificate`: the managed certificate of the site, if the host has installed one.
-    - `sync_action`: what `acme-manager-client sync` would do, such as adding `added_names`; empty if nothing.
+    - `sync_action`: what `acme-manager-client sync` would do, such as adding `added_names`; empty if nothing, or
+      if automatic sync does the work.
     - `sync_advice`: how to get a certificate for a site that `sync` skips; otherwise empty.
     - `progress`: what has become of the host's last request for the site: `proposed`, `order_failed`,
       `awaiting_approval`, `confirmed` or `left_out`; otherwise null. `order_error` has the reason for an order that has
@@ -171,6 +172,8 @@ class HostResponse(msgspec.Struct, frozen=True, kw_only=True):
     - `site_count`: the number of all sites, even if `nested_limit` or the report's size has shortened the list.
     - `sync_command`: the command that updates the certificates of the sites, and `sync_hint` says when to run it. Both
       are empty if `sites` is null.
+    - `automatic_sync`: null if automatic sync is off. `automatic_sync_hint` then says how to turn it on, if the agent
+      supports it. A token that sees only some certificates gets only `files_only`.
     """
 
     owner: str
@@ -203,6 +206,8 @@ class HostResponse(msgspec.Struct, frozen=True, kw_only=True):
     sync_command: str
     site_count: int
     sites: list[HostSiteResponse] | None
+    automatic_sync: AutomaticSyncResponse | None
+    automatic_sync_hint: str
     shares_token_with: list[str] | msgspec.UnsetType = msgspec.UNSET
     removal: HostRemovalResponse | msgspec.UnsetType = msgspec.UNSET
     proposals: list[WaitingProposalResponse] | msgspec.UnsetType = msgspec.UNSET
@@ -669,7 +674,9 @@ def _convert_host(host: HostStatus, newest_agent_version: str, nested_limit: int
         manual_steps=list(host.manual_step_messages),
         old_client_hint=host.old_client_hint,
         sync_hint=host.sync_hint,
-        sync_command="" if host.sites is None else SYNC_COMMAND,
+        sync_command=host.sync_command,
+        automatic_sync=convert_automatic_sync(host.automatic_sync, nested_limit) if host.automatic_sync else None,
+        automatic_sync_hint=host.automatic_sync_hint,
         site_count=len(host.sites or ()) + host.omitted_sites,
         sites=None if host.sites is None else [_convert_site(site) for site in host.sites[:nested_limit]],
         crls=[

@@ -22,6 +22,7 @@ from acme_manager.server.services.hosts.access.enrollment import HostEnrollment,
 from acme_manager.server.services.hosts.access.inspector import HostAccessInspector
 from acme_manager.server.services.hosts.access.name_verifier import NameVerifier
 from acme_manager.server.services.hosts.access.sync_permissions import SyncPermissions
+from acme_manager.server.services.hosts.reports.automatic_changes import AutomaticChangeAudit
 from acme_manager.server.services.hosts.reports.changes import HostChanges
 from acme_manager.server.services.hosts.reports.registry import HOSTS_WORKER, HostReportRegistry
 from acme_manager.server.services.hosts.reports.renames import HostRenames
@@ -46,6 +47,7 @@ class HostServices:
 
     reports: HostReportRegistry
     changes: HostChanges
+    automatic_changes: AutomaticChangeAudit
     renames: HostRenames
     identify_versions: Callable[[str, AgentHostReport], Awaitable[AgentHostReport]]  # receives the owner and a report
     enrollment: HostEnrollment
@@ -125,6 +127,7 @@ def build_host_services(  # noqa: PLR0913 one parameter for each dependency
     return HostServices(
         reports=reports,
         changes=changes,
+        automatic_changes=AutomaticChangeAudit(changes=changes, audit=core.audit, clock=deps.clock),
         renames=renames,
         identify_versions=partial(identify_reported_versions, deps.state, core.orders.store),
         enrollment=enrollment,

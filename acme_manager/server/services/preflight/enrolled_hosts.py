@@ -84,11 +84,16 @@ def _build_host_result(matches: Mapping[str, AnsweringHost], *, lacks_route: boo
     # Without arguments, `sync` skips the sites that a person has left out, or has given another certificate.
     skipped = [name for name, match in matches.items() if match.site is not None and match.site.is_skipped]
     command = " ".join((SYNC_COMMAND, *skipped))
+    remedy = f"to get and install the certificate, {preparation} this command on {host_name}: `{command}`"
+    if host.report.automatic_sync is not None and not skipped:
+        command = ""
+        step = "see the host's page for each name's status" if all(sites) else "add the names to a site, and reload it"
+        remedy = f"{host_name} gets and installs the certificates of its sites automatically: {step}"
     return PreflightResult(
         check="host",
         ok=False if lacks_route else None,
         detail=detail,
-        remedy=f"to get and install the certificate, {preparation} this command on {host_name}: `{command}`",
+        remedy=remedy,
         host=host.key,
         command=command,
     )

@@ -37,7 +37,6 @@ from acme_manager.domain.hosts.service_snippets import (
     build_agent_config_entry,
     get_entry_file_stem,
 )
-from acme_manager.domain.hosts.sites import SYNC_COMMAND
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.targets.catalogue import DEFAULT_TARGET_ID, list_offered_targets, require_target
 from acme_manager.domain.targets.instructions import build_acme_guides, explain_key_mismatch
@@ -175,7 +174,6 @@ async def show_host_page() -> Response:
         sync_card=await build_sync_permission_card(viewer, host.owner, host.name),
         has_server_keys=has_server_keys(host.owner, host.name),
         can_move_keys=can_move_host_keys(viewer, host.owner, host.name),
-        sync_command=SYNC_COMMAND,
         proposals=await list_waiting_proposals(viewer, host),
         page=await paginate(host.certificates, attrgetter("sort_key")),
     )

@@ -51,6 +51,13 @@ FILES_THAT_CAUSE_ALERTS = (
     "integration/issuance/test_revocation_survives_restore.py",
 )
 TESTED_ELSEWHERE = {
+    "unit/server/web/hosts/test_automatic_sync.py": [
+        "sync awaits reload",
+        "sync error",
+        "sync failed",
+        "sync reverted",
+        "sync stalled",
+    ],
     "unit/host_keys/status/test_alerts.py": ["unanswered CSR", "no key holder"],
     "unit/host_keys/status/test_edits.py": ["waiting for CSR", "host_csr"],
     "unit/host_keys/status/test_waits.py": ["host_token", "pinned_key", "server key not accepted"],

@@ -10,6 +10,7 @@ from operator import attrgetter, not_
 import attrs
 from msgspec.structs import replace
 
+from acme_manager.domain.hosts.automatic_sync import MAX_PENDING_NAMES
 from acme_manager.domain.hosts.host_report import MAX_CRLS, AgentHostReport, InstalledCertificate
 from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.server.services.hosts.reports.record import OFFLINE_AFTER, HostReport
@@ -24,6 +25,16 @@ def keep_sites_of_stopped_server(sent: HostReport, previous: HostReport | None) 
         return sent
     report = attrs.evolve(sent.report, sites=previous.report.sites, omitted_sites=previous.report.omitted_sites)
     return replace(sent, report=report)
+
+
+def track_automatic_additions(sent: HostReport, previous: HostReport | None) -> HostReport:
+    """Return the report with the time since which automatic sync has been adding each name."""
+    status = sent.report.automatic_sync
+    if status is None:
+        return sent
+    earlier_times = previous.adding_since if previous else {}
+    names = status.list_names_being_added(sent.report.sites or ())[:MAX_PENDING_NAMES]
+    return replace(sent, adding_since={name: earlier_times.get(name, sent.at) for name in names})
 
 
 def merge_report(
@@ -71,6 +82,9 @@ def _merge_hidden_certificates(
     )
     report = attrs.evolve(new.report, certificates=tuple(certificates))
     report = _merge_sites_of_hidden_certificates(report, hidden, previous.report)
+    if new.machine is None and report.automatic_sync is None:  # only an enrolled agent can sync
+        report = attrs.evolve(report, automatic_sync=previous.report.automatic_sync)
+        new = replace(new, adding_since=previous.adding_since)
     return replace(
         new,
         report=report,

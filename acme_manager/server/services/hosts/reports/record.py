@@ -84,6 +84,7 @@ class HostReport(msgspec.Struct, frozen=True, kw_only=True):
     disconnected_at: int = 0  # when the leader concluded that this service is gone; 0 while the agent is there
     was_refused: bool = False  # since this report, while the agent was probably running
     sent_superseded_secret: bool = False  # since this report, as after the loss of the agent's folder
+    adding_since: Mapping[str, int] = {}  # by name: the first report in which automatic sync was adding the name
 
     @property
     def key(self) -> str:
@@ -187,6 +188,7 @@ def _encode(host: HostReport, report: AgentHostReport) -> bytes:
             "disconnected_at",
             "was_refused",
             "sent_superseded_secret",
+            "adding_since",
         )
     }
     optional_fields["machine"] = msgspec.to_builtins(host.machine)

@@ -36,6 +36,7 @@ from acme_manager.domain.certificates.names import collect_certificate_names
 from acme_manager.domain.certificates.serials import Serial
 from acme_manager.domain.certificates.version import is_same_version
 from acme_manager.domain.certificates.wildcards import is_name_covered
+from acme_manager.domain.cluster import formats
 from acme_manager.domain.health.places import FaultCode
 from acme_manager.domain.hosts.facts import ManualStepCode
 from acme_manager.domain.hosts.host_report import (
@@ -63,6 +64,7 @@ from acme_manager.server.services.hosts.reports.merging import (
     REFRESH_INTERVAL_MS,
     keep_sites_of_stopped_server,
     merge_report,
+    track_automatic_additions,
     track_current_senders,
 )
 from acme_manager.server.services.hosts.reports.record import (
@@ -166,7 +168,7 @@ class HostReportRegistry:
         size = len(encode_host_report(sent))
         if size <= MAX_REPORT_BYTES and self._capacity.has_room_for_sites(previous, size):
             return sent
-        return replace(sent, report=sent.report.without_sites())
+        return replace(sent, report=sent.report.without_sites(), adding_since={})
 
     def accept_report(
         self,
@@ -187,10 +189,13 @@ class HostReportRegistry:
         report = convert_host_report(attrs.evolve(report, machine_id=""))
         if can_see is not None:
             report = attrs.evolve(report, certificates=tuple(filter(can_see, report.certificates)))
+        if report.automatic_sync is not None and self._shared.get_data_format() < formats.RELEASE_0_7:
+            report = attrs.evolve(report, automatic_sync=None)
         now = to_unix_milliseconds(self._clock.now())
         sent = HostReport(owner=owner, report=report, at=now, size=0, machine=machine)
         previous = self._reports.get(sent.key)
-        sent = self._drop_sites_without_room(keep_sites_of_stopped_server(sent, previous), previous)
+        sent = track_automatic_additions(keep_sites_of_stopped_server(sent, previous), previous)
+        sent = self._drop_sites_without_room(sent, previous)
         new = merge_report(sent, previous, sender, can_see)
         if new is None:
             return
@@ -497,13 +502,17 @@ class HostReportRegistry:
         """Return the names that get a certificate from an online host's sites, although it does not cover them.
 
         The deployment's own status accounts for the names of a failed verification, and for the names that only await
-        the installation of the current version.
+        the installation of the current version. Automatic sync accounts for the names that it adds.
         """
         sites = self._sites_with_uncovered_names.get(host.key)
         if sites is None or self.is_offline(host, (installed,)):
             return ()
         certificate_id = installed.id_without_owner
-        reported = {name for site in sites if site.certificate == certificate_id for name in site.uncovered_names}
+        sites = [site for site in sites if site.certificate == certificate_id]
+        reported = {name for site in sites for name in site.uncovered_names}
+        automatic_sync = host.report.automatic_sync
+        if automatic_sync is not None:
+            reported.difference_update(*map(automatic_sync.list_names_to_add, sites))
         if not reported:
             return ()
         reported.difference_update(installed.served.failing_sites if installed.served else ())

@@ -29,6 +29,7 @@ from acme_manager.domain.health.status_labels import (
     REVOKED_ON_HOST_LABEL,
     UNTRUSTED_ON_HOST_LABEL,
 )
+from acme_manager.domain.hosts.automatic_sync import AUTOMATIC_SYNC_COMMAND
 from acme_manager.domain.hosts.facts import ManualStep, ManualStepCode, ServiceFault
 from acme_manager.domain.hosts.host_report import (
     HostDeploymentStatus,
@@ -37,16 +38,17 @@ from acme_manager.domain.hosts.host_report import (
     parse_delivering_host,
 )
 from acme_manager.domain.hosts.migration import STOP_OLD_CLIENT_COMMAND
-from acme_manager.domain.hosts.sites import sort_sites_by_urgency
+from acme_manager.domain.hosts.sites import SYNC_COMMAND, sort_sites_by_urgency
 from acme_manager.domain.renewal.plan import ValidityPeriod, get_validity_period
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.server.services.hosts.reports.record import HostReport
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry, iter_deployment_transition_times
 from acme_manager.server.services.hosts.reports.visibility import is_certificate_visible, select_visible_certificates
+from acme_manager.server.services.hosts.status.automatic_sync import AutomaticSyncStatus, evaluate_automatic_sync
 from acme_manager.server.services.hosts.status.crls import HostCrl, list_most_urgent_crls
 from acme_manager.server.services.hosts.status.refusal import Refusal, find_refusal
-from acme_manager.server.services.hosts.status.sites import HostSite, HostSiteCertificate
+from acme_manager.server.services.hosts.status.sites import HostSite, HostSiteCertificate, add_automatic_sync
 from acme_manager.server.services.renewal.plans import RenewalPlanner
 from acme_manager.server.services.state.state import ClusterState
 
@@ -190,6 +192,8 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
     refusal: Refusal | None = None  # why the server does not accept the agent's token
     sites: Sequence[HostSite] | None = None  # the most urgent first; None if the agent has not reported its sites
     omitted_sites: int = 0
+    automatic_sync: AutomaticSyncStatus | None = None  # None if automatic sync is off
+    supports_automatic_sync: bool = False
 
     @property
     def alert_key(self) -> str:
@@ -219,10 +223,27 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
         if self.sites is None:
             return ""
         count = sum(site.needs_sync for site in self.sites)
+        if not count and self.automatic_sync is not None:
+            return "After you remove a site or a name, run this command on the host."
         if not count:
             return "After you add, change or remove a site, run this command on the host."
         sites = "1 site" if count == 1 else f"{count} sites"
         return f"To update the certificates of {sites}, run this command on the host."
+
+    @property
+    def sync_command(self) -> str:
+        """The command that updates the certificates of the sites; empty if the agent has not reported its sites."""
+        if self.sites is None:
+            return ""
+        is_files_only = self.automatic_sync is not None and self.automatic_sync.files_only
+        return f"{SYNC_COMMAND} --files-only" if is_files_only else SYNC_COMMAND
+
+    @property
+    def automatic_sync_hint(self) -> str:
+        """How to turn automatic sync on; empty if it is on, or if the agent can't sync automatically."""
+        if self.sites is None or self.automatic_sync is not None or not self.supports_automatic_sync:
+            return ""
+        return f"To let the host add new sites and names automatically, run `{AUTOMATIC_SYNC_COMMAND}` there once."
 
     @property
     def delivering_host(self) -> str:
@@ -393,6 +414,12 @@ class HostEvaluator:
         certificates.sort(key=attrgetter("sort_key"))
         is_offline = self.reports.is_offline(host)
         refusal = self.find_refusal(host)
+        automatic_sync = evaluate_automatic_sync(host, self.clock.now())
+        sites = _list_sites(host, certificates, is_restricted=is_restricted)
+        if sites and automatic_sync is not None:
+            sites = add_automatic_sync(sites, host.report, automatic_sync)
+        if is_restricted and automatic_sync is not None:  # the details name other sites
+            automatic_sync = AutomaticSyncStatus(files_only=automatic_sync.files_only)
         return HostStatus(
             owner=host.owner,
             name=host.report.host,
@@ -416,7 +443,9 @@ class HostEvaluator:
             crls=() if is_restricted else list_most_urgent_crls(host, self.clock.now(), refusal),
             installs_crls=not is_restricted and bool(host.report.crls),
             serves_expired_unmanaged=not (is_restricted or is_offline) and self._serves_expired_unmanaged(host),
-            sites=_list_sites(host, certificates, is_restricted=is_restricted),
+            sites=sites,
+            automatic_sync=automatic_sync,
+            supports_automatic_sync=host.report.holds_keys,  # both features came with the same release
             omitted_sites=0 if is_restricted else host.report.omitted_sites,
         )
 

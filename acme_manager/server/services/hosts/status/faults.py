@@ -12,9 +12,11 @@ from msgspec.structs import replace
 from acme_manager.domain.alerts.facts import ProblemFacts
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.health.status_labels import CHAIN_NOT_SERVED_LABEL, NAME_NOT_COVERED_LABEL
+from acme_manager.domain.hosts.automatic_sync import PendingNameState
 from acme_manager.domain.hosts.facts import ServiceFault, ServiceFaultCode
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 from acme_manager.domain.hosts.legacy_reports import identify_step
+from acme_manager.server.services.hosts.status.automatic_sync import AutomaticName
 from acme_manager.server.services.hosts.status.evaluator import HostDeployment, HostStatus
 
 FAILED_RELOAD_CODE = "reload failed"
@@ -35,6 +37,11 @@ class HostFaultKind(enum.IntEnum):
     DUPLICATED = enum.auto()
     CLONED = enum.auto()
     MANUAL_STEPS = enum.auto()
+    SYNC_ERROR = enum.auto()
+    SYNC_AWAITS_RELOAD = enum.auto()
+    SYNC_REVERTED = enum.auto()
+    SYNC_FAILED = enum.auto()
+    SYNC_STALLED = enum.auto()
     CRL = enum.auto()
     UNVERIFIABLE = enum.auto()
     INVALID_CERTIFICATE = enum.auto()  # the installed version is expired, revoked or untrusted, and has no successor
@@ -42,6 +49,13 @@ class HostFaultKind(enum.IntEnum):
 
 
 STOPPED_AGENT_KINDS = frozenset({HostFaultKind.REFUSED, HostFaultKind.OFFLINE, HostFaultKind.DISCONNECTED})
+AUTOMATIC_SYNC_CODES = {
+    HostFaultKind.SYNC_ERROR: "sync error",
+    HostFaultKind.SYNC_AWAITS_RELOAD: "sync awaits reload",
+    HostFaultKind.SYNC_REVERTED: "sync reverted",
+    HostFaultKind.SYNC_FAILED: "sync failed",
+    HostFaultKind.SYNC_STALLED: "sync stalled",
+}
 
 
 class HostFault(msgspec.Struct, ProblemFacts, frozen=True, kw_only=True):
@@ -75,6 +89,15 @@ class HostFault(msgspec.Struct, ProblemFacts, frozen=True, kw_only=True):
         return self.kind in STOPPED_AGENT_KINDS
 
     @property
+    def is_caused_by_revert(self) -> bool:
+        """Whether a deployment fails only at sites whose edits something keeps reverting."""
+        status = self.host.automatic_sync
+        if status is None or self.kind is not HostFaultKind.OUTDATED:
+            return False
+        reverted_names = {name.reported.name for name in status.list_names(PendingNameState.REVERTED)}
+        return bool(self.names) and reverted_names.issuperset(self.names)
+
+    @property
     def service_faults(self) -> Sequence[ServiceFault]:
         """The failing services and sites, as the agent describes them, if they are the cause of this fault."""
         if self.deployment is None:
@@ -88,7 +111,7 @@ class HostFault(msgspec.Struct, ProblemFacts, frozen=True, kw_only=True):
 def list_host_faults(host: HostStatus) -> list[HostFault]:
     """Return all faults of a host. Among faults of equal severity, the one to fix first comes first."""
     faults = [*_iter_crl_faults(host), *_iter_connection_faults(host)]
-    reported = [*_iter_deployment_faults(host), *_iter_agent_faults(host)]
+    reported = [*_iter_deployment_faults(host), *_iter_agent_faults(host), *_iter_automatic_sync_faults(host)]
     if not host.is_offline:
         return faults + reported
     has_failed_verification = any(map(_outlasts_agent, reported))
@@ -329,3 +352,45 @@ def _iter_agent_faults(host: HostStatus) -> Iterator[HostFault]:
         )
     if host.unverifiable_certificates:
         yield HostFault(host=host, kind=HostFaultKind.UNVERIFIABLE, code="unseen", label="Not verifiable")
+
+
+def _iter_automatic_sync_faults(host: HostStatus) -> Iterator[HostFault]:
+    """Yield at most one fault for what stops all runs, and one for each kind of name that needs a person."""
+    status = host.automatic_sync
+    if status is None:
+        return
+    if status.error:
+        yield _build_sync_fault(host, HostFaultKind.SYNC_ERROR, status.status.label, [status.error_since])
+    elif status.overdue_reloads:
+        times = [reload.since for reload in status.overdue_reloads]
+        yield _build_sync_fault(host, HostFaultKind.SYNC_AWAITS_RELOAD, status.status.label, times)
+    for kind, label, names in (
+        (HostFaultKind.SYNC_REVERTED, "Edits reverted", status.list_names(PendingNameState.REVERTED)),
+        (HostFaultKind.SYNC_FAILED, "Name not added", status.list_names(PendingNameState.FAILED)),
+        (HostFaultKind.SYNC_STALLED, "Sync stalled", status.stalled_names),
+    ):
+        if names:
+            yield _build_sync_fault(host, kind, label, [name.reported.since for name in names], names)
+
+
+def _build_sync_fault(
+    host: HostStatus, kind: HostFaultKind, label: str, times: Sequence[str], names: Sequence[AutomaticName] = ()
+) -> HostFault:
+    """Return a fault of automatic sync that began at the earliest of the `times`.
+
+    The fault takes the place of a hostname mismatch for the `names`, and then has the severity of a mismatch.
+    """
+    uncovered_names = [name.reported.name for name in names if name.is_uncovered]
+    return HostFault(
+        host=host,
+        kind=kind,
+        code=AUTOMATIC_SYNC_CODES[kind],
+        severity=Severity.BAD if uncovered_names else Severity.WARN,
+        label=label,
+        names=[name.reported.name for name in names],
+        since=min(host.reported, *map(datetime.fromisoformat, times)),
+        outage_at=host.reported if uncovered_names else None,
+        details=(host.alert_key,),
+        outages=tuple(f"automatic sync does not add {name}" for name in uncovered_names),
+        silence_parts=tuple(name.reported.name for name in names),
+    )

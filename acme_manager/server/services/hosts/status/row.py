@@ -18,6 +18,7 @@ from acme_manager.domain.health.status_labels import HOST_USE_LABELS
 from acme_manager.domain.hosts.host_report import InstalledCertificate
 from acme_manager.server.services.hosts.reports.record import HostReport
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
+from acme_manager.server.services.hosts.status.automatic_sync import iter_automatic_sync_transition_times
 from acme_manager.server.services.hosts.status.crls import iter_crl_transition_times
 from acme_manager.server.services.hosts.status.evaluator import (
     HostEvaluator,
@@ -146,6 +147,7 @@ class _RowInputs:
         self._evaluator = evaluator
         self._host = host
         self.times = [*iter_crl_transition_times(host), *iter_refusal_transition_times(host, state.tokens)]
+        self.times += iter_automatic_sync_transition_times(host)
         self.dependencies: list[Dependency] = [(Input.TOKEN, token_id) for token_id in host.senders]
         self.dependencies += [(Input.CRL_ISSUER, crl.issuer) for crl in host.report.crls]
         if host.report.foreign:

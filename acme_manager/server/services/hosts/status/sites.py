@@ -8,13 +8,17 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.health.status import Status
 from acme_manager.domain.health.status_labels import NAME_NOT_COVERED_LABEL
+from acme_manager.domain.hosts.automatic_sync import PendingNameState
+from acme_manager.domain.hosts.host_report import AgentHostReport
 from acme_manager.domain.hosts.sites import SYNC_COMMAND, ReportedSite, SiteStatus
 from acme_manager.domain.text.name_lists import format_truncated_name_list
+from acme_manager.server.services.hosts.status.automatic_sync import BEING_ADDED_STATUS, AutomaticSyncStatus
 
 
 class HostSiteCertificate(msgspec.Struct, frozen=True, kw_only=True):
@@ -56,13 +60,22 @@ _PROGRESS_STATUSES = {
     SiteProgress.CONFIRMED: Status(Severity.BUSY, "Confirmed"),
     SiteProgress.LEFT_OUT: _WORDINGS[SiteStatus.LEFT_OUT].status,
 }
+_AWAITED_DECISIONS = frozenset({SiteProgress.PROPOSED, SiteProgress.AWAITING_APPROVAL})
 _PLAIN_NAME = re.compile(r"[a-z0-9][a-z0-9.-]*")  # a host's text that is safe in a command
+
+
+class AutomaticAddition(msgspec.Struct, frozen=True, kw_only=True):
+    """What automatic sync does about the names that a site lacks."""
+
+    status: Status
+    keeps_other_client: bool = False
 
 
 class HostSite(msgspec.Struct, frozen=True, kw_only=True):
     """A reported site. `uncovered_names` are those of the site's names for which an alert is active.
 
-    `progress` and `order_error` are set only for a single host, by `add_site_progress`.
+    `progress` and `order_error` are set only for a single host, by `add_site_progress`. `automatic` is set if
+    automatic sync is responsible for the site's additions, so that only its removals need a person's `sync`.
     """
 
     reported: ReportedSite
@@ -70,26 +83,35 @@ class HostSite(msgspec.Struct, frozen=True, kw_only=True):
     uncovered_names: Sequence[str] = ()
     progress: SiteProgress | None = None
     order_error: str = ""
+    automatic: AutomaticAddition | None = None
 
     @property
     def status(self) -> Status:
         """The status to display. A status from a newer agent is shown as reported."""
         if self.uncovered_names:
             return Status(Severity.BAD, NAME_NOT_COVERED_LABEL)
-        if self.progress is not None:
+        if self.progress is not None and (self.automatic is None or self.progress in _AWAITED_DECISIONS):
             return _PROGRESS_STATUSES[self.progress]
+        if self.automatic is not None:
+            return self.automatic.status
         wording = _WORDINGS.get(self.reported.status)
         return wording.status if wording else Status(Severity.QUIET, self.reported.status or "Unknown")
 
     @property
     def needs_sync(self) -> bool:
-        """Whether `sync` without arguments would change something for this site now."""
-        is_left_out = self.progress is SiteProgress.LEFT_OUT and not self.reported.dropped_names
-        return self.reported.needs_sync and not (is_left_out or self.progress is SiteProgress.PROPOSED)
+        """Whether a person's `sync` without arguments is needed to change something for this site now."""
+        has_nothing_to_do = not (self._needs_sync_to_add or self.reported.dropped_names)
+        return self.reported.needs_sync and not (has_nothing_to_do or self.progress is SiteProgress.PROPOSED)
+
+    @property
+    def _needs_sync_to_add(self) -> bool:
+        return self.automatic is None and self.progress is not SiteProgress.LEFT_OUT
 
     @property
     def is_settled(self) -> bool:
         """Whether the site needs neither `sync` nor attention."""
+        if self.automatic is not None and not self.automatic.keeps_other_client:
+            return False
         return not (self.uncovered_names or self.needs_sync or self.progress is SiteProgress.PROPOSED)
 
     @property
@@ -100,8 +122,8 @@ class HostSite(msgspec.Struct, frozen=True, kw_only=True):
             return "Wait for the confirmation"
         if not self.needs_sync:
             return ""
-        actions = [_WORDINGS[site.status].sync_action]
-        if site.added_names and site.status != SiteStatus.NEW and self.progress is not SiteProgress.LEFT_OUT:
+        actions = [_WORDINGS[site.status].sync_action] if self.automatic is None else []
+        if site.added_names and site.status != SiteStatus.NEW and self._needs_sync_to_add:
             actions.append(f"Add {format_truncated_name_list(site.added_names)}")
         if site.dropped_names and site.status != SiteStatus.REMOVED:
             actions.append(f"Drop {format_truncated_name_list(site.dropped_names)}")
@@ -111,11 +133,32 @@ class HostSite(msgspec.Struct, frozen=True, kw_only=True):
     def sync_advice(self) -> str:
         """How to get a certificate for a site that `sync` skips; empty for other sites."""
         site = self.reported
-        if not (self.progress is SiteProgress.LEFT_OUT or (site.is_skipped and self.progress is None)):
+        keeps_other_client = self.automatic is not None and self.automatic.keeps_other_client
+        is_skipped = site.is_skipped or keeps_other_client
+        if not (self.progress is SiteProgress.LEFT_OUT or (is_skipped and self.progress is None)):
             return ""
         name = next(filter(_PLAIN_NAME.fullmatch, site.added_names or site.names), "NAME")
-        goal = "replace the certificate" if site.status == SiteStatus.OWN_CERTIFICATE else "get a certificate"
+        has_certificate = site.status == SiteStatus.OWN_CERTIFICATE or keeps_other_client
+        goal = "replace the certificate" if has_certificate else "get a certificate"
         return f"To {goal}, run `{SYNC_COMMAND} {name}`."
+
+
+def add_automatic_sync(sites: Sequence[HostSite], report: AgentHostReport, sync: AutomaticSyncStatus) -> list[HostSite]:
+    """Return the sites, of which those that lack names get the status of their most urgent name."""
+    assert report.automatic_sync is not None
+    ranks = {name.reported.name: rank for rank, name in enumerate(sync.names)}
+    unlisted_status = sync.status if sync.error or sync.pending_reloads else BEING_ADDED_STATUS
+    result = []
+    for site in sites:
+        names = report.automatic_sync.list_names_to_add(site.reported)
+        listed_ranks = [ranks[name] for name in names if name in ranks]
+        addition = AutomaticAddition(status=unlisted_status) if names else None
+        if listed_ranks:
+            most_urgent = sync.names[min(listed_ranks)]
+            keeps_other_client = most_urgent.reported.state == PendingNameState.OTHER_CLIENT
+            addition = AutomaticAddition(status=most_urgent.status, keeps_other_client=keeps_other_client)
+        result.append(replace(site, automatic=addition))
+    return result
 
 
 def are_uncovered_names_proposed(sites: Sequence[HostSite]) -> bool:

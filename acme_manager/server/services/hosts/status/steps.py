@@ -14,7 +14,12 @@ from acme_manager.domain.hosts.sites import SiteStatus
 from acme_manager.domain.text.sentences import punctuate
 from acme_manager.server.services.hosts.reports.verified_sites import list_site_names
 from acme_manager.server.services.hosts.status.evaluator import HostDeployment, HostStatus
-from acme_manager.server.services.hosts.status.faults import FAILED_RELOAD_CODE, HostFault, HostFaultKind
+from acme_manager.server.services.hosts.status.faults import (
+    AUTOMATIC_SYNC_CODES,
+    FAILED_RELOAD_CODE,
+    HostFault,
+    HostFaultKind,
+)
 from acme_manager.server.services.hosts.status.sites import HostSite, are_uncovered_names_proposed
 from acme_manager.server.services.hosts.status.summary import HostSummary
 
@@ -33,6 +38,8 @@ def choose_next_steps(summary: HostSummary, *, may_name_token: bool) -> Steps:
     fault = next((fault for fault in faults if fault.is_agent_stopped), faults[0] if faults else None)
     if fault is None or fault.kind is HostFaultKind.INVALID_CERTIFICATE:
         return ()
+    if fault.is_caused_by_revert:
+        return get_runbook_entry(AUTOMATIC_SYNC_CODES[HostFaultKind.SYNC_REVERTED]).steps
     if fault.kind is HostFaultKind.UNMANAGED_EXPIRED:
         return build_text_steps(_EXPIRED_UNMANAGED_ADVICE)
     fixes = (reported.message for reported in fault.service_faults if reported.has_fix)
@@ -99,10 +106,12 @@ def _choose_case(fault: HostFault) -> str:
     if fault.kind is HostFaultKind.DELETED:
         return "" if sites or host.omitted_sites else "without sync"
     served = fault.deployment.installed.served
+    if any(site.automatic for site in sites if not set(fault.names).isdisjoint(site.reported.names)):
+        return "automatic sync"
     if served is not None and served.lacks_name:
         return "removed name" if sites else "removed name without sync"
     if any(site.reported.status == SiteStatus.OTHER_FILES for site in sites):
-        return "other files"
+        return "files only" if host.automatic_sync and host.automatic_sync.files_only else "other files"
     return "wrong certificate" if served is not None and served.names_with_wrong_certificate else ""
 
 

@@ -16,7 +16,7 @@ from acme_manager.domain.endpoints.status import EndpointStatus
 from acme_manager.domain.health.condition import CertificateCondition, ConditionCode
 from acme_manager.domain.health.condition_rules import URGENT_REPLACEMENT_CODES
 from acme_manager.domain.health.condition_traits import CONDITION_TRAITS
-from acme_manager.server.services.hosts.status.faults import HostFault, HostFaultKind
+from acme_manager.server.services.hosts.status.faults import AUTOMATIC_SYNC_CODES, HostFault, HostFaultKind
 from acme_manager.server.services.monitoring.alerts.grouping import CertificateCase, issuer_wide_cause
 
 _RENEWAL_KIND = "renewal"
@@ -40,6 +40,7 @@ _SEPARATELY_NOTIFIED_KINDS = frozenset(
         HostFaultKind.CLONED,
         HostFaultKind.MANUAL_STEPS,
         HostFaultKind.CRL,
+        *AUTOMATIC_SYNC_CODES,
     }
 )
 
@@ -124,6 +125,8 @@ def list_notification_parts(problem: Problem) -> Sequence[str]:
         return [step.subject for step in facts.host.manual_steps[: len(facts.details)]]
     if facts.kind is HostFaultKind.MISSING_CHAIN:  # the subject of the agent's manual step
         return [facts.certificate_key.partition("/")[2]]
+    if facts.kind in AUTOMATIC_SYNC_CODES and facts.names:
+        return facts.names
     return [_get_stored_kind(facts).name]
 
 

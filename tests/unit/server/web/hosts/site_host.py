@@ -29,13 +29,14 @@ class SiteHost:
     clock: MovableClock
     name: str
     token_id: str
+    bearer: str = ""
 
     @property
     def certificate(self):
         return self.api.harness.state.certificates.get(f"alice/test/{DOMAIN}")
 
-    def report(self, sites, served=None):
-        """Report a verified deployment and the sites. None is the report of an earlier agent."""
+    def build_report(self, sites, served=None, automatic_sync=None):
+        """Return a report with a verified deployment and the sites. None is the report of an earlier agent."""
         installed = InstalledCertificate(
             issuer="test",
             domain=DOMAIN,
@@ -43,9 +44,11 @@ class SiteHost:
             serial=self.certificate.serial,
             served=served or ServedCertificateProbe(ok=True),
         )
-        report = AgentHostReport(host=self.name, certificates=(installed,))
-        if sites is not None:
-            report = report.with_sites(sites)
+        report = AgentHostReport(host=self.name, certificates=(installed,), automatic_sync=automatic_sync)
+        return report if sites is None else report.with_sites(sites)
+
+    def report(self, sites, served=None, automatic_sync=None):
+        report = self.build_report(sites, served, automatic_sync)
         self.api.services.hosts.reports.accept_report("alice", report, sender=self.token_id)
 
     async def download_from(self, address):
@@ -66,8 +69,8 @@ async def enroll_host(api, clock, name):
     enrollment = api.services.hosts.enrollment
     code, _ = await enrollment.create_enrollment_code(certificate, InstallCommandCreator(actor="API key"))
     invitation = await api.services.access.invitations.get_invitation(code.host_id)
-    token, _ = await enrollment.enroll_host(invitation, EnrollingHost(name), by="the test")
-    return SiteHost(api, clock, name, token.id)
+    token, bearer = await enrollment.enroll_host(invitation, EnrollingHost(name), by="the test")
+    return SiteHost(api, clock, name, token.id, bearer)
 
 
 @asynccontextmanager

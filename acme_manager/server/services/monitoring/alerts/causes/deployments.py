@@ -16,12 +16,18 @@ from acme_manager.domain.endpoints.status import EndpointStatus, build_endpoint_
 from acme_manager.domain.health.condition import ConditionCode
 from acme_manager.domain.hosts.facts import ManualStep, ManualStepCode, ServiceFaultCode
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus
+from acme_manager.domain.orders.validation_advice import Http01Fault
 from acme_manager.server.services.hosts.status.evaluator import HostDeployment, HostStatus
-from acme_manager.server.services.hosts.status.faults import STOPPED_AGENT_KINDS, HostFault, HostFaultKind
+from acme_manager.server.services.hosts.status.faults import (
+    AUTOMATIC_SYNC_CODES,
+    STOPPED_AGENT_KINDS,
+    HostFault,
+    HostFaultKind,
+)
 from acme_manager.server.services.hosts.status.refusal import RefusalReason
 from acme_manager.server.services.monitoring.alerts.causes.installation import InstallationCauses
 from acme_manager.server.services.monitoring.alerts.grouping import CertificateCase
-from acme_manager.server.services.monitoring.alerts.health.failed_renewal_tests import ClosedPort
+from acme_manager.server.services.monitoring.alerts.health.failed_renewal_tests import ClosedPort, PredictedFailure
 from acme_manager.server.services.monitoring.alerts.health.renewal_blockers import TOKEN_ALERT_PREFIX
 
 _OLD_VERSION_CAUSES = frozenset({ManualStepCode.RELOAD_FAILED, ManualStepCode.STALE_MOUNT})
@@ -41,6 +47,7 @@ _ENDPOINT_SYMPTOMS = {
 }
 _OLD_VERSION_SYMPTOMS = frozenset({EndpointProblemCode.OUTDATED, EndpointProblemCode.EXPIRING})
 _NAME_MISMATCH_SYMPTOMS = frozenset({EndpointProblemCode.REJECTED, EndpointProblemCode.UNTRUSTED})
+_LOST_ROUTE_FAULTS = frozenset({Http01Fault.NO_ROUTE, Http01Fault.REDIRECTED, Http01Fault.HOST_LOST_ROUTE})
 _LOOPBACK_HOSTS = frozenset({"localhost", "127.0.0.1", "::1"})
 _REJECTED_CODES = frozenset({ConditionCode.EXPIRED, ConditionCode.REVOKED, ConditionCode.UNTRUSTED})
 
@@ -58,6 +65,8 @@ class DeploymentCauses:
         self._deployments = defaultdict[str, dict[str, Problem]](dict)  # by certificate key, then by host name
         self._missing_chains = defaultdict[str, dict[str, Problem]](dict)  # in the same way
         self._uncovered_names: dict[tuple[str, str], str] = {}  # by certificate key and name
+        self._reverts: dict[str, str] = {}  # by the host's alert key
+        self._unadded_names: dict[tuple[str, str], str] = {}  # by owner and name
         self._stopped_hosts: dict[tuple[str, str], HostStatus] = {}  # by owner and name
         self._deletions: dict[str, str] = {}  # by certificate key
         self._downloads: dict[tuple[str, str], str] = {}  # by endpoint key and serial number
@@ -77,6 +86,10 @@ class DeploymentCauses:
         elif isinstance(facts, HostFault) and facts.kind is HostFaultKind.UNCOVERED_NAMES:
             for name in self._get_deployment(facts.host, facts.certificate_key).uncovered_names:
                 self._uncovered_names.setdefault((facts.certificate_key, name), problem.key)
+        elif isinstance(facts, HostFault) and facts.kind in AUTOMATIC_SYNC_CODES:
+            self._unadded_names.update({(facts.host.owner, name): problem.key for name in facts.names})
+            if facts.kind is HostFaultKind.SYNC_REVERTED:
+                self._reverts[facts.host.alert_key] = problem.key
         elif isinstance(facts, HostFault):
             self._add_host_problem(problem, facts)
 
@@ -116,6 +129,12 @@ class DeploymentCauses:
         ]
         return next(filter(None, causes), "")
 
+    def find_lost_route_cause(self, owner: str, facts: PredictedFailure) -> str:
+        """Return the reverted edits that have removed the challenge route of all names that fail a renewal test."""
+        causes = {self._unadded_names.get((owner, name), "") for name in facts.failure.names}
+        is_explained = facts.failure.runbook_key in _LOST_ROUTE_FAULTS and causes.issubset(self._reverts.values())
+        return min(causes, default="") if is_explained else ""
+
     def _find_stopped_service(self, certificate_key: str, host_name: str) -> str:
         """Return the problem of a host whose agent gets no certificate at all from the certificate's service."""
         problem = self._deployments[certificate_key].get(host_name)
@@ -138,11 +157,23 @@ class DeploymentCauses:
         if facts.kind is HostFaultKind.CRL:
             stopped_agent = self._stopped_agents.get(host.alert_key)
             return stopped_agent or self._installation.find_active(ISSUER_ALERT_PREFIX + facts.details[0])
+        if facts.kind in AUTOMATIC_SYNC_CODES:
+            return self._find_automatic_sync_cause(facts)
         if facts.kind is HostFaultKind.OUTDATED:
-            return self._find_deployment_cause(host, facts.certificate_key)
+            revert = self._reverts.get(host.alert_key) if facts.is_caused_by_revert else None
+            return revert or self._find_deployment_cause(host, facts.certificate_key)
         if facts.kind is HostFaultKind.MISSING_CHAIN:  # the certificate's own chain may have expired
             return self._find_rejected_certificate(self._get_deployment(host, facts.certificate_key))
         return ""
+
+    def _find_automatic_sync_cause(self, facts: HostFault) -> str:
+        host = facts.host
+        if facts.kind is HostFaultKind.SYNC_REVERTED:  # only a change of the template helps
+            return ""
+        stopped_agent = self._stopped_agents.get(host.alert_key, "")
+        if not stopped_agent and host.has_broken_web_server and facts.kind is not HostFaultKind.SYNC_FAILED:
+            return self._manual_steps.get(host.alert_key, "")
+        return stopped_agent
 
     def find_endpoint_cause(self, code: str, status: EndpointStatus) -> str:
         """Return the cause of an endpoint's problem, if one cause explains what all its addresses serve."""
@@ -159,7 +190,9 @@ class DeploymentCauses:
         if len(versions) != 1:
             return ""
         certificate_key, serial = versions.pop()
-        mismatch = self._uncovered_names.get((certificate_key, status.endpoint.requested_name))
+        name = status.endpoint.requested_name
+        mismatch = self._uncovered_names.get((certificate_key, name))
+        mismatch = mismatch or self._unadded_names.get((status.endpoint.owner, name))
         if mismatch and code in _NAME_MISMATCH_SYMPTOMS:
             return mismatch
         return self._find_version_cause(code, status, certificate_key, serial)

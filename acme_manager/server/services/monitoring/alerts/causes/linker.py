@@ -18,7 +18,11 @@ from acme_manager.server.services.monitoring.alerts.causes.installation import I
 from acme_manager.server.services.monitoring.alerts.causes.orders import OrderCauses
 from acme_manager.server.services.monitoring.alerts.fixes.certificate_fix import BlockerFixes, CertificateFixes
 from acme_manager.server.services.monitoring.alerts.grouping import CertificateCase
-from acme_manager.server.services.monitoring.alerts.health.failed_renewal_tests import ClosedPort, CutOffRelay
+from acme_manager.server.services.monitoring.alerts.health.failed_renewal_tests import (
+    ClosedPort,
+    CutOffRelay,
+    PredictedFailure,
+)
 from acme_manager.server.services.monitoring.alerts.node_state import NodeState
 from acme_manager.server.services.monitoring.alerts.rules.key_holder_alerts import SilentKeyHolder
 
@@ -74,6 +78,9 @@ def _find_cause(
             cause = deployments.find_stopped_agent(facts.owner, facts.host)
         case ClosedPort():
             cause = deployments.find_closed_port_cause(facts)
+        case PredictedFailure():
+            owner = problem.subject.ref.owner if problem.subject.ref else ""
+            cause = deployments.find_lost_route_cause(owner, facts) or installation.find_cause(problem)
         case _:
             cause = installation.find_cause(problem)
     return cause

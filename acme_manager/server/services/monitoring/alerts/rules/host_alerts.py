@@ -26,12 +26,14 @@ from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.text.name_lists import MAX_LISTED_NAMES, format_names_for_title, format_truncated_name_list
 from acme_manager.domain.times import format_utc_time
+from acme_manager.server.services.hosts.status.automatic_texts import describe_automatic_sync_faults
 from acme_manager.server.services.hosts.status.evaluator import (
     HostDeployment,
     HostState,
     HostStatus,
 )
 from acme_manager.server.services.hosts.status.faults import (
+    AUTOMATIC_SYNC_CODES,
     FAILED_RELOAD_CODE,
     STOPPED_AGENT_KINDS,
     HostFault,
@@ -384,6 +386,12 @@ def _describe_manual_steps(code: str, group: _HostGroup) -> AlertText:
     return text
 
 
+def _describe_automatic_sync(code: str, group: _HostGroup) -> AlertText:
+    names = [_format_affected_names(group)] if group.faults[0].names else []
+    reason = describe_automatic_sync_faults(group.faults)
+    return _build_text(code, group, *names, _format_names(group), reason=reason, page=_build_group_url(group))
+
+
 def _describe_crl(code: str, group: _HostGroup) -> AlertText:
     (issuer,) = group.details
     crl = next(crl for crl in group.hosts[0].expiring_crls if crl.issuer == issuer)
@@ -442,6 +450,13 @@ _HANDLERS: Mapping[HostFaultKind, _KindHandler] = {
     HostFaultKind.MANUAL_STEPS: _KindHandler(
         build_alert_key=lambda group: f"{group.hosts[0].alert_key} undone",
         describe=_describe_manual_steps,
+    ),
+    **dict.fromkeys(
+        AUTOMATIC_SYNC_CODES,
+        _KindHandler(
+            build_alert_key=lambda group: f"{group.hosts[0].alert_key} {group.faults[0].code}",
+            describe=_describe_automatic_sync,
+        ),
     ),
     HostFaultKind.CRL: _KindHandler(
         build_alert_key=lambda group: build_crl_alert_key(group.hosts[0].alert_key, group.details[0]),
