@@ -9,6 +9,8 @@ from __future__ import annotations
 import json
 import os
 import shlex
+import subprocess
+import sys
 import tempfile
 from collections import defaultdict
 from collections.abc import Callable, Collection, Sequence
@@ -22,6 +24,7 @@ from tests.integration.machines import Machine
 from tests.integration.migration.lab import ZONE, Lab, add_nginx_site, open_lab, run_on
 from tests.integration.migration.site_owner import EXIT_INCOMPLETE, SYNC, enroll, observe
 from tests.support.namespace_hosts import why_no_hosts
+from tests.support.program import WAIT_TIMEOUT_SECONDS
 
 _TARGET_RATIOS = {"one new site": 0.5, "nothing to do": 1.0}
 _TARGET_MEGABYTES = 100
@@ -34,6 +37,11 @@ if subprocess.run(sys.argv[1:], stdout=sys.stderr).returncode not in (0, {EXIT_I
 seconds = time.monotonic() - started
 usage = resource.getrusage(resource.RUSAGE_CHILDREN)
 json.dump([seconds, usage.ru_utime + usage.ru_stime, usage.ru_maxrss / 1024], open("measurement.json", "w"))
+"""
+_IMPORT_SCRIPT = """
+import importlib, pkgutil, acme_manager.agent, cryptography.hazmat.backends.openssl, httpcore
+for module in pkgutil.walk_packages(acme_manager.agent.__path__, "acme_manager.agent."):
+    importlib.import_module(module.name)
 """
 _COPY_SITE_SCRIPT = """
 cd /etc/letsencrypt
@@ -84,6 +92,7 @@ async def bench_sync(hosts: Collection[str] | None, site_count: int, large_site_
     """Measure some of the hosts, or else all, and print the results. Raises BenchFailed."""
     if reason := why_no_hosts():
         raise BenchFailed(reason)
+    _compile_agent()
     hosts = hosts or ("nginx", "apache", "large")
     small_cpu_seconds = None
     if "nginx" in hosts:
@@ -98,6 +107,12 @@ async def bench_sync(hosts: Collection[str] | None, site_count: int, large_site_
             f"CPU time of {large_site_count} new sites / of {site_count}: "
             f"{large_cpu_seconds / small_cpu_seconds:.1f} (target for 1000 / 100: {_TARGET_CPU_RATIO})"
         )
+
+
+def _compile_agent() -> None:
+    """Store the agent's bytecode, as the packages of both programs do. The hosts can't write to this checkout."""
+    environ = {name: value for name, value in os.environ.items() if name != "PYTHONDONTWRITEBYTECODE"}
+    subprocess.run([sys.executable, "-c", _IMPORT_SCRIPT], env=environ, timeout=WAIT_TIMEOUT_SECONDS, check=True)
 
 
 async def _bench_host(server: _WebServer, site_count: int, rounds: int, contenders: Sequence[str]) -> float:
