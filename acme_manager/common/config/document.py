@@ -8,6 +8,7 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from copy import deepcopy
 from functools import lru_cache
 from pathlib import Path
@@ -29,6 +30,8 @@ _INTEGER_TAG = "tag:yaml.org,2002:int"
 _UNICODE_SPACE_NAMES = {"\xa0": "a no-break space", "\u3000": "an ideographic space"}
 _MISPLACED_SPACE_PATTERN = re.compile(r"(?: |- )*(?:[\w.-]+:|-)?([\xa0\u3000])")
 """Matches a Unicode space where YAML needs a normal space. YAML reads a letter there, and often fails a line later."""
+_SIMPLE_TEXT_PATTERN = re.compile(r"""(?:[\w \n#:,'"*./@=+$;()-]|\[(?:[\w ,*./@-]|:\w)*+\])*+(?<=\n)""", re.ASCII)
+"""Matches a text without the syntax that libyaml reads differently, such as tabs, tags, anchors and block scalars."""
 
 PASTED_KEY_MESSAGE = "contains a private key, which does not belong in this setting: remove the key"
 
@@ -176,6 +179,15 @@ class SingleDocumentLoader(yaml.SafeLoader):
         return document
 
 
+class _LibyamlLoader(SingleDocumentLoader):
+    """Gets its events from libyaml, which is ten times as fast as PyYAML's own parser."""
+
+    def __init__(self, text: str) -> None:
+        super().__init__("")
+        parser = yaml.CSafeLoader(text)
+        vars(self).update(check_event=parser.check_event, peek_event=parser.peek_event, get_event=parser.get_event)
+
+
 def load_yaml_text(text: str) -> Any:
     """Return the unvalidated content of a configuration file's text. Raises YAMLError."""
     return deepcopy(_load_shared_content(text))
@@ -190,6 +202,9 @@ def _load_shared_content(text: str) -> Any:
 @lru_cache(3)  # parsing is slow, and a setup reads the values and the positions of up to three texts in turn
 def compose_yaml_text(text: str) -> yaml.Node | None:
     """Return the nodes of a configuration file's text, which callers must not change. Raises YAMLError."""
+    if yaml.__with_libyaml__ and _SIMPLE_TEXT_PATTERN.fullmatch(text):
+        with suppress(yaml.YAMLError):  # our messages follow from the errors of PyYAML's own parser
+            return _LibyamlLoader(text).get_single_node()
     return SingleDocumentLoader(text).get_single_node()
 
 
