@@ -12,12 +12,13 @@ import ssl
 import subprocess
 import sys
 from _ssl import ENCODING_DER
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Container, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import cache, partial
 from ipaddress import ip_address
 from pathlib import Path
 from typing import TypeVar
+from weakref import WeakSet
 
 import trio
 from cryptography import x509
@@ -171,23 +172,33 @@ async def inspect_handshake(
 
     `use_session` runs after a successful handshake, and within the handshake's timeout. Raises TlsUnavailable.
     """
-    messages = set()
+    context, asked_connections = _get_inspecting_tls_context(version)
 
-    def record_message(_tls: object, _direction: str, _version: int, record: int, message: int, _data: bytes) -> None:
-        messages.add((record, message))
+    async def handshake(connection: trio.SocketStream, server_name: str | None) -> tuple[LeafCertificate, bool]:
+        tls = trio.SSLStream(connection, context, server_hostname=server_name, https_compatible=True)
+        leaf = await _complete_handshake(tls, use_session)
+        return leaf, tls._ssl_object in asked_connections  # noqa: SLF001 there is no public API
+
+    with _translate_probe_errors(check):
+        return await _connect_and_handshake(check, name, handshake)
+
+
+@cache  # a new context would add a quarter to the CPU time of each handshake
+def _get_inspecting_tls_context(version: ssl.TLSVersion) -> tuple[ssl.SSLContext, Container[ssl.SSLObject]]:
+    """Return a context for one TLS version, and its connections whose server has requested a client certificate."""
+    asked_connections = WeakSet[ssl.SSLObject]()
+
+    def record_message(
+        tls: ssl.SSLObject, _direction: str, _version: int, record: int, message: int, _data: bytes
+    ) -> None:
+        if (record, message) == (_HANDSHAKE_RECORD, _CERTIFICATE_REQUEST):
+            asked_connections.add(tls)
 
     context = _build_permissive_tls_context("")
     context.minimum_version = version
     context.maximum_version = version
     context._msg_callback = record_message  # type: ignore[attr-defined]  # noqa: SLF001 there is no public API
-
-    async def handshake(connection: trio.SocketStream, server_name: str | None) -> LeafCertificate:
-        tls = trio.SSLStream(connection, context, server_hostname=server_name, https_compatible=True)
-        return await _complete_handshake(tls, use_session)
-
-    with _translate_probe_errors(check):
-        leaf = await _connect_and_handshake(check, name, handshake)
-    return leaf, (_HANDSHAKE_RECORD, _CERTIFICATE_REQUEST) in messages
+    return context, asked_connections
 
 
 @contextmanager
