@@ -464,7 +464,8 @@ class _AgentConfigReader(ParseContext):
             return None
         settings = {key: value for key, value in raw.items() if key not in REQUEST_SETTINGS}
         entry = self.read_section(steps, settings, InstallEntry)
-        return None if entry is None else attrs.evolve(entry, sets_bundle=raw.get("bundle") is not None)
+        sets_bundle = raw.get("bundle") is not None
+        return attrs.evolve(entry, sets_bundle=True) if entry and sets_bundle else entry
 
     def read_section_list(
         self, key: str, raw: Any, read: Callable[[KeyPath, Any], T | None]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from pathlib import Path
 
 import msgspec
@@ -33,7 +33,7 @@ _FORMAT_EXTENSIONS = {
 }
 
 
-class CertificatePaths(msgspec.Struct, frozen=True, kw_only=True):
+class CertificatePaths(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     """The public paths of one certificate's files, which services read, and the folder with its versions."""
 
     certificate: Path
@@ -42,14 +42,38 @@ class CertificatePaths(msgspec.Struct, frozen=True, kw_only=True):
     # Omits formats whose extension is configured for the certificate, key or chain.
     formats: Mapping[CertificateFileFormat, Path]
     versions: Path
-    current: Path  # link to the installed version; public paths that are links point through it
-    pending_key: Path  # the key of a certificate that is being requested
-    key_origins: Path  # the record of the keys that the agent has generated or fetched
-    host_key_marker: Path  # exists once the entry has had a key that this host holds for the server
-    retained_keys: Path  # the folder in which keys outlast the removal of the certificate
-    copied: Path  # link to the version that all plain files contain; dangling while they are written
     store: Path  # the folder with the versions of all certificates
     uses_plain_files: bool = False  # the public paths are plain files instead of links
+
+    @cached_property
+    def current(self) -> Path:
+        """The link to the installed version. Public paths that are links point through this link."""
+        return self.versions / CURRENT_MARKER_NAME
+
+    @property
+    def pending_key(self) -> Path:
+        """The key of a certificate that is being requested."""
+        return self.versions / "pending.key"
+
+    @property
+    def key_origins(self) -> Path:
+        """The record of the keys that the agent has generated or fetched."""
+        return self.versions / "key-origins.json"
+
+    @property
+    def host_key_marker(self) -> Path:
+        """The file that exists once the entry has had a key that this host holds for the server."""
+        return self.versions / "host-key"
+
+    @property
+    def retained_keys(self) -> Path:
+        """The folder in which keys outlast the removal of the certificate."""
+        return self.store / RETAINED_KEYS_FOLDER_NAME / self.versions.relative_to(self.store)
+
+    @cached_property
+    def copied(self) -> Path:
+        """The link to the version that all plain files contain. The link is dangling while these files are written."""
+        return self.versions / COPIED_MARKER_NAME
 
     def list_public_paths(self) -> tuple[Path, ...]:
         """Return all public paths that the certificate can have, whether or not the files exist."""
@@ -83,8 +107,7 @@ def get_certificate_paths(common: CommonSection, identity: str) -> CertificatePa
 
     pem_extensions = (common.certificate_file_ext, common.certificate_keyfile_ext, common.certificate_ca_file_ext)
     certificate, key, chain = map(build_path, pem_extensions)
-    # The suffix separates a certificate named like an issuer from that issuer's certificates.
-    versions = folder / VERSIONS_FOLDER_NAME / f"{identity}.d"
+    store = folder / VERSIONS_FOLDER_NAME
     return CertificatePaths(
         certificate=certificate,
         key=key,
@@ -94,13 +117,8 @@ def get_certificate_paths(common: CommonSection, identity: str) -> CertificatePa
             for file_format, extension in _FORMAT_EXTENSIONS.items()
             if extension not in pem_extensions
         },
-        versions=versions,
-        current=versions / CURRENT_MARKER_NAME,
-        pending_key=versions / "pending.key",
-        key_origins=versions / "key-origins.json",
-        host_key_marker=versions / "host-key",
-        retained_keys=folder / VERSIONS_FOLDER_NAME / RETAINED_KEYS_FOLDER_NAME / f"{identity}.d",
-        copied=versions / COPIED_MARKER_NAME,
-        store=folder / VERSIONS_FOLDER_NAME,
+        # The suffix separates a certificate named like an issuer from that issuer's certificates.
+        versions=store / f"{identity}.d",
+        store=store,
         uses_plain_files=common.certificate_plain_files,
     )

@@ -14,6 +14,7 @@ import subprocess
 import tempfile
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from functools import lru_cache
 from glob import glob
 from pathlib import Path
 from shutil import which
@@ -50,6 +51,7 @@ _PROGRAM_NAME = re.compile(r"[\w./+-]+")
 _TYPOGRAPHIC = re.compile("[\u201c\u201d\u201e\u00ab\u00bb\u2018\u2019\u201a\u2013\u2014]")  # quotes and dashes
 
 _AGENT_ONLY_ENV_VARS = frozenset({"ACME_MANAGER_TOKEN", "CREDENTIALS_DIRECTORY", "NOTIFY_SOCKET"})
+_MAX_CACHED_COMMANDS = 64
 _OUTPUT_TAIL_BYTES = 2000  # how much of a failed command's output is shown
 _MIN_OUTPUT_SPACE_BYTES = 64 * 1024  # free disk space needed to capture output in a file
 _SIGTERM_GRACE_SECONDS = 2.0  # between SIGTERM and SIGKILL
@@ -67,7 +69,7 @@ class HookCommand(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def arguments(self) -> list[str]:
         """The argument list. Raises ValueError if a quote is not closed."""
-        return ["/bin/sh", "-c", self.text] if self.shell else shlex.split(self.text.replace("\\\n", " "))
+        return ["/bin/sh", "-c", self.text] if self.shell else list(_split_words(self.text))
 
     @property
     def first_shell_syntax(self) -> str:
@@ -212,6 +214,12 @@ def _outline_shell_script(script: str) -> str:
                 if outline[-1:] != ["…"]:
                     outline.append("…")
     return " ".join(outline)
+
+
+@lru_cache(_MAX_CACHED_COMMANDS)
+def _split_words(text: str) -> tuple[str, ...]:
+    """Split each text once, because the entries of a web server's certificates all have the same command."""
+    return tuple(shlex.split(text.replace("\\\n", " ")))
 
 
 def _mask_quoted_text(text: str) -> str:

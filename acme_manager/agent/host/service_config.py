@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import cache
+from io import FileIO
 from itertools import filterfalse, islice
 from pathlib import Path
 from threading import Thread
@@ -174,6 +175,7 @@ def _find_referenced_certificate_files() -> tuple[set[Path], set[Path]]:
     service_paths = set[Path]()
     client_paths = set[Path]()
     is_client_folder = cache(is_acme_client_folder)  # most files have the same folders
+    is_trust_store = cache(is_system_trust_store)
     for config_file in _list_config_files(_CONFIG_ROOT):
         text = read_small_file_or_empty(config_file)
         if not any(extension in text for extension in _CERTIFICATE_EXTENSIONS):
@@ -182,7 +184,7 @@ def _find_referenced_certificate_files() -> tuple[set[Path], set[Path]]:
             continue  # these files are kept only for an undo
         paths = (Path(os.fsdecode(match)) for match in _CERTIFICATE_PATH_PATTERN.findall(_COMMENT.sub(b"", text)))
         is_client_file = is_in_client_folder(config_file, _CONFIG_ROOT / config_file.name, is_client_folder)
-        (client_paths if is_client_file else service_paths).update(filterfalse(is_system_trust_store, paths))
+        (client_paths if is_client_file else service_paths).update(filterfalse(is_trust_store, paths))
     return service_paths, client_paths
 
 
@@ -224,11 +226,12 @@ def read_small_file_or_empty(path: Path) -> bytes:
     with suppress(OSError, ValueError):
         status = path.stat()
         if stat.S_ISREG(status.st_mode) and 0 < status.st_size <= _MAX_CONFIG_FILE_BYTES:  # /proc has no sizes
-            return path.read_bytes()
+            with FileIO(path) as file:  # a buffer would double the time of a search in /etc
+                return file.readall()
     return b""
 
 
 def _list_config_files(root: Path) -> Iterator[Path]:
     for folder, folders, names in os.walk(root):
         folders[:] = [name for name in folders if not is_ignored_config_name(name)]
-        yield from (Path(folder, name) for name in names if not is_ignored_config_name(name))
+        yield from map(Path(folder).joinpath, filterfalse(is_ignored_config_name, names))

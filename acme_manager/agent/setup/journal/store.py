@@ -101,8 +101,7 @@ class Journal:
     def create_folder(self) -> Path:
         """Create the folder of the next record. The record exists once the folder has a change or a request."""
         self.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        names = os.listdir(self.folder)  # noqa: PTH208 a command creates a record for each site, and paths cost more
-        folder = self.folder / str(max(map(int, filter(str.isdecimal, names)), default=0) + 1)
+        folder = self.folder / str(max(map(int, self._list_record_names()), default=0) + 1)
         folder.mkdir()
         return folder
 
@@ -161,13 +160,18 @@ class Journal:
         stored = _StoredRequest(version=JOURNAL_VERSION, pending=change)
         _encode(file or self.create_folder() / _REQUEST_FILE, stored)
 
-    def _list_folders(self) -> Sequence[Path]:
-        """Return the folders of all records, the most recent first."""
-        folders = (folder for folder in self.folder.glob("*") if folder.name.isdecimal())
-        return sorted(folders, key=lambda folder: int(folder.name), reverse=True)
+    def _list_record_names(self) -> Sequence[str]:
+        """Return the folder names of all records, the most recent first. Paths would cost more than the listing."""
+        try:
+            names = os.listdir(self.folder)  # noqa: PTH208
+        except (FileNotFoundError, NotADirectoryError, PermissionError):
+            return []
+        return sorted(filter(str.isdecimal, names), key=int, reverse=True)
 
     def _list_files(self, name: str) -> Sequence[Path]:
-        return [folder / name for folder in self._list_folders() if (folder / name).exists()]
+        folder = self.folder
+        files = (f"{folder}/{record_name}/{name}" for record_name in self._list_record_names())
+        return [Path(file) for file in files if _exists(file)]
 
     def _list_stored_requests(self) -> Sequence[tuple[Path, _StoredRequest]]:
         """Return each request with its file, the most recent first."""
@@ -220,8 +224,9 @@ class Journal:
 
     def _repair(self) -> None:
         """Delete the folders that a kill has left without a record, and add the missing copies of the agent's files."""
-        for folder in self._list_folders():
-            if not any((folder / name).exists() for name in (_CHANGE_FILE, _REQUEST_FILE)):
+        for record_name in self._list_record_names():
+            folder = f"{self.folder}/{record_name}"
+            if not any(_exists(f"{folder}/{name}") for name in (_CHANGE_FILE, _REQUEST_FILE)):
                 shutil.rmtree(folder)
         last_written = self.places.last_written_config
         for record in self.list_changes():
@@ -254,6 +259,15 @@ def copy_existing_files(
         shutil.copy(sources[path], copy)  # with its mode
     incomplete.rename(folder)
     return contents
+
+
+def _exists(file: str) -> bool:
+    """Return True if a file exists. Unlike `os.path.exists`, raises OSError if that is unknown."""
+    try:
+        os.stat(file)  # noqa: PTH116 creating a Path takes longer than the system call
+    except (FileNotFoundError, NotADirectoryError):
+        return False
+    return True
 
 
 def _encode(file: Path, stored: ChangeMetadata | _StoredRequest) -> None:

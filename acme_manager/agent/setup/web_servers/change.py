@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
 from difflib import unified_diff
 from fnmatch import fnmatchcase
 from functools import partial
+from io import FileIO
 from pathlib import Path
 from typing import TypeVar
 
@@ -245,7 +247,8 @@ class WebServerDriver(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def is_running(self) -> bool:
         """Whether a process of the web server is running on this host."""
-        return any(_read_process_name(process) in self.process_names for process in Path("/proc").glob("[0-9]*"))
+        pids = filter(str.isdecimal, os.listdir("/proc"))  # noqa: PTH208 much faster
+        return any(_read_process_name(pid) in self.process_names for pid in pids)
 
     def build_reload_command(self, systemctl_verb: str = "reload") -> Sequence[str]:
         """Return the command that makes the web server reload its configuration."""
@@ -356,10 +359,11 @@ class WebServerDriver(msgspec.Struct, frozen=True, kw_only=True):
         run_host_command(self.build_reload_command(systemctl_verb))
 
 
-def _read_process_name(proc_dir: Path) -> str:
+def _read_process_name(pid: str) -> str:
     """Return a process's name; empty if the process has exited. A container without init keeps such zombies."""
     try:
-        pid_and_name, _, fields = (proc_dir / "stat").read_text(errors="replace").rpartition(") ")
+        with FileIO(f"/proc/{pid}/stat") as file:
+            pid_and_name, _, fields = file.readall().decode(errors="replace").rpartition(") ")
     except OSError:
         return ""
     return "" if fields.startswith("Z") else pid_and_name.partition("(")[2]
