@@ -47,7 +47,20 @@ def describe_host_permission(host: JsonObject) -> str:
         return ""
     if host["sync_obstacle"]:
         return f"suspended: {host['sync_obstacle']}"
-    return f"allowed, with the issuer {host['sync_issuer']}" if host["sync_issuer"] else "needs a confirmation"
+    if host["sync_issuer"]:
+        return f"allowed, with the issuer {host['sync_issuer']}"
+    if host.get("grants"):
+        return f"allowed for the granted names and zones, with the issuer {host['grants']['issuer']}"
+    return "needs a confirmation"
+
+
+def list_grant_fields(grants: JsonObject | None) -> list[tuple[str, str]]:
+    """Return the rows for the granted names and zones of a host, or of a token's permission."""
+    grants = grants or {}
+    return [
+        ("Granted names", ", ".join(grants.get("names", ()))),
+        ("Granted zones", ", ".join(grants.get("zones", ()))),
+    ]
 
 
 def describe_token_permission(token: JsonObject) -> str:
@@ -55,4 +68,5 @@ def describe_token_permission(token: JsonObject) -> str:
     permission = token.get("sync_permission")
     if permission is None:
         return ""
-    return f"allowed, with the issuer {permission['issuer']}, by {permission['granted_by']['creator']}"
+    scope = " for the granted names and zones" if permission.get("only_grants") else ""
+    return f"allowed{scope}, with the issuer {permission['issuer']}, by {permission['granted_by']['creator']}"

@@ -115,7 +115,9 @@ AUDIT_ACTIONS: Mapping[str, AuditActionDescription] = {
         "Changed the renewal period of a token", _TOKEN, "the changed fields"
     ),
     "token.allow_sync": AuditActionDescription(
-        "Changed the sync permission of a token", _TOKEN, "the old and the new issuer"
+        "Changed the sync permission of a token",
+        _TOKEN,
+        "the old and the new issuer, and the granted and withdrawn names and zones",
     ),
     "token.extend": AuditActionDescription("Extended a token", _TOKEN, "the old and the new expiry date"),
     "token.revoke": AuditActionDescription("Revoked a token", _TOKEN, "the token's owner and name"),
@@ -256,7 +258,9 @@ AUDIT_ACTIONS: Mapping[str, AuditActionDescription] = {
         "Changed a site automatically", "name of the host", "`repair` or `redirect`, and the names"
     ),
     "host.confirm": AuditActionDescription(
-        "Confirmed the proposal of a host", "name of the host", "the migration's ID, the issuer and the names"
+        "Confirmed the proposal of a host",
+        "name of the host",
+        "the migration's ID, the issuer, the names, and any granted names",
     ),
     "host.decline": AuditActionDescription("Declined the proposal of a host", "name of the host", "the migration's ID"),
     "host.order": AuditActionDescription(
@@ -268,7 +272,7 @@ AUDIT_ACTIONS: Mapping[str, AuditActionDescription] = {
     "host.update": AuditActionDescription(
         "Changed the sync permission of a host",
         "owner and name of the host",
-        "the token, and the old and the new issuer",
+        "the token, the old and the new issuer, and the granted and withdrawn names and zones",
     ),
     "host.join": AuditActionDescription("Enrolled a host", "name of the host", "the permissions of the host's token"),
     "checklist.change": AuditActionDescription(

@@ -36,7 +36,7 @@ from acme_manager.admin_cli.prompts.confirmation import (
     dry_run_option,
     request_impacts,
 )
-from acme_manager.admin_cli.prompts.sync_permission import describe_token_permission
+from acme_manager.admin_cli.prompts.sync_permission import describe_token_permission, list_grant_fields
 from acme_manager.admin_cli.resources.agent_tokens import is_agent_with_implied_names, is_agent_without_certificates
 from acme_manager.common.portable.limits import is_zero_or_negative_duration
 from acme_manager.common.portable.token_scopes import SCOPE_DESCRIPTIONS, list_default_agent_scopes
@@ -223,6 +223,7 @@ def show_token(session: Session, reference: str | None) -> None:
             ("Certificates", "none" if is_agent_without_certificates(token) else token.get("certificates")),
             ("Installs", token.get("installs")),
             ("Sync", describe_token_permission(token)),
+            *list_grant_fields(token.get("sync_permission")),
             ("Expires", format_time_with_distance(token.get("expires"))),
             ("Renewable until", format_time(token.get("renewable_until"))),
             ("Rate limit window", token.get("rate_limit_window")),

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import click
@@ -40,7 +40,13 @@ from acme_manager.admin_cli.messages.text import (
 )
 from acme_manager.admin_cli.parsing.command import Group
 from acme_manager.admin_cli.parsing.object_names import format_id, format_owner, format_with_owner, split_owner
-from acme_manager.admin_cli.parsing.options import combine_options, limit_option, reason_option, search_argument
+from acme_manager.admin_cli.parsing.options import (
+    combine_options,
+    limit_option,
+    list_option,
+    reason_option,
+    search_argument,
+)
 from acme_manager.admin_cli.prompts.address_confirmation import confirm_address_option
 from acme_manager.admin_cli.prompts.confirmation import (
     confirm_action,
@@ -55,6 +61,7 @@ from acme_manager.admin_cli.prompts.sync_permission import (
     allow_sync_option,
     decide_sync_permission,
     describe_host_permission,
+    list_grant_fields,
 )
 from acme_manager.admin_cli.prompts.targets import TARGET_COLUMNS, ask_for_target, print_guides, print_target_notes
 from acme_manager.admin_cli.resources.impact import describe_impact, is_noteworthy
@@ -210,6 +217,7 @@ def show_host(session: Session, name: str, owner: str | None) -> None:
             ("Reported", format_time_with_distance(host["reported_at"])),
             ("Tokens", host["token_ids"]),
             ("Sync", describe_host_permission(host)),
+            *list_grant_fields(host.get("grants")),
             ("Automatic sync", describe_automatic_sync(host)),
             ("New keys", "generated on the server" if host.get("server_keys") else ""),
             *(("Manual step", step) for step in host["manual_steps"]),
@@ -483,34 +491,57 @@ def cancel_install_command(session: Session, command_id: str) -> None:
     examples="""
     acme-manager host update web-3 --allow-sync
     acme-manager host update web-3 --allow-sync --issuer letsencrypt
+    acme-manager host update web-3 --grant-name '*.example.com' --grant-zone customers.example.com
     acme-manager host update web-3 --no-allow-sync
     """,
 )
 @_host_argument
 @allow_sync_option("")
-@click.option("--issuer", metavar="ISSUER", help="The issuer for --allow-sync, if there are several issuers.")
+@list_option("--grant-name", "grant_names", metavar="NAME", help="Grant the host this exact name or wildcard.")
+@list_option("--grant-zone", "grant_zones", metavar="ZONE", help="Grant the host this domain and the names below it.")
+@list_option("--withdraw-name", "withdraw_names", metavar="NAME", help="Withdraw a granted name.")
+@list_option("--withdraw-zone", "withdraw_zones", metavar="ZONE", help="Withdraw a granted zone.")
+@click.option(
+    "--issuer", metavar="ISSUER", help="The issuer for --allow-sync and grants, if there are several issuers."
+)
 @dry_run_option
 @click.pass_obj
-def update_host(session: Session, name: str, owner: str | None, allow_sync: bool | None, issuer: str | None) -> None:
-    """Change whether a host may get certificates for its own sites.
+def update_host(
+    session: Session, /, name: str, owner: str | None, allow_sync: bool | None, issuer: str | None, **grants: list[str]
+) -> None:
+    """Change which certificates a host may get for its own sites.
 
-    With this permission, `acme-manager-client sync` on the host needs no confirmation for the names that point to the
-    host. The issuer must be an ACME CA with the built-in HTTP-01 responder. The owner's limits and approvals apply.
+    With --allow-sync, `acme-manager-client sync` on the host needs no confirmation for the names that point to the
+    host. The issuer must be an ACME CA with the built-in HTTP-01 responder. --no-allow-sync also ends all grants.
+
+    For granted names and zones, the host needs no proof, and may use DNS-01. A zone covers no name that another host
+    has, and at a public CA no name without a public address. The owner's limits and approvals always apply.
     """
-    if allow_sync is None:
-        raise InvalidInput("no change was given", "Add --allow-sync or --no-allow-sync.")
-    if issuer and not allow_sync:
-        raise InvalidInput("--issuer applies only to --allow-sync", "Omit --issuer.")
+    grants = {field: values for field, values in grants.items() if values}  # an older server knows no such field
+    if allow_sync is None and not grants:
+        raise InvalidInput("no change was given", "Add --allow-sync, --no-allow-sync, --grant-name or --grant-zone.")
+    if allow_sync is False and grants:
+        raise InvalidInput("--no-allow-sync withdraws all grants", "Omit --no-allow-sync, or the names and zones.")
+    if issuer and not (allow_sync or "grant_names" in grants or "grant_zones" in grants):
+        raise InvalidInput("--issuer applies only to --allow-sync, --grant-name and --grant-zone", "Omit --issuer.")
     client = session.admin_client
     host = _find_host(client, name, owner)
     path = build_path("hosts", host["owner"], host["name"])
-    verb = "Allow" if allow_sync else "No longer allow"
-    end_if_dry_run(
-        session, f"{verb} {format_with_owner(host['name'], host['owner'])} to get certificates for its sites"
-    )
-    client.request("PUT", f"{path}/sync-permission", body={"allow_sync": allow_sync, "issuer": issuer or ""})
+    end_if_dry_run(session, _describe_update(format_with_owner(host["name"], host["owner"]), allow_sync, grants))
+    body = {"allow_sync": allow_sync, "issuer": issuer or "", **grants}
+    client.request("PUT", f"{path}/sync-permission", body=body)
     updated = client.get(path)
-    session.print_result(updated, f"Updated the host {name}. Sync: {describe_host_permission(updated)}.")
+    lines = [f"Updated the host {name}. Sync: {describe_host_permission(updated)}."]
+    lines += [f"{label}: {value}" for label, value in list_grant_fields(updated.get("grants")) if value]
+    session.print_result(updated, "\n".join(lines))
+
+
+def _describe_update(host: str, allow_sync: bool | None, grants: Mapping[str, Sequence[str]]) -> str:
+    changes = [f"{field.replace('_', ' the ')} {', '.join(values)}" for field, values in sorted(grants.items())]
+    if allow_sync is None:
+        return f"Update {host}: {'; '.join(changes)}"
+    verb = "Allow" if allow_sync else "No longer allow"
+    return "; ".join([f"{verb} {host} to get certificates for its sites", *changes])
 
 
 @group.command("move-keys", examples="acme-manager host move-keys web-3 --dry-run\nacme-manager host move-keys web-3")

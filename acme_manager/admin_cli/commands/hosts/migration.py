@@ -49,6 +49,7 @@ class _Choices(NamedTuple):
     drop: Sequence[str] = ()
     drop_missing: bool = False
     issuer: str = ""
+    always_allow: bool = False
 
 
 def read_given_names(names: Sequence[str], file_name: str | None) -> list[str]:
@@ -92,6 +93,7 @@ def start_migration(session: Session, body: JsonObject, *, unattended: bool, wai
     cls=Command,
     examples="""
     acme-manager host confirm web-3
+    acme-manager host confirm web-3 --always-allow
     acme-manager host confirm 0f3c9a7be2d84c1596a0b7d4e8f21c35 --skip blog.example.com --drop-missing --yes
     """,
 )
@@ -101,6 +103,7 @@ def start_migration(session: Session, body: JsonObject, *, unattended: bool, wai
 @list_option("--drop", "drop", metavar="NAME", help="Leave out this name, which is retired or has moved.")
 @click.option("--drop-missing", is_flag=True, help="Leave out all names that are missing from DNS.")
 @click.option("--issuer", metavar="ISSUER", help="Order the new certificates of a sync from this issuer.")
+@click.option("--always-allow", is_flag=True, help="Also grant the names, so that they need no further confirmation.")
 @click.option("--no-wait", is_flag=True, help="Don't wait for the host's results.")
 @confirmation_options
 @click.pass_obj
@@ -229,7 +232,8 @@ def _ask_for_decision(session: Session, migration: JsonObject, choices: _Choices
     print_note("\n".join(_describe_proposal(migration, keys)))
     if choices.issuer not in {"", migration["issuer"]}:
         print_note(f"New certificates will come from '{choices.issuer}' instead, and no certificate is reused.")
-    if can_prompt() and not (yes or any(choices) or session.is_dry_run):
+    has_choices = any(choices._replace(always_allow=False))
+    if can_prompt() and not (yes or has_choices or session.is_dry_run):
         keys, dropped = _ask_about_exceptions(certificates)
     selected = [
         certificate
@@ -244,15 +248,22 @@ def _ask_for_decision(session: Session, migration: JsonObject, choices: _Choices
         )
     if not yes:
         print_note(f"To leave out a certificate: {format_command('host', 'confirm', migration['id'])} --skip NAME")
+        if migration.get("is_sync") and not choices.always_allow:
+            print_note("To need no further confirmation for these names, add --always-allow.")
     verb = "Migrate" if migration.get("is_migration") else "Confirm"
+    grant = ", and always allow these names for the host" if choices.always_allow else ""
     confirm_action(
         session,
-        f"{verb} {format_count(len(selected), 'certificate')} of {migration['host']}",
+        f"{verb} {format_count(len(selected), 'certificate')} of {migration['host']}{grant}",
         yes=yes,
         objects=[", ".join(name for name in certificate["names"] if name not in dropped) for certificate in selected],
     )
     body: JsonObject = {"keys": [certificate["key"] for certificate in selected], "drop_names": sorted(dropped)}
-    return {**body, "issuer": choices.issuer} if choices.issuer else body
+    if choices.issuer:
+        body["issuer"] = choices.issuer
+    if choices.always_allow:
+        body["always_allow"] = True
+    return body
 
 
 def _ask_about_exceptions(certificates: Sequence[JsonObject]) -> tuple[set[str], set[str]]:

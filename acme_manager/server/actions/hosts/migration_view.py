@@ -164,7 +164,7 @@ def describe_migration(migration: Migration) -> MigrationResponse:
         state=state,
         owner=migration.owner,
         issuer=migration.issuer,
-        allow_sync=migration.sync_permission is not None,
+        allow_sync=migration.sync_permission is not None and not migration.sync_permission.only_grants,
         server_keys=migration.uses_server_keys,
         staging=is_staging,
         expires_at=migration.expires_at.replace(microsecond=0),

@@ -29,6 +29,7 @@ from acme_manager.server.actions.certificates.request_defaults import (
     complete_request,
     complete_update,
 )
+from acme_manager.server.actions.hosts.always_allow import grant_selected_names
 from acme_manager.server.actions.hosts.enrollment import describe_creator, identify_releasing_host
 from acme_manager.server.actions.hosts.removal import revoke_tokens_and_remove_host
 from acme_manager.server.http_server.endpoint import build_install_command
@@ -378,11 +379,18 @@ async def _authorize_decision(viewer: Viewer, migration_id: str) -> None:
 
 
 async def confirm_migration(
-    viewer: Viewer, migration_id: str, keys: Sequence[str], dropped_names: Collection[str], issuer: str = ""
+    viewer: Viewer,
+    migration_id: str,
+    keys: Sequence[str],
+    dropped_names: Collection[str],
+    issuer: str = "",
+    *,
+    always_allow: bool = False,
 ) -> Migration:
     """As the leader, confirm proposed certificates. Raises AccessDenied, NotFound, Conflict, InvalidRequest.
 
     With another `issuer`, the host gets no existing certificate, because the person has not seen that issuer's.
+    With `always_allow`, the host also gets a grant for the confirmed names.
     """
     services = current_services()
     await _authorize_decision(viewer, migration_id)
@@ -404,6 +412,8 @@ async def confirm_migration(
         current_request().audit_detail = describe_for_audit(migration, name_lists)
         migration = await _complete_confirmation(migration, describe_creator(viewer))
         await services.features.migrations.planner.require_missing_names_dropped(migration)
+        if always_allow:
+            migration = await grant_selected_names(viewer, migration)
         return await services.features.migrations.store.save(migration)
 
 

@@ -46,7 +46,7 @@ from acme_manager.server.actions.hosts.removal import (
     revoke_tokens_and_remove_host,
 )
 from acme_manager.server.actions.hosts.site_progress import add_site_progress, list_waiting_proposals
-from acme_manager.server.actions.hosts.sync_permissions import find_host_permission
+from acme_manager.server.actions.hosts.sync_permissions import HostGrants, find_host_permission
 from acme_manager.server.actions.schemas import (
     SEVERITY_LEVELS,
     CertificateReference,
@@ -159,6 +159,7 @@ class HostResponse(msgspec.Struct, frozen=True, kw_only=True):
     - `token_ids`: the tokens with which the host reports.
     - `sync_issuer`: the issuer from which the host may get certificates for the names that it answers for; otherwise
       empty. `sync_obstacle` says why the host can't use that permission, if so.
+    - `grants`: the names and zones that a person has granted to the host; otherwise null. `sync_obstacle` applies too.
     - `server_keys`: true if the server generates the keys of the certificates that the host orders.
     - `shares_token_with`: the other hosts that still report with the token from this host's enrollment, if any. Only
       administrators get this field, and only for a single host.
@@ -195,6 +196,7 @@ class HostResponse(msgspec.Struct, frozen=True, kw_only=True):
     token_ids: list[str]
     sync_issuer: str
     sync_obstacle: str
+    grants: HostGrants | None
     server_keys: bool
     deployment_count: int
     deployments: list[DeploymentResponse]
@@ -663,8 +665,9 @@ def _convert_host(host: HostStatus, newest_agent_version: str, nested_limit: int
         removable=host.can_dismiss,
         can_redeploy=host.redelivers,
         token_ids=current_services().hosts.token_users.list_token_ids(host.owner, host.name),
-        sync_issuer=sync.permission.issuer if sync else "",
+        sync_issuer=sync.sync_issuer if sync else "",
         sync_obstacle=sync.obstacle if sync else "",
+        grants=sync.grants if sync else None,
         server_keys=has_server_keys(host.owner, host.name),
         deployment_count=len(host.certificates),
         deployments=[

@@ -38,12 +38,14 @@ routes = Blueprint("migrations", __name__, url_prefix="/api/v1/migrations")
 class MigrationConfirmationParams:
     """The `keys` of the certificates to migrate, and the names to leave out, such as those missing from DNS.
 
-    `issuer` replaces the issuer of the new certificates that a host has proposed with `sync`.
+    `issuer` replaces the issuer of the new certificates that a host has proposed with `sync`. `always_allow` also
+    grants the confirmed names to the host, which then needs no proof and no confirmation for them.
     """
 
     keys: tuple[str, ...] = ()
     drop_names: tuple[str, ...] = ()
     issuer: str = ""
+    always_allow: bool = False
 
 
 class NewMigrationResponse(MigrationResponse, frozen=True, kw_only=True):
@@ -125,7 +127,9 @@ async def confirm_host_migration(id: str) -> Response:
     """
     viewer = Viewer.from_api_key(require_api_key())
     params = await read_json_body(MigrationConfirmationParams, strict=True)
-    migration = await confirm_migration(viewer, id, params.keys, params.drop_names, params.issuer)
+    migration = await confirm_migration(
+        viewer, id, params.keys, params.drop_names, params.issuer, always_allow=params.always_allow
+    )
     return json_response(describe_migration(migration))
 
 

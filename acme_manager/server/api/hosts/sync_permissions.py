@@ -1,4 +1,4 @@
-"""The routes that change whether a host may get certificates for the names that it answers for."""
+"""The routes that change whether a host may get certificates without a confirmation."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ async def list_issuers_for_sync() -> Response:
 @runs_on_leader("host.update")
 @describe_admin_route({204: Nothing}, body=SyncPermissionParams, problems=_CHANGE_PROBLEMS)
 async def set_host_sync_permission(owner: str, name: str) -> Response:
-    """Allow or forbid a host to get certificates for the names that it answers for.
+    """Allow or forbid a host to get certificates for the names that it answers for, or for granted names and zones.
 
     With this permission, `acme-manager-client sync` needs no confirmation. The owner's allowed names, protected names
     and quotas apply. After a withdrawal, the host keeps its certificates, and the server still renews them.

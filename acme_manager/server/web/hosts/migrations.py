@@ -111,7 +111,14 @@ async def show_migration_page(viewer: Viewer, form: Form, error: BaseException |
 @show_migration_page.on_submit("host.confirm")
 async def submit_confirm_migration(viewer: Viewer, form: Form) -> Response:
     """Confirm the selected certificates."""
-    await confirm_migration(viewer, form["id"], form.get_values("keys"), form.get_values("drop_names"), form["issuer"])
+    await confirm_migration(
+        viewer,
+        form["id"],
+        form.get_values("keys"),
+        form.get_values("drop_names"),
+        form["issuer"],
+        always_allow=form.is_checked("always_allow"),
+    )
     return redirect_to("host-migration", id=form["id"])
 
 

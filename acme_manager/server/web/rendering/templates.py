@@ -59,6 +59,7 @@ FLASH_MESSAGES: Mapping[str, str] = {
     "moving-keys": "The keys move at the next run of the agent. Earlier versions and backups keep their keys.",
     "host-keys-chosen": "Nothing was ordered. The host generates the keys of its new certificates.",
     "sync-allowed": "The host may now get certificates for its sites.",
+    "grants-changed": "The granted names and zones were changed. The host keeps its certificates.",
     "sync-withdrawn": "The permission was withdrawn. The host keeps its certificates.",
     "redelivering": "The agent will redeploy the certificates within a minute, and then report the result.",
     "host-removed": (

@@ -61,6 +61,7 @@ API_EQUIVALENTS = {  # pages are below /ui, and operations below /api/v1
     "POST /hosts-dismiss": ["DELETE /hosts/{owner}/{name}", "POST /hosts/dismiss-offline"],
     "POST /hosts-redeliver": ["POST /hosts/{owner}/{name}/redeploy"],
     "GET /host-add": ["GET /enrollments/progress", "GET /targets", "GET /targets/setup"],
+    "POST /host-grants": ["PUT /hosts/{owner}/{name}/sync-permission"],
     "POST /host-sync-permission": ["PUT /hosts/{owner}/{name}/sync-permission"],
     "GET /host-move-keys": ["POST /hosts/{owner}/{name}/move-keys"],
     "POST /host-move-keys": ["POST /hosts/{owner}/{name}/move-keys"],

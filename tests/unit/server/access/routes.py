@@ -929,6 +929,9 @@ HOST_PAGES = (
     Route("POST /ui/hosts-redeliver", EDITORS, form=HOST_OF_SHOP),
     Route("GET /ui/host-add", MANAGERS | Principal.AUDITOR, query={"certificate": f"shop/test/{DOMAIN}"}),
     Route("POST /ui/host-add", MANAGERS, form={"certificate": f"shop/test/{DOMAIN}"}),
+    Route(
+        "POST /ui/host-grants", MANAGERS, form={**HOST_OF_SHOP, "grant_zones": "example.com", "grant_issuer": "test"}
+    ),
     Route("POST /ui/host-sync-permission", MANAGERS, form={**HOST_OF_SHOP, "allow_sync": "on", "issuer": "test"}),
     Route("GET /ui/host-move-keys", MANAGERS, query=HOST_OF_SHOP, given=harness.given_host_with_server_keys),
     Route("POST /ui/host-move-keys", MANAGERS, form=HOST_OF_SHOP, given=harness.given_host_with_server_keys),

@@ -145,10 +145,10 @@ class SyncPermissions:
         """Return why a token can't be given a permission, with the fix; empty if it can."""
         if Scope.READ not in token.scope or token.holder is TokenHolder.ACME_CLIENT:
             return f"the token {token.id} can't install certificates. Use an agent's token with the scope 'read'"
-        if not self.authorization.may_use_issuer(_build_acting_token(token, permission), permission.issuer):
-            return f"the token {token.id} may not use the issuer. Add '{permission.issuer}' to the team's issuers"
         current = self.find_current(token)
         merged = merge_permissions(current, permission)
+        if not self.authorization.may_use_issuer(_build_acting_token(token, merged), permission.issuer):
+            return f"the token {token.id} may not use the issuer. Add '{permission.issuer}' to the team's issuers"
         refusal = self._explain_fixed_issuer(token, current, permission) if current else ""
         return refusal or explain_excess(merged) or self.describe_obstacle(token, merged)
 
@@ -168,24 +168,32 @@ class SyncPermissions:
             )
         return ""
 
-    async def grant(self, token: Token, permission: SyncPermission) -> Token:
-        """As the leader, add a permission to a token's earlier grants, and return the token.
+    async def grant(
+        self,
+        token: Token,
+        permission: SyncPermission,
+        withdrawn_names: Collection[str] = (),
+        withdrawn_zones: Collection[str] = (),
+    ) -> Token:
+        """As the leader, add a permission to a token's earlier grants that are not withdrawn, and return the token.
 
         Raises Conflict, TokenNotFound and storage errors.
         """
 
         def add_permission(stored: Token) -> Token:
+            stored = _remove_grants(withdrawn_names, withdrawn_zones, stored)
             refusal = self.explain_refusal(stored, permission)
             if refusal:
                 raise Conflict(f"the permission to get certificates was not granted: {refusal}")
-            return _with_permission(stored, merge_permissions(self.find_current(stored), permission))
+            merged = merge_permissions(self.find_current(stored), permission)
+            return _with_permission(stored, merged, permission.granted_by)
 
         await self.tokens.change_keeping_secret(token.id, add_permission)
         return self.tokens.get_token(token.id)
 
     async def withdraw_grants(self, token_id: str, names: Collection[str], zones: Collection[str]) -> Token:
         """As the leader, remove granted names and zones, and return the token. Raises as `withdraw` does."""
-        await self.tokens.change_keeping_secret(token_id, partial(_remove_grants, set(names), set(zones)))
+        await self.tokens.change_keeping_secret(token_id, partial(_remove_grants, names, zones))
         return self.tokens.get_token(token_id)
 
     async def withdraw(self, token_id: str) -> Token:
@@ -241,11 +249,16 @@ def _build_acting_token(token: Token, permission: SyncPermission) -> Token:
 
 
 def merge_permissions(current: SyncPermission | None, added: SyncPermission) -> SyncPermission:
-    """Return what two permissions cover together, with the issuer and the granting person of the newer one."""
+    """Return what two permissions cover together, with the issuer of the newer one.
+
+    What a team's member has granted must end with the team, so the member then stays the granting person.
+    """
     if current is None:
         return added
+    is_restated = added.issuer != current.issuer or not (added.only_grants or current.grants)
+    keeps_member = current.granted_by.role is CreatorRole.MEMBER and not is_restated
     return replace(
-        added,
+        current if keeps_member else added,
         names=tuple(sorted({*current.names, *added.names})),
         zones=tuple(sorted({*current.zones, *added.zones})),
         only_grants=current.only_grants and added.only_grants,
@@ -258,15 +271,15 @@ def _remove_grants(names: Collection[str], zones: Collection[str], token: Token)
         return token
     permission = replace(
         permission,
-        names=tuple(name for name in permission.names if name not in names),
-        zones=tuple(zone for zone in permission.zones if zone not in zones),
+        names=tuple(sorted(set(permission.names).difference(names))),
+        zones=tuple(sorted(set(permission.zones).difference(zones))),
     )
     covers_nothing = permission.only_grants and not permission.grants
     return attrs.evolve(token, sync_permission=None if covers_nothing else permission)
 
 
-def _with_permission(token: Token, permission: SyncPermission) -> Token:
+def _with_permission(token: Token, permission: SyncPermission, granted_by: CredentialOrigin) -> Token:
     """Return a token with a permission. `enrolled_by` makes the token part of the granting person's offboarding."""
-    enrolled_by = tuple(dict.fromkeys((*token.provenance.enrolled_by, permission.granted_by.creator)))
+    enrolled_by = tuple(dict.fromkeys((*token.provenance.enrolled_by, granted_by.creator)))
     provenance = replace(token.provenance, enrolled_by=enrolled_by)
     return attrs.evolve(token, sync_permission=permission, provenance=provenance)

@@ -12,7 +12,7 @@ from acme_manager.agent.setup.sync.decisions import NameChecks, TaskReview
 from acme_manager.agent.setup.sync.model import SyncAction, SyncOptions, SyncTask
 from acme_manager.agent.site_changes.model import ComparedSite
 from acme_manager.domain.hosts.sites import SiteStatus
-from acme_manager.domain.hosts.sync import ExaminedCertificate, ExaminedRemoval, NameResult, NameStatus
+from acme_manager.domain.hosts.sync import ExaminedCertificate, ExaminedRemoval, GrantStatus, NameResult, NameStatus
 
 APEX, WWW, SHOP = "example.com", "www.example.com", "shop.example.com"
 PERMITTED = ExaminedCertificate(needs_route=True)
@@ -63,6 +63,51 @@ def test_unknown_result_is_a_failure_with_its_real_reason() -> None:
     (notice,) = result.notices
     assert notice.message.startswith("could not be verified: the server's DNS lookup has failed.")
     assert (notice.is_failure, result.task.needs_order) == (True, False)
+
+
+def review_results(task, results, examined=PERMITTED) -> TaskReview:
+    result = TaskReview(task, NameChecks(results), WITH_YES)
+    result.remove_forbidden_names()
+    result.apply_examination(examined)
+    return result
+
+
+@pytest.mark.parametrize("status", [NameStatus.UNREACHABLE, NameStatus.ELSEWHERE, NameStatus.SHARED])
+@pytest.mark.parametrize("present", [(), (APEX,)], ids=["beside another host's certificate", "change"])
+def test_granted_names_need_no_proof_and_no_confirmation(status, present) -> None:
+    results = dict.fromkeys([APEX, WWW], NameResult(status=status, grant=GrantStatus.GRANTED))
+    task = build_task(present, added_names=[name for name in results if name not in present])
+    examined = ExaminedCertificate(needs_route=True, sibling_key="" if present else "web/shop")
+
+    result = review_results(task, results, examined)
+
+    assert (result.task.names, result.task.confirmation_reason, result.notices) == ([APEX, WWW], "", [])
+
+
+@pytest.mark.parametrize("status", [NameStatus.MISSING, NameStatus.ELSEWHERE, NameStatus.SHARED])
+@pytest.mark.parametrize("needs_route", [True, False], ids=["HTTP-01", "DNS-01"])
+def test_granted_name_that_http_01_would_fail_waits_unless_dns_01_validates(status, needs_route) -> None:
+    results = {APEX: NameResult(status=status, grant=GrantStatus.ONLY_DNS)}
+
+    result = review_results(build_task(added_names=[APEX]), results, ExaminedCertificate(needs_route=needs_route))
+    result.remove_absent_names()  # as before the order
+
+    assert (result.task.needs_order, result.task.confirmation_reason) == (not needs_route, "")
+    assert [(notice.waits_for_dns, notice.is_failure) for notice in result.notices] == [(True, False)] * needs_route
+
+
+@pytest.mark.parametrize("is_internal", [True, False])
+def test_name_of_a_zone_without_a_public_address_holds_back_no_other_name(is_internal) -> None:
+    results = {
+        APEX: NameResult(status=NameStatus.ELSEWHERE, grant=GrantStatus.ONLY_DNS),
+        WWW: NameResult(status=NameStatus.MISSING, grant=GrantStatus.NEEDS_PUBLIC_ADDRESS, is_internal=is_internal),
+    }
+
+    result = review_results(build_task(added_names=[APEX, WWW]), results, ExaminedCertificate())
+
+    (notice,) = result.notices
+    assert (result.task.names, notice.is_failure, notice.waits_for_dns) == ([APEX], is_internal, not is_internal)
+    assert ("--grant-name" in notice.message) == is_internal
 
 
 def test_name_without_a_route_is_verified_only_after_the_route_is_added() -> None:
