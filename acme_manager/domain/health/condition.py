@@ -279,6 +279,14 @@ class ConditionInputs(msgspec.Struct, frozen=True, kw_only=True):
         return max(self.plan.end, self.plan.due + compute_grace_period(self.validity))
 
     @property
+    def omission_overdue_at(self) -> datetime | None:
+        """When the renewal without the names that have left should have succeeded; None if none is planned."""
+        diagnosis = self.diagnosis
+        if diagnosis is None or diagnosis.omission is None or not diagnosis.avoids_outage:
+            return None
+        return diagnosis.omission.starts_at + compute_grace_period(self.validity)
+
+    @property
     def pause_warning_at(self) -> datetime | None:
         """When a paused renewal becomes a problem: a quarter of the lifetime before expiry, at most 30 days."""
         if not self.is_paused or self.validity is None:
@@ -301,7 +309,7 @@ class ConditionInputs(msgspec.Struct, frozen=True, kw_only=True):
 
     def iter_transition_times(self) -> Iterator[datetime | None]:
         """Yield every time at which the condition can change although the inputs don't."""
-        yield from (self.window_end, self.overdue_at)
+        yield from (self.window_end, self.overdue_at, self.omission_overdue_at)
         if self.validity is not None:
             yield from (self.validity.end, self.pause_warning_at)
         if self.plan is not None:

@@ -29,6 +29,7 @@ from acme_manager.domain.health.condition import (
 )
 from acme_manager.domain.health.served_elsewhere import SERVED_ELSEWHERE_KEY, rate_as_unused
 from acme_manager.domain.orders.validation_advice import LOST_NAME_FAULTS, ValidationDiagnosis, describe_other_names
+from acme_manager.domain.renewal.omitted_names import RETURN_REASON
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.text.sentences import append_error
 from acme_manager.domain.times import format_utc_time
@@ -217,10 +218,11 @@ def _check_renewal_failing(inputs: ConditionInputs, now: datetime) -> Certificat
     if diagnosis is not None and diagnosis.other_names and inputs.validity is not None and now < inputs.validity.end:
         failing_names = format_truncated_name_list(diagnosis.names)
         summary = f"The renewal is failing for {failing_names}. {describe_other_names(diagnosis, inputs.validity.end)}"
+    is_harmless = inputs.omission_overdue_at is not None and now < inputs.omission_overdue_at
     rate_limit_note = f"The renewal is waiting for a CA rate limit: {renewal.waits_for}. " if renewal.waits_for else ""
     return CertificateCondition(
         code=ConditionCode.FAILING,
-        severity=_compute_blocked_renewal_severity(inputs, now),
+        severity=Severity.WARN if is_harmless else _compute_blocked_renewal_severity(inputs, now),
         sentence=_describe_failure(f"{rate_limit_note}{summary}", runbook_key, inputs.issuer, renewal.error),
         remedy=_get_remedy_for_cause(renewal.cause),
         steps=steps,
@@ -474,6 +476,8 @@ def _check_request_failed(inputs: ConditionInputs, now: datetime) -> Certificate
     due = inputs.plan is not None and inputs.plan.due <= now and not inputs.has_acme_client
     restored = inputs.attempt is not None and inputs.attempt.outcome == "removed"
     if inputs.attempt is None or due or restored:
+        return None
+    if inputs.attempt.reason == RETURN_REASON:  # nobody has requested the order, and the names have their own alert
         return None
     condition = evaluate_failed_request(inputs.attempt, now, inputs.defining_files, inputs.request_diagnosis)
     is_failed_edit = inputs.attempt.reason == REQUEST_REASON and inputs.attempt.outcome == "failed"

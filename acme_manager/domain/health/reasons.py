@@ -131,6 +131,8 @@ def list_certificate_reasons(assessment: CertificateAssessment, host_outage: Hea
 
 def _build_condition_reason(condition: CertificateCondition, outage_at_expiry: datetime | None) -> HealthReason:
     lasts_until_expiry = CONDITION_TRAITS[condition.code].stops_renewals or condition.code is ConditionCode.LATE
+    if condition.diagnosis is not None and condition.diagnosis.avoids_outage and condition.severity is Severity.WARN:
+        lasts_until_expiry = False
     return HealthReason(
         code=condition.code,
         message=condition.sentence,

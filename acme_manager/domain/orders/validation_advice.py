@@ -15,6 +15,7 @@ from acme_manager.domain.alerts.runbook import get_runbook_entry
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.hosts.sites import ReportedSite, SiteStatus
 from acme_manager.domain.text.name_lists import format_truncated_name_list
+from acme_manager.domain.times import format_utc_time
 
 _WORD = re.compile(r"[\w*-]+(?:\.[\w-]+)*")
 _REMOVE_NAME_OPTION = "--remove-domain NAME"
@@ -53,12 +54,20 @@ SitesByHost = Mapping[str, Sequence[ReportedSite]]
 """The sites that use a certificate, for each host that has the certificate. An agent without `sync` reports none."""
 
 
+class PlannedOmission(msgspec.Struct, frozen=True, gc=False):
+    """The names that a renewal leaves out from the time `starts_at`, if the CA rejects them."""
+
+    names: tuple[str, ...]
+    starts_at: datetime
+
+
 class ValidationDiagnosis(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """Why some names of a certificate fail validation, and the step that ends the failure.
 
     - `runbook_key`: the entry of the observed cause; empty if the cause has no entry of its own.
     - `hosts`: the enrolled hosts that answer for the `names`, or else the hosts that serve the certificate.
-    - `other_names`: the names that have no fault, but expire with the certificate.
+    - `other_names`: the names of the current version that have no fault.
+    - `omission`: how the renewal gets around the fault; None if the `other_names` expire with the certificate.
     """
 
     runbook_key: str
@@ -66,6 +75,12 @@ class ValidationDiagnosis(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     hosts: tuple[str, ...]
     other_names: tuple[str, ...]
     steps: Steps
+    omission: PlannedOmission | None = None
+
+    @property
+    def avoids_outage(self) -> bool:
+        """Whether no visitor will notice the fault, because the renewal only leaves out names that have left."""
+        return self.omission is not None and self.runbook_key in LOST_NAME_FAULTS
 
 
 def find_names_in_error(error: str) -> set[str]:
@@ -82,11 +97,18 @@ def format_failing_names(diagnoses: Sequence[ValidationDiagnosis]) -> str:
 
 
 def describe_other_names(diagnosis: ValidationDiagnosis, expires_at: datetime) -> str:
-    """Return a sentence about the names that would expire through no fault of their own; empty if there are none."""
+    """Return what happens to the certificate's names that have no fault; empty if there are none."""
     if not diagnosis.other_names:
         return ""
     names = format_truncated_name_list(diagnosis.other_names)
-    return f"The same certificate serves {names}, and expires on {expires_at:%Y-%m-%d}."
+    omission = diagnosis.omission
+    if omission is None:
+        return f"The same certificate serves {names}, and expires on {expires_at:%Y-%m-%d}."
+    return (
+        f"The same certificate serves {names}. If the CA's validation still fails on "
+        f"{format_utc_time(omission.starts_at)}, the certificate is renewed without "
+        f"{format_truncated_name_list(omission.names)}."
+    )
 
 
 def has_only_names(certificate: Certificate, names: Collection[str]) -> bool:

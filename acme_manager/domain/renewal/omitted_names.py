@@ -13,7 +13,7 @@ from datetime import datetime, timedelta
 import msgspec
 
 from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.domain.renewal.name_history import NameHistory, NameReadiness, OrderFailure, format_names
+from acme_manager.domain.renewal.name_history import NameHistory, NameReadiness, NameRecord, OrderFailure, format_names
 from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.domain.renewal.thresholds import NAME_OMISSION
 
@@ -65,6 +65,11 @@ class NameSituation(msgspec.Struct, frozen=True, kw_only=True):
         return self.is_withdrawn or (deadline is not None and deadline <= self.now)
 
     @property
+    def awaits_names(self) -> bool:
+        """Whether a name that starts to work needs an order at once, because no lasting version covers the name."""
+        return bool(self.current.missing_names) or self.is_past_deadline
+
+    @property
     def overdue_names(self) -> frozenset[str]:
         """The names that the CA has rejected repeatedly, once the deadline has passed."""
         if not self.is_past_deadline:
@@ -89,11 +94,7 @@ class NameSituation(msgspec.Struct, frozen=True, kw_only=True):
         """
         records = {name: self.history.get(name) for name in self.issued_names}
         latest = max((record.rejected_at for record in records.values() if record.rejected_at), default=None)
-        rejected = frozenset(
-            name
-            for name, record in records.items()
-            if record.rejections and (record.rejected_at == latest or record.readiness is not NameReadiness.READY)
-        )
+        rejected = frozenset(name for name, record in records.items() if _is_still_rejected(record, latest))
         has_working_name = any(not record.fails_tests for name, record in records.items() if name not in rejected)
         return rejected if has_working_name or self._ready_missing_names else frozenset()
 
@@ -186,3 +187,12 @@ class NameSituation(msgspec.Struct, frozen=True, kw_only=True):
             record.rejected_at and self.now - record.rejected_at < _CONFIRMATION_DELAY for record in records
         )
         return self.now + _CONFIRMATION_DELAY if is_recent else None
+
+
+def _is_still_rejected(record: NameRecord, latest_rejection: datetime | None) -> bool:
+    """Return True unless a name has passed a test since, or passes its tests and the CA has only rejected others."""
+    if record.rejected_at is None:
+        return False
+    if record.readiness is not NameReadiness.READY or record.readiness_since is None:
+        return True
+    return record.readiness_since <= record.rejected_at == latest_rejection

@@ -24,9 +24,9 @@ MIN_FAILURE_DURATION = timedelta(minutes=10)  # an earlier repeat may belong to 
 HTTP01_CHECK = "http-01"
 _CHALLENGE_CHECK = "challenge"  # stands for the check of any challenge type if that check could not run
 _DNSSEC_CHECK = "dnssec"  # reports only failures
-_CHALLENGE_TYPES = frozenset({HTTP01_CHECK, "tls-alpn-01", "dns-01", "dns-persist-01"})
+CHALLENGE_TYPES = frozenset({HTTP01_CHECK, "tls-alpn-01", "dns-01", "dns-persist-01"})
 # The checks of domain validation. What the other checks find, such as an unavailable CA, has its own alerts.
-_VALIDATION_CHECKS = _CHALLENGE_TYPES | {"caa", _DNSSEC_CHECK}
+VALIDATION_CHECKS = CHALLENGE_TYPES | {"caa", _DNSSEC_CHECK}
 _MAX_FAILURES = 5
 _MAX_TEXT_CHARACTERS = 500
 
@@ -142,7 +142,7 @@ def evaluate_renewal_test(previous: RenewalTestResult | None, run: RenewalTestRu
     failures = [
         _build_failure(finding, earlier_failures, passed_before, run)
         for finding in failed
-        if finding.check in _VALIDATION_CHECKS
+        if finding.check in VALIDATION_CHECKS
     ]
     if not run.is_manual:
         failures += list(_iter_carried_failures(earlier_failures, failures, passed_now, run))
@@ -159,7 +159,7 @@ def evaluate_renewal_test(previous: RenewalTestResult | None, run: RenewalTestRu
         tested_at=run.at,
         outcome=_determine_outcome(run.findings),
         failures=tuple(failures[:_MAX_FAILURES]),
-        other_failed_checks=tuple(sorted({finding.check for finding in failed} - _VALIDATION_CHECKS)),
+        other_failed_checks=tuple(sorted({finding.check for finding in failed} - VALIDATION_CHECKS)),
         passed_names=passed_names,
         taken_names=run.taken_names,
         addresses={name: addresses[name] for name in sorted(run.names.intersection(addresses))},
@@ -204,7 +204,7 @@ def _determine_outcome(findings: Sequence[PreflightResult]) -> RenewalTestOutcom
 def _collect_passed_names(run: RenewalTestRun) -> dict[str, set[str]]:
     passed = {_DNSSEC_CHECK: set(run.names)}
     for finding in run.findings:
-        if finding.check in _VALIDATION_CHECKS and (finding.ok or finding.has_passed_lookups):
+        if finding.check in VALIDATION_CHECKS and (finding.ok or finding.has_passed_lookups):
             passed.setdefault(finding.check, set()).update(finding.names)
     for finding in run.findings:
         if finding.ok is False and finding.check in passed:
@@ -226,7 +226,7 @@ def _build_failure(
     has_passed = not names.isdisjoint(passed_before.get(finding.check, ()))
     # A failure that began without evidence stays without: the CA had validated the names with the same settings.
     was_dismissed = bool(earlier) and not any(failure.is_credible for failure in earlier)
-    is_unproven = run.has_unproven_challenge and finding.check in _CHALLENGE_TYPES and not was_dismissed
+    is_unproven = run.has_unproven_challenge and finding.check in CHALLENGE_TYPES and not was_dismissed
     return FailedCheck(
         check=finding.check,
         names=finding.names,

@@ -96,7 +96,7 @@ def list_version_warnings(stored: StoredCertificate, now: datetime) -> list[str]
         chain = PemBundle.from_stored_certificate(stored).fullchain
         certificates = x509.load_pem_x509_certificates(chain.encode())
         names = parse_leaf_certificate(chain).names
-        request = Candidate(names=stored.certificate.identifiers)
+        request = Candidate(names=stored.certificate.issued_identifiers)
         reasons = [flaw.reason for flaw in _compare_with_request(request, certificates[0], names)]
         defects = validate_as_client(certificates, now, names=names).defects
         # A client certificate may have its name only in the subject.
@@ -155,7 +155,7 @@ def _find_flaws(
             yield from _check_completeness(candidate, certificates, current_chain, now)
         if current is not None:
             yield from _compare_time_left(current, candidate.chain, now)
-    lost_names = _list_uncovered(names_in_use, names)
+    lost_names = _list_uncovered(names_in_use, (*names, *candidate.omitted_names))
     if lost_names:
         reason = f"the new certificate is not valid for names in use: {format_truncated_name_list(lost_names)}"
         yield Flaw(FlawKind.NAME_IN_USE, Hold.UNTIL_DEADLINE, reason, lost_names)

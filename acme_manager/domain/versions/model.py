@@ -41,9 +41,13 @@ class CurrentVersion(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Candidate(msgspec.Struct, frozen=True, kw_only=True):
-    """A possible next version, with the requested `names`. `chain` is PEM, or None if the version is only planned."""
+    """A possible next version, with the requested `names`. `chain` is PEM, or None if the version is only planned.
+
+    `omitted_names` are wanted too, but the order has left them out (domain/renewal/omitted_names.py).
+    """
 
     names: Sequence[Identifier]
+    omitted_names: Sequence[Identifier] = ()
     ca: IssuingCa | None = None  # None: imported
     chain: str | None = None
     public_key: bytes = b""  # of the CSR; empty if there is no CSR

@@ -169,7 +169,7 @@ def build_core(deps: NodeDeps, owners: OwnerDirectory, ports: CorePorts) -> Core
         audit_log=audit,
     )
     renewal = build_renewal_services(
-        deps, certificates.actions, orders.store, revocation.revoked, limits.budgets, ports.read_revocation_time
+        deps, certificates.actions, orders, revocation.revoked, limits.budgets, ports.read_revocation_time
     )
     issuer_settings = IssuerSettingsStore(deps)
     leader = build_leader_services(

@@ -108,6 +108,7 @@ from acme_manager.server.services.node_checks.wiring import HealthServices, buil
 from acme_manager.server.services.orders.wiring import OrderServices
 from acme_manager.server.services.preflight.check import PreflightChecker
 from acme_manager.server.services.preflight.wiring import build_preflight_checker
+from acme_manager.server.services.renewal.name_returns import NameReturns
 from acme_manager.server.services.renewal.tester import RenewalTester, schedule_renewal_tests
 from acme_manager.server.services.renewal.wiring import RenewalServices
 from acme_manager.server.services.revocation.wiring import RevocationServices
@@ -198,6 +199,7 @@ class Services:
     preflight: PreflightChecker
     renewal_previewer: RenewalPreviewer
     renewal_tester: RenewalTester
+    name_returns: NameReturns
     challenges: BuiltinHttpSolver
     agent_packages: AgentPackageRepository
     issuers: IssuerRegistry
@@ -239,6 +241,7 @@ class _AdministrationServices:
     preflight: PreflightChecker
     renewal_previewer: RenewalPreviewer
     renewal_tester: RenewalTester
+    name_returns: NameReturns
     issuer_settings: IssuerSettingsServices
     cleanup: StorageCleanup
 
@@ -419,6 +422,19 @@ def _build_administration(
     preflight = build_preflight_checker(deps, core.limits, core.certificates.authorization, core.host_names)
     schedule_interrupted_requests(deps, core.orders, core.certificates, core.moves, access)
 
+    name_verifier = NameVerifier(
+        deps, sync_permissions, NameGrants(deps=deps, reports=core.host_reports), core.certificates.authorization
+    )
+    name_returns = NameReturns(
+        deps=deps,
+        omitted_names=core.orders.omitted_names,
+        certificates=core.certificates.actions,
+        plans=core.renewal.plans,
+        results=core.orders.renewal_tests,
+        host_names=core.host_names,
+        name_verifier=name_verifier,
+    )
+    name_returns.schedule()
     renewal_previewer = RenewalPreviewer(
         certificates=core.certificates.actions,
         acceptance=core.orders.acceptance,
@@ -428,9 +444,15 @@ def _build_administration(
         dns_status=core.orders.dns_status,
         responders=core.orders.responders,
         results=core.orders.renewal_tests,
+        record_names=name_returns.record_test,
     )
     renewal_tester = schedule_renewal_tests(
-        deps, renewal_previewer.test_in_background, core.orders.renewal_tests, core.host_reports, core.renewal.plans
+        deps,
+        renewal_previewer.test_in_background,
+        core.orders.renewal_tests,
+        core.host_reports,
+        core.renewal.plans,
+        core.orders.omitted_names,
     )
     issuer_settings = build_issuer_settings_services(
         deps,
@@ -445,9 +467,7 @@ def _build_administration(
         access=access,
         enrollment=enrollment,
         sync_permissions=sync_permissions,
-        name_verifier=NameVerifier(
-            deps, sync_permissions, NameGrants(deps=deps, reports=core.host_reports), core.certificates.authorization
-        ),
+        name_verifier=name_verifier,
         host_access=host_access,
         deployments=deployments,
         downloads=downloads,
@@ -455,6 +475,7 @@ def _build_administration(
         preflight=preflight,
         renewal_previewer=renewal_previewer,
         renewal_tester=renewal_tester,
+        name_returns=name_returns,
         issuer_settings=issuer_settings,
         cleanup=cleanup,
     )
@@ -601,6 +622,7 @@ def _collect_services(
         preflight=administration.preflight,
         renewal_previewer=administration.renewal_previewer,
         renewal_tester=administration.renewal_tester,
+        name_returns=administration.name_returns,
         challenges=challenges,
         agent_packages=AgentPackageRepository(context.flags.agent_packages),
         issuers=deps.issuers,

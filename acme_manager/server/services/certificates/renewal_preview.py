@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import attrs
 import trio
@@ -11,6 +11,8 @@ import trio
 from acme_manager.common.errors import AccessDenied, Conflict, InputRejected, RateLimited
 from acme_manager.domain.access.token import Token
 from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.renewal.name_readiness import exempt_missing_names
+from acme_manager.domain.renewal.renewal_tests import TakenName
 from acme_manager.domain.request_bodies import PreflightResult
 from acme_manager.domain.versions.model import CONFIRMABLE_FLAWS, Flaw, FlawKind, Verdict
 from acme_manager.server.services.certificates.actions import CertificateService
@@ -28,6 +30,9 @@ _MAX_CONCURRENT_AGENT_TESTS = 8
 _AGENT_TEST_TIMEOUT_SECONDS = 12.0  # with the wait for other agents' tests
 _PUBLIC_CHECKS = frozenset({"http-01", "tls-alpn-01", "caa", "dnssec"})  # anybody can query what these checks report
 _RATE_LIMIT_CHECK = "budget"
+
+NameRecorder = Callable[[Certificate, Sequence[PreflightResult], Sequence[TakenName]], None]
+"""Records what the findings of a test say about each of a certificate's names."""
 
 
 @attrs.frozen(kw_only=True)
@@ -55,6 +60,7 @@ class RenewalPreviewer:
     dns_status: DnsStatusRecords
     responders: ChallengeResponders
     results: RenewalTestResults
+    record_names: NameRecorder
     _agent_tests: trio.Semaphore = attrs.field(factory=lambda: trio.Semaphore(_MAX_CONCURRENT_AGENT_TESTS), init=False)
 
     async def list_failures_for_agent(self, current: Certificate) -> Sequence[PreflightResult]:
@@ -80,7 +86,7 @@ class RenewalPreviewer:
         if preflight:
             self.dns_status.record_renewal_test(credentials, preview.findings)
             await self._record(current, preview, is_manual=True)
-        return preview
+        return attrs.evolve(preview, findings=exempt_missing_names(current, preview.findings))
 
     async def test_in_background(self, current: Certificate, shared: SharedAnswers) -> None:
         """Test an automatic renewal, and record the result. Raises StorageUnavailable."""
@@ -88,8 +94,10 @@ class RenewalPreviewer:
         await self._record(current, preview, is_manual=False)
 
     async def _record(self, current: Certificate, preview: RenewalPreview, *, is_manual: bool) -> None:
-        taken_names = await self.responders.find_taken_names(current, preview.findings)
-        self.results.record(current, preview.findings, taken_names, is_manual=is_manual)
+        findings = exempt_missing_names(current, preview.findings)
+        taken_names = await self.responders.find_taken_names(current, findings)
+        self.record_names(current, preview.findings, taken_names)
+        self.results.record(current, findings, taken_names, is_manual=is_manual)
 
     async def _run_checks(
         self, caller: Token | None, current: Certificate, shared: SharedAnswers | None

@@ -221,7 +221,7 @@ class OrderAcceptance:
         if refusal is None or not refusal.at <= self._deps.clock.now() < refusal.paused_until:
             return
         has_same_ca = refusal.candidate.ca == self._checker.find_configured_ca(issuer)
-        is_same_order = has_same_ca and refusal.candidate.names == record.certificate.identifiers
+        is_same_order = has_same_ca and refusal.candidate.names == record.certificate.issued_identifiers
         has_new_directive = not set(record.directive_ids).issubset(refusal.directive_ids)
         is_new_work = has_new_directive and self._is_edit_or_directed(current.certificate, record.certificate)
         if not is_same_order or is_new_work or _is_edit(refusal.requested, record.certificate):
@@ -242,7 +242,13 @@ def _plan(record: OrderRecord, ca: IssuingCa | None) -> Candidate:
         public_key = encode_public_key_info(load_der_csr(record.csr))
     except ValueError as error:
         raise InvalidRequest(f"the CSR of the unfinished order is damaged: {error}. Repeat the request") from error
-    return Candidate(names=record.certificate.identifiers, ca=ca, public_key=public_key, csr=record.csr)
+    return Candidate(
+        names=record.certificate.issued_identifiers,
+        omitted_names=record.certificate.missing_identifiers,
+        ca=ca,
+        public_key=public_key,
+        csr=record.csr,
+    )
 
 
 def with_issued_chain(planned: Candidate, issued: IssuedChain) -> Candidate:

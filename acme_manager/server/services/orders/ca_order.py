@@ -77,7 +77,7 @@ class CaOrderRunner:
             if isinstance(solver, Dns01Solver):
                 solver.raise_if_provider_rate_limited()
             dns_provider, _ = self.deps.issuers.resolve_challenges(ordered)
-            await self._run_pre_issuance_hooks(ordered.identifiers, ordered.issuer, dns=bool(dns_provider))
+            await self._run_pre_issuance_hooks(ordered.issued_identifiers, ordered.issuer, dns=bool(dns_provider))
         async with AsyncExitStack() as slot:
             # Wait before the timeout starts and the budget is reserved, since other orders cause the wait.
             issuer, order_slot = await self._acquire_issuer_slot(ordered.issuer, slot)
@@ -91,7 +91,7 @@ class CaOrderRunner:
             state = self.deps.state
             current = state.certificates.get(requested.id.key) if record.replaces else None
             counted_order = state.describe_order_for_rate_limits(
-                ordered.issuer, ordered.identifiers, current, self.deps.clock.now()
+                ordered.issuer, ordered.issued_identifiers, current, self.deps.clock.now()
             )
             budget = self.budgets.tracking_order(
                 requested.id.key, ordered.issuer, counted_order, resumed=bool(placed.url)

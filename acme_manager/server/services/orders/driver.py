@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from acme_manager.common.errors import (
     AcmeClientLost,
+    AcmeManagerError,
     ChallengeFailed,
     DnsFailed,
     DomainValidationFailed,
@@ -91,6 +92,7 @@ class ActiveOrder:
     max_background_seconds: float  # how long the order may continue without its callers
     acceptance: OrderAcceptance
     current: StoredCertificate | None  # the version that the order replaces
+    on_ca_failure: Callable[[AcmeManagerError], None] = lambda _error: None
     ca: IssuingCa | None = None  # the CA that has the order, even if the configuration changes meanwhile
     last_failure: IssuerUnavailable | None = attrs.field(default=None, init=False)  # None after a usable response
     cancel_scope: trio.CancelScope = attrs.field(factory=trio.CancelScope, init=False)

@@ -161,7 +161,7 @@ class IssuerFailover:
         """Describe the CAA record that forbids a certificate, and the fix; empty if no such record is found."""
         issuer_info = await self.deps.issuers.get(ordered.issuer).fetch_metadata(deadline)
         method = self.deps.issuers.solver_for(ordered).type
-        verdicts = await evaluate_caa_for_names(self._lookup, issuer_info, ordered.identifiers, method)
+        verdicts = await evaluate_caa_for_names(self._lookup, issuer_info, ordered.issued_identifiers, method)
         for verdict in verdicts.values():
             if verdict.allowed is False:
                 return f"{verdict.reason}; {verdict.remedy}"
@@ -169,12 +169,12 @@ class IssuerFailover:
 
     async def _diagnose_missing_addresses(self, ordered: Certificate) -> str:
         """Return the preflight check's finding about names without an address; empty if all names have one."""
-        findings = await check_challenge_addresses(self._lookup, ordered.identifiers, "http-01", None)
+        findings = await check_challenge_addresses(self._lookup, ordered.issued_identifiers, "http-01", None)
         return "; ".join(finding.detail for finding in findings if finding.ok is False)
 
     async def _diagnose_excess_txt_records(self, ordered: Certificate) -> str:
         """Describe a name with so many TXT records that the CA may have missed the challenge; empty if none has."""
-        for name in dict.fromkeys(build_txt_record_name(identifier) for identifier in ordered.identifiers):
+        for name in dict.fromkeys(build_txt_record_name(identifier) for identifier in ordered.issued_identifiers):
             if self._lookup.get_query_settings(name).ask_authoritative:  # resolvers would cache a negative response
                 txt_records = await self._lookup.fetch_records(name, TXT)
                 if len(txt_records.data) > _MAX_OTHER_TXT_RECORDS:
@@ -191,7 +191,7 @@ class IssuerFailover:
         is_chosen_by_user = issuer_name == requested.moved_to
         method = self.deps.issuers.solver_for(adapted).type
         for domain, verdict in (
-            await evaluate_caa_for_names(self._lookup, issuer_info, adapted.identifiers, method)
+            await evaluate_caa_for_names(self._lookup, issuer_info, adapted.issued_identifiers, method)
         ).items():
             is_allowed = is_chosen_by_user if verdict.allowed is None else verdict.allowed
             if not is_allowed:

@@ -17,6 +17,7 @@ import structlog
 import trio
 
 from acme_manager.common.errors import (
+    AcmeManagerError,
     CertificateNotFound,
 )
 from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
@@ -24,6 +25,7 @@ from acme_manager.domain.certificates.keys import (
     find_limiting_issuer_expiry,
 )
 from acme_manager.domain.certificates.lifetime import describe_shortened_lifetime
+from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.server.services.activity.attempts import IssuanceAttemptLog
 from acme_manager.server.services.audit.certificates import CertificateAudit
 from acme_manager.server.services.audit.context import (
@@ -32,8 +34,11 @@ from acme_manager.server.services.audit.context import (
 )
 from acme_manager.server.services.orders import changes
 from acme_manager.server.services.orders.acceptance import AcceptedChain
+from acme_manager.server.services.orders.driver import ActiveOrder
+from acme_manager.server.services.orders.omitted_names import OmittedNames
 from acme_manager.server.services.orders.open_orders import OpenOrders
 from acme_manager.server.services.orders.preparation import OrderPreparer
+from acme_manager.server.services.orders.records import OrderRecord
 from acme_manager.server.services.orders.renames import GetOrderRenames
 from acme_manager.server.services.orders.request import IssuanceRequest
 from acme_manager.server.services.orders.runner import OrderRunner
@@ -42,6 +47,8 @@ from acme_manager.server.services.runtime.dependencies import NodeDeps
 from acme_manager.server.services.runtime.jobs import Job
 
 _log = structlog.get_logger(__name__)
+
+_MAX_ORDERS_PER_REQUEST = 5  # a CA may report only one rejected name of each order
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
@@ -56,6 +63,7 @@ class IssuanceService:
     audit: CertificateAudit
     attempts: IssuanceAttemptLog
     get_renames: GetOrderRenames
+    omitted_names: OmittedNames
 
     async def issue(self, request: IssuanceRequest, job: Job[StoredCertificate]) -> StoredCertificate:
         """Obtain and store a certificate. Then revoke the certificate that it replaces, if requested.
@@ -78,14 +86,46 @@ class IssuanceService:
                 prepared = await self.preparer.prepare(request, current, version)
                 if isinstance(prepared, StoredCertificate):
                     return prepared
-                order, accepted = await self.runner.run(prepared, current, job)
+                order, accepted = await self._run_orders(request, prepared, current, job)
                 stored = await self.writer.write(order, accepted, change)
+                self.omitted_names.record_issuance(stored.certificate)
                 if not requested.edited_key:
                     await self.open_orders.finish_stored_order(order.record)
             if requested.edited_key:  # the new ID takes over the attempt with its result
                 await self.get_renames().finish(order.record, stored, is_recovered=False)
             _log_issuance(request, order.issuer, accepted, stored, trio.current_time() - started_at)
             return stored
+
+    async def _run_orders(
+        self,
+        request: IssuanceRequest,
+        record: OrderRecord,
+        current: StoredCertificate | None,
+        job: Job[StoredCertificate],
+    ) -> tuple[ActiveOrder, AcceptedChain]:
+        """Run an order. If it fails only for names that may be left out, order again without those names."""
+        order_count = 1
+        while True:
+            ca_failures: list[AcmeManagerError] = []
+            try:
+                return await self.runner.run(record, current, job, ca_failures.append)
+            except AcmeManagerError as error:
+                if current is None:
+                    raise
+                shorter = self.omitted_names.record_failed_order(
+                    record.certificate, current.certificate, record.reason, ca_failures or [error]
+                )
+                can_repeat = error in ca_failures and not request.certificate.csr  # a CSR fixes the names
+                if shorter is None or not can_repeat or order_count == _MAX_ORDERS_PER_REQUEST:
+                    raise
+                _log.info(
+                    "order failed; ordering again without the names that the CA rejects. No action is needed",
+                    key=shorter.key,
+                    names=format_truncated_name_list(shorter.missing_names.split(",")),
+                    error=str(error),
+                )
+            record = await self.preparer.prepare_shorter_order(record, shorter, current, request)
+            order_count += 1
 
     async def _finish_interrupted_rename(self, requested: Certificate) -> StoredCertificate | None:
         """Finish an earlier edit that has stored its version under a new ID, and return that version.

@@ -74,7 +74,7 @@ class OmittedNames:
     def find_situation(self, certificate: Certificate) -> NameSituation | None:
         """Return the evidence about a version's names; None if no name is rejected, missing or has left."""
         has_evidence = certificate.missing_names or self.table.get(certificate.ref.uid) is not None
-        return self._build_situation(certificate) if has_evidence and self.can_omit_names(certificate) else None
+        return self.build_situation(certificate) if has_evidence and self.can_omit_names(certificate) else None
 
     def list_names_to_leave_out(self, certificate: Certificate) -> tuple[Identifier, ...]:
         """Return the names that the next version lacks if nothing changes: the missing and the announced names."""
@@ -85,18 +85,22 @@ class OmittedNames:
         omitted = tuple(identifier for identifier in certificate.identifiers if str(identifier) in names)
         return omitted if omitted != certificate.identifiers else certificate.missing_identifiers
 
+    def list_indispensable_identifiers(self, certificate: Certificate) -> tuple[Identifier, ...]:
+        """Return the names for whose rate limits a renewal has to wait, because it can't leave them out."""
+        situation = self.find_situation(certificate)
+        overdue_names = situation.overdue_names if situation else ()
+        issued = certificate.issued_identifiers
+        return tuple(identifier for identifier in issued if str(identifier) not in overdue_names) or issued
+
     def list_dispensable_names(self, certificate: Certificate) -> frozenset[str]:
         """Return the names that can't hold back an added name: the order continues without them if they fail."""
         situation = self.find_situation(certificate)
         return situation.missing_names | situation.departed_names if situation else frozenset()
 
-    def apply_to_first_order(self, requested: Certificate, current: Certificate | None, reason: str) -> Certificate:
+    def apply_to_first_order(self, requested: Certificate, current: Certificate, purpose: OrderPurpose) -> Certificate:
         """Return a request with the names that its first order leaves out."""
-        situation = self.find_situation(current) if current and self.can_omit_names(requested) else None
-        if situation is None:
-            return requested.with_missing_names(())
-        purpose = _determine_purpose(requested, situation.current, reason)
-        return requested.with_missing_names(situation.choose_first_omissions(requested, purpose))
+        situation = self.find_situation(current) if self.can_omit_names(requested) else None
+        return requested.with_missing_names(situation.choose_first_omissions(requested, purpose) if situation else ())
 
     def record_failed_order(
         self, order: Certificate, current: Certificate, reason: str, errors: Sequence[AcmeManagerError]
@@ -104,8 +108,8 @@ class OmittedNames:
         """Record an order's errors. Return the request with fewer names to order next; None if the failure is final."""
         if not (self.can_omit_names(order) and self.can_omit_names(current)):
             return None
-        situation = self._build_situation(current)
-        purpose = _determine_purpose(order, current, reason)
+        situation = self.build_situation(current)
+        purpose = determine_purpose(order, current, reason)
         failure = summarize_failure(errors, order.issued_identifiers)
         if _changes_validation(order, current):  # the new settings may be at fault, and not a name
             if not situation.missing_names.issuperset(failure.rejected):
@@ -121,6 +125,15 @@ class OmittedNames:
             situation = replace(situation, history=history)
         omitted = situation.choose_next_omissions(order, failure, purpose)
         return None if omitted is None else order.with_missing_names(omitted)
+
+    def record_refused_return(self, certificate: Certificate, error: AcmeManagerError) -> None:
+        """Delay the names that are still due to return, because their order has ended before it reached a CA."""
+        situation = self.find_situation(certificate)
+        if situation is not None:
+            is_counted = not summarize_failure([error], ()).is_temporary
+            names = situation.returning_names
+            history = record_failed_return(situation.history, names, is_counted=is_counted, now=situation.now)
+            self._publish(certificate, history)
 
     def record_issuance(self, issued: Certificate) -> None:
         """Forget the rejections of the names that a new version has."""
@@ -138,7 +151,8 @@ class OmittedNames:
         """Remove the history of a deleted certificate. Raises Unavailable."""
         self._histories.remove(uid)
 
-    def _build_situation(self, certificate: Certificate) -> NameSituation:
+    def build_situation(self, certificate: Certificate) -> NameSituation:
+        """Return a version with the evidence about its names, even if there is none."""
         state = self._deps.state
         is_withdrawn = (
             state.serials.look_up(certificate).is_revoked
@@ -173,7 +187,8 @@ def _changes_validation(requested: Certificate, current: Certificate) -> bool:
     )
 
 
-def _determine_purpose(requested: Certificate, current: Certificate, reason: str) -> OrderPurpose:
+def determine_purpose(requested: Certificate, current: Certificate, reason: str) -> OrderPurpose:
+    """Return the purpose of an order with this reason."""
     if reason == RETURN_REASON:
         return OrderPurpose.RETURN
     if reason.startswith(REQUESTED_RENEWAL_REASON_PREFIX) or _changes_validation(requested, current):

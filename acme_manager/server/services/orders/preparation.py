@@ -18,6 +18,8 @@ from acme_manager.domain.certificates.keys import (
     key_to_pem,
     parse_csr,
 )
+from acme_manager.domain.renewal.name_history import format_names
+from acme_manager.domain.renewal.omitted_names import OrderPurpose
 from acme_manager.server.services.activity.attempts import IssuanceAttemptLog
 from acme_manager.server.services.audit.certificates import CertificateAudit
 from acme_manager.server.services.audit.context import (
@@ -28,6 +30,7 @@ from acme_manager.server.services.orders import changes
 from acme_manager.server.services.orders.fallback import IssuerFailover
 from acme_manager.server.services.orders.host_csrs import HostCsrExchange
 from acme_manager.server.services.orders.key_reuse import KeyReusePolicy
+from acme_manager.server.services.orders.omitted_names import OmittedNames, determine_purpose
 from acme_manager.server.services.orders.open_orders import OpenOrders
 from acme_manager.server.services.orders.records import OrderRecord
 from acme_manager.server.services.orders.recovery import RecoveryAction, choose_recovery_action, find_replaced_leaf
@@ -45,6 +48,7 @@ class OrderPreparer:
     key_reuse: KeyReusePolicy
     host_csrs: HostCsrExchange
     fallback: IssuerFailover
+    omitted_names: OmittedNames
 
     async def read_current_certificate(self, id: CertificateId) -> tuple[StoredCertificate | None, int]:
         """Return the certificate that the order replaces, and the version of its secret."""
@@ -68,13 +72,32 @@ class OrderPreparer:
         recovered = await self._recover_interrupted_order(requested, current, version, request)
         if isinstance(recovered, StoredCertificate):
             return recovered
-        record = recovered or await self._create_order_record(requested, current, version, request)
+        record = recovered or await self._create_first_record(requested, current, version, request)
         return attrs.evolve(
             record,
             revoke=request.revoke,
             reason=record.reason or request.reason,
             accepted_flaws=record.accepted_flaws | request.accepted_flaws,
             confirmed_key=request.confirmed_key,
+        )
+
+    async def prepare_shorter_order(
+        self, failed: OrderRecord, shorter: Certificate, current: StoredCertificate, request: IssuanceRequest
+    ) -> OrderRecord:
+        """Return the record of the order that follows a failed order of the same request, with fewer names."""
+        remaining_record = self.open_orders.get_record(shorter.id)
+        if remaining_record is not None:
+            await self.open_orders.abandon(remaining_record)
+        shorter = replace(shorter, quoted_csr=encode_quoted_text(""))
+        record = await self._create_order_record(shorter, current, failed.expected, request)
+        return attrs.evolve(
+            failed,
+            certificate=record.certificate,
+            csr=record.csr,
+            private_key=record.private_key,
+            fallback_request=record.fallback_request,
+            replaces=record.replaces,
+            order=record.order,
         )
 
     async def _recover_interrupted_order(
@@ -118,18 +141,48 @@ class OrderPreparer:
     ) -> OrderRecord | None:
         """Return the record of an order for the same request, which keeps its key. Labels may differ."""
         host_csr = record.certificate.csr if requested.key_token else ""
-        if host_csr and requested.csr and not csrs_have_same_key(host_csr, requested.csr):
+        has_other_key = host_csr and requested.csr and not csrs_have_same_key(host_csr, requested.csr)
+        has_other_names = (
+            requested.key_token and requested.csr and (requested.missing_names != record.certificate.missing_names)
+        )
+        if has_other_key or has_other_names:
             await self.open_orders.abandon(record)  # the CA may have issued the certificate for the earlier key
             return None
         if current is not None and self.host_csrs.is_csr_outdated(record, current.certificate, request):
             await self.open_orders.abandon(record)
             without_csr = replace(requested, quoted_csr=encode_quoted_text(""))  # a new leader repeats the CSR
-            return await self._create_order_record(without_csr, current, version, request)
+            return await self._create_first_record(without_csr, current, version, request)
+        requested = replace(requested, missing_names=record.certificate.missing_names)
         if requested.key_token and not requested.csr:
             requested = replace(requested, quoted_csr=record.certificate.quoted_csr)
         # `replaces` is not in the record, see OrderRecord.
         replaces = find_replaced_leaf(requested, current) if record.ordered.issuer == requested.next_issuer else ""
         return attrs.evolve(record.with_latest_csr(requested), certificate=requested, replaces=replaces)
+
+    async def _create_first_record(
+        self, requested: Certificate, current: StoredCertificate | None, version: int, request: IssuanceRequest
+    ) -> OrderRecord:
+        if not requested.csr:  # a CSR has fixed the names
+            requested = self._leave_out_missing_names(requested, current.certificate if current else None, request)
+        return await self._create_order_record(requested, current, version, request)
+
+    def _leave_out_missing_names(
+        self, requested: Certificate, current: Certificate | None, request: IssuanceRequest
+    ) -> Certificate:
+        """Return the request of a first order. No routine order waits for a host only to try a missing name again."""
+        if current is None or not current.missing_names:
+            return requested.with_missing_names(())
+        purpose = determine_purpose(requested, current, request.reason)
+        first = self.omitted_names.apply_to_first_order(requested, current, purpose)
+        if purpose is not OrderPurpose.ROUTINE or not requested.key_token:
+            return first
+        unchanged = requested.with_missing_names(format_names(current.missing_identifiers))
+        with_csr = (
+            candidate
+            for candidate in (first, unchanged)
+            if candidate.issued_identifiers and self.host_csrs.choose_supplied_csr(candidate, current, request.revoke)
+        )
+        return next(with_csr, first)
 
     async def _create_order_record(
         self, requested: Certificate, current: StoredCertificate | None, version: int, request: IssuanceRequest
@@ -142,7 +195,7 @@ class OrderPreparer:
         private_key = ""
         if requested.is_key_on_server:
             key = await self.key_reuse.choose_key(requested, current, request.revoke)
-            csr = create_csr(key, requested.identifiers)
+            csr = create_csr(key, requested.issued_identifiers)
             private_key = key_to_pem(key)
         return OrderRecord(
             certificate=requested,

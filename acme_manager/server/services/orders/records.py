@@ -75,7 +75,7 @@ class OrderRecord:
         """The request that is sent to that issuer."""
         ordered = self.ordered
         return OrderRequest(
-            identifiers=self.certificate.identifiers,
+            identifiers=self.certificate.issued_identifiers,
             csr=self.csr,
             days=ordered.days,
             not_after=from_unix_milliseconds(ordered.acme_not_after) if ordered.acme_not_after else None,

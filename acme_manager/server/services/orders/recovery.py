@@ -54,7 +54,7 @@ def find_replaced_leaf(requested: Certificate, current: StoredCertificate | None
     if current is None or requested.next_issuer != current.certificate.actual_issuer:
         return ""
     try:
-        common_names = set(requested.identifiers) & set(current.certificate.identifiers)
+        common_names = set(requested.issued_identifiers) & set(current.certificate.issued_identifiers)
         return split_chain(current.cert)[0] if common_names else ""
     except (ValueError, AcmeManagerError):  # a record of another program
         return ""

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import attrs
 import trio
 
@@ -50,9 +52,16 @@ class OrderRunner:
     key_reuse: KeyReusePolicy
 
     async def run(
-        self, record: OrderRecord, current: StoredCertificate | None, job: Job[StoredCertificate]
+        self,
+        record: OrderRecord,
+        current: StoredCertificate | None,
+        job: Job[StoredCertificate],
+        on_ca_failure: Callable[[AcmeManagerError], None],
     ) -> tuple[ActiveOrder, AcceptedChain]:
-        """Return the completed order and its certificate. Raises the errors of the steps of ports.Issuer."""
+        """Return the completed order and its certificate. Raises the errors of the steps of ports.Issuer.
+
+        `on_ca_failure` gets the error at each CA, including the fallback CAs.
+        """
         order = ActiveOrder(
             record=record,
             job=job,
@@ -62,6 +71,7 @@ class OrderRunner:
             max_background_seconds=self._max_background_seconds(current),
             acceptance=self.acceptance,
             current=current,
+            on_ca_failure=on_ca_failure,
         )
         if current is not None:
             last_resort.clear_defect_if_started(self.deps, current)
@@ -120,6 +130,7 @@ class OrderRunner:
                 if isinstance(error, IssuanceFailed):
                     error.certificate_key = order.record.certificate.key
                 failure = await self.fallback.add_diagnosis(error, order.record.ordered)
+            order.on_ca_failure(failure)
             if first_failure is None:
                 first_failure = failure
             else:

@@ -155,6 +155,7 @@ def build_order_services(  # noqa: PLR0913 one parameter for each dependency
         key_reuse=key_reuse,
         host_csrs=host_csrs,
         fallback=fallback,
+        omitted_names=omitted_names,
     )
     runner = OrderRunner(
         deps=deps,
@@ -186,6 +187,7 @@ def build_order_services(  # noqa: PLR0913 one parameter for each dependency
         audit=certificate_audit,
         attempts=activity.attempts,
         get_renames=get_renames,
+        omitted_names=omitted_names,
     )
     return OrderServices(
         get_renames=get_renames,

@@ -46,7 +46,7 @@ async def add_http01_diagnosis(
     with trio.move_on_after(_DIAGNOSIS_TIMEOUT_SECONDS), suppress(AcmeManagerError):
         _, responder = deps.issuers.resolve_challenges(ordered)
         if responder in BUILTIN_RESPONDERS:
-            await map_concurrently(check_name, ordered.identifiers, max_concurrency=_MAX_CONCURRENT_PROBES)
+            await map_concurrently(check_name, ordered.issued_identifiers, max_concurrency=_MAX_CONCURRENT_PROBES)
     current = deps.state.certificates.get(ordered.key)
     findings.sort(key=lambda finding: finding.names)
     explained = findings if current is None else await responders.explain(current, findings)
@@ -62,5 +62,5 @@ async def add_http01_diagnosis(
                 error.args = (f"{str(error).removesuffix('.')}. {responder_sentence}",)
             return
     reached_count = sum(bool(finding.ok) for finding in explained)
-    if reached_count == len(ordered.identifiers) and is_wrong_response_problem(error.problem):
+    if reached_count == len(ordered.issued_identifiers) and is_wrong_response_problem(error.problem):
         error.runbook_key = _ROUTE_WORKS_KEY

@@ -56,6 +56,7 @@ from acme_manager.domain.renewal.plan import (
 )
 from acme_manager.server.services.certificates.actions import CertificateService
 from acme_manager.server.services.limits.ca_budgets import CaRateLimitBudgets
+from acme_manager.server.services.orders.omitted_names import OmittedNames
 from acme_manager.server.services.renewal.ari import AriPoller
 from acme_manager.server.services.renewal.plans import RenewalPlanner
 from acme_manager.server.services.runtime.queues import DelayQueue, IssuerPriorityQueue, KeyBacklog
@@ -125,6 +126,7 @@ class RenewalScheduler:
     _is_awaiting_crl: Callable[[str], bool]  # called with a certificate's key
     _certificates: CertificateService
     _budgets: CaRateLimitBudgets
+    _omitted_names: OmittedNames
     _settings: Settings
     _clock: Clock
     _metrics: RenewalMetrics
@@ -351,7 +353,8 @@ class RenewalScheduler:
                 await trio.lowlevel.checkpoint()
                 continue
             try:
-                order = self._state.describe_order_for_rate_limits(issuer, certificate.identifiers, certificate, now)
+                names = self._omitted_names.list_indispensable_identifiers(certificate)
+                order = self._state.describe_order_for_rate_limits(issuer, names, certificate, now)
                 seconds, limit = self._rate_limit_delay(certificate, order, now)
             except AcmeManagerError as error:  # names that can't be ordered, in a record of another program
                 self._record_failure(certificate, error)
@@ -464,6 +467,10 @@ class RenewalScheduler:
         previous = self._state.get_renewal_state(certificate)
         cause = classify_issuance_error(error)
         state = record_renewal_failure(previous, certificate, cause, self._clock.now())
+        situation = self._omitted_names.find_situation(certificate)
+        latest_retry_at = situation.find_latest_retry_time() if situation else None
+        if latest_retry_at is not None and state.retry_at is not None:
+            state = replace(state, retry_at=min(state.retry_at, latest_retry_at))
         self._metrics.count_failure(self._state.get_renewal_issuer(certificate), cause)
         level = logging.INFO
         event = "renewal failed"

@@ -19,6 +19,7 @@ from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.domain.renewal.renewal_tests import TEST_INTERVAL, RenewalTestResult, compute_next_test_time
 from acme_manager.server.dns.preflight import HostedZoneCache
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
+from acme_manager.server.services.orders.omitted_names import OmittedNames
 from acme_manager.server.services.preflight.request import SharedAnswers
 from acme_manager.server.services.preflight.results import RenewalTestResults
 from acme_manager.server.services.renewal.plans import RenewalPlanner
@@ -29,6 +30,7 @@ _log = structlog.get_logger(__name__)
 
 RUN_INTERVAL_SECONDS = 120.0
 _SETTLING_TIME = timedelta(minutes=10)  # after a node's start and after an issuance, when much else is going on
+_AWAITED_NAME_INTERVAL = timedelta(minutes=20)  # leaves time to order and deploy a returning name within an hour
 _MAX_CONCURRENT_TESTS = 8
 _MIN_TESTS_PER_RUN = 100
 _CATCH_UP_FACTOR = 3  # a backlog is worked off at this multiple of the usual rate
@@ -46,6 +48,7 @@ class RenewalTester:
     results: RenewalTestResults
     reports: HostReportRegistry
     plans: RenewalPlanner
+    omitted_names: OmittedNames
     _started_at: datetime = attrs.field(init=False)
     _site_digests: dict[str, int] = attrs.field(factory=dict, init=False)  # by host key
     _keys_with_changed_sites: set[str] = attrs.field(factory=set, init=False)
@@ -108,7 +111,8 @@ class RenewalTester:
             is_current = result is not None and self._is_current(certificate, result, now)
             if (is_current and not is_new and not has_changed) or not self._is_ready(certificate, now):
                 continue
-            if has_changed or (result is not None and any(failure.is_credible for failure in result.failures)):
+            is_failing = result is not None and any(failure.is_credible for failure in result.failures)
+            if has_changed or is_failing or certificate.missing_names:
                 urgent.append(certificate)
             else:
                 routine.append(certificate)
@@ -119,6 +123,9 @@ class RenewalTester:
         """Return True until the next test is due. A result from the future was recorded with a clock that was ahead."""
         is_unproven = self.results.has_unproven_challenge(certificate)
         next_test_at = compute_next_test_time(certificate.key, result, has_unproven_challenge=is_unproven)
+        situation = self.omitted_names.find_situation(certificate)
+        if situation is not None and situation.awaits_names:
+            next_test_at = min(next_test_at, result.tested_at + _AWAITED_NAME_INTERVAL)
         return result.tested_at <= now < next_test_at
 
     def _has_failed_validation(self, certificate: Certificate, since: datetime, now: datetime) -> bool:
@@ -140,9 +147,12 @@ def schedule_renewal_tests(
     results: RenewalTestResults,
     reports: HostReportRegistry,
     plans: RenewalPlanner,
+    omitted_names: OmittedNames,
 ) -> RenewalTester:
     """Create the tester, and register its worker on the leader."""
-    tester = RenewalTester(deps=deps, run_test=run_test, results=results, reports=reports, plans=plans)
+    tester = RenewalTester(
+        deps=deps, run_test=run_test, results=results, reports=reports, plans=plans, omitted_names=omitted_names
+    )
     reports.add_host_listener(tester.note_host_report)
     wakeup = WakeupEvent()
     deps.tasks.recheck_triggers.append(wakeup)

@@ -6,10 +6,10 @@ from functools import partial
 
 import attrs
 
-from acme_manager.server.services.certificate_store.store import CertificateStore
 from acme_manager.server.services.certificate_store.versions import RevokedSerials
 from acme_manager.server.services.certificates.actions import CertificateService
 from acme_manager.server.services.limits.ca_budgets import CaRateLimitBudgets
+from acme_manager.server.services.orders.wiring import OrderServices
 from acme_manager.server.services.renewal.ari import AriPoller, record_moved_window
 from acme_manager.server.services.renewal.crls import CrlRevocationChecker, RevocationTimeReader
 from acme_manager.server.services.renewal.plans import RenewalPlanner
@@ -30,7 +30,7 @@ class RenewalServices:
 def build_renewal_services(
     deps: NodeDeps,
     certificates: CertificateService,
-    store: CertificateStore,
+    orders: OrderServices,
     revoked: RevokedSerials,
     budgets: CaRateLimitBudgets,
     read_revocation_time: RevocationTimeReader,
@@ -52,11 +52,16 @@ def build_renewal_services(
         state=state,
         plans=plans,
         ari=AriPoller(
-            state, store, deps.issuers, clock, partial(record_moved_window, deps.ring, clock, metrics.windows_moved)
+            state,
+            orders.store,
+            deps.issuers,
+            clock,
+            partial(record_moved_window, deps.ring, clock, metrics.windows_moved),
         ),
         is_awaiting_crl=crl_worker.is_awaiting_crl,
         certificates=certificates,
         budgets=budgets,
+        omitted_names=orders.omitted_names,
         settings=settings,
         clock=clock,
         metrics=metrics,

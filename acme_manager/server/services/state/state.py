@@ -175,7 +175,7 @@ class ClusterState:
         ari = self.get_renewal_state(existing).ari
         return PlannedOrder(
             identifiers=names,
-            renewal=set(names) == set(existing.identifiers),
+            renewal=set(names) == set(existing.issued_identifiers),
             ari=ari is not None and ari.contains(at),
             expires=expires,
         )

@@ -40,6 +40,7 @@ from acme_manager.server.services.monitoring.alerts.system import (
 )
 from acme_manager.server.services.monitoring.catalogue.catalogue import CertificateCatalogue
 from acme_manager.server.services.monitoring.catalogue.row import CatalogueRow
+from acme_manager.server.services.orders.omitted_names import OmittedNames
 from acme_manager.server.services.preflight.results import RenewalTestResults
 from acme_manager.server.services.revocation.status import RevocationStatuses
 from acme_manager.server.services.runtime.dependencies import NodeDeps
@@ -62,6 +63,7 @@ class ProblemSources:
     tlsa: TlsaMonitor
     renewal_tests: RenewalTestResults
     failed_renewal_tests: FailedRenewalTests
+    omitted_names: OmittedNames
     endpoints: EndpointRegistry
     discovery: DiscoveryInventory
     discovered_expiry: DiscoveredExpiryMonitor

@@ -102,6 +102,7 @@ def build_alert_services(  # noqa: PLR0913, PLR0917 one parameter for each sourc
         plans=core.renewal.plans,
         dns_status=core.orders.dns_status,
         reports=core.host_reports,
+        omitted_names=core.orders.omitted_names,
     )
     alerts = AlertCollector(
         deps=deps,
@@ -114,6 +115,7 @@ def build_alert_services(  # noqa: PLR0913, PLR0917 one parameter for each sourc
         tlsa=tlsa,
         renewal_tests=core.orders.renewal_tests,
         failed_renewal_tests=failed_renewal_tests,
+        omitted_names=core.orders.omitted_names,
         endpoints=endpoints,
         acme_clients=acme_clients,
         discovery=discovery,

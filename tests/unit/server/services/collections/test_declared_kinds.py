@@ -110,6 +110,7 @@ def test_only_listed_modules_read_a_table_without_checking_that_it_is_loaded() -
         "server/services/issuers/dns_status.py",
         "server/services/limits/order_limits.py",
         "server/services/monitoring/notifications/silences.py",
+        "server/services/orders/omitted_names.py",  # without a history, no name is left out
         "server/services/preflight/results.py",
         "server/services/runtime/follow_ups.py",
         "server/services/runtime/identities.py",

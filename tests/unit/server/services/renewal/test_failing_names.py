@@ -9,6 +9,8 @@ import pytest
 
 from acme_manager.common.config.model import CommonConfig
 from acme_manager.domain.hosts.sites import SYNC_COMMAND, ReportedSite, SiteStatus
+from acme_manager.domain.renewal.plan import get_validity_period
+from acme_manager.domain.times import format_utc_time
 from tests.support.advice import lists_possibilities
 from tests.unit.server.services.harness import ALICE, certificate_params
 from tests.unit.server.services.monitoring.alerts.receivers import compute_notified_alerts
@@ -55,7 +57,7 @@ def fail_due_renewal(world, sites, **failure):
 async def test_every_interface_names_the_departed_customer_and_the_step_on_the_host(addresses, sites, step):
     async with open_world() as world:
         await lose_name(world, WWW, addresses, sites)
-        expiry = world.host.certificate.expires[:10]
+        deadline = format_utc_time(get_validity_period(world.host.certificate).end - 3 * DAY)
         for has_renewal_failed in (False, True):
             if has_renewal_failed:
                 fail_due_renewal(world, sites)
@@ -74,11 +76,13 @@ async def test_every_interface_names_the_departed_customer_and_the_step_on_the_h
                 (await browser.get(notified.page)).text,
             ]
             for text in texts:
-                assert f"serves {DOMAIN}, and expires on {expiry}" in text
+                assert f"serves {DOMAIN}. " in text
+                assert f"the certificate is renewed without {WWW}." in text
                 assert step in text
                 assert PRUNE.strip("`") in text
                 assert "--remove-domain" not in text
                 assert "Edit button" not in text
+            assert f"on {deadline}," in notified.detail
             assert not lists_possibilities(notified.detail)
             assert alert["runbook"] in texts[2]
 

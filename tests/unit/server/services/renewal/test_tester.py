@@ -102,7 +102,7 @@ async def test_advice_depends_on_who_answers(world, records, answer, runbook_key
     (alert,) = await world.wait_for_alerts()
     assert get_runbook_entry(runbook_key).title in alert.detail
     assert first_advice in f"{alert.steps[0].text} {alert.steps[0].command}"
-    assert (alert.by is None) == (len(records) == 2)
+    assert (alert.by is None) == (runbook_key in {"name moved", "no address"})  # no visitor of the host is affected
     assert bool(alert.action) == ("--remove-domain" in first_advice)
 
 

@@ -91,7 +91,8 @@ class World:
 
 
 @asynccontextmanager
-async def open_world(**options):
+async def open_empty_world(**options):
+    """Yield a world without a certificate, whose host can only run the CLI."""
     clock = MovableClock()
     dns = MemoryLookup({f"{name} A": [HOST] for name in (DOMAIN, WWW)}, ["example.com"])
     answers = {HOST: WORKS}
@@ -105,7 +106,13 @@ async def open_world(**options):
         mock.patch("acme_manager.server.http01.ca_request._find_route_error", return_value=None),
     ):
         async with open_api(clock=clock, lookup=dns, **options) as api:
-            await api.harness.certificates.request(ALICE, certificate_params(domain=DOMAIN, san=WWW))
-            host = await enroll_host(api, clock, "web1")
-            host.report([SHOP])
-            yield World(api, clock, dns, answers, host)
+            yield World(api, clock, dns, answers, SiteHost(api, clock, "web1", ""))
+
+
+@asynccontextmanager
+async def open_world(**options):
+    async with open_empty_world(**options) as world:
+        await world.api.harness.certificates.request(ALICE, certificate_params(domain=DOMAIN, san=WWW))
+        host = await enroll_host(world.api, world.clock, "web1")
+        host.report([SHOP])
+        yield attrs.evolve(world, host=host)

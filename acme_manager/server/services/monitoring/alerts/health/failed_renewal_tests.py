@@ -26,6 +26,7 @@ from acme_manager.domain.orders.validation_advice import (
     CLOSED_PORT_FAULTS,
     LOST_NAME_FAULTS,
     Http01Fault,
+    PlannedOmission,
     ValidationDiagnosis,
     build_validation_steps,
     describe_other_names,
@@ -39,12 +40,15 @@ from acme_manager.domain.text.sentences import format_as_sentence
 from acme_manager.server.services.hosts.name_lookup import collect_sites_by_host
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.server.services.issuers.dns_status import DnsStatusRecords
+from acme_manager.server.services.orders.omitted_names import OmittedNames
 from acme_manager.server.services.preflight.results import RenewalTestResults
 from acme_manager.server.services.renewal.plans import RenewalPlanner
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
 _RUNBOOK_KEY = "renewal test"
 _UNSPECIFIC_VALIDATION_KEYS = frozenset({CHALLENGE, "CA lookup"})  # the CA's error doesn't say what to fix
+
+_CHECKS_BEFORE_VALIDATION = frozenset({"dns-01"})  # such a fault ends an order before the CA can reject a name
 
 
 class PredictedFailure(msgspec.Struct, ProblemFacts, frozen=True):
@@ -81,6 +85,7 @@ class FailedRenewalTests:
     plans: RenewalPlanner
     dns_status: DnsStatusRecords
     reports: HostReportRegistry
+    omitted_names: OmittedNames
 
     def watch_changes(self, listener: Callable[[str], None]) -> AbstractContextManager[None]:
         """Call `listener` with the key of each certificate whose result changes, while the block runs."""
@@ -107,7 +112,7 @@ class FailedRenewalTests:
         plan = self.plans.plan_renewal_or_none(certificate, now)
         if plan is None or self.deps.renewability.evaluate(certificate).blocker is not None:
             return []  # the certificate's status already says why there will be no renewal
-        names = {name for identifier in certificate.identifiers for name in (str(identifier), identifier.base)}
+        names = {name for identifier in certificate.issued_identifiers for name in (str(identifier), identifier.base)}
         failures = (
             failure
             for failure in result.failures
@@ -136,9 +141,14 @@ class FailedRenewalTests:
             is_specific = runbook_key in _UNSPECIFIC_VALIDATION_KEYS and failure.runbook_key in set(Http01Fault)
             if is_specific or _get_cause(failure) == runbook_key:
                 return self._diagnose(certificate, failure)
+        names = [str(identifier) for identifier in certificate.issued_identifiers]
+        situation = self.omitted_names.find_situation(certificate)
+        announced_names = situation.announced_names if situation else frozenset[str]()
+        if not announced_names.isdisjoint(find_names_in_error(error)):
+            rejected_names = [name for name in names if name in announced_names]
+            return self._build_diagnosis(certificate, runbook_key, rejected_names, hosts=())
         if runbook_key not in _UNSPECIFIC_VALIDATION_KEYS | set(Http01Fault):
             return None
-        names = [str(identifier) for identifier in certificate.identifiers]
         if len(names) > 1:
             names = list(set(names).intersection(find_names_in_error(error)))
         if len(names) != 1:  # a second name may only be the target of a redirect
@@ -148,10 +158,12 @@ class FailedRenewalTests:
     def _diagnose(self, certificate: Certificate, failure: FailedCheck) -> ValidationDiagnosis:
         names = [
             str(identifier)
-            for identifier in certificate.identifiers
+            for identifier in certificate.issued_identifiers
             if str(identifier) in failure.names or (failure.check != HTTP01_CHECK and identifier.base in failure.names)
         ]
         diagnosis = self._build_diagnosis(certificate, failure.runbook_key, names or failure.names, failure.hosts)
+        if failure.check in _CHECKS_BEFORE_VALIDATION:
+            diagnosis = replace(diagnosis, omission=None)
         return (
             diagnosis
             if diagnosis.steps
@@ -166,13 +178,34 @@ class FailedRenewalTests:
             host for host, sites in sites_by_host.items() if any(set(names).intersection(site.names) for site in sites)
         ]
         has_entry = find_runbook_entry(runbook_key) is not None  # a later release may have recorded an unknown key
+        other_names = tuple(name for name in map(str, certificate.issued_identifiers) if name not in names)
+        removed_names = list(names)
+        if not other_names and runbook_key in LOST_NAME_FAULTS:  # the step removes the whole certificate
+            removed_names += map(str, certificate.missing_identifiers)
         return ValidationDiagnosis(
             runbook_key=runbook_key if has_entry else "",
             names=tuple(names),
             hosts=tuple(hosts or serving_hosts or sites_by_host),
-            other_names=tuple(name for name in map(str, certificate.identifiers) if name not in names),
-            steps=build_validation_steps(runbook_key, certificate, names, hosts, sites_by_host) if has_entry else (),
+            other_names=other_names,
+            steps=build_validation_steps(runbook_key, certificate, removed_names, hosts, sites_by_host)
+            if has_entry
+            else (),
+            omission=self._plan_omission(certificate, names) if other_names else None,
         )
+
+    def _plan_omission(self, certificate: Certificate, failing_names: Sequence[str]) -> PlannedOmission | None:
+        """Return the failing names, and the other rejected names, with the date from which they are left out."""
+        if not self.omitted_names.can_omit_names(certificate):
+            return None
+        situation = self.omitted_names.build_situation(certificate)
+        omitted_names = situation.announced_names.union(failing_names)
+        has_working_name = any(
+            not situation.history.get(name).fails_tests for name in situation.issued_names - omitted_names
+        )
+        if situation.deadline is None or situation.is_withdrawn or not has_working_name:
+            return None
+        names = tuple(name for name in map(str, certificate.issued_identifiers) if name in omitted_names)
+        return PlannedOmission(names, situation.deadline)
 
 
 def _get_cause(failure: FailedCheck) -> str:
@@ -193,7 +226,7 @@ def _build_problem(certificate: Certificate, facts: PredictedFailure, now: datet
     cause = _get_cause(facts.failure)
     # If all names have left, the expiry probably affects nobody. Endpoint checks notice if it does.
     is_abandoned = cause in LOST_NAME_FAULTS and not facts.diagnosis.other_names
-    outage_at = None if is_abandoned else facts.expires_at
+    outage_at = None if is_abandoned or facts.diagnosis.avoids_outage else facts.expires_at
     ref = Ref(kind=ObjectKind.CERTIFICATE, name=certificate.key, owner=certificate.owner)
     shared_cause = _identify_shared_cause(facts.failure)
     return Problem(

@@ -34,6 +34,7 @@ from acme_manager.server.services.monitoring.alerts.rules.key_holder_alerts impo
     find_unanswered_csr_requests,
 )
 from acme_manager.server.services.monitoring.alerts.rules.loss_alerts import find_lost_credentials, find_lost_names
+from acme_manager.server.services.monitoring.alerts.rules.missing_name_alerts import find_missing_names
 from acme_manager.server.services.monitoring.alerts.rules.operation_alerts import find_paused_operations
 from acme_manager.server.services.monitoring.alerts.rules.proposal_alerts import find_waiting_proposals
 from acme_manager.server.services.monitoring.alerts.rules.rate_limit_alerts import (
@@ -105,6 +106,7 @@ RULES: Sequence[Rule] = (
     Rule(
         "renewal tests", find_failed_renewal_tests, reasons=lambda sources: sources.failed_renewal_tests, is_large=True
     ),
+    Rule("missing names", find_missing_names, is_large=True),
     Rule("names at other hosts", find_taken_names, is_large=True),
     Rule("discovered certificates", find_discovered_certificates, Effect.UNMANAGED_HEALTH, is_large=True),
     Rule("approval requests", find_approval_requests, is_large=True),

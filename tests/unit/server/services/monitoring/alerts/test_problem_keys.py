@@ -80,6 +80,7 @@ RELEASED_KEYS = {
     "renewal loop … …",
     "renewal test … …",
     "renewal test … … at …",
+    "missing names …",
     "name at other host …",
     "reserved owner …",
     "restart",
