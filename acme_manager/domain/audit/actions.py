@@ -252,7 +252,7 @@ AUDIT_ACTIONS: Mapping[str, AuditActionDescription] = {
     "host.sync": AuditActionDescription(
         "Requested certificate changes for the sites of a host",
         "name of the host",
-        "the migration's ID, the issuer, the names, the UIDs of removed certificates, and whether automatic",
+        "`automatic` for automatic sync, the migration's ID, the issuer, the names, and removed certificates",
     ),
     "host.change_site": AuditActionDescription(
         "Changed a site automatically", "name of the host", "`repair` or `redirect`, and the names"

@@ -155,7 +155,7 @@ def compute_order_delay(
     """
     if not ledger and not reserved:
         return timedelta(), ""
-    buckets = _list_checked_buckets(limits, order)
+    buckets = list_checked_buckets(limits, order)
     compute_delay = partial(
         compute_batch_delay,
         limits,
@@ -222,7 +222,7 @@ def list_paused_buckets(
     """Return the buckets of an order for which the CA's own retry time still applies."""
     return [
         bucket
-        for bucket in _list_checked_buckets(limits, order)
+        for bucket in list_checked_buckets(limits, order)
         if _compute_pause_left(ledger, bucket, order.expires, now) > timedelta()
         and not _is_pause_estimated(ledger, bucket)
     ]
@@ -310,7 +310,7 @@ def iter_buckets_for_names(kind: RateLimitKind, identifiers: Iterable[Identifier
             yield from dict.fromkeys(RateLimitBucket(kind, identifier.base) for identifier in identifiers)
 
 
-def _list_checked_buckets(limits: CaRateLimits, order: PlannedOrder) -> list[RateLimitBucket]:
+def list_checked_buckets(limits: CaRateLimits, order: PlannedOrder) -> list[RateLimitBucket]:
     """Return the buckets that the CA checks before it accepts an order. Blocked names are blocked for renewals too."""
     blocking = list(iter_buckets_for_names(RateLimitKind.CONSECUTIVE_FAILURES, order.identifiers))
     if _is_exempt_by_ari(limits, order):

@@ -127,16 +127,18 @@ async def submit_sync(enrolled: EnrollingHost, params: SyncParams) -> Migration:
                 source=describe_client_address(),
                 secret_hash=hash_secret(params.secret),
             )
-            _describe_request(migration, removed_uids)
+            _describe_request(migration, removed_uids, is_automatic=params.is_automatic)
             await migrations.store.make_room_for_sync(host.token.id)
             if params.uses_permission:
                 migration = await _confirm_with_permission(migration, host, removed_uids)
+                if params.is_automatic:
+                    migrations.automatic_budget.admit(migration)
             else:
                 migration = await _prepare_for_person(migration, host)
             await migrations.store.save_new(migration)
         else:
             _require_same_request(stored, enrolled.token, params, proposal, removed_uids)
-            _describe_request(stored, removed_uids)
+            _describe_request(stored, removed_uids, is_automatic=params.is_automatic)
             migration = stored
         if not all(removal.is_done for removal in migration.removals):
             migration = await migrations.store.save(await migrations.removals.carry_out(migration, enrolled))
@@ -145,10 +147,10 @@ async def submit_sync(enrolled: EnrollingHost, params: SyncParams) -> Migration:
     return migration
 
 
-def _describe_request(migration: Migration, removed_uids: Sequence[str]) -> None:
+def _describe_request(migration: Migration, removed_uids: Sequence[str], *, is_automatic: bool) -> None:
     name_lists = [proposed.names for proposed in migration.proposal.certificates]
     details = [describe_for_audit(migration, name_lists), *(f"removed {uid}" for uid in removed_uids)]
-    current_request().audit_detail = "; ".join(details)
+    current_request().audit_detail = "; ".join(["automatic", *details] if is_automatic else details)
 
 
 def _require_same_request(

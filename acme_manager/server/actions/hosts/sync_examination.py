@@ -51,6 +51,8 @@ async def examine_sync(token: Token, params: SyncExaminationParams) -> SyncExami
         else:
             risk = risks.get(proposed.key, "")
             certificates[proposed.key] = await _examine_new_certificate(host, draft, proposed, coverages, risk)
+    if params.is_automatic:
+        certificates |= _refuse_beyond_budget(draft, certificates)
     return SyncExamination(
         owner=draft.owner,
         issuer=draft.issuer,
@@ -58,6 +60,17 @@ async def examine_sync(token: Token, params: SyncExaminationParams) -> SyncExami
         certificates=certificates,
         removals={uid: await migrations.removals.examine(host, uid) for uid in removed_uids},
     )
+
+
+def _refuse_beyond_budget(draft: Migration, examined: dict[str, ExaminedCertificate]) -> dict[str, ExaminedCertificate]:
+    """Return the certificates that automatic sync may not order yet. A person's confirmation may use the reserve."""
+    permitted = (
+        proposed
+        for proposed in draft.proposal.certificates
+        if not (examined[proposed.key].refusal or examined[proposed.key].confirmation_reason)
+    )
+    refusals = current_services().features.migrations.automatic_budget.find_refusals(draft, permitted)
+    return {key: replace(examined[key], refusal=str(refusal)) for key, refusal in refusals.items()}
 
 
 def _get_host_name(token: Token) -> str:

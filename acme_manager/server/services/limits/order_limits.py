@@ -240,6 +240,14 @@ class OrderRateLimiter:
         usage = self._counts.table.get(CertificateId(owner).key)
         return 0 if usage is None or usage.is_expired(_WEEK_SECONDS, self._clock.now()) else usage.request_count
 
+    def get_week_end(self, owner: str) -> datetime:
+        """Return when the present week of the limit for an owner's team ends, or a week that starts now."""
+        now = self._clock.now()
+        usage = self._counts.table.get(CertificateId(owner).key)
+        if usage is None or usage.is_expired(_WEEK_SECONDS, now):
+            return now + timedelta(seconds=_WEEK_SECONDS)
+        return usage.end(_WEEK_SECONDS)
+
     def list(self, access: CertificateAccessFilter = ALL_CERTIFICATES) -> Sequence[Usage]:
         """Return the counts for visible certificates, sorted by key."""
         table = self._counts.table

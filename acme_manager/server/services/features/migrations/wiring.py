@@ -8,6 +8,7 @@ from acme_manager.server.services.access.wiring import AccessServices
 from acme_manager.server.services.core import CoreServices
 from acme_manager.server.services.deployments.collector import MonitoredEndpoints
 from acme_manager.server.services.features.dane.tlsa_monitor import TlsaMonitor
+from acme_manager.server.services.features.migrations.automatic_budget import AutomaticSyncBudget
 from acme_manager.server.services.features.migrations.changes import MigrationChangeFinder
 from acme_manager.server.services.features.migrations.grants import MigrationGrants
 from acme_manager.server.services.features.migrations.key_moves import KeyMoves
@@ -44,6 +45,7 @@ class MigrationServices:
     removals: SyncRemovals
     waiting: WaitingProposals
     key_moves: KeyMoves
+    automatic_budget: AutomaticSyncBudget
 
 
 def build_migration_services(  # noqa: PLR0913 one parameter for each dependency
@@ -152,7 +154,10 @@ def build_migration_services(  # noqa: PLR0913 one parameter for each dependency
         token_users=core.token_users,
         sync_rules=sync_rules,
     )
+    automatic_budget = AutomaticSyncBudget(deps, core.limits)
+    store.add_listener(automatic_budget.release_ended_orders)
     return MigrationServices(
+        automatic_budget=automatic_budget,
         key_moves=key_moves,
         waiting=waiting,
         changes=changes,

@@ -103,10 +103,12 @@ class SyncingHost:
         token = (await self.post("/sync/challenge"))["token"]
         await self.post("/sync/verification", token=token, names=names)
 
-    async def examine(self, *certificates, removed=()):
-        return await self.post("/sync/examination", proposal=build_proposal(certificates), removed_uids=removed)
+    async def examine(self, *certificates, removed=(), **fields):
+        return await self.post(
+            "/sync/examination", proposal=build_proposal(certificates), removed_uids=removed, **fields
+        )
 
-    async def submit(self, *certificates, removed=(), uses_permission=True, expect=200, id="") -> Sync:
+    async def submit(self, *certificates, removed=(), uses_permission=True, expect=200, id="", **fields) -> Sync:
         sync = Sync(self.api.client, id or secrets.token_hex(16), name=self.name, bearer=self.bearer)
         sync.status = await self.post(
             "/sync",
@@ -117,6 +119,7 @@ class SyncingHost:
             proposal=build_proposal(certificates),
             removed_uids=removed,
             uses_permission=uses_permission,
+            **fields,
         )
         return sync
 
