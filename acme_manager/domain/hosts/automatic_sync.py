@@ -10,6 +10,7 @@ import attrs
 from acme_manager.domain.hosts.sites import SYNC_COMMAND, ReportedSite, SiteStatus
 
 AUTOMATIC_SYNC_COMMAND = f"{SYNC_COMMAND} --automatic"
+AUTOMATIC_SYNC_SETUP_FLAG = "--automatic-sync"  # of an install command, where the person who runs it can see it
 MAX_PENDING_RELOADS = 10
 MAX_PENDING_NAMES = 500
 MAX_REPORTED_CHANGES = 50

@@ -247,6 +247,7 @@ def show_host(session: Session, name: str, owner: str | None) -> None:
     acme-manager host add
     acme-manager host add --domain example.com,www.example.com --domain shop.example.com
     acme-manager host add --allow-sync --unattended
+    acme-manager host add --automatic-sync --unattended
     acme-manager host add www.example.com
     acme-manager host add www.example.com --target container
     acme-manager host add --target openvpn --issuer private-client
@@ -281,6 +282,11 @@ def show_host(session: Session, name: str, owner: str | None) -> None:
 @click.option("--unattended", is_flag=True, help="Print a command that asks no questions.")
 @allow_sync_option("Default: a question on a terminal, otherwise no.")
 @click.option(
+    "--automatic-sync",
+    is_flag=True,
+    help="Print a command that turns on automatic sync without a question. Implies --allow-sync.",
+)
+@click.option(
     "--server-keys",
     is_flag=True,
     help="Generate the host's keys on the server, also in later syncs. The hosts of a pool then share certificates.",
@@ -304,7 +310,8 @@ def add_host(
     """
     names = migration.read_given_names(selection.pop("names"), selection.pop("names_file"))
     wait = selection.pop("wait")
-    allow_sync = selection.pop("allow_sync")
+    automatic_sync = selection.pop("automatic_sync")
+    allow_sync = _imply_sync_permission(selection.pop("allow_sync"), target, automatic_sync=automatic_sync)
     issuers = selection.pop("issuers")
     server_keys = selection.pop("server_keys")
     if server_keys and (selection["certificate"] is not None or target is not None):
@@ -335,15 +342,28 @@ def add_host(
         request = {"owner": selection["owner"], "issuer": selection["issuer"], "names": names}
         if decide_sync_permission(session, allow_sync, unattended=unattended, **request):
             request["allow_sync"] = True
-        if server_keys:
-            request["server_keys"] = True
+        options = {"automatic_sync": automatic_sync, "server_keys": server_keys}
+        request |= {name: True for name, is_set in options.items() if is_set}  # a server of 0.6.0 refuses these fields
         migration.start_migration(session, request, unattended=unattended, wait=wait)
         return
     if names or wait is not None:
         raise InvalidInput(
             "--domain, --domain-file and --wait apply only without a certificate", "Omit these options, or CERTIFICATE."
         )
-    _add_host_to_certificate(session, target, unattended, confirmed_addresses, allow_sync, **selection)
+    _add_host_to_certificate(
+        session, target, unattended, confirmed_addresses, allow_sync, automatic_sync=automatic_sync, **selection
+    )
+
+
+def _imply_sync_permission(allow_sync: bool | None, target: str | None, *, automatic_sync: bool) -> bool | None:
+    """Return the value of --allow-sync, which --automatic-sync implies. Raises InvalidInput for a contradiction."""
+    if not automatic_sync:
+        return allow_sync
+    if allow_sync is False:
+        raise InvalidInput("--automatic-sync implies --allow-sync", "Omit --automatic-sync or --no-allow-sync.")
+    if target not in {None, _WEB_SERVER_TARGET}:
+        raise InvalidInput("--automatic-sync applies only to a web server", "Omit --automatic-sync or --target.")
+    return True
 
 
 def _add_trust_target(
@@ -379,11 +399,18 @@ def _add_host_to_certificate(
     unattended: bool,
     confirmed_addresses: tuple[str, ...],
     allow_sync: bool | None,
+    *,
+    automatic_sync: bool,
     **selection: Any,
 ) -> None:
     client = session.admin_client
     reference = find_certificate(client, **selection)
-    if target is None and can_prompt() and is_terminal(sys.stdout) and not (unattended or session.json):
+    if (
+        target is None
+        and can_prompt()
+        and is_terminal(sys.stdout)
+        and not (unattended or automatic_sync or session.json)
+    ):
         target = ask_for_target(client)
     body = reference.body
     place = "the host"
@@ -410,7 +437,7 @@ def _add_host_to_certificate(
             session, allow_sync, unattended=unattended, owner=reference.owner, certificate_id=reference.id
         )
     if allow_sync:
-        body = {**body, "allow_sync": True}
+        body = {**body, "automatic_sync" if automatic_sync else "allow_sync": True}
     enrollment = client.request("POST", "/enrollments", query={"owner": reference.owner}, body=body).json()
     _print_install_command(session, enrollment, place, unattended=unattended)
 

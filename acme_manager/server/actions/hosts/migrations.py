@@ -13,6 +13,7 @@ from acme_manager.common.util.concurrency import map_concurrently
 from acme_manager.domain.access.invitation_code import InvitationCode
 from acme_manager.domain.access.token import Scope, Token, hash_secret, secret_matches_hash
 from acme_manager.domain.certificates.certificate import SERVER_OWNER
+from acme_manager.domain.hosts.automatic_sync import AUTOMATIC_SYNC_SETUP_FLAG
 from acme_manager.domain.hosts.machine_id import is_same_machine
 from acme_manager.domain.hosts.migration import (
     HostProposal,
@@ -61,6 +62,7 @@ class MigrationParams:
     - `names`: confirms certificates in advance. Each element has the comma-separated names of one certificate, and
       the host gets no other certificate.
     - `allow_sync`: let the host get further certificates for the names that it answers for, without a confirmation.
+    - `automatic_sync`: add `--automatic-sync` to the install command. Implies `allow_sync`.
     - `server_keys`: the server generates the keys of the host's certificates, also in later syncs. Hosts with the
       same names then share their certificates.
     """
@@ -69,6 +71,7 @@ class MigrationParams:
     issuer: str = ""
     names: tuple[str, ...] = ()
     allow_sync: bool = False
+    automatic_sync: bool = False
     server_keys: bool = False
 
 
@@ -126,7 +129,7 @@ async def create_migration(viewer: Viewer, params: MigrationParams) -> Migration
     request.set_audit_subject(build_new_host_subject(owner))
     given_names = parse_given_names(params.names)
     code = InvitationCode.generate()
-    command = build_install_command(code, ())
+    command = build_install_command(code, [AUTOMATIC_SYNC_SETUP_FLAG] if params.automatic_sync else [])
     migration = Migration(
         id=code.host_id,
         owner=owner,
@@ -141,7 +144,7 @@ async def create_migration(viewer: Viewer, params: MigrationParams) -> Migration
     request.audit_detail = describe_for_audit(migration, given_names)
     if params.server_keys:
         request.audit_detail += "; server keys"
-    if params.allow_sync:
+    if params.allow_sync or params.automatic_sync:
         caller = viewer.get_acting_token(owner)
         permission = services.hosts.sync_permissions.build_permission(caller, migration.issuer, viewer.origin)
         migration = replace(migration, sync_permission=permission)

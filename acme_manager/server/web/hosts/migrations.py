@@ -45,6 +45,7 @@ class WholeHostForm(msgspec.Struct, frozen=True, kw_only=True):
     issuer: str
     names: str
     allow_sync: bool
+    automatic_sync: bool
     offers_server_keys: bool
     server_keys: bool
 
@@ -60,6 +61,7 @@ async def build_whole_host_form(viewer: Viewer, form: Form, *, is_submitted: boo
         issuer=form["issuer"] or await choose_migration_issuer(viewer, choices),
         names=form["names"],
         allow_sync=form.is_checked("allow_sync") or not is_submitted,
+        automatic_sync=form.is_checked("automatic_sync"),
         offers_server_keys=choices.server_keys,
         server_keys=form.is_checked("server_keys"),
     )
@@ -92,6 +94,7 @@ async def submit_create_migration() -> Response:
         issuer=form["issuer"],
         names=names,
         allow_sync=allow_sync,
+        automatic_sync=form.is_checked("automatic_sync"),
         server_keys=form.is_checked("server_keys"),
     )
     try:

@@ -43,7 +43,9 @@ def _iter_causes(fault: HostFault, status: AutomaticSyncStatus) -> Iterator[str]
 def _iter_details(status: AutomaticSyncStatus, state: PendingNameState) -> Iterator[str]:
     names_by_detail = defaultdict[str, list[str]](list)
     for name in status.list_names(state):
-        if name.reported.detail:
-            names_by_detail[name.reported.detail].append(name.reported.name)
+        # A detail can quote the answer of a web server, which must not become a command.
+        detail = name.reported.detail.replace("`", "'")
+        if detail:
+            names_by_detail[detail].append(name.reported.name)
     for detail, names in names_by_detail.items():
         yield f"{format_truncated_name_list(names)}: {detail}"

@@ -20,5 +20,6 @@ agent_allow_certificate_removal: false
 agent_site_names: []
 agent_site_tasks: ""
 agent_prune_sites: false
+agent_automatic_sync: null
 agent_issuer: ""
 agent_server_keys: false

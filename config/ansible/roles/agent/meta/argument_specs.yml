@@ -123,6 +123,12 @@ argument_specs:
         description: For the entry point C(sites), also drop the names and certificates of removed sites.
         type: bool
         default: false
+      agent_automatic_sync:
+        description: >-
+          For the entry point C(sites), turn automatic sync on or off. The host then gets the certificates of its sites between
+          two runs, and edits no site. By default, the role keeps the host's setting.
+        type: bool
+        default: null
       agent_issuer:
         description: For the entry point C(sites), the issuer of a new host's certificates. Required if there are several issuers.
         type: str

@@ -71,3 +71,9 @@
     name: acme-manager-client
     state: reloaded
   when: _agent_has_new_folders
+
+- name: Turn automatic sync on or off
+  acme_manager.deploy.automatic_sync:
+    enabled: "{{ agent_automatic_sync }}"
+    timeout: "{{ agent_timeout }}"
+  when: agent_automatic_sync is not none

@@ -20,6 +20,7 @@ from acme_manager.domain.hosts.facts import ManualStep, ManualStepCode, ServiceF
 from acme_manager.domain.hosts.host_report import ServedCertificateProbe
 from acme_manager.domain.hosts.sites import SYNC_COMMAND, SiteStatus
 from acme_manager.domain.times import format_rfc3339
+from tests.unit.server.api.audit.helpers import audited, entries
 from tests.unit.server.api.harness import ADMIN
 from tests.unit.server.web.browser import administrator
 from tests.unit.server.web.hosts.site_host import DOMAIN, SHOP, build_new_site, open_site_host
@@ -126,12 +127,12 @@ async def test_wait_for_a_reload_raises_one_alert_after_an_hour(host):
     ("site", "name", "severity"), [(GROWN_SHOP, WWW, "critical"), (build_new_site(BLOG), BLOG, "warning")]
 )
 async def test_failure_raises_one_alert_with_its_cause(host, site, name, severity):
-    host.report([site], automatic_sync=build_status(host, "failed", name, detail="CAA forbids the CA"))
+    host.report([site], automatic_sync=build_status(host, "failed", name, detail="CAA forbids `rm -rf`"))
     host.clock.at += timedelta(hours=1)
     (alert,) = await list_alerts(host)
     assert (alert["title"], alert["severity"]) == (f"Automatic sync has failed for {name} on web1", severity)
-    assert "CAA forbids the CA" in alert["detail"]
-    assert list_commands(alert["steps"]) == ["acme-manager host show web1"]
+    assert "CAA forbids 'rm -rf'" in alert["detail"]
+    assert list_commands(alert["steps"]) == []
 
 
 async def test_error_raises_one_alert_also_beside_a_pending_reload_and_a_broken_web_server(host):
@@ -223,3 +224,26 @@ async def test_page_and_cli_show_the_waits_and_the_changes(host):
     host.api.services.hosts.reports.accept_report("alice", report, sender=host.token_id)
     assert AUTOMATIC_SYNC_COMMAND in (await browser.get("host?owner=alice&host=web1")).id("sites").text
     assert AUTOMATIC_SYNC_COMMAND in await host.run_cli("host show web1")
+
+
+@pytest.mark.exhaustive
+async def test_install_command_shows_the_flag_and_grants_the_permission(host):
+    async with audited(host.api):
+        for arguments in ("--issuer test", f"{DOMAIN} --unattended", "--issuer test --unattended"):
+            output = await host.run_cli(f"host add --owner alice --automatic-sync {arguments}")
+            assert "sh -s -- --automatic-sync" in output
+        enrollments = [entry for entry in await entries(host.api) if entry["action"] == "host.invite"]
+    assert ["sync issuer: test" in entry["detail"] for entry in enrollments] == [True] * 3
+    assert "implies --allow-sync" in await host.run_cli("host add --automatic-sync --no-allow-sync")
+    assert "only to a web server" in await host.run_cli(f"host add {DOMAIN} --automatic-sync --target files")
+
+    body = {"issuer": "test", "domain": DOMAIN, "target": "files", "automatic_sync": True}
+    response = await host.api.client.post("/api/v1/enrollments?owner=alice", json=body, headers=ADMIN)
+    assert (response.status_code, "web server" in await response.get_data(as_text=True)) == (400, True)
+
+    browser = await administrator(host.api)
+    for path, fields in (("host-add", {"certificate": host.certificate.key}), ("host-migrate", {"issuer": "test"})):
+        form = (await browser.get("host-add")).form(path)
+        page = await browser.submit(form, automatic_sync="on", **fields)
+        assert "sh -s -- --automatic-sync" in page.text
+        assert page.id("sync-note")
