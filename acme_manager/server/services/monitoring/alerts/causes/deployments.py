@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 
 from acme_manager.domain.alerts.explanation import ISSUER_ALERT_PREFIX
 from acme_manager.domain.alerts.problem import Problem
 from acme_manager.domain.certificates.serials import Serial
+from acme_manager.domain.certificates.wildcards import is_name_covered
 from acme_manager.domain.deployments.assumed import DownloadStatus
 from acme_manager.domain.endpoints.automatic_rules import is_explained_by_site_host
 from acme_manager.domain.endpoints.endpoint import HTTPS_PORT, AutomaticEndpoint, MonitoredEndpoint
@@ -29,6 +30,7 @@ from acme_manager.server.services.monitoring.alerts.causes.installation import I
 from acme_manager.server.services.monitoring.alerts.grouping import CertificateCase
 from acme_manager.server.services.monitoring.alerts.health.failed_renewal_tests import ClosedPort, PredictedFailure
 from acme_manager.server.services.monitoring.alerts.health.renewal_blockers import TOKEN_ALERT_PREFIX
+from acme_manager.server.services.monitoring.alerts.rules.missing_name_alerts import MissingNames
 
 _OLD_VERSION_CAUSES = frozenset({ManualStepCode.RELOAD_FAILED, ManualStepCode.STALE_MOUNT})
 # What an endpoint shows if it serves the current version of a certificate in this condition.
@@ -65,6 +67,7 @@ class DeploymentCauses:
         self._deployments = defaultdict[str, dict[str, Problem]](dict)  # by certificate key, then by host name
         self._missing_chains = defaultdict[str, dict[str, Problem]](dict)  # in the same way
         self._uncovered_names: dict[tuple[str, str], str] = {}  # by certificate key and name
+        self._missing_names: dict[str, tuple[str, MissingNames]] = {}  # with the problem's key, by certificate
         self._reverts: dict[str, str] = {}  # by the host's alert key
         self._unadded_names: dict[tuple[str, str], str] = {}  # by owner and name
         self._stopped_hosts: dict[tuple[str, str], HostStatus] = {}  # by owner and name
@@ -78,19 +81,25 @@ class DeploymentCauses:
         facts = problem.facts
         if isinstance(facts, CertificateCase):
             self._certificates[facts.id.key] = (problem.key, facts)
+        elif isinstance(facts, MissingNames):
+            self._missing_names[facts.certificate_key] = (problem.key, facts)
         elif isinstance(facts, DownloadStatus):
             self._downloads[facts.deployment.endpoint_key, facts.deployment.serial] = problem.key
         elif isinstance(facts, EndpointStatus):
             if problem.code == EndpointProblemCode.UNREACHABLE and facts.endpoint.port == HTTPS_PORT:
                 self._unreachable_sites[facts.endpoint.owner, facts.endpoint.host] = problem.key
-        elif isinstance(facts, HostFault) and facts.kind is HostFaultKind.UNCOVERED_NAMES:
+        elif isinstance(facts, HostFault):
+            self._add_host_fault(problem, facts)
+
+    def _add_host_fault(self, problem: Problem, facts: HostFault) -> None:
+        if facts.kind is HostFaultKind.UNCOVERED_NAMES:
             for name in self._get_deployment(facts.host, facts.certificate_key).uncovered_names:
                 self._uncovered_names.setdefault((facts.certificate_key, name), problem.key)
-        elif isinstance(facts, HostFault) and facts.kind in AUTOMATIC_SYNC_CODES:
+        elif facts.kind in AUTOMATIC_SYNC_CODES:
             self._unadded_names.update({(facts.host.owner, name): problem.key for name in facts.names})
             if facts.kind is HostFaultKind.SYNC_REVERTED:
                 self._reverts[facts.host.alert_key] = problem.key
-        elif isinstance(facts, HostFault):
+        else:
             self._add_host_problem(problem, facts)
 
     def _add_host_problem(self, problem: Problem, facts: HostFault) -> None:
@@ -161,10 +170,18 @@ class DeploymentCauses:
             return self._find_automatic_sync_cause(facts)
         if facts.kind is HostFaultKind.OUTDATED:
             revert = self._reverts.get(host.alert_key) if facts.is_caused_by_revert else None
-            return revert or self._find_deployment_cause(host, facts.certificate_key)
+            cause = revert or self._find_missing_names(facts.certificate_key, facts.names)
+            return cause or self._find_deployment_cause(host, facts.certificate_key)
         if facts.kind is HostFaultKind.MISSING_CHAIN:  # the certificate's own chain may have expired
             return self._find_rejected_certificate(self._get_deployment(host, facts.certificate_key))
         return ""
+
+    def _find_missing_names(self, certificate_key: str, names: Sequence[str]) -> str:
+        """Return the problem of a certificate whose current version lacks all these names."""
+        if not names or certificate_key not in self._missing_names:
+            return ""
+        key, facts = self._missing_names[certificate_key]
+        return key if all(is_name_covered(facts.names, name) for name in names) else ""
 
     def _find_automatic_sync_cause(self, facts: HostFault) -> str:
         host = facts.host
@@ -192,6 +209,7 @@ class DeploymentCauses:
         certificate_key, serial = versions.pop()
         name = status.endpoint.requested_name
         mismatch = self._uncovered_names.get((certificate_key, name))
+        mismatch = mismatch or self._find_missing_names(certificate_key, [name])
         mismatch = mismatch or self._unadded_names.get((status.endpoint.owner, name))
         if mismatch and code in _NAME_MISMATCH_SYMPTOMS:
             return mismatch
