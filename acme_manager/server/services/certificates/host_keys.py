@@ -168,8 +168,9 @@ class HostKeyActions:
         if not csr:
             return requested
         parsed_csr = parse_csr(csr)
-        has_current_names = set(parsed_csr.names) == set(current.issued_identifiers)
-        validate_csr_names(parsed_csr, current.issued_identifiers if has_current_names else current.identifiers)
+        if set(parsed_csr.names) == set(current.issued_identifiers):  # any other CSR must have all wanted names
+            requested = replace(requested, missing_names=current.missing_names)
+        validate_csr_names(parsed_csr, requested.issued_identifiers)
         if read_csr_key_type(csr) != resolve_key_type(requested.key_type):
             raise InvalidRequest(f"the CSR needs a key of the type '{resolve_key_type(requested.key_type)}'", "csr")
         self.certificates.validate_csr_key(csr, current.key)
