@@ -35,7 +35,9 @@ from acme_manager.admin_cli.declarative.server_state import (
     omit_defaults,
 )
 from acme_manager.admin_cli.declarative.token_access import list_accessible_kinds, require_accessible_sections
+from acme_manager.admin_cli.local_io.output import print_note
 from acme_manager.admin_cli.messages.errors import CliError
+from acme_manager.admin_cli.parsing.object_names import format_id
 
 
 def compute_plan(client: ApiClient, request: PlanRequest) -> Plan:
@@ -85,7 +87,22 @@ def compute_plan(client: ApiClient, request: PlanRequest) -> Plan:
     deleted = {(change.kind.noun, change.name) for change in changes if change.action == "delete"}
     left = [(kind, resource.name) for kind, resource in undeclared if (kind.noun, resource.name) not in deleted]
     changes = add_restore_notes(client, changes)
+    _print_missing_names(existing.get(CERTIFICATE.section, ExistingResources((), ())), results.checked)
     return Plan(add_impacts(client, changes), left, results.cluster_id)
+
+
+def _print_missing_names(certificates: ExistingResources, declarations: Sequence[CheckedDeclaration]) -> None:
+    """Print the names that the versions of declared certificates lack. These names are no change: they stay wanted."""
+    declared = {_get_name(checked) for checked in declarations if checked.declaration.kind is CERTIFICATE}
+    for certificate in certificates.described:
+        missing_names = certificate.record.get("missing_names")
+        if missing_names and certificate.name in declared:
+            print_note(
+                f"Warning: the current version of {format_id(certificate.name)} lacks "
+                f"{missing_names.replace(',', ', ')}, which the CA has rejected. The server adds "
+                "each wanted name again automatically, once the CA can validate the name.",
+                "yellow",
+            )
 
 
 def _find_undeclared(
