@@ -15,26 +15,25 @@ __all__ = ["skip_pauses"]
 OTHER = "other.example.com"
 
 
-async def issue(shop, san, missing_names=""):
-    """Issue and serve a version for `OTHER` and `san`, whose record also wants the `missing_names`."""
-    request = REQUEST | {"domain": OTHER, "san": san, "allow_in_use": True}
+async def leave_out_shop(shop):
+    """Issue and serve a version for `OTHER`, whose record also wants `SHOP`."""
+    request = REQUEST | {"domain": OTHER, "san": "", "allow_in_use": True}
     issued = await shop.monitor.send("PUT", "certificate?owner=alice", request)
     shop.serve(issued["cert"] + issued["ca_issuer"])
-    if missing_names:
-        state = shop.monitor.api.harness.state
-        (record,) = state.certificates.records()
-        state.publish_certificate(replace(record, san=missing_names, missing_names=missing_names))
+    state = shop.monitor.api.harness.state
+    (record,) = state.certificates.records()
+    state.publish_certificate(replace(record, san=SHOP, missing_names=SHOP))
 
 
 async def test_automatic_endpoint_ends_while_its_name_is_missing():
     async with open_shop() as shop:
         await shop.report(HTTPS)
         assert list(await shop.check()) == [HTTPS]
-        await issue(shop, "", missing_names=SHOP)
+        await leave_out_shop(shop)
         await shop.report()
         assert HTTPS not in await shop.check_repeatedly()
         assert await shop.list_alerts() == ["missing"]
-        await issue(shop, SHOP)
+        await shop.monitor.send("POST", "certificate/renew?owner=alice", {"name": "shop"})
         await shop.report(HTTPS)
         assert HTTPS in await shop.check()
 
@@ -42,7 +41,7 @@ async def test_automatic_endpoint_ends_while_its_name_is_missing():
 async def test_mismatch_at_an_added_endpoint_belongs_to_the_alert_of_the_missing_name():
     async with open_shop() as shop:
         await shop.monitor.send("POST", "endpoints", {"address": HTTPS}, headers=shop.token, status=201)
-        await issue(shop, "", missing_names=SHOP)
+        await leave_out_shop(shop)
         await shop.check_repeatedly()
         (endpoint,) = await shop.monitor.send("GET", "endpoints")
         assert endpoint["health"]["level"] == "outage"
@@ -52,7 +51,7 @@ async def test_mismatch_at_an_added_endpoint_belongs_to_the_alert_of_the_missing
 @pytest.mark.parametrize(("site", "alert_count"), [(SHOP, 1), (OTHER, 2)])
 async def test_failure_that_an_agent_of_0_6_0_reports_belongs_to_the_alert_of_the_missing_name(site, alert_count):
     async with open_shop() as shop:
-        await issue(shop, "", missing_names=SHOP)
+        await leave_out_shop(shop)
         await shop.check(hours=2)
         await shop.report(
             served={"why": f"nginx still has a site for {site}, but the certificate no longer has that name"}
