@@ -32,7 +32,7 @@ from acme_manager.agent.site_changes.removals import RemovalFinder
 from acme_manager.agent.state.state_file import open_state_file
 from acme_manager.agent.verification.evidence_store import EvidenceStore
 from acme_manager.agent.web_config.files import ConfigFiles
-from acme_manager.agent.web_config.haproxy import list_plain_only_names, read_haproxy_sites
+from acme_manager.agent.web_config.haproxy import read_haproxy_sites
 from acme_manager.agent.web_config.haproxy_service import find_service_config_paths
 from acme_manager.agent.web_config.nginx import read_nginx_sites
 from acme_manager.common.errors import AcmeManagerError
@@ -177,12 +177,11 @@ def _read_blocks(
 ) -> Sequence[SiteBlock]:
     if source.web_server == HAPROXY:
         paths = find_service_config_paths(main_file)
-        binds = read_haproxy_sites(files, paths)
-        return list(list_haproxy_blocks(source, binds, list_plain_only_names(files, paths), reader))
+        return list_haproxy_blocks(files, source, paths, read_haproxy_sites(files, paths), reader)
     if source.web_server == NGINX:  # the driver would run nginx again, to locate the main file
-        return list_site_blocks(source, read_nginx_sites(files, main_file), reader)
+        return list_site_blocks(files, source, read_nginx_sites(files, main_file), reader)
     assert server.read_sites is not None
-    return list_site_blocks(source, server.read_sites(files), reader)
+    return list_site_blocks(files, source, server.read_sites(files), reader)
 
 
 def _list_tls_names(server: WebServerDriver) -> Collection[str]:

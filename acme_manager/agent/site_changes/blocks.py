@@ -5,9 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from acme_manager.agent.site_changes.certificates import CertificateFileReader
+from acme_manager.agent.site_changes.exclusions import is_block_excluded, list_excluded_haproxy_names
 from acme_manager.agent.site_changes.model import CertificateFile, FileOrigin, SiteBlock, SiteSource
 from acme_manager.agent.web_config import apache, haproxy, nginx
+from acme_manager.agent.web_config.files import ConfigFiles
 from acme_manager.agent.web_config.model import (
     ANY_IPV4_ADDRESS,
     ANY_PORT,
@@ -25,7 +29,9 @@ APACHE = "apache"
 HAPROXY = "haproxy"
 
 
-def list_site_blocks(source: SiteSource, sites: ServerSites, reader: CertificateFileReader) -> Sequence[SiteBlock]:
+def list_site_blocks(
+    files: ConfigFiles, source: SiteSource, sites: ServerSites, reader: CertificateFileReader
+) -> Sequence[SiteBlock]:
     """Return the blocks of nginx or Apache. In each file, they keep their order."""
     is_nginx = source.web_server == NGINX
     list_names = nginx.list_server_names if is_nginx else apache.list_server_names
@@ -60,7 +66,10 @@ def list_site_blocks(source: SiteSource, sites: ServerSites, reader: Certificate
             is_editable=bool(http_hosts),
         )
         blocks.append((directive, block))
-    return [block for _, block in sorted(blocks, key=lambda pair: (pair[0].path, pair[0].start))]
+    return [
+        replace(block, excluded_names=block.names) if is_block_excluded(files, directive) else block
+        for directive, block in sorted(blocks, key=lambda pair: (pair[0].path, pair[0].start))
+    ]
 
 
 def _list_https_fallbacks(sites: Sequence[Site]) -> Sequence[Site]:
@@ -94,6 +103,17 @@ def _list_http_hosts(block: Directive) -> Sequence[str]:
 
 
 def list_haproxy_blocks(
+    files: ConfigFiles, source: SiteSource, paths: Sequence[Path], binds: Sequence[Site], reader: CertificateFileReader
+) -> Sequence[SiteBlock]:
+    """Return the blocks of HAProxy, whose option -f has these `paths`."""
+    excluded_names = set(list_excluded_haproxy_names(files, paths))
+    return [
+        replace(block, excluded_names=excluded_names.intersection(block.names))
+        for block in _list_bind_blocks(source, binds, haproxy.list_plain_only_names(files, paths), reader)
+    ]
+
+
+def _list_bind_blocks(
     source: SiteSource, binds: Sequence[Site], plain_names: Iterable[str], reader: CertificateFileReader
 ) -> Iterator[SiteBlock]:
     """Yield a block for each certificate of a `bind`, with the names that it serves, and one for each other name.

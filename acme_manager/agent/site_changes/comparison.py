@@ -35,6 +35,8 @@ def compare_sites(
     host: HostBlocks, certificates: Sequence[ManagedCertificate], history: SiteHistory, named: Collection[str] = ()
 ) -> SiteComparison:
     """Return what `sync` would do. Sites with a name in `named` count even if they would be left alone."""
+    excluded_names = {name for block in host.blocks for name in block.excluded_names}
+    history = replace(history, left_out_names=history.left_out_names | excluded_names)
     examiner = SiteExaminer(host, certificates, history, named)
     all_needs = [
         needs
@@ -68,6 +70,7 @@ def compare_sites(
         web_servers={source.web_server for source in host.sources},
         unicode_names=list(list_unicode_names(host.blocks)),
         hidden_names=list(list_hidden_names(host.blocks)),
+        excluded_names=excluded_names,
         read_errors=host.read_errors,
     )
 

@@ -69,6 +69,7 @@ class SiteBlock(msgspec.Struct, frozen=True, kw_only=True, eq=False):
     is_https_fallback: bool = False  # gets the unknown names on port 443, as the declared or else the first site
     redirects_to_https: bool = False
     is_editable: bool = True
+    excluded_names: Collection[str] = ()  # by a comment
 
     @property
     def identities(self) -> Sequence[str]:
@@ -110,6 +111,7 @@ class ComparedSite(msgspec.Struct, frozen=True, kw_only=True):
     status: SiteStatus
     identity: str = ""
     foreign_files: Sequence[Path] = ()
+    acme_files: Sequence[Path] = ()  # those of `foreign_files` that an ACME client has written
     uncovered_names: Sequence[str] = ()  # that get a managed certificate which does not cover them
     names_without_tls: Sequence[str] = ()  # that are on port 80, but are missing from the TLS block in `file`
     left_out_names: Sequence[str] = ()  # that a person has left out of the site's managed certificate
@@ -178,6 +180,7 @@ class SiteComparison(msgspec.Struct, frozen=True, kw_only=True):
     """All sites, and the changes that they need. With `read_errors`, no change drops a name or a certificate.
 
     `unlisted_names` has the names that no site lists, by their certificate's identity. A default site may serve them.
+    `excluded_names` count as left out, because their sites have a comment that says so.
     """
 
     sites: Sequence[ComparedSite]
@@ -188,4 +191,13 @@ class SiteComparison(msgspec.Struct, frozen=True, kw_only=True):
     web_servers: Collection[str] = ()  # whose configuration was read
     unicode_names: Sequence[UnicodeName] = ()
     hidden_names: Sequence[HiddenName] = ()
+    excluded_names: Collection[str] = ()
     read_errors: Collection[str] = ()
+
+    def list_skipped_names(self) -> list[str]:
+        """Return the names whose sites stay as they are until a person names them."""
+        names = list[str]()
+        for site in self.sites:
+            is_skipped = site.status in {SiteStatus.LEFT_OUT, SiteStatus.OWN_CERTIFICATE}
+            names += site.names if is_skipped else [*site.left_out_names, *site.own_certificate_names]
+        return names

@@ -25,7 +25,6 @@ from acme_manager.agent.verification.name_lookup import find_names_without_visit
 from acme_manager.agent.verification.web_servers import WebServerConfig
 from acme_manager.agent.web_config.apache import APACHE_PROCESS_NAMES
 from acme_manager.agent.web_config.files import ConfigFiles
-from acme_manager.agent.web_config.haproxy import list_plain_only_names
 from acme_manager.common.util.concurrency import run_folder_io_in_thread
 from acme_manager.common.util.files import get_file_fingerprints
 from acme_manager.domain.hosts.sites import ReportedSite, SiteStatus
@@ -98,13 +97,13 @@ def _list_host_blocks(web_servers: WebServers, reader: CertificateFileReader) ->
         sites = web_config.server_sites
         if sites and sites.main_file:
             source = SiteSource(APACHE if program in APACHE_PROCESS_NAMES else NGINX, os.path.realpath(sites.main_file))
-            blocks += list_site_blocks(source, sites, reader)
+            blocks += list_site_blocks(ConfigFiles(), source, sites, reader)
             sources.append(source)
         elif web_config.files.accessed_paths:
             main_file = web_config.files.accessed_paths[0]
             source = SiteSource(HAPROXY, os.path.realpath(main_file))
-            plain_names = list_plain_only_names(ConfigFiles(), sites.haproxy_paths if sites else ())
-            blocks += list_haproxy_blocks(source, web_config.sites, plain_names, reader)
+            paths = sites.haproxy_paths if sites else ()
+            blocks += list_haproxy_blocks(ConfigFiles(), source, paths, web_config.sites, reader)
             sources.append(source)
     return HostBlocks(blocks=blocks, sources=sources)
 

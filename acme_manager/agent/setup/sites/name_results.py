@@ -62,7 +62,8 @@ def list_name_results(plan: SiteSwitch, confirmed: Mapping[NameOutcome, str]) ->
     for name in names:
         result = _judge_name(name, outcomes_by_name[name], plan, plan.server.kind.name, confirmed)
         has_site = name in plan.change.left_out or any(outcome.is_configured for outcome in outcomes_by_name[name])
-        if has_site or name not in spare_names or result.status is NameStatus.SERVED:
+        is_expected = name not in new.skipped_names and (has_site or name not in spare_names)
+        if is_expected or result.status is NameStatus.SERVED:
             results.append(result)
     return results
 

@@ -55,6 +55,7 @@ class SwitchOptions(msgspec.Struct, frozen=True, kw_only=True):
     redirects_to_https: bool = False
     names_with_closed_https_port: Collection[str] = ()
     dropped_names: Collection[str] = ()
+    skipped_names: Collection[str] = ()
     keeps_site_files: bool = False  # the entry gets the web server's file formats and reload, but no site changes
 
 
@@ -126,6 +127,7 @@ def plan_site_switch(
         names_with_closed_https_port=options.names_with_closed_https_port,
         earlier=[plan.certificate for plan in earlier_on_server],
         dropped_names=options.dropped_names,
+        skipped_names=options.skipped_names,
     )
     readings = readings or ConfigReadings()
     plan = SiteSwitch(entry=enrolled, certificate=new, server=server, settings=entry)

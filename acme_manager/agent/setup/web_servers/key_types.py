@@ -82,6 +82,7 @@ class NewCertificate:
     names_with_closed_https_port: Collection[str] = ()  # for the server; their redirects have to wait
     earlier: Sequence[NewCertificate] = ()  # that the same change installs
     dropped_names: Collection[str] = ()  # that a person has given up, so that they need no certificate
+    skipped_names: Collection[str] = ()  # whose sites stay as they are, even if the certificate covers them
     _certificates_by_file: dict[Path, SiteCertificate] = attrs.field(factory=dict, init=False)
 
     @cached_property

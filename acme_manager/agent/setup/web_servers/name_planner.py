@@ -91,6 +91,8 @@ class NamePlanner:
         left_out = {}
         covered = sorted(filter(self._new.match, self._tls_names | self._http_names))
         for name in dict.fromkeys([*self._new.names, *covered]):
+            if name in self._new.skipped_names:
+                continue
             try:
                 for site in dict.fromkeys(self._choose_sites(name)):
                     names_by_site[site].append(name)

@@ -32,7 +32,8 @@ def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ApacheHost:
 
 def compare(host: ApacheHost) -> SiteComparison:
     source = SiteSource("apache", str(host.config))
-    blocks = list_site_blocks(source, read_apache_sites(ConfigFiles(), host.config, server_root=host.folder), Mock())
+    files = ConfigFiles()
+    blocks = list_site_blocks(files, source, read_apache_sites(files, host.config, server_root=host.folder), Mock())
     return compare_sites(HostBlocks(blocks=blocks, sources=[source]), [], SiteHistory())
 
 

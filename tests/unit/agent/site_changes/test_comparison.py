@@ -255,7 +255,7 @@ def test_https_fallback_is_the_declared_or_else_the_first_site(option: str, expe
         "http { server { listen 8443 ssl; server_name admin.test; } server { listen 443 ssl; server_name a.test; } "
         f"server {{ listen 443 ssl {option}; server_name b.test; }} }}"
     )
-    blocks = list_site_blocks(NGINX, read_nginx_sites(ConfigFiles(), file), Mock())
+    blocks = list_site_blocks(ConfigFiles(), NGINX, read_nginx_sites(ConfigFiles(), file), Mock())
     assert [block.names for block in blocks if block.is_https_fallback] == [[expected]]
 
 
