@@ -88,6 +88,7 @@ SERVER, AGENT = PROGRAMS = (
         unit="acme-manager-client",
         units=(
             "acme-manager-client.service",
+            "acme-manager-client-sync.service",
             "acme-manager-client-relay.service",
             "acme-manager-client-relay.socket",
             "acme-manager-client-relay-public.socket",

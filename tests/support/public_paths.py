@@ -25,6 +25,7 @@ CONFIG_FILES = (
     "kubernetes/agent.yaml",
     "systemd/acme-manager.service",
     "systemd/acme-manager-client.service",
+    "systemd/acme-manager-client-sync.service",
     "systemd/acme-manager-client-relay.service",
     "systemd/acme-manager-client-relay.socket",
     "systemd/acme-manager-client-relay-public.socket",

@@ -97,12 +97,13 @@ AGENT = CliCommand(
         CliCommand(
             name="sync",
             summary="Make the certificates follow the sites of nginx, Apache or HAProxy.",
-            details="Run the command as root after you have added or removed a site or a name. The command shows a "
+            details="Run the command as root after you have added or removed a site or a name. With --automatic, "
+            "additions follow each reload of the web server from then on. Otherwise the command shows a "
             "plan, and asks once. SITE is any name of a site, and limits the plan. The exit code is 3 if a part has "
             "failed, or waits for a person.",
             arguments="[SITE…]",
             max_arguments=None,
-            examples=("", "--dry-run", "shop.example.com --yes"),
+            examples=("--automatic", "", "--dry-run", "shop.example.com --yes"),
             flags_class="acme_manager.agent.cli.sync_flags:SyncFlags",
             manual_page="getting-started/manage-sites.md",
         ),
@@ -215,7 +216,9 @@ AGENT = CliCommand(
             summary="Enroll this host, install a certificate and configure the web server.",
             details="The install command on a certificate's page in the web UI runs setup for you. setup reads the "
             "enrollment token from ACME_MANAGER_CODE or asks for it, and shows each change before making it.",
-            examples=("--server=https://acme.example.com:8989", "--retry", "--undo"),
+            arguments="[SITE]",
+            max_arguments=1,
+            examples=("--server=https://acme.example.com:8989", "--retry", "--undo", "--undo shop.example.com"),
             flags_class="acme_manager.agent.cli.setup_flags:SetupFlags",
             manual_page="deployment/install.md",
         ),

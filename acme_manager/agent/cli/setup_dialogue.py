@@ -27,6 +27,7 @@ NO_SERVICE_NOTICE = (
 )
 NOTHING_CHANGED = "Nothing was changed."
 _RELOCK_TIMEOUT_SECONDS = 1800.0  # outlasts the orders of another command
+_AUTOMATIC_RUN_TIMEOUT_SECONDS = 300.0  # each reload of a web server starts a run, for which a command waits
 _ENROLLMENT_TOKEN_VARIABLE = "ACME_MANAGER_CODE"  # noqa: S105 not a secret
 
 
@@ -43,7 +44,7 @@ def lock_setup(places: AgentInstallation, *, is_dry_run: bool) -> Iterator[Unloc
             held.enter_context(journal.lock(_RELOCK_TIMEOUT_SECONDS))
 
         if not is_dry_run:
-            held.enter_context(journal.lock())
+            held.enter_context(journal.lock(_AUTOMATIC_RUN_TIMEOUT_SECONDS if places.has_automatic_sync else 0))
         yield unlock
 
 

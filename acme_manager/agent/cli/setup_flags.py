@@ -69,7 +69,17 @@ class SetupFlags:
         "With --undo: go back even to a certificate that clients reject or that the server does not restore, or while "
         "a service reads the files.",
     )
-    undo: bool = flag("undo", False, "Undo the changes of the most recent setup, migration, sync or service command.")
+    automatic_sync: bool = flag(
+        "automatic-sync",
+        False,
+        "With --migrate: afterwards, turn automatic sync on without asking. On a terminal, the command offers that.",
+    )
+    undo: bool = flag(
+        "undo",
+        False,
+        "Undo the changes of the most recent setup, migration, sync or service command. With a site's name as the "
+        "argument, revert only that site.",
+    )
     undo_all: bool = flag("all", False, "With --undo: undo every setup on this host, to retire the host.")
     discard_pending: bool = flag(
         "discard-pending",

@@ -18,6 +18,7 @@ from acme_manager.agent.cli.setup_old_clients import stop_old_clients
 from acme_manager.agent.cli.setup_option_copies import copy_tls_options
 from acme_manager.agent.cli.setup_pending import discard_pending, require_finished_changes
 from acme_manager.agent.cli.setup_undo import finish_undo, has_unfinished_undo, undo_setups
+from acme_manager.agent.cli.setup_undo_site import undo_site
 from acme_manager.agent.setup.enrollment.enroller import HostEnroller
 from acme_manager.agent.setup.install_session import InstallSession
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
@@ -27,9 +28,11 @@ from acme_manager.agent.setup.journal.store import Journal
 from acme_manager.agent.setup.targets.dialogue import list_setup_targets
 from acme_manager.agent.setup.web_servers.change import WebServerDriver
 from acme_manager.agent.setup.web_servers.detection import NO_WEB_SERVER, WEB_SERVERS
-from acme_manager.common.cli.goflags import exit_with_usage_error, parse_flags_or_exit
+from acme_manager.common.cli.goflags import exit_with_usage_error, parse_flags_or_exit, split_arguments_and_flags
 from acme_manager.common.cli.prompts import SettingPrompter, run_and_print_errors
 from acme_manager.common.errors import Conflict
+from acme_manager.domain.certificates.names import normalize_name
+from acme_manager.domain.hosts.automatic_sync import AUTOMATIC_SYNC_COMMAND
 from acme_manager.domain.targets.catalogue import DEFAULT_TARGET_ID
 from acme_manager.domain.targets.model import Target, TargetGroup
 
@@ -43,7 +46,12 @@ _SEPARATE_COMMANDS: Mapping[str, Callable[[AgentInstallation, SettingPrompter, S
 
 def main(words: Sequence[str]) -> int:
     """Run the command, and return its exit code."""
+    names, words = split_arguments_and_flags(SetupFlags, words)
     flags = parse_flags_or_exit(SetupFlags, "acme-manager-client setup", words)
+    if names and not (flags.undo and not flags.undo_all and len(names) == 1):
+        exit_with_usage_error(
+            f"acme-manager-client setup: unexpected argument '{names[-1]}': only --undo takes one name, without --all"
+        )
     if flags.reload:
         has_other_flags = attrs.asdict(flags) != attrs.asdict(SetupFlags(reload=flags.reload))
         if has_other_flags or flags.reload not in WEB_SERVERS:
@@ -79,13 +87,18 @@ def main(words: Sequence[str]) -> int:
             "acme-manager-client setup: --undo reverts the most recent setup, whichever target it had: remove --target "
             "and the target's flags, and add --dry-run to see the changes"
         )
-    return run_and_print_errors(lambda: _set_up_host(flags))
+    return run_and_print_errors(lambda: _set_up_host(flags, names))
 
 
 def _reject_misplaced_migration_flags(flags: SetupFlags) -> None:
     if flags.migrate and (flags.undo or flags.retry):
         exit_with_usage_error(
             "acme-manager-client setup: --undo and --retry find a migration themselves: remove --migrate"
+        )
+    if flags.automatic_sync and not flags.migrate:
+        exit_with_usage_error(
+            "acme-manager-client setup: --automatic-sync applies only to --migrate: remove --automatic-sync, and run "
+            f"`{AUTOMATIC_SYNC_COMMAND}` afterwards"
         )
     if flags.no_wait and not flags.migrate:
         exit_with_usage_error("acme-manager-client setup: --no-wait applies only to --migrate: remove --no-wait")
@@ -110,11 +123,13 @@ def _reload_web_server(server: WebServerDriver) -> int:
     return 0
 
 
-def _set_up_host(flags: SetupFlags) -> int:
+def _set_up_host(flags: SetupFlags, names: Sequence[str]) -> int:
     dialogue = SettingPrompter(variables=os.environ, is_interactive=_attach_stdin_to_terminal())
     places = AgentInstallation(Path(flags.root))
     places.require_writable()
     with lock_setup(places, is_dry_run=flags.dry_run) as unlock:
+        if names:
+            return undo_site(places, dialogue, flags, normalize_name(names[0]))
         if flags.undo:
             return undo_setups(places, dialogue, flags)
         for attribute, run_command in _SEPARATE_COMMANDS.items():

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from textwrap import indent
 
+from acme_manager.agent.automatic_sync.settings import AutomaticSyncSettings
 from acme_manager.agent.cli.setup_dialogue import (
     EXIT_NOT_SERVED,
     NO_SERVICE_NOTICE,
@@ -20,6 +21,7 @@ from acme_manager.agent.cli.setup_dialogue import (
 from acme_manager.agent.cli.setup_flags import SetupFlags
 from acme_manager.agent.cli.setup_pending import waiting_for_person
 from acme_manager.agent.setup.apply.model import Unlock
+from acme_manager.agent.setup.automatic.switch import describe_trigger, turn_on
 from acme_manager.agent.setup.enrollment.enroller import HostEnroller
 from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
@@ -40,6 +42,7 @@ from acme_manager.domain.hosts.sites import SYNC_COMMAND
 
 _CONTINUE_ADVICE = f"To continue, run `{RETRY_COMMAND}`."
 _UNDO_ADVICE = "To undo these changes, run `sudo acme-manager-client setup --undo`."
+_AUTOMATIC_SYNC_QUESTION = "Give all further sites and names of this host HTTPS automatically?"
 _HEARTBEAT_ADVICE = (
     "Renewals now depend on the server, and a stopped server can't notify anybody. To have an external monitor alert "
     "you, add a notification receiver, and run `sudo acme-manager-server init --heartbeat` on each server node."
@@ -57,6 +60,7 @@ def migrate_host(
     else:
         url, enrollment_token = ask_for_server(prompter, flags)
         session = MigrationSession.start(places, url, enrollment_token, tls)
+        session.request.turns_on_automatic_sync |= flags.automatic_sync
     status = session.find_status(is_retry=bool(retried)) or _propose(session, enrollment_token, prompter, flags)
     if flags.dry_run:
         _print_dry_run(session, status)
@@ -79,6 +83,7 @@ def migrate_host(
         print(f"\n{_CONTINUE_ADVICE}\n{_UNDO_ADVICE}")
         raise
     _print_next_steps(session, status, outcomes)
+    _offer_automatic_sync(session, prompter, flags)
     return 0 if session.request.is_finished and not status.warnings else EXIT_NOT_SERVED
 
 
@@ -162,11 +167,30 @@ def _print_next_steps(
             print(f"The {'' if renewable == migrated else 'other '}certificates renew automatically.")
         if status.lacks_heartbeat:
             print(_HEARTBEAT_ADVICE)
-        print(f"After you add or remove a site or a name, run `{SYNC_COMMAND}`.")
         print_lines(advise_stopping(renewal for outcome in renewable for renewal in outcome.candidate.renewals))
     if not session.request.is_finished:
         print(f"Follow the advice above. Then finish with `{RETRY_COMMAND}`.")
     print(_UNDO_ADVICE)
+
+
+def _offer_automatic_sync(session: MigrationSession, prompter: SettingPrompter, flags: SetupFlags) -> None:
+    """Turn automatic sync on if the command or the user says so, and say how further sites get their certificates."""
+    places = session.host.places
+    is_wanted = session.request.turns_on_automatic_sync
+    if not places.config.exists():
+        if is_wanted:
+            print("\nAutomatic sync stays off, because the agent is not set up.")
+        return
+    has_sites = any(candidate.web_servers for candidate in session.request.candidates.values())
+    if has_sites and prompter.is_interactive and not (is_wanted or flags.yes or places.has_automatic_sync):
+        print()
+        is_wanted = confirm(prompter, _AUTOMATIC_SYNC_QUESTION, assume_yes=False)
+    if is_wanted and not places.has_automatic_sync:
+        turn_on(places, AutomaticSyncSettings())
+    if places.has_automatic_sync:
+        print(f"\nAutomatic sync is on. {describe_trigger(places)}")
+    else:
+        print(f"After you add or remove a site or a name, run `{SYNC_COMMAND}`.")
 
 
 def _test_renewals(host: HostEnroller, outcomes: Sequence[CertificateOutcome]) -> Sequence[CertificateOutcome]:

@@ -4,45 +4,41 @@ from __future__ import annotations
 
 import json
 import sys
+from collections.abc import Sequence
 from contextlib import nullcontext, redirect_stdout
 from functools import partial
 from pathlib import Path
 
+import attrs
+
 from acme_manager.agent.cli.commands import AGENT
 from acme_manager.agent.cli.setup_dialogue import (
     EXIT_NOT_SERVED,
-    NOTHING_CHANGED,
-    confirm,
     lock_setup,
-    print_agent_problems,
-    print_lines,
 )
-from acme_manager.agent.cli.setup_pending import PENDING_ADVICE, require_finished_changes, waiting_for_person
 from acme_manager.agent.cli.sync_flags import SyncFlags
 from acme_manager.agent.cli.sync_output import (
     convert_to_json,
-    describe_notices,
-    describe_results,
-    describe_sync_plan,
-    predict_results,
 )
-from acme_manager.agent.setup.apply.model import Unlock
+from acme_manager.agent.cli.sync_steps import sync_host
+from acme_manager.agent.setup.automatic.manual_commands import record_manual_sync
 from acme_manager.agent.setup.enrollment.enroller import HostEnroller
-from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.installation.agent_service import require_root_agent
-from acme_manager.agent.setup.left_out import list_left_out_names
-from acme_manager.agent.setup.site_observation import compare_host_sites, record_site_history
-from acme_manager.agent.setup.sync.configuration_tests import require_accepted_configurations
-from acme_manager.agent.setup.sync.links import list_linked_sites, plan_site_links, write_site_links
-from acme_manager.agent.setup.sync.model import SyncOptions, TaskState
-from acme_manager.agent.setup.sync.open_requests import close_interrupted_requests
-from acme_manager.agent.setup.sync.runner import HostSync, SyncResult
+from acme_manager.agent.setup.sync.model import SyncOptions
+from acme_manager.agent.setup.sync.runner import HostSync
 from acme_manager.common.cli.commands import ParsedCommandLine, parse_command_line
-from acme_manager.common.cli.goflags import parse_flags_or_exit, split_arguments_and_flags
-from acme_manager.common.cli.prompts import SettingPrompter, run_and_print_errors
+from acme_manager.common.cli.goflags import exit_with_usage_error, parse_flags_or_exit, split_arguments_and_flags
+from acme_manager.common.cli.prompts import run_and_print_errors
 from acme_manager.common.errors import Conflict
 from acme_manager.domain.certificates.names import normalize_name
+
+_SHARED_FLAGS = ("yes", "dry-run", "json")
+_FLAGS_BY_AUTOMATIC_COMMAND = {
+    "automatic": ("files-only", "no-redirect", "no-wait"),
+    "no-automatic": (),
+    "unattended": (),
+}
 
 
 def main(invocation: ParsedCommandLine | None = None) -> int:
@@ -50,6 +46,7 @@ def main(invocation: ParsedCommandLine | None = None) -> int:
     invocation = invocation or parse_command_line(AGENT, sys.argv[1:])
     names, words = split_arguments_and_flags(SyncFlags, invocation.words)
     flags = parse_flags_or_exit(SyncFlags, invocation.title, words)
+    _reject_flags_beside_automatic(flags, names)
     options = SyncOptions(
         site_names=[normalize_name(name) for name in names],
         may_drop=flags.prune or not flags.yes,
@@ -59,6 +56,17 @@ def main(invocation: ParsedCommandLine | None = None) -> int:
         waits_for_confirmation=not flags.no_wait,
     )
     return run_and_print_errors(partial(_run_command, flags, options))
+
+
+def _reject_flags_beside_automatic(flags: SyncFlags, names: Sequence[str]) -> None:
+    given = {field.name.replace("_", "-") for field in attrs.fields(SyncFlags) if getattr(flags, field.name) is True}
+    for command, own_flags in _FLAGS_BY_AUTOMATIC_COMMAND.items():
+        surplus = [*(f"--{name}" for name in sorted(given - {command, *_SHARED_FLAGS, *own_flags})), *names]
+        if command in given and surplus:
+            exit_with_usage_error(
+                f"acme-manager-client sync: --{command} applies to all sites, and can't be combined with {surplus[0]}: "
+                f"remove {surplus[0]}"
+            )
 
 
 def _run_command(flags: SyncFlags, options: SyncOptions) -> int:
@@ -74,65 +82,15 @@ def _run_command(flags: SyncFlags, options: SyncOptions) -> int:
         lock_setup(places, is_dry_run=flags.dry_run) as unlock,
         redirect_stdout(sys.stderr) if flags.json else nullcontext(),
     ):
-        result = _sync_host(HostEnroller.for_enrolled_host(places), flags, options, unlock)
+        host = HostEnroller.for_enrolled_host(places)
+        if flags.automatic or flags.no_automatic or flags.unattended:
+            from acme_manager.agent.cli.sync_automatic import run_automatic_command  # other syncs start faster
+
+            result = run_automatic_command(host, flags, unlock)
+        else:
+            result = sync_host(host, flags, unlock, options, partial(HostSync, host, options))
+            if not flags.dry_run:
+                record_manual_sync(places.get_certificate_dir(), result.finished_names)
     if flags.json:
         print(json.dumps(convert_to_json(result), indent=2))
     return 0 if result.is_complete else EXIT_NOT_SERVED
-
-
-def _sync_host(host: HostEnroller, flags: SyncFlags, options: SyncOptions, unlock: Unlock) -> SyncResult:
-    had_pending_changes = require_finished_changes(host.places, is_dry_run=flags.dry_run)
-    if not flags.dry_run:
-        close_interrupted_requests(host)
-    sync = HostSync(host, options)
-    plan = sync.plan
-    print_lines(sync.redirects.describe())
-    host_plans = list(sync.list_host_plans())
-    print_lines(describe_sync_plan(plan, host_plans))
-    print_lines(describe_notices(plan.notices))
-    result = SyncResult(notices=list(plan.notices))
-    if sync.has_work and flags.dry_run:
-        result.results = predict_results(plan, host_plans)
-        result.has_changed = True
-    elif sync.has_work:
-        prompter = SettingPrompter()
-        is_confirmed_elsewhere = prompter.is_interactive and sync.is_only_proposal
-        if not confirm(prompter, "Make these changes?", assume_yes=flags.yes or is_confirmed_elsewhere):
-            raise Conflict(NOTHING_CHANGED)
-        result = sync.run(print_lines, partial(waiting_for_person, host.places, unlock))
-        print_agent_problems(result.agent_problems)
-        print_lines(describe_results(result.results))
-        print_lines(describe_notices(result.notices[len(plan.notices) :]))
-    result.has_changed |= had_pending_changes
-    if flags.files_only:
-        _update_site_links(host.places, options, result, is_dry_run=flags.dry_run)
-    _print_conclusion(result, has_work=sync.has_work, is_dry_run=flags.dry_run)
-    return result
-
-
-def _update_site_links(
-    places: AgentInstallation, options: SyncOptions, result: SyncResult, *, is_dry_run: bool
-) -> None:
-    """Give each site the links to its certificate, and add the sites to the result."""
-    facts = HostFacts(places)
-    comparison = compare_host_sites(facts, left_out_names=(), named=options.site_names)
-    changes = plan_site_links(facts.common, comparison, facts.installed_names)
-    print_lines(f"Link {link} to {target}" if target else f"Remove {link}" for link, target in changes.items())
-    if not is_dry_run:
-        write_site_links(changes)
-        record_site_history(facts, list_left_out_names(facts))
-    if not (result.results or (is_dry_run and changes)):  # a plan with tasks has tested the configurations
-        require_accepted_configurations(facts, comparison, options)
-    result.has_changed |= bool(changes)
-    result.linked_sites = list_linked_sites(facts.common, comparison, facts.installed_names, changes)
-
-
-def _print_conclusion(result: SyncResult, *, has_work: bool, is_dry_run: bool) -> None:
-    if not (has_work or result.has_changed or result.notices):
-        print("Nothing to change: the certificates match the sites.")
-    elif is_dry_run or not result.has_changed:
-        print(f"\n{NOTHING_CHANGED}")
-    elif result.has_pending_changes:
-        print(f"\n{PENDING_ADVICE}")
-    elif any(item.state is TaskState.DONE for item in result.results):
-        print("\nTo undo these changes, run `sudo acme-manager-client setup --undo`.")

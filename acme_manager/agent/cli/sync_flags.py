@@ -11,6 +11,13 @@ from acme_manager.common.config.flag_types import flag
 class SyncFlags:
     """The flags of `sync`."""
 
+    automatic: bool = flag(
+        "automatic",
+        False,
+        "Turn automatic sync on: from now on, new sites and names get certificates after a reload of the web server. "
+        "Remembers --files-only and --no-redirect, and asks nothing.",
+    )
+    no_automatic: bool = flag("no-automatic", False, "Only turn automatic sync off.")
     yes: bool = flag("yes", False, "Add certificates and names without asking. Drops nothing without --prune.")
     prune: bool = flag("prune", False, "With --yes: also drop the names and certificates of removed sites.")
     dry_run: bool = flag("dry-run", False, "Print the plan, and change nothing.")
@@ -27,4 +34,7 @@ class SyncFlags:
         "Have a person confirm the certificates, even for names that the server can't verify to reach this host.",
     )
     no_wait: bool = flag("no-wait", False, "Don't wait for a person's confirmation. The next sync continues.")
+    unattended: bool = flag(
+        "unattended", False, "Perform one run of automatic sync, as its systemd unit or cron line does.", common=False
+    )
     root: str = flag("root", "/", "Use the agent's files below this directory instead of /, for testing.", common=False)

@@ -176,9 +176,14 @@ def has_been_reloaded(listener: TcpListener) -> bool:
     return any(not is_process_running(pid, start_time) for start_time, pid in _list_oldest_processes(listener))
 
 
+def get_oldest_worker(listener: TcpListener) -> tuple[int, int]:
+    """Return the start time and PID of a listener's oldest worker, or of its main process if it has no worker."""
+    return _list_oldest_processes(listener)[-1]
+
+
 def measure_seconds_since_reload(listener: TcpListener) -> float:
     """Return the age of a listener's oldest worker, or of its main process if it has no worker."""
-    start_ticks, _ = _list_oldest_processes(listener)[-1]
+    start_ticks, _ = get_oldest_worker(listener)
     return time.clock_gettime(time.CLOCK_BOOTTIME) - start_ticks / os.sysconf("SC_CLK_TCK")
 
 

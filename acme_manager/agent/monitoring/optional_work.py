@@ -26,6 +26,7 @@ class OptionalTask(enum.StrEnum):
     VERIFICATION = "verification"
     REPORTING = "reporting"
     MONITORING = "monitoring"  # of endpoints
+    AUTOMATIC_SYNC = "automatic sync"
 
 
 @attrs.define

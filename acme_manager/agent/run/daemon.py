@@ -25,6 +25,7 @@ from acme_manager.agent.monitoring.metrics_server import serve_metrics
 from acme_manager.agent.monitoring.optional_work import REPORT_TIMEOUT_SECONDS, OptionalTask, isolate_optional_task
 from acme_manager.agent.run.endpoint_checks import AgentEndpointChecker
 from acme_manager.agent.run.runner import INVALID, UNREACHABLE, AgentRunner, AgentRunResult
+from acme_manager.agent.run.sync_trigger import AutomaticSyncTrigger
 from acme_manager.agent.server.client import CertificateChangeEvent
 from acme_manager.agent.server.errors import ServerRejectedRequest
 from acme_manager.agent.server.list_tracker import ServerListTracker
@@ -62,6 +63,7 @@ async def run_agent_service(runner: AgentRunner, registry: CollectorRegistry) ->
             nursery.start_soon(runner.verifier.monitor_file_reads, agent.request_run)
             nursery.start_soon(runner.verifier.monitor_web_servers, agent.request_run)
             nursery.start_soon(AgentEndpointChecker(runner).check_periodically)
+            nursery.start_soon(agent.sync_trigger.start_runs_when_due)
             if flags.cleanup_enabled:
                 nursery.start_soon(agent.request_cleanup_periodically)
             nursery.start_soon(agent.handle_signals, signals)
@@ -95,6 +97,9 @@ class AgentService:
     stopping: trio.Event = attrs.field(factory=trio.Event)
     wakeup: WakeupEvent = attrs.field(factory=WakeupEvent)
     systemd: SystemdNotifier = attrs.field(factory=SystemdNotifier)
+    sync_trigger: AutomaticSyncTrigger = attrs.field(
+        default=attrs.Factory(lambda self: AutomaticSyncTrigger(self.runner, self.request_run), takes_self=True)
+    )
     _next_run_forced: bool = False
     _reload_requested: bool = False  # by a signal, which concerns all services, unlike an edit of the configuration
     _cleanup_due: bool = False
@@ -130,6 +135,7 @@ class AgentService:
             _reap_zombie_processes()
             if self.stopping.is_set():
                 return
+            self.sync_trigger.notice_verification()
             pending_orders = (
                 f"{step_result.step.identity}: the CA is still issuing the certificate"
                 for step_result in result.step_results
@@ -194,6 +200,7 @@ class AgentService:
                 self._config_digest = await compute_file_sha256(Path(self.runner.flags.config_path))
                 self._reload_requested = True
                 self.request_run(forced=True)  # each run reads the configuration
+                self.sync_trigger.request_check()
                 self.systemd.notify_reloaded()
                 continue
             _log.info("stopping", signal=signal.Signals(signal_number).name)
@@ -206,7 +213,7 @@ class AgentService:
     async def watch_config_files(self) -> None:
         """Start a run when the configuration changes, or a file that it refers to, such as a password file.
 
-        Polling detects every way of replacing a file.
+        Polling detects every way of replacing a file. Automatic sync polls here too, which saves the cost of a timer.
         """
         path = Path(self.runner.flags.config_path)
         referenced_states = dict[Path, tuple[object, ...]]()
@@ -215,6 +222,7 @@ class AgentService:
         digest = self._config_digest
         while True:
             await trio.sleep(_CONFIG_POLL_INTERVAL_SECONDS)
+            self.sync_trigger.poll()
             previous_states = referenced_states
             referenced_states = {
                 file: get_file_fingerprints(file) for file in self.runner.last_configuration.destination_secret_files

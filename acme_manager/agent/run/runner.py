@@ -20,6 +20,7 @@ import trio
 from msgspec.structs import replace
 from prometheus_client import CollectorRegistry
 
+from acme_manager.agent.automatic_sync.report import AutomaticSyncReporter
 from acme_manager.agent.config.model import AgentConfig, CommonSection
 from acme_manager.agent.config.services import ServiceChangeTracker, list_local_services
 from acme_manager.agent.config_file.load import (
@@ -168,6 +169,7 @@ class AgentRunner:
         default=attrs.Factory(lambda self: DeploymentVerifier(self.metrics), takes_self=True)
     )
     site_monitor: SiteMonitor = attrs.field(factory=SiteMonitor)
+    automatic_sync: AutomaticSyncReporter = attrs.field(factory=AutomaticSyncReporter)
     trust_files: TrustFileUpdater = attrs.field(factory=TrustFileUpdater)
     redeliveries: RedeliveryTracker = attrs.field(factory=RedeliveryTracker)
     service_changes: ServiceChangeTracker = attrs.field(factory=ServiceChangeTracker)
@@ -618,6 +620,12 @@ class AgentRunner:
         )
         if sites is not None:
             report = report.with_sites(list_reported_sites(sites, context.state_file.entries))
+        folder = context.common.certificate_dir
+        automatic_sync = await run_folder_io_in_thread(
+            folder, self.automatic_sync.build_report, Path(self.flags.config_path), folder, context.unix_now
+        )
+        if automatic_sync:
+            report = report.with_automatic_sync(automatic_sync)
         report = add_manual_steps(report, manual_steps)
         self.reporter.last = report
         if self.event_streams.is_report_due:

@@ -121,6 +121,7 @@ class HostRequestClient:
             proposal=self.keys.add_key_hashes(proposal) if self.request.needs_confirmation else proposal,
             removed_uids=tuple(self.request.removed_uids.values()),
             uses_permission=not self.request.needs_confirmation,
+            is_automatic=self.request.is_automatic,
         )
         return self.host.send_sync_request("", params, MigrationStatus)
 

@@ -29,7 +29,7 @@ from acme_manager.domain.text.name_lists import format_truncated_name_list
 _MAX_PROGRAM_BYTES = 32 << 20
 _NGINX_TITLE = "nginx: master process "
 _NGINX_DEFAULTS = re.compile(rb" --(prefix|conf-path)='?([^\s\0']+)")
-_APACHE_DEFAULTS = re.compile(rb' -D (HTTPD_ROOT|SERVER_CONFIG_FILE)="([^"\0]*)"')
+_APACHE_DEFAULTS = re.compile(rb' -D (HTTPD_ROOT|SERVER_CONFIG_FILE|DEFAULT_PIDLOG)="([^"\0]*)"')
 
 
 class WebServerConfig(msgspec.Struct, frozen=True, kw_only=True, eq=False):
@@ -150,16 +150,19 @@ def _read_apache(files: ConfigFiles, process: Path) -> ServerSites:
     arguments = read_process_strings(process / "cmdline")
     environ = _read_environment(process)
     defaults = _read_compiled_defaults(process, _APACHE_DEFAULTS)
-    server_root = get_option(arguments, "-d", defaults.get("HTTPD_ROOT", ""))
-    return read_apache_sites(
+    server_root = _find_start_folder(process, environ) / get_option(arguments, "-d", defaults.get("HTTPD_ROOT", ""))
+    sites = read_apache_sites(
         files,
         Path(get_option(arguments, "-f", defaults.get("SERVER_CONFIG_FILE", "conf/httpd.conf"))),
-        server_root=_find_start_folder(process, environ) / server_root,
+        server_root=server_root,
         defines=list_option_values(arguments, "-D"),
         environ=environ,
         before="\n".join(list_option_values(arguments, "-C")),
         after="\n".join(list_option_values(arguments, "-c")),
     )
+    if sites.pid_file is None and "DEFAULT_PIDLOG" in defaults:
+        return msgspec.structs.replace(sites, pid_file=server_root / defaults["DEFAULT_PIDLOG"])
+    return sites
 
 
 def _read_haproxy(files: ConfigFiles, process: Path) -> ServerSites:

@@ -44,6 +44,11 @@ class ConfigFiles:
         """The files and folders that were read or looked for."""
         return list(self._fingerprints)
 
+    @property
+    def texts(self) -> dict[Path, str]:
+        """The text of each file that was read."""
+        return {path: text for path, (text, _) in self._contents.items()}
+
     def have_changed(self) -> bool:
         """Return True if a file or folder has changed since it was accessed."""
         try:

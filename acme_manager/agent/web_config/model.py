@@ -84,7 +84,7 @@ class ServerSites(msgspec.Struct, frozen=True, kw_only=True):
     references: Sequence[FileReference] = ()
     haproxy_paths: Sequence[Path] = ()  # the files and folders of HAProxy's option -f
     mod_md_domains: Sequence[str] = ()  # whose certificates Apache orders itself
-    pid_file: Path | None = None  # of Apache, if the configuration names the file
+    pid_file: Path | None = None  # of Apache
 
 
 def list_arguments(directives: Iterable[Directive], name: str) -> list[str]:

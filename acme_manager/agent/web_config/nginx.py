@@ -88,6 +88,25 @@ def _find_lua_block_end(text: str, body_start: int) -> int:
     return len(text)
 
 
+def walk_configuration(files: ConfigFiles, main_file: Path) -> Iterator[Directive]:
+    """Yield the directives of all files, also those outside `http`."""
+    return walk_with_includes(files, main_file.parent, parse_nginx_config(files.read_text(main_file), main_file))
+
+
+def walk_with_includes(files: ConfigFiles, folder: Path, directives: Sequence[Directive]) -> Iterator[Directive]:
+    """Yield some directives, their descendants, and those of all included files. Relative paths start at `folder`."""
+    visited = set[Path]()
+    pending = list(directives)
+    while pending:
+        directive = pending.pop()
+        yield directive
+        pending += directive.children
+        if directive.name == "include":
+            for path in set(files.expand(join_path(folder, directive.words[-1]))) - visited:
+                visited.add(path)
+                pending += parse_nginx_config(files.read_text(path), path)
+
+
 def read_nginx_http_context(files: ConfigFiles, main_file: Path) -> Sequence[Directive]:
     """Return the directives in `http`, with the includes of `http` and `server` applied. Raises WebConfigUnreadable."""
     http, _ = _read_configuration(files, main_file)

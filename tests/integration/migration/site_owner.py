@@ -110,6 +110,13 @@ def expect_current_certificates(lab: Lab, machine: Machine, *names: str) -> None
     assert served == {name: int(find_certificate(lab, name)["serial"], 16) for name in names}
 
 
+async def wait_for_https(machine: Machine, name: str) -> None:
+    """Wait until a site has a valid certificate without a command, and until the run of automatic sync has ended."""
+    is_idle = "[ $(systemctl show --value --property=ActiveState acme-manager-client-sync) = inactive ]"
+    command = f"curl -sS -o /dev/null https://{name}/ && {is_idle}"
+    await trio.to_thread.run_sync(machine.wait_for, command, abandon_on_cancel=True)
+
+
 async def renew_and_wait(lab: Lab, machine: Machine, names: Collection[str]) -> None:
     """Renew the certificates of some names, and wait until clients get the new versions."""
     before = observe(lab, machine, *names).read_serials()

@@ -13,7 +13,7 @@ import trio
 
 from scripts.support.markdown_pages import blocks
 from tests.integration.machines import SETTLE_TIMEOUT_SECONDS, Machine
-from tests.integration.migration.lab import ZONE, Lab, open_lab, run_on
+from tests.integration.migration.lab import ZONE, Lab, add_nginx_site, open_lab, run_on
 from tests.integration.migration.site_owner import (
     EXIT_INCOMPLETE,
     SYNC,
@@ -34,6 +34,7 @@ from tests.integration.migration.site_owner import (
     set_site_names,
     set_up_certbot_site,
     sync_as_script,
+    wait_for_https,
 )
 from tests.integration.site import eventually
 from tests.support import closing_check
@@ -82,7 +83,7 @@ async def test_certificates_follow_the_sites_with_one_command(tmp_path: Path) ->
             nursery.start_soon(migrate_from_certbot, lab, second, BLOG)
         with observe(lab, first, MAIN).expect_no_failed_handshake():
             with expect_nothing_changed(lab, first):
-                await follow_page(first, "Manage sites", questions=0)
+                assert "Nothing to change" in await run_on(first, SYNC)
             await add_and_remove_site(lab, first)
             with observe(lab, first, SHOP).expect_no_failed_handshake():
                 await restore_old_site_file(lab, first)
@@ -98,6 +99,7 @@ async def test_certificates_follow_the_sites_with_one_command(tmp_path: Path) ->
         assert list_alerts(lab) == []
         await lock_out_and_enroll_again(lab, first)
         await make_staging_copy(lab, first, second)
+        await follow_sites_automatically(lab, first)
 
 
 def list_alerts(lab: Lab):
@@ -111,6 +113,32 @@ def read_served_serial(lab: Lab, machine: Machine, name: str) -> int:
 
 def list_serials(lab: Lab, name: str) -> set[int]:
     return {int(item["serial"], 16) for item in lab.server.read_api("/certificates") if name in item["names"]}
+
+
+async def follow_sites_automatically(lab: Lab, machine: Machine) -> None:
+    """Add sites without a command. `tests/integration/automatic` covers failures, and a whole year."""
+    excluded, late = f"internal.{ZONE}", f"late.{ZONE}"
+    await follow_page(machine, "Turn on automatic sync", questions=0)
+    await lab.publish(machine, DENTIST, excluded)
+    add_nginx_site(machine, excluded, directives="    # acme-manager: ignore\n")
+    add_nginx_site(machine, late)
+    excluded_text = get_site_file(machine, excluded).read_text()
+    (site,) = list_examples("Add a site", "nginx")
+    get_site_file(machine, DENTIST).write_text(site.text)
+    machine.run(f"ln -s ../sites-available/{DENTIST} /etc/nginx/sites-enabled/; systemctl reload nginx")
+    await wait_for_https(machine, DENTIST)
+
+    await follow_page(machine, "Add a site", questions=0)
+    assert get_site_file(machine, DENTIST).read_text() == site.text
+    assert frozenset([DENTIST]) not in list_certificates(lab)
+    await lab.publish(machine, late)
+    machine.run("systemctl kill --kill-who=main --signal=USR1 acme-manager-client")  # saves the wait for the next poll
+    await wait_for_https(machine, late)
+    await run_on(machine, f"{SYNC} --no-automatic")
+    assert get_site_file(machine, DENTIST).read_text() == site.text
+    assert get_site_file(machine, excluded).read_text() == excluded_text
+    await sync_as_script(machine, DENTIST)
+    expect_current_certificates(lab, machine, DENTIST, late)
 
 
 async def migrate_from_certbot(lab: Lab, machine: Machine, *names: str) -> None:
@@ -128,7 +156,7 @@ async def add_and_remove_site(lab: Lab, machine: Machine) -> None:
     await lab.publish(machine, DENTIST)
     with expect_nothing_changed(lab, machine):
         assert (await sync_as_script(machine, "--dry-run"))["changed"]
-    await follow_page(machine, "Add a site")
+    await follow_page(machine, "Run sync manually")
     expect_current_certificates(lab, machine, DENTIST)
     redirect = machine.run(f"curl -s -o /dev/null -w '%{{redirect_url}}' http://{DENTIST}/page?query")
     assert redirect.strip() == f"https://{DENTIST}/page?query"

@@ -24,6 +24,7 @@ from tests.integration.migration.site_owner import (
     observe,
     renew_and_wait,
     sync_as_script,
+    wait_for_https,
 )
 from tests.support import closing_check
 from tests.support.namespace_hosts import why_no_hosts
@@ -35,6 +36,7 @@ NEW_APACHE_NAME = f"docs.{ZONE}"
 RENAMED_APACHE_NAME = f"handbook.{ZONE}"
 FIREWALLED_NAME = f"zoo.{ZONE}"
 NEW_HAPROXY_NAME = f"status.{ZONE}"
+EXCLUDED_HAPROXY_NAME = f"admin.{ZONE}"
 
 
 async def test_certificates_follow_the_sites_of_apache_and_haproxy(tmp_path: Path) -> None:
@@ -118,16 +120,18 @@ async def add_site_behind_firewall(lab: Lab, machine: Machine) -> None:
 
 
 async def edit_haproxy_sites(lab: Lab, machine: Machine) -> None:
-    """Add a rule for a new name, and renew that name's certificate."""
+    """Add rules for a new name and for an excluded name, with automatic sync, and renew the new certificate."""
     await set_up_haproxy(lab, machine)
     await enroll(lab, machine, "--allow-sync")
+    await sync_as_script(machine, "--automatic")
     with observe(lab, machine, *HAPROXY_KEY_TYPES).expect_no_failed_handshake():
-        await lab.publish(machine, NEW_HAPROXY_NAME)
-        rule = f"use_backend application if {{ hdr(host) -i {NEW_HAPROXY_NAME} }}"
-        await run_on(
-            machine, f"sed -i '/default_backend/i\\    {rule}' /etc/haproxy/haproxy.cfg; systemctl reload haproxy"
-        )
-        await sync_as_script(machine)
+        await lab.publish(machine, NEW_HAPROXY_NAME, EXCLUDED_HAPROXY_NAME)
+        for name, comment in ((NEW_HAPROXY_NAME, ""), (EXCLUDED_HAPROXY_NAME, " # acme-manager: ignore")):
+            rule = f"use_backend application if {{ hdr(host) -i {name} }}{comment}"
+            machine.run(f"sed -i '/default_backend/i\\    {rule}' /etc/haproxy/haproxy.cfg")
+        await run_on(machine, "systemctl reload haproxy")
+        await wait_for_https(machine, NEW_HAPROXY_NAME)
+        assert frozenset([EXCLUDED_HAPROXY_NAME]) not in list_certificates(lab)
         expect_current_certificates(lab, machine, NEW_HAPROXY_NAME, *HAPROXY_KEY_TYPES)
         await renew_and_wait(lab, machine, [NEW_HAPROXY_NAME])
         assert not (await sync_as_script(machine, "--prune"))["changed"]

@@ -155,6 +155,7 @@ class HostCommand:
             renewals_to_stop_for_port_80=replaced,
             keeps_site_files=self._desired.keeps_site_files,
             wanted_names=self._desired.wanted_names,
+            skipped_names=self._desired.skipped_names,
         )
         plan = plan_host(facts, desired)
         self._output(plan.routes.warnings)

@@ -31,6 +31,7 @@ class Binding:
     names_with_closed_https_port: Collection[str] = ()  # for the server; their redirects have to wait
     only_drops_names: bool = False  # edits no site, or else a name without a site would give TLS to the default site
     dropped_names: Collection[str] = ()  # that the sites may lose
+    skipped_names: Collection[str] = ()  # whose sites stay as they are, even if the certificate covers them
     candidate: Candidate | None = None  # whose services and renewals the certificate takes over
     request_key: str = ""  # of the certificate in its host request
     routed_names: Collection[str] = ()  # whose challenges the command has already routed
@@ -57,4 +58,5 @@ class DesiredState:
     renewals_to_stop_for_port_80: Sequence[ClientCertificate] = ()  # only if they compete for that port
     keeps_site_files: bool = False  # templates own the sites: web servers only get reloads and the route's own file
     wanted_names: Collection[str] | None = None  # that lack a certificate, and may keep their route; None: unknown
+    skipped_names: Collection[str] = ()  # whose sites don't get a lost route back
     force: bool = False  # accept files that lose their renewals, and sites that can't be restored

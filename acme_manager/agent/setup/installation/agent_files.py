@@ -17,7 +17,7 @@ import yaml
 
 from acme_manager.agent.config.model import AgentConfig, CommonSection
 from acme_manager.agent.config_file.load import load_agent_settings
-from acme_manager.agent.files.layout import SETUP_RECORDS_FOLDER_NAME
+from acme_manager.agent.files.layout import AUTOMATIC_SYNC_SETTINGS_FILE_NAME, SETUP_RECORDS_FOLDER_NAME
 from acme_manager.common.config import dotenv
 from acme_manager.common.config.document import KeyPath, load_yaml_text
 from acme_manager.common.config.writing import write_config_file_atomically
@@ -91,6 +91,11 @@ class AgentInstallation:
             any((self.path / unit_file).exists() for unit_file in _AGENT_UNIT_FILES)
             and (self.path / "run/systemd/system").is_dir()
         )
+
+    @property
+    def has_automatic_sync(self) -> bool:
+        """Whether automatic sync is on."""
+        return self.config.with_name(AUTOMATIC_SYNC_SETTINGS_FILE_NAME).exists()
 
     def require_writable(self) -> None:
         """Raise Conflict unless the agent's configuration directory is writable or can be created."""

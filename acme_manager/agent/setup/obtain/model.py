@@ -31,6 +31,7 @@ class WantedCertificate:
     route_names: Sequence[str] = ()
     may_get_route: bool = True  # for its renewals, even if its order needs no route
     dropped_names: Collection[str] = ()
+    skipped_names: Collection[str] = ()
     only_drops_names: bool = False
     redirects_to_https: bool = False
     names_with_closed_https_port: Collection[str] = ()
@@ -45,6 +46,7 @@ class WantedCertificate:
             names_with_closed_https_port=self.names_with_closed_https_port,
             only_drops_names=self.only_drops_names,
             dropped_names=self.dropped_names,
+            skipped_names=self.skipped_names,
             candidate=self.candidate,
             request_key=self.key,
             routed_names=self.route_names,

@@ -80,6 +80,7 @@ def _plan_binding(
         redirects_to_https=binding.redirects_to_https,
         names_with_closed_https_port=binding.names_with_closed_https_port,
         dropped_names=binding.dropped_names,
+        skipped_names=binding.skipped_names,
         keeps_site_files=not edits_sites,
     )
     switches = list[SiteSwitch]()

@@ -73,7 +73,7 @@ def plan_host(facts: HostFacts, desired: DesiredState, *, finds_lost_routes: boo
         renewals,
         remaining,
         site_edits,
-        wanted_names=desired.wanted_names,
+        desired,
         finds_lost_routes=finds_lost_routes,
     )
     if desired.keeps_site_files:

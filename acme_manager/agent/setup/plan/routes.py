@@ -8,6 +8,7 @@ import attrs
 
 from acme_manager.agent.setup.challenges.relay_service import RelaySocket
 from acme_manager.agent.setup.challenges.routes import edits_site_files
+from acme_manager.agent.setup.desired.model import DesiredState
 from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.inventory.model import ClientCertificate
 from acme_manager.agent.setup.journal.changes import PUBLIC_RELAY, ChangeRecord, RecordedBinding, list_bindings
@@ -82,8 +83,8 @@ def plan_host_routes(
     renewals: RenewalsPlan,
     remaining: Sequence[ChangeRecord],
     site_edits: Sequence[ConfigFileEdit],
+    desired: DesiredState,
     *,
-    wanted_names: Collection[str] | None,
     finds_lost_routes: bool,
 ) -> RoutesPlan:
     """Plan the routes for the sites as `site_edits` leave them. The `remaining` changes stay in the journal."""
@@ -97,10 +98,12 @@ def plan_host_routes(
         identities = {binding.identity for binding in live if binding.identity}
     entries = {identity: facts.installed_names.get(identity, ()) for identity in identities}
     new_names = {name for item in bindings.items for name in item.binding.enrollment.names}
-    needs = decide_route_needs(recorded, live, entries, new_names, wanted_names)
+    needs = decide_route_needs(recorded, live, entries, new_names, desired.wanted_names)
     plan = _plan_removals(facts, needs, {binding.route_listener for binding in recorded}, site_edits)
     routed = [binding for binding in live if binding.identity in entries and binding.routed_names]
-    missing = _plan_missing_route(facts, routed, new_names, site_edits) if finds_lost_routes else None
+    missing = None
+    if finds_lost_routes:
+        missing = _plan_missing_route(facts, routed, {*new_names, *desired.skipped_names}, site_edits)
     plan = attrs.evolve(plan, addition=addition, missing=missing)
     if addition:
         plan = attrs.evolve(plan, closed_sockets=())
@@ -147,7 +150,7 @@ def describe_failed_removal(names: Collection[str], error: object) -> str:
 def _plan_missing_route(
     facts: HostFacts,
     routed: Sequence[RecordedBinding],
-    new_names: Collection[str],
+    ignored_names: Collection[str],
     site_edits: Sequence[ConfigFileEdit],
 ) -> RouteAddition | None:
     """Plan the route for the names that had a working route, and whose sites or relay no longer have one."""
@@ -159,7 +162,7 @@ def _plan_missing_route(
         for name in binding.routed_names
         if binding.route_listener == listener and name in (facts.installed_names.get(binding.identity) or (name,))
     }
-    names.difference_update(new_names)
+    names.difference_update(ignored_names)
     if server is None or not names:
         return None
     try:

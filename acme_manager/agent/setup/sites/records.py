@@ -76,28 +76,15 @@ def _read_saved_files(setup: ChangeRecord) -> SavedFiles:
     )
 
 
-class _ReadFiles(ConfigFiles):
-    """Keeps the text of each file that is read."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.texts: dict[Path, str] = {}
-
-    def read_text(self, path: Path) -> str:
-        """Return a file's text."""
-        self.texts[path] = super().read_text(path)
-        return self.texts[path]
-
-
 def _read_texts(web_server: str, recorded_files: Sequence[Path]) -> Mapping[Path, str]:
     """Return the files that a web server loads, and the recorded files that it no longer loads. Links count once."""
-    files = _ReadFiles()
+    files = ConfigFiles()
     with suppress(WebConfigUnreadable, WebServerRefused):  # the undo may be what repairs the configuration
         server = WEB_SERVERS[web_server]
         server.require_safe_to_run(())  # nginx is run to locate its files
         list(server.list_code_files(files))
         server.read_listeners(files, NewCertificate(names=(), paths=[os.devnull]))  # also reads HAProxy's lists
-    texts = dict(files.texts)
+    texts = files.texts
     for path in recorded_files:
         if path not in texts and path.is_file():
             texts[path] = read_text_losslessly(path)

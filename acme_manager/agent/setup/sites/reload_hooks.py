@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import re
 import shlex
-import sys
-from pathlib import Path
 
-from acme_manager.agent.setup.installation.agent_files import AGENT_SERVICE
+from acme_manager.agent.setup.installation.agent_service import locate_agent_program
 from acme_manager.agent.setup.web_servers.change import WebServerDriver
 from acme_manager.agent.setup.web_servers.detection import WEB_SERVERS, get_web_server_name
-from acme_manager.common.installation.host_commands import SYSTEMD_RUNTIME_DIR, find_executable
+from acme_manager.common.installation.host_commands import SYSTEMD_RUNTIME_DIR
 
 
 def build_reload_hook(server: WebServerDriver) -> str:
@@ -20,9 +18,8 @@ def build_reload_hook(server: WebServerDriver) -> str:
     """
     if SYSTEMD_RUNTIME_DIR.is_dir():
         return shlex.join(server.build_reload_command())
-    agent_program = Path(find_executable(AGENT_SERVICE) or sys.argv[0]).absolute()  # cron has another PATH
     # The single dash stays: hooks are compared as text, also by an older agent after a rollback.
-    return shlex.join([str(agent_program), "setup", f"-reload={get_web_server_name(server)}"])
+    return shlex.join([str(locate_agent_program()), "setup", f"-reload={get_web_server_name(server)}"])
 
 
 def find_reloaded_web_server(hook: str) -> WebServerDriver | None:

@@ -233,19 +233,19 @@ class TaskReview:
         internal = [name for name in departed if checks.get_result(name).is_internal]
         absent = [name for name in departed if name not in internal]
         if absent:
-            message = f"does not point to this host: {checks.describe_all(absent)}. {_ABSENT_ADVICE}"
-            self._skip_added_names(absent, message, waits_for_dns=True)
+            cause = f"does not point to this host: {checks.describe_all(absent)}."
+            self._skip_added_names(absent, cause, _ABSENT_ADVICE, waits_for_dns=True)
         if internal:
-            message = f"gets no certificate: {checks.describe_all(internal)}. {_INTERNAL_ADVICE}"
-            self._skip_added_names(internal, message)
+            cause = f"gets no certificate: {checks.describe_all(internal)}."
+            self._skip_added_names(internal, cause, _INTERNAL_ADVICE)
         shared = checks.list_waiting_for_partner(names)
         if shared:
-            message = f"also points to a machine without the route: {checks.describe_all(shared)}. {_PARTNER_ADVICE}"
-            self._skip_added_names(shared, message, waits_for_dns=True)
+            cause = f"also points to a machine without the route: {checks.describe_all(shared)}."
+            self._skip_added_names(shared, cause, _PARTNER_ADVICE, waits_for_dns=True)
         unknown = checks.select_unready(names, NameStatus.UNREACHABLE)
         if unknown:
-            message = f"could not be verified: {checks.describe_all(unknown)}. {_UNKNOWN_ADVICE}"
-            self._skip_added_names(unknown, message)
+            cause = f"could not be verified: {checks.describe_all(unknown)}."
+            self._skip_added_names(unknown, cause, _UNKNOWN_ADVICE)
 
     def explain_unverified_names(self) -> str:
         """Return why the host's permission does not cover names that the CA may be able to validate."""
@@ -282,8 +282,16 @@ class TaskReview:
             message = f"does not point to this host: {self._checks.describe(name)}. {advice}"
             self.notices.append(SyncNotice(subjects=[name], message=message))
 
-    def _skip_added_names(self, names: Sequence[str], message: str, *, waits_for_dns: bool = False) -> None:
-        notice = SyncNotice(subjects=names, message=message, is_failure=not waits_for_dns, waits_for_dns=waits_for_dns)
+    def _skip_added_names(
+        self, names: Sequence[str], cause: str, advice: str = "", *, waits_for_dns: bool = False
+    ) -> None:
+        notice = SyncNotice(
+            subjects=names,
+            message=f"{cause} {advice}".rstrip(),
+            cause=cause,
+            is_failure=not waits_for_dns,
+            waits_for_dns=waits_for_dns,
+        )
         self.notices.append(notice)
         self.task = attrs.evolve(self.task, added_names=[name for name in self.task.added_names if name not in names])
 

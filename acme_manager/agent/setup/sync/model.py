@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import enum
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 
 import attrs
 
@@ -21,6 +21,9 @@ class SyncOptions:
     keeps_site_files: bool = False
     always_proposes: bool = False  # also if the host's permission would do, or if a name points elsewhere
     waits_for_confirmation: bool = True
+    is_automatic: bool = False  # no person has started the command
+    held_names: Collection[str] = frozenset()  # whose sites and certificates stay as they are, without a notice
+    before_reload: Callable[[], object] = lambda: None  # raises AcmeManagerError to stop the command
 
 
 class SyncAction(enum.StrEnum):
@@ -74,6 +77,11 @@ class SyncTask:
         return [*self.kept_names, *self.added_names]
 
     @property
+    def gained_names(self) -> Sequence[str]:
+        """The names that the task adds, or whose sites the task repairs."""
+        return list(dict.fromkeys([*self.added_names, *self.unbound_names, *self.unrouted_names]))
+
+    @property
     def title(self) -> str:
         """The certificate's identity on this host, or else its primary name."""
         return self.identity or self.names[0]
@@ -97,6 +105,15 @@ class SyncTask:
         """Whether the CA has to issue a certificate, unless the host gets an existing one."""
         return self.action in {SyncAction.ORDER, SyncAction.UPDATE}
 
+    def without_work_for(self, names: Collection[str]) -> SyncTask:
+        """Return the task that neither adds these names nor repairs their sites."""
+        return attrs.evolve(
+            self,
+            added_names=[name for name in self.added_names if name not in names],
+            unbound_names=[name for name in self.unbound_names if name not in names],
+            unrouted_names=[name for name in self.unrouted_names if name not in names],
+        )
+
 
 @attrs.frozen(kw_only=True)
 class SyncNotice:
@@ -104,6 +121,7 @@ class SyncNotice:
 
     subjects: Sequence[str]
     message: str
+    cause: str = ""  # the start of the message, if the rest is advice for the person who runs the command
     is_failure: bool = False  # a site that may reach this host stays without its certificate
     waits_for_dns: bool = False  # the subjects get their certificate once they point to this host
 
@@ -119,6 +137,7 @@ class SyncPlan:
     requested_names: Sequence[str] = ()  # that are proposed because of --propose, in this command or an earlier one
     retired_names: Collection[str] = ()  # of removed sites, for which a default site may still send the old certificate
     wanted_names: Collection[str] | None = None  # of all sites, that lack a certificate; None: not all could be read
+    skipped_names: Collection[str] = ()  # whose sites stay as they are, even if a certificate covers them
     uses_port_80: bool = False  # the tasks need the relay there, because no web server listens on that port
 
     @property

@@ -91,11 +91,12 @@ def plan_sync(
     examination = _review_changes(facts, host, candidates, changes, options, capacity=capacity)
     removals = [review for review in reviews if review.task.is_unused]
     if removals:
-        examination = _examine(host, candidates, (), removals)
+        examination = _examine(host, candidates, (), removals, options)
     for review in removals:
         removal = examination.removals.get(review.task.installed.uid) if review.task.installed else None
         review.apply_removal(removal, _list_other_local_users(facts, review.task.identity) if options.may_drop else ())
-    tasks = [review.task for review in reviews if review.task.action is not SyncAction.KEEP]
+    tasks = [review.task.without_work_for(options.held_names) for review in reviews]
+    tasks = [task for task in tasks if task.action is not SyncAction.KEEP]
     if tasks or not options.keeps_site_files:  # or else the command may yet restore a link that a site names
         configuration_tests.require_success(comparison, options)
     tasks, stopped_server_notices = _omit_tasks_of_stopped_web_servers(facts, tasks, options)
@@ -117,6 +118,7 @@ def plan_sync(
         requested_names=sorted(requested_names),
         retired_names=list_retired_names(comparison),
         wanted_names=list_wanted_names(comparison),
+        skipped_names={*comparison.list_skipped_names(), *options.held_names},
         uses_port_80=any(task.needs_route for task in tasks) and facts.web_servers.on_port_80 is None,
     )
 
@@ -265,7 +267,7 @@ def _review_changes(
     ranked = sorted(reviews, key=lambda review: (not review.task.needs_order, review.is_waiting))
     for group in split_into_requests(ranked, lambda review: review.task.names):
         if any(capacity.fits(review.task.names) for review in group):
-            examination = _examine(host, candidates, group, ())
+            examination = _examine(host, candidates, group, (), options)
         for number, review in enumerate(group):
             if capacity.fits(review.task.names):
                 _apply_examination(facts, review, examination.certificates[str(number)], options)
@@ -288,11 +290,15 @@ def _apply_examination(
 
 
 def _examine(
-    host: HostEnroller, candidates: CandidateBuilder, changes: Sequence[TaskReview], removals: Sequence[TaskReview]
+    host: HostEnroller,
+    candidates: CandidateBuilder,
+    changes: Sequence[TaskReview],
+    removals: Sequence[TaskReview],
+    options: SyncOptions,
 ) -> SyncExamination:
     proposal = build_sync_proposal({str(number): candidates.build(item.task) for number, item in enumerate(changes)})
     removed_uids = tuple(review.task.installed.uid for review in removals if review.task.installed)
-    params = SyncExaminationParams(proposal=proposal, removed_uids=removed_uids)
+    params = SyncExaminationParams(proposal=proposal, removed_uids=removed_uids, is_automatic=options.is_automatic)
     return host.send_sync_request("/examination", params, SyncExamination)
 
 

@@ -159,6 +159,8 @@ def apply_redirect_step(facts: HostFacts, step: RedirectStep, command: ChangeMet
 
 
 def _is_selected(names: Collection[str], options: SyncOptions) -> bool:
+    if any(name in options.held_names for name in names):
+        return False
     return not options.site_names or not set(options.site_names).isdisjoint(names)
 
 

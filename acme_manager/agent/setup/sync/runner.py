@@ -7,7 +7,7 @@ comes last, because a person may take long to confirm. Only the redirects that h
 from __future__ import annotations
 
 import secrets
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property
 
@@ -29,6 +29,7 @@ from acme_manager.agent.setup.journal.store import Journal
 from acme_manager.agent.setup.left_out import list_left_out_names
 from acme_manager.agent.setup.obtain.order_limits import split_into_requests
 from acme_manager.agent.setup.plan.planner import HostPlan, plan_host
+from acme_manager.agent.setup.plan.routes import RouteAddition
 from acme_manager.agent.setup.site_observation import record_site_history
 from acme_manager.agent.setup.sync.candidates import CandidateBuilder
 from acme_manager.agent.setup.sync.links import LinkedSite
@@ -51,8 +52,14 @@ class SyncResult:
     has_changed: bool = False
     has_pending_changes: bool = False  # the server has not confirmed a removal
     proposal: MigrationStatus | None = None
+    redirected_names: Sequence[str] = ()  # in the last step, apart from those of the tasks
     agent_problems: Sequence[str] = ()
     linked_sites: Sequence[LinkedSite] = ()  # only with --files-only
+
+    @property
+    def finished_names(self) -> set[str]:
+        """The names that the command has added or repaired."""
+        return {name for item in self.results if item.state is TaskState.DONE for name in item.task.gained_names}
 
     @property
     def is_complete(self) -> bool:
@@ -76,6 +83,11 @@ class HostSync:
         self._direct = self._create_session(create_sync_request(host), number_tasks(self.plan.direct_tasks))
         self._result = SyncResult(notices=list(self.plan.notices))
 
+    def add_notices(self, notices: Iterable[SyncNotice]) -> None:
+        """Add to the plan why it leaves the options' held names alone."""
+        self.plan = attrs.evolve(self.plan, notices=[*self.plan.notices, *notices])
+        self._result.notices = list(self.plan.notices)
+
     @cached_property
     def redirects(self) -> RedirectStep:
         """The changes of redirects for the host as it is before the command."""
@@ -83,7 +95,7 @@ class HostSync:
 
     def _plan_ahead(self, wanted_names: Collection[str] | None) -> None:
         """Plan what does not depend on the verification of names. A step that fails here is repeated in its turn."""
-        desired = DesiredState(keeps_site_files=self._options.keeps_site_files, wanted_names=wanted_names)
+        desired = self._add_options(DesiredState(), wanted_names)
         with suppress(AcmeManagerError, OSError):
             _ = self.redirects
             self._plan_without_tasks = plan_host(self._facts, desired)
@@ -110,6 +122,11 @@ class HostSync:
     def has_work(self) -> bool:
         """Whether the command would change anything."""
         return bool(self.plan.tasks or self.redirects.subjects) or not self._direct_plan.is_empty
+
+    @property
+    def lost_route(self) -> RouteAddition | None:
+        """The route that the command gives back to the sites of certificates without a task."""
+        return self._direct_plan.routes.missing
 
     @property
     def is_only_proposal(self) -> bool:
@@ -152,11 +169,13 @@ class HostSync:
         self._result.notices += [notice for notice in step.notices if notice not in self._result.notices]
         if not step.subjects:
             return
+        self._options.before_reload()
         failure = apply_redirect_step(facts, step, build_sync_metadata(step.subjects, "", self._group))
         if failure:
             self._result.notices.append(failure)
         else:
             self._result.has_changed = True
+            self._result.redirected_names = step.names
             output(list(step.describe_result()))
 
     def _observe(self) -> HostFacts:
@@ -166,9 +185,14 @@ class HostSync:
         return SyncSession(self._host, request, tasks, self._candidates, self.plan, self._options)
 
     def _plan_host(self, facts: HostFacts, desired: DesiredState) -> HostPlan:
-        keeps_site_files = self._options.keeps_site_files
-        return plan_host(
-            facts, attrs.evolve(desired, keeps_site_files=keeps_site_files, wanted_names=self.plan.wanted_names)
+        return plan_host(facts, self._add_options(desired, self.plan.wanted_names))
+
+    def _add_options(self, desired: DesiredState, wanted_names: Collection[str] | None) -> DesiredState:
+        return attrs.evolve(
+            desired,
+            keeps_site_files=self._options.keeps_site_files,
+            wanted_names=wanted_names,
+            skipped_names=self._options.held_names,
         )
 
     def _plan_session(self, facts: HostFacts, session: SyncSession) -> HostPlan:
@@ -189,6 +213,7 @@ class HostSync:
     ) -> HostResult:
         from acme_manager.agent.setup.apply.runner import apply_plan  # noqa: PLC0415 most commands have no work
 
+        self._options.before_reload()
         run = apply_plan(facts, plan, output, session)
         self._result.agent_problems = run.agent_problems
         return run
@@ -196,6 +221,7 @@ class HostSync:
     def _deploy(self, facts: HostFacts, plan: HostPlan, session: SyncSession, output: Output) -> None:
         from acme_manager.agent.setup.obtain.runner import obtain_and_deploy  # noqa: PLC0415 see `_apply`
 
+        self._options.before_reload()
         run = obtain_and_deploy(facts, plan, session.list_wanted(), session, output)
         self._result.agent_problems = run.deployed.agent_problems
         results = session.report(run)

@@ -62,6 +62,7 @@ class SyncSession(RequestSession):
     ) -> None:
         super().__init__(HostRequestClient(host, request))
         request.may_use_port_80 = plan.uses_port_80
+        request.is_automatic = options.is_automatic
         self.tasks = dict(tasks)
         self.notices = list[SyncNotice]()
         self.deferred_tasks = list[SyncTask]()  # that turn out to need a person's confirmation
@@ -99,6 +100,7 @@ class SyncSession(RequestSession):
 
     def prepare_sites(self, obtained: Sequence[WantedCertificate]) -> Sequence[WantedCertificate]:
         """Mark the names whose port 443 the server can't reach, so that their redirects wait."""
+        self._options.before_reload()  # the orders may have taken minutes
         if self._options.keeps_site_files:
             return obtained
         names = [name for certificate in obtained for name in certificate.expected.names]
@@ -178,6 +180,7 @@ class SyncSession(RequestSession):
             route_names=self._list_route_names(task, selection),
             may_get_route=not (self._options.keeps_site_files and task.reuses_certificate),
             dropped_names={*task.dropped_names, *task.names, *self._plan.retired_names}.difference(names),
+            skipped_names=self._plan.skipped_names,
             only_drops_names=task.only_drops_names,
             redirects_to_https=self._options.redirects_to_https,
         )

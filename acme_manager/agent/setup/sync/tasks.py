@@ -11,6 +11,7 @@ import attrs
 from acme_manager.agent.files.layout import SITE_LINKS_FOLDER_NAME
 from acme_manager.agent.server.client import HostEnrollment
 from acme_manager.agent.setup.sync.model import SyncNotice, SyncOptions, SyncTask
+from acme_manager.agent.site_changes.exclusions import EXCLUSION_COMMENT
 from acme_manager.agent.site_changes.model import (
     CertificateChange,
     ComparedSite,
@@ -87,8 +88,15 @@ def list_tasks(
             tasks.append(attrs.evolve(update, unlisted_names=comparison.unlisted_names.get(certificate.identity, ())))
         elif sites and not certificate.is_fixed:
             tasks.append(_build_replacement(certificate, change, sites))
+    return _apply_options(tasks, comparison, options)
+
+
+def _apply_options(tasks: Sequence[SyncTask], comparison: SiteComparison, options: SyncOptions) -> Sequence[SyncTask]:
     if options.keeps_site_files:
         tasks = [attrs.evolve(task, unbound_names=()) for task in tasks]
+    if options.held_names:
+        tasks = [task.without_work_for(options.held_names) for task in tasks]
+        tasks = [task for task in tasks if task.names or task.is_unused]
     if options.site_names:
         _require_known_names(comparison, tasks, options.site_names)
         tasks = [_limit_to_sites(task, options.site_names) for task in tasks if _has_name(task, options.site_names)]
@@ -116,14 +124,8 @@ def list_wanted_names(comparison: SiteComparison) -> Collection[str] | None:
 
 def describe_unchanged_sites(comparison: SiteComparison, options: SyncOptions) -> Iterator[SyncNotice]:
     """Yield the sites that stay as they are until a person names or edits them, and what could not be read."""
-    for status, message in _UNCHANGED_SITE_MESSAGES.items():
-        names = [name for site in comparison.sites if site.status is status for name in site.names]
-        if status is SiteStatus.LEFT_OUT:
-            names += [name for site in comparison.sites for name in site.left_out_names]
-        else:
-            names += [name for site in comparison.sites for name in site.own_certificate_names]
-        if names and not options.site_names:
-            yield SyncNotice(subjects=names, message=message)
+    if not options.site_names:
+        yield from _describe_skipped_sites(comparison)
     for site in comparison.sites:
         is_selected = not options.site_names or not set(options.site_names).isdisjoint(site.names)
         if site.names_without_tls and is_selected:
@@ -131,23 +133,39 @@ def describe_unchanged_sites(comparison: SiteComparison, options: SyncOptions) -
                 "gets another site's certificate on HTTPS, because only the site's block for port 80 has the name. "
                 f"Add the name to the TLS block in {site.file}, and reload the web server."
             )
-            yield SyncNotice(subjects=site.names_without_tls, message=message)
+            yield SyncNotice(subjects=site.names_without_tls, message=message, is_failure=True)
         has_wrong_files = site.status is SiteStatus.OTHER_FILES and site.uncovered_names
         if options.keeps_site_files and has_wrong_files and is_selected:
             message = (
                 f"gets a certificate for other names, because {site.file} names that certificate's files. Make the "
                 f"template name the links in the folder {SITE_LINKS_FOLDER_NAME}/NAME, and reload the web server."
             )
-            yield SyncNotice(subjects=site.uncovered_names, message=message)
+            yield SyncNotice(subjects=site.uncovered_names, message=message, is_failure=True)
     for name in comparison.unicode_names if not options.site_names else ():
         message = (
             f"gets no certificate, because a web server never matches a name in Unicode. Write {name.ascii_name} in "
             f"{name.file}, reload the web server, and run this command again."
         )
-        yield SyncNotice(subjects=[name.name], message=message)
+        yield SyncNotice(subjects=[name.name], message=message, is_failure=True)
     for error in comparison.read_errors:
         message = f"Not all sites could be read, so nothing is dropped: {error}"
         yield SyncNotice(subjects=(), message=message, is_failure=True)
+
+
+def _describe_skipped_sites(comparison: SiteComparison) -> Iterator[SyncNotice]:
+    for status, message in _UNCHANGED_SITE_MESSAGES.items():
+        names = [name for site in comparison.sites if site.status is status for name in site.names]
+        if status is SiteStatus.LEFT_OUT:
+            names += [name for site in comparison.sites for name in site.left_out_names]
+        else:
+            names += [name for site in comparison.sites for name in site.own_certificate_names]
+        excluded = [name for name in names if name in comparison.excluded_names]
+        if excluded:
+            yield SyncNotice(subjects=excluded, message=f"excluded by the comment `{EXCLUSION_COMMENT}`.")
+        if len(excluded) < len(names):
+            yield SyncNotice(
+                subjects=[name for name in names if name not in comparison.excluded_names], message=message
+            )
 
 
 def describe_unchanged_names(

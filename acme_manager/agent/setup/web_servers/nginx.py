@@ -56,6 +56,8 @@ from acme_manager.agent.web_config.nginx import (
     parse_nginx_config,
     read_nginx_http_context,
     read_nginx_sites,
+    walk_configuration,
+    walk_with_includes,
 )
 from acme_manager.agent.web_config.site_roles import (
     find_redirect_to_http,
@@ -96,25 +98,6 @@ def _read_build_paths(_program_fingerprint: object) -> tuple[Path, Path]:
     return prefix, prefix / options.get("conf-path", _DEFAULT_MAIN_FILE)
 
 
-def _walk_configuration(files: ConfigFiles, main_file: Path) -> Iterator[Directive]:
-    """Yield the directives of all files, also those outside `http`."""
-    return _walk_with_includes(files, main_file.parent, parse_nginx_config(files.read_text(main_file), main_file))
-
-
-def _walk_with_includes(files: ConfigFiles, folder: Path, directives: Sequence[Directive]) -> Iterator[Directive]:
-    """Yield some directives, their descendants, and those of all included files. Relative paths start at `folder`."""
-    visited = set[Path]()
-    pending = list(directives)
-    while pending:
-        directive = pending.pop()
-        yield directive
-        pending += directive.children
-        if directive.name == "include":
-            for path in set(files.expand(join_path(folder, directive.words[-1]))) - visited:
-                visited.add(path)
-                pending += parse_nginx_config(files.read_text(path), path)
-
-
 def _apply_includes(
     files: ConfigFiles, folder: Path, directives: Sequence[Directive], including_files: Collection[Path] = ()
 ) -> Sequence[Directive]:
@@ -133,7 +116,7 @@ def _apply_includes(
 
 def _list_code_files(files: ConfigFiles) -> Iterator[Path]:
     prefix, main_file = _locate_configuration()
-    for directive in _walk_configuration(files, main_file):
+    for directive in walk_configuration(files, main_file):
         if directive.name in _CODE_DIRECTIVES:
             yield prefix / directive.words[-1]
 
@@ -143,7 +126,7 @@ def _list_references(files: ConfigFiles, main_file: Path) -> Iterator[FileRefere
     references = read_nginx_sites(files, main_file).references
     yield from references
     known = {(reference.directive.path, reference.directive.start) for reference in references}
-    for directive in _walk_configuration(files, main_file):
+    for directive in walk_configuration(files, main_file):
         if directive.name == "include" and (directive.path, directive.start) not in known:
             yield FileReference(directive, main_file.parent / directive.words[-1], None)
 
@@ -310,7 +293,7 @@ def _build_redirect_context(
     files: ConfigFiles, folder: Path, http: Sequence[Directive], sites: Sequence[EditableSite]
 ) -> RedirectContext:
     def search_site(site: EditableSite, names: Collection[str]) -> Path | None:
-        return find_redirect_to_http(_walk_with_includes(files, folder, site.block.children), names)
+        return find_redirect_to_http(walk_with_includes(files, folder, site.block.children), names)
 
     return RedirectContext(
         redirect_files=_describe_redirect_files(files, folder),

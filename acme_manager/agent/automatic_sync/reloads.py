@@ -1,0 +1,190 @@
+"""Finds out whether the running web servers have loaded their files as they are now. Everything here blocks.
+
+No web server tells what it has loaded. So the first observation after a reload compares the files' times with the time
+of the reload, and stores a digest of the files. Until the next reload, only the content counts: a `chmod`, a `touch` or
+a step of the clock changes nothing.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+
+from acme_manager.agent.files.folders import lock_folder, write_text_durably
+from acme_manager.agent.files.layout import RELOADS_FILE_PREFIX
+from acme_manager.agent.host.identity import get_reported_host_name
+from acme_manager.agent.host.listeners import (
+    TcpListener,
+    find_main_process,
+    find_tcp_listeners,
+    get_oldest_worker,
+    measure_seconds_since_reload,
+)
+from acme_manager.agent.site_changes.blocks import APACHE, HAPROXY, NGINX
+from acme_manager.agent.verification.web_servers import WebServerConfig, WebServerConfigCache
+from acme_manager.agent.web_config.apache import APACHE_PROCESS_NAMES
+from acme_manager.agent.web_config.files import ConfigFiles
+from acme_manager.agent.web_config.model import WebConfigUnreadable
+from acme_manager.agent.web_config.nginx import walk_configuration
+from acme_manager.common.util.clock import SystemClock
+
+_PROCESS_CLOCK_TICK_SECONDS = 0.01  # the kernel rounds a process's start time down
+
+
+class Reload(msgspec.Struct, frozen=True, kw_only=True):
+    """What is known about a web server's last reload.
+
+    `generation` tells one reload from the next. `loaded_digest` is empty if the files have changed before anything has
+    observed the reload. `edited_since` is the Unix time from which the files have differed, or 0.
+    """
+
+    web_server: str  # "nginx", "apache" or "haproxy"
+    generation: str
+    loaded_digest: str
+    edited_since: float = 0
+
+
+class RunningWebServers(msgspec.Struct, frozen=True, kw_only=True):
+    """One observation of the web servers outside containers.
+
+    `digest` covers the files of all web servers. The content or the time of one of the `reload_signals` changes with
+    each reload.
+    """
+
+    reloads: Mapping[str, Reload]  # by main file
+    digest: str
+    reload_signals: Sequence[Path]
+
+    def list_unloaded(self) -> list[str]:
+        """Return the web servers whose files have edits that nobody has reloaded."""
+        return [reload.web_server for reload in self.reloads.values() if reload.edited_since]
+
+
+def observe_web_servers(folder: Path, configs: WebServerConfigCache) -> RunningWebServers:
+    """Compare the files with the last reloads, and store the result in the certificate folder. Raises OSError."""
+    listeners_by_config = defaultdict[WebServerConfig, list[TcpListener]](list)
+    local_listeners = [listener for listener in find_tcp_listeners() if not listener.service.container]
+    for listener, config in configs.read_configs(local_listeners).items():
+        if config.files.accessed_paths:
+            listeners_by_config[config].append(listener)
+    stored = load_reloads(folder)
+    reloads = {}
+    digests = []
+    signals = list[Path]()
+    for config, listeners in listeners_by_config.items():
+        main_file = str(config.files.accessed_paths[0])
+        server = _RunningServer(config, listeners)
+        reloads[main_file] = server.compare(stored.get(main_file), SystemClock().now().timestamp())
+        digests.append(server.digest)
+        signals += server.list_reload_signals()
+    if reloads != stored:
+        with lock_folder(folder):  # the agent's service and a run may write at the same time
+            write_text_durably(_get_path(folder), msgspec.json.encode(reloads).decode())
+    return RunningWebServers(reloads=reloads, digest=compute_digest(sorted(digests)), reload_signals=signals)
+
+
+def load_reloads(folder: Path) -> Mapping[str, Reload]:
+    """Return the last observation, by main file; empty if the file is missing or damaged. Raises OSError."""
+    try:
+        return msgspec.json.decode(_get_path(folder).read_bytes(), type=dict[str, Reload])
+    except (FileNotFoundError, msgspec.DecodeError, UnicodeDecodeError):
+        return {}
+
+
+def forget_reloads(folder: Path) -> None:
+    """Delete the last observation. Raises OSError."""
+    _get_path(folder).unlink(missing_ok=True)
+
+
+def compute_digest(texts: Iterable[str]) -> str:
+    """Return the SHA-256 of some texts, which may have bytes that are not UTF-8."""
+    return hashlib.sha256("\0".join(texts).encode("utf-8", "surrogateescape")).hexdigest()
+
+
+def _get_path(folder: Path) -> Path:
+    return folder / f"{RELOADS_FILE_PREFIX}{get_reported_host_name()}.json"
+
+
+class _RunningServer:
+    """One instance of a web server, with the files of its configuration. Certificate files don't count."""
+
+    def __init__(self, config: WebServerConfig, listeners: Sequence[TcpListener]) -> None:
+        self._listener = min(listeners, key=get_oldest_worker)
+        self._name = _get_web_server_name(self._listener.program)
+        self._pid_file = config.server_sites.pid_file if config.server_sites else None
+        files = config.files
+        if self._name == NGINX:  # the reading of sites skips the includes in `location` and `stream`
+            files = ConfigFiles()
+            with suppress(WebConfigUnreadable):
+                list(walk_configuration(files, config.files.accessed_paths[0]))
+        certificate_files = {file for site in config.sites for file in site.certificate_files}
+        self._texts = {path: text for path, text in files.texts.items() if path not in certificate_files}
+        self._folders = [path for path in files.accessed_paths if path not in self._texts and path.is_dir()]
+        self.digest = compute_digest(f"{path}\0{self._texts[path]}" for path in sorted(self._texts, key=str))
+
+    def compare(self, last: Reload | None, unix_now: float) -> Reload:
+        """Return the reload, with the time since which the files differ from what was loaded."""
+        generation, reload_time = self._identify_reload(unix_now)
+        if last and last.generation == generation:
+            loaded_digest = last.loaded_digest
+        elif not _has_edit_since(self._texts, self._folders, reload_time):
+            loaded_digest = self.digest
+        else:
+            loaded_digest = ""
+            last = None
+        edited_since = 0.0
+        if loaded_digest != self.digest:
+            edited_since = last.edited_since if last and last.edited_since else unix_now
+        return Reload(
+            web_server=self._name, generation=generation, loaded_digest=loaded_digest, edited_since=edited_since
+        )
+
+    def list_reload_signals(self) -> Sequence[Path]:
+        """Return Apache's PID file, or else the kernel's list of the main process's children."""
+        if self._pid_file:
+            return [self._pid_file]
+        main_process = find_main_process(self._listener)
+        return [main_process[0] / "task" / main_process[0].name / "children"] if main_process else []
+
+    def _identify_reload(self, unix_now: float) -> tuple[str, float]:
+        """Return the generation and the Unix time of the last reload.
+
+        Apache replaces its workers also without a reload, but writes its PID file only at a reload. For nginx and
+        HAProxy, the replacement of all workers after a crash looks like a reload.
+        """
+        if self._pid_file:
+            with suppress(OSError):
+                status = self._pid_file.stat()
+                return str(status.st_mtime_ns), status.st_mtime
+        start_ticks, pid = get_oldest_worker(self._listener)
+        age_seconds = measure_seconds_since_reload(self._listener)
+        return f"{pid}@{start_ticks}", unix_now - age_seconds + _PROCESS_CLOCK_TICK_SECONDS
+
+
+def _get_web_server_name(program: str) -> str:
+    if program in APACHE_PROCESS_NAMES:
+        return APACHE
+    return HAPROXY if program == HAPROXY else NGINX
+
+
+def _has_edit_since(files: Collection[Path], folders: Collection[Path], unix_time: float) -> bool:
+    """Return True if a file was written, linked or moved in after a time, or if a folder's entries have changed."""
+    try:
+        if any(folder.stat().st_mtime > unix_time for folder in folders):
+            return True
+        for file in files:
+            status = file.stat()
+            was_written = max(status.st_mtime, file.lstat().st_mtime) > unix_time
+            # A moved file keeps its time of modification. Unlike a `chmod`, the move also changes the folder.
+            was_moved = status.st_ctime > unix_time and Path(os.path.realpath(file)).parent.stat().st_mtime > unix_time
+            if was_written or was_moved:
+                return True
+    except OSError:  # a file was deleted just now
+        return True
+    return False

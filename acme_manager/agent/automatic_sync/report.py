@@ -1,0 +1,65 @@
+"""Builds the status of automatic sync for the host's report."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import attrs
+
+from acme_manager.agent.automatic_sync.reloads import load_reloads
+from acme_manager.agent.automatic_sync.settings import load_settings
+from acme_manager.agent.automatic_sync.state import NameRecord, load_state
+from acme_manager.common.errors import Conflict
+from acme_manager.domain.hosts.automatic_sync import AutomaticSyncReport, PendingName, PendingNameState, PendingReload
+from acme_manager.domain.times import format_unix_seconds
+
+
+@attrs.define(eq=False)
+class AutomaticSyncReporter:
+    """Adds to the stored state what only the agent's service knows: why the service can't get a run done."""
+
+    _service_error: str = ""
+    _service_error_since: float = 0
+
+    def record_service_error(self, error: str, unix_now: float) -> bool:
+        """Remember an error, or forget the last error if `error` is empty. Return True if that is news."""
+        if not self._service_error:
+            self._service_error_since = unix_now
+        is_news = error != self._service_error
+        self._service_error = error
+        return is_news
+
+    def build_report(self, config_file: Path, folder: Path | None, unix_now: float) -> AutomaticSyncReport | None:
+        """Return the status; None if automatic sync is off. Blocks, and never raises."""
+        try:
+            settings = load_settings(config_file)
+            if settings is None or folder is None:
+                return None
+            state = load_state(folder)
+            reloads = load_reloads(folder).values()
+        except (Conflict, OSError) as error:
+            self.record_service_error(str(error), unix_now)
+            return AutomaticSyncReport(error=str(error), error_since=format_unix_seconds(self._service_error_since))
+        error_since = self._service_error_since if self._service_error else state.error_since
+        return AutomaticSyncReport(
+            files_only=settings.files_only,
+            pending_reloads=tuple(
+                PendingReload(web_server=reload.web_server, since=format_unix_seconds(reload.edited_since))
+                for reload in reloads
+                if reload.edited_since
+            ),
+            error=self._service_error or state.error,
+            error_since=format_unix_seconds(error_since) if error_since else "",
+            names=tuple(_describe_name(name, record) for name, record in state.names.items()),
+            changes=tuple(state.changes),
+        )
+
+
+def _describe_name(name: str, record: NameRecord) -> PendingName:
+    return PendingName(
+        name=name,
+        state=record.state.value,
+        detail=record.detail,
+        since=format_unix_seconds(record.since),
+        retry_at=format_unix_seconds(record.retry_at) if record.state is PendingNameState.FAILED else "",
+    )

@@ -1,0 +1,95 @@
+"""The steps of one `sync`, with their output and their question."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from acme_manager.agent.cli.setup_dialogue import (
+    NOTHING_CHANGED,
+    confirm,
+    print_agent_problems,
+    print_lines,
+)
+from acme_manager.agent.cli.setup_pending import PENDING_ADVICE, require_finished_changes, waiting_for_person
+from acme_manager.agent.cli.sync_flags import SyncFlags
+from acme_manager.agent.cli.sync_output import (
+    describe_notices,
+    describe_results,
+    describe_sync_plan,
+    predict_results,
+)
+from acme_manager.agent.setup.apply.model import Unlock
+from acme_manager.agent.setup.enrollment.enroller import HostEnroller
+from acme_manager.agent.setup.facts import HostFacts
+from acme_manager.agent.setup.installation.agent_files import AgentInstallation
+from acme_manager.agent.setup.left_out import list_left_out_names
+from acme_manager.agent.setup.site_observation import compare_host_sites, record_site_history
+from acme_manager.agent.setup.sync.configuration_tests import require_accepted_configurations
+from acme_manager.agent.setup.sync.links import list_linked_sites, plan_site_links, write_site_links
+from acme_manager.agent.setup.sync.model import SyncOptions, TaskState
+from acme_manager.agent.setup.sync.open_requests import close_interrupted_requests
+from acme_manager.agent.setup.sync.runner import HostSync, SyncResult
+from acme_manager.common.cli.prompts import SettingPrompter
+from acme_manager.common.errors import Conflict
+
+
+def sync_host(
+    host: HostEnroller, flags: SyncFlags, unlock: Unlock, options: SyncOptions, plan_sync: Callable[[], HostSync]
+) -> SyncResult:
+    """Finish earlier commands, and then plan, ask, apply and print. Raises AcmeManagerError and OSError."""
+    had_pending_changes = require_finished_changes(host.places, is_dry_run=flags.dry_run)
+    if not flags.dry_run:
+        close_interrupted_requests(host)
+    sync = plan_sync()
+    plan = sync.plan
+    print_lines(sync.redirects.describe())
+    host_plans = list(sync.list_host_plans())
+    print_lines(describe_sync_plan(plan, host_plans))
+    print_lines(describe_notices(plan.notices))
+    result = SyncResult(notices=list(plan.notices))
+    if sync.has_work and flags.dry_run:
+        result.results = predict_results(plan, host_plans)
+        result.has_changed = True
+    elif sync.has_work:
+        prompter = SettingPrompter()
+        is_confirmed_elsewhere = prompter.is_interactive and sync.is_only_proposal
+        if not confirm(prompter, "Make these changes?", assume_yes=flags.yes or is_confirmed_elsewhere):
+            raise Conflict(NOTHING_CHANGED)
+        result = sync.run(print_lines, partial(waiting_for_person, host.places, unlock))
+        print_agent_problems(result.agent_problems)
+        print_lines(describe_results(result.results))
+        print_lines(describe_notices(result.notices[len(plan.notices) :]))
+    result.has_changed |= had_pending_changes
+    if flags.files_only:
+        _update_site_links(host.places, options, result, is_dry_run=flags.dry_run)
+    _print_conclusion(result, has_work=sync.has_work, is_dry_run=flags.dry_run)
+    return result
+
+
+def _update_site_links(
+    places: AgentInstallation, options: SyncOptions, result: SyncResult, *, is_dry_run: bool
+) -> None:
+    """Give each site the links to its certificate, and add the sites to the result."""
+    facts = HostFacts(places)
+    comparison = compare_host_sites(facts, left_out_names=(), named=options.site_names)
+    changes = plan_site_links(facts.common, comparison, facts.installed_names)
+    print_lines(f"Link {link} to {target}" if target else f"Remove {link}" for link, target in changes.items())
+    if not is_dry_run:
+        write_site_links(changes)
+        record_site_history(facts, list_left_out_names(facts))
+    if not (result.results or (is_dry_run and changes)):  # a plan with tasks has tested the configurations
+        require_accepted_configurations(facts, comparison, options)
+    result.has_changed |= bool(changes)
+    result.linked_sites = list_linked_sites(facts.common, comparison, facts.installed_names, changes)
+
+
+def _print_conclusion(result: SyncResult, *, has_work: bool, is_dry_run: bool) -> None:
+    if not (has_work or result.has_changed or result.notices):
+        print("Nothing to change: the certificates match the sites.")
+    elif is_dry_run or not result.has_changed:
+        print(f"\n{NOTHING_CHANGED}")
+    elif result.has_pending_changes:
+        print(f"\n{PENDING_ADVICE}")
+    elif any(item.state is TaskState.DONE for item in result.results):
+        print("\nTo undo these changes, run `sudo acme-manager-client setup --undo`.")

@@ -1,0 +1,80 @@
+"""Turns automatic sync on and off. A change needs the journal's lock, and raises AcmeManagerError and OSError."""
+
+from __future__ import annotations
+
+import shlex
+from pathlib import Path
+
+import msgspec
+
+from acme_manager.agent.automatic_sync.reloads import forget_reloads
+from acme_manager.agent.automatic_sync.settings import AUTOMATIC_SYNC_UNIT, AutomaticSyncSettings, get_settings_path
+from acme_manager.agent.automatic_sync.state import AutomaticSyncState, get_state_path, load_state, save_state
+from acme_manager.agent.setup.installation.agent_files import AgentInstallation
+from acme_manager.agent.setup.installation.agent_service import (
+    locate_agent_program,
+    read_unit_properties,
+    start_agent_service,
+)
+from acme_manager.common.errors import Conflict
+from acme_manager.common.util.files import write_text_atomically
+
+_CRON_FILE = "etc/cron.d/acme-manager-client-sync"
+_CRON_SCHEDULE = "*/15 * * * *"
+
+
+def turn_on(places: AgentInstallation, settings: AutomaticSyncSettings) -> bool:
+    """Store the settings, and resume the sites for which automatic sync has stopped. Return True for new settings."""
+    if places.has_systemd_service:
+        if read_unit_properties(AUTOMATIC_SYNC_UNIT, "LoadState").get("LoadState") != "loaded":
+            raise Conflict(f"the systemd unit {AUTOMATIC_SYNC_UNIT} is missing or masked: install or unmask that unit")
+    elif _get_cron_file(places).parent.is_dir():
+        write_text_atomically(_get_cron_file(places), f"{_CRON_SCHEDULE} root {_format_cron_command()}\n")
+        _get_cron_file(places).chmod(0o644)
+    folder = places.get_certificate_dir()
+    folder.mkdir(parents=True, exist_ok=True)
+    state = load_state(folder)
+    save_state(folder, AutomaticSyncState(undone_names=state.undone_names, changes=state.changes))
+    path = get_settings_path(places.config)
+    text = f"{msgspec.json.encode(settings).decode()}\n"
+    is_new = not path.exists() or path.read_bytes() != text.encode()
+    if is_new:
+        write_text_atomically(path, text)
+    start_agent_service(places, restart=False)
+    return is_new
+
+
+def turn_off(places: AgentInstallation, folder: Path) -> bool:
+    """Stop further runs, and return True if automatic sync was on. `folder` has the agent's certificates.
+
+    The undone names stay left out, unless the agent's configuration is gone too.
+    """
+    if not places.config.exists():
+        get_state_path(folder).unlink(missing_ok=True)
+    if not places.has_automatic_sync:
+        return False
+    get_settings_path(places.config).unlink()
+    _get_cron_file(places).unlink(missing_ok=True)
+    forget_reloads(folder)
+    return True
+
+
+def describe_trigger(places: AgentInstallation) -> str:
+    """Return a sentence about when new sites get their certificates, or about what the user has to set up for that."""
+    if places.has_systemd_service:
+        return "A new site or name gets its certificate after you reload the web server."
+    if _get_cron_file(places).parent.is_dir():
+        return f"This host has no systemd service, so cron starts a run every 15 minutes: see {_get_cron_file(places)}."
+    return (
+        f"This host has no systemd service. Add this line to root's crontab:\n{_CRON_SCHEDULE} {_format_cron_command()}"
+    )
+
+
+def _get_cron_file(places: AgentInstallation) -> Path:
+    return places.path / _CRON_FILE
+
+
+def _format_cron_command() -> str:
+    """Return the command of the cron line, which does nothing once the agent is uninstalled."""
+    program = shlex.quote(str(locate_agent_program()))
+    return f"[ ! -x {program} ] || {program} sync --unattended >/dev/null"
