@@ -37,7 +37,7 @@ from acme_manager.common.util.clock import SystemClock
 _PROCESS_CLOCK_TICK_SECONDS = 0.01  # the kernel rounds a process's start time down
 
 
-class Reload(msgspec.Struct, frozen=True, kw_only=True):
+class WebServerReload(msgspec.Struct, frozen=True, kw_only=True):
     """What is known about a web server's last reload.
 
     `generation` tells one reload from the next. `loaded_digest` is empty if the files have changed before anything has
@@ -57,7 +57,7 @@ class RunningWebServers(msgspec.Struct, frozen=True, kw_only=True):
     each reload.
     """
 
-    reloads: Mapping[str, Reload]  # by main file
+    reloads: Mapping[str, WebServerReload]  # by main file
     digest: str
     reload_signals: Sequence[Path]
 
@@ -89,10 +89,10 @@ def observe_web_servers(folder: Path, configs: WebServerConfigCache) -> RunningW
     return RunningWebServers(reloads=reloads, digest=compute_digest(sorted(digests)), reload_signals=signals)
 
 
-def load_reloads(folder: Path) -> Mapping[str, Reload]:
+def load_reloads(folder: Path) -> Mapping[str, WebServerReload]:
     """Return the last observation, by main file; empty if the file is missing or damaged. Raises OSError."""
     try:
-        return msgspec.json.decode(_get_path(folder).read_bytes(), type=dict[str, Reload])
+        return msgspec.json.decode(_get_path(folder).read_bytes(), type=dict[str, WebServerReload])
     except (FileNotFoundError, msgspec.DecodeError, UnicodeDecodeError):
         return {}
 
@@ -128,7 +128,7 @@ class _RunningServer:
         self._folders = [path for path in files.accessed_paths if path not in self._texts and path.is_dir()]
         self.digest = compute_digest(f"{path}\0{self._texts[path]}" for path in sorted(self._texts, key=str))
 
-    def compare(self, last: Reload | None, unix_now: float) -> Reload:
+    def compare(self, last: WebServerReload | None, unix_now: float) -> WebServerReload:
         """Return the reload, with the time since which the files differ from what was loaded."""
         generation, reload_time = self._identify_reload(unix_now)
         if last and last.generation == generation:
@@ -141,7 +141,7 @@ class _RunningServer:
         edited_since = 0.0
         if loaded_digest != self.digest:
             edited_since = last.edited_since if last and last.edited_since else unix_now
-        return Reload(
+        return WebServerReload(
             web_server=self._name, generation=generation, loaded_digest=loaded_digest, edited_since=edited_since
         )
 

@@ -8,7 +8,7 @@ import attrs
 
 from acme_manager.agent.automatic_sync.reloads import load_reloads
 from acme_manager.agent.automatic_sync.settings import load_settings
-from acme_manager.agent.automatic_sync.state import NameRecord, load_state
+from acme_manager.agent.automatic_sync.state import PendingNameRecord, load_state
 from acme_manager.common.errors import Conflict
 from acme_manager.domain.hosts.automatic_sync import AutomaticSyncReport, PendingName, PendingNameState, PendingReload
 from acme_manager.domain.times import format_unix_seconds
@@ -55,7 +55,7 @@ class AutomaticSyncReporter:
         )
 
 
-def _describe_name(name: str, record: NameRecord) -> PendingName:
+def _describe_name(name: str, record: PendingNameRecord) -> PendingName:
     return PendingName(
         name=name,
         state=record.state.value,

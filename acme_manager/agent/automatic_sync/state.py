@@ -22,7 +22,7 @@ from acme_manager.domain.hosts.sync import NameResult, NameStatus
 MAX_RETRY_DELAY_SECONDS = 86400.0
 
 
-class NameRecord(msgspec.Struct, frozen=True, kw_only=True):
+class PendingNameRecord(msgspec.Struct, frozen=True, kw_only=True):
     """Why a name has no managed certificate yet, and when automatic sync tries again."""
 
     state: PendingNameState
@@ -47,7 +47,7 @@ class AutomaticSyncState(msgspec.Struct, frozen=True, kw_only=True):
     error: str = ""  # that has stopped the last run
     error_since: float = 0
     error_count: int = 0  # in a row
-    names: Mapping[str, NameRecord] = {}
+    names: Mapping[str, PendingNameRecord] = {}
     proposal: MigrationCredentials | None = None  # that waits for a person
     repair_times: Mapping[str, Sequence[float]] = {}  # when each name's site has got lost lines back
     undone_names: frozenset[str] = frozenset()  # count as left out, also while automatic sync is off

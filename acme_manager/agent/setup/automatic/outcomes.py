@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 import attrs
 from msgspec.structs import replace
 
-from acme_manager.agent.automatic_sync.state import MAX_RETRY_DELAY_SECONDS, AutomaticSyncState, NameRecord
+from acme_manager.agent.automatic_sync.state import MAX_RETRY_DELAY_SECONDS, AutomaticSyncState, PendingNameRecord
 from acme_manager.agent.setup.automatic.holds import OtherClientHold, select_recent_repairs
 from acme_manager.agent.setup.sync.model import SyncAction, SyncNotice, TaskResult, TaskState
 from acme_manager.agent.setup.sync.runner import SyncResult
@@ -116,14 +116,14 @@ class _NameRecorder:
             for name in notice.subjects
         }
 
-    def list_records(self) -> Iterator[tuple[str, NameRecord]]:
+    def list_records(self) -> Iterator[tuple[str, PendingNameRecord]]:
         findings = self._findings
         for name in sorted({*findings.missing_names, *self._results, *findings.held_names}):
             record = self._describe(name)
             if record:
                 yield name, record
 
-    def _describe(self, name: str) -> NameRecord | None:
+    def _describe(self, name: str) -> PendingNameRecord | None:
         findings = self._findings
         hold = findings.other_client_holds.get(name)
         if hold:
@@ -143,7 +143,7 @@ class _NameRecorder:
         notice = self._notices.get(name)
         return self._describe_notice(name, notice) if notice else None
 
-    def _describe_failed_attempt(self, name: str, result: TaskResult) -> NameRecord:
+    def _describe_failed_attempt(self, name: str, result: TaskResult) -> PendingNameRecord:
         """Hold the name back, unless the error blames only other names, without which the next order can succeed."""
         record = self._enter(name, PendingNameState.FAILED, result.detail)
         blamed_names = set(_HOST_NAME.findall(result.detail)).intersection(result.task.added_names)
@@ -156,7 +156,7 @@ class _NameRecorder:
             held_site_digest=self._findings.site_digests.get(name, ""),
         )
 
-    def _describe_notice(self, name: str, notice: SyncNotice) -> NameRecord:
+    def _describe_notice(self, name: str, notice: SyncNotice) -> PendingNameRecord:
         """Count a name that the server can't verify as waiting, if the name's DNS records lead to another machine."""
         is_waiting = notice.waits_for_dns or name in self._findings.names_without_visitors
         state = PendingNameState.WAITS_FOR_DNS if is_waiting else PendingNameState.FAILED
@@ -166,15 +166,15 @@ class _NameRecorder:
             return replace(record, last_status=verified.status)  # the agent's service notices a change without a run
         return self._plan_recheck(name, record)
 
-    def _plan_recheck(self, name: str, record: NameRecord) -> NameRecord:
+    def _plan_recheck(self, name: str, record: PendingNameRecord) -> PendingNameRecord:
         delay_seconds = max((self._unix_now - record.since) * _RECHECK_SHARE_OF_WAIT, _MIN_RECHECK_DELAY_SECONDS)
         retry_at = self._unix_now + min(delay_seconds, _MAX_RECHECK_DELAY_SECONDS)
         verified = self._findings.verified.get(name)
         return replace(record, retry_at=retry_at, last_status=verified.status if verified else None)
 
-    def _enter(self, name: str, state: PendingNameState, detail: str) -> NameRecord:
+    def _enter(self, name: str, state: PendingNameState, detail: str) -> PendingNameRecord:
         earlier = self._earlier.get(name)
-        return NameRecord(
+        return PendingNameRecord(
             state=state,
             detail=detail,
             since=earlier.since if earlier and earlier.state is state else self._unix_now,
