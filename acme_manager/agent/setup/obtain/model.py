@@ -76,6 +76,10 @@ class RequestSession:
         """Return the obtained certificates, with what the planning of their sites needs to know from the server."""
         return obtained
 
+    def reaches_only_host(self, names: Sequence[str]) -> bool:  # noqa: ARG002 for subclasses
+        """Return True if the server has verified that the names of an order reach no other machine."""
+        return False
+
     def fetch_access(self) -> None:
         """Give the host's token access to the issued certificates."""
         self.client.fetch_token()

@@ -163,10 +163,10 @@ class _Phase:
         """Return True if another host with the same names may need the route of a failed order.
 
         The CA can connect to either host of a pair, so no order succeeds reliably until both hosts have the route.
-        The names of a `sync` without a confirmation are verified to reach only this host. The relay doesn't keep
-        port 80 without a certificate, because a web server or another ACME client may need that port.
+        The relay doesn't keep port 80 without a certificate, because a web server or another ACME client may need that
+        port.
         """
-        is_only_host = self._request.is_sync and not self._request.needs_confirmation
+        is_only_host = self._session.reaches_only_host(attempt.wanted.route_names)
         return not is_only_host and attempt.record.route_listener != PUBLIC_RELAY
 
     def _build_enrollment(self, wanted: WantedCertificate, readable: Sequence[Certificate]) -> HostEnrollment:

@@ -19,7 +19,7 @@ from acme_manager.agent.setup.sync.candidates import CandidateBuilder, build_syn
 from acme_manager.agent.setup.sync.decisions import NameChecks, TaskReview
 from acme_manager.agent.setup.sync.model import SyncNotice, SyncOptions, SyncPlan, SyncTask, TaskResult, TaskState
 from acme_manager.domain.hosts.migration import MigrationStatus, OrderState, SelectedCertificate, SwitchOutcome
-from acme_manager.domain.hosts.sync import NameResult
+from acme_manager.domain.hosts.sync import NameResult, NameStatus
 
 _ID_BYTES = 16
 _SECRET_BYTES = 32
@@ -110,6 +110,10 @@ class SyncSession(RequestSession):
         }
         closed = {name for name, result in results.items() if result and not result.is_reachable}
         return [attrs.evolve(certificate, names_with_closed_https_port=closed) for certificate in obtained]
+
+    def reaches_only_host(self, names: Sequence[str]) -> bool:
+        """Return False for an order that a person has confirmed, or that a grant has allowed without a proof."""
+        return NameChecks(self._verified).select(names, NameStatus.REACHES_HOST) == list(names)
 
     def report(self, run: RequestResult) -> Sequence[TaskResult]:
         """Tell the server what has become of its certificates, and return the result of each task."""

@@ -18,7 +18,7 @@ from acme_manager.agent.site_changes.history import load_history
 from acme_manager.agent.web_config.files import ConfigFiles
 from acme_manager.common.errors import Conflict
 from acme_manager.domain.hosts.migration import MigrationState, OrderState
-from acme_manager.domain.hosts.sync import NameResult, NameStatus
+from acme_manager.domain.hosts.sync import GrantStatus, NameResult, NameStatus
 from tests.unit.agent.cli.syncing_host import SyncingHost
 
 
@@ -115,6 +115,16 @@ def test_failed_order_of_a_confirmed_proposal_keeps_the_route_for_the_other_host
     assert list_states(host.sync()) == {"pair.test": "failed"}
     assert "pair.test" in host.list_routed_sites()
     assert list_states(host.sync()) == {"pair.test": "done"}
+
+
+def test_failed_order_of_a_granted_name_keeps_the_route_for_the_other_host_of_a_pair(host, monkeypatch):
+    host.add_site("pair.test")
+    granted = {"pair.test": NameResult(status=NameStatus.UNREACHABLE, grant=GrantStatus.GRANTED)}
+    verify = host._verify
+    monkeypatch.setattr(host, "_verify", lambda name: granted.get(name) or verify(name))
+    host.order_states["pair.test"] = OrderState.FAILED
+    assert (list_states(host.sync()), host.proposals) == ({"pair.test": "failed"}, [])
+    assert "pair.test" in host.list_routed_sites()
 
 
 def test_failed_order_for_a_name_that_reaches_only_this_host_leaves_nothing_behind(host):

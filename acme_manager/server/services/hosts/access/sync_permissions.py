@@ -65,9 +65,12 @@ class SyncPermissions:
         reason = self._explain_end(token, permission)
         if not (reason or self._suits(self.deps.settings.issuers[permission.issuer], permission.only_grants)):
             reason = f"the issuer '{permission.issuer}' doesn't use the built-in HTTP-01 responder"
+        if reason and permission.only_grants:
+            return (
+                f"{reason}. Run 'acme-manager host update {self._quote_host(token)} --grant-name NAME --issuer ISSUER'"
+            )
         if reason:
-            option = "--grant-name NAME" if permission.only_grants else "--allow-sync"
-            return f"{reason}. Run '{self.format_grant_command(token, option)} --issuer ISSUER'"
+            return f"{reason}. Run '{self.format_grant_command(token)} --issuer ISSUER'"
         if len(self._list_online_agents(token)) > 1:
             return (
                 f"several hosts share the token {token.id}, and could change each other's certificates. Give each "
@@ -159,7 +162,7 @@ class SyncPermissions:
         if added.only_grants:
             return (
                 f"a host's permission has one issuer, and that is '{current.issuer}'. Use that issuer, or first run "
-                f"'{self.format_grant_command(token, '--no-allow-sync')}'"
+                f"'acme-manager host update {self._quote_host(token)} --no-allow-sync'"
             )
         if current.names and not is_known_public_ca(identify_ca(self.deps.settings.issuers[current.issuer])):
             return (
@@ -214,10 +217,13 @@ class SyncPermissions:
                     tokens[token.id] = token
         return list(tokens.values())
 
-    def format_grant_command(self, token: Token, option: str = "--allow-sync") -> str:
-        """Return the command that changes the permission of a token's host."""
+    def format_grant_command(self, token: Token) -> str:
+        """Return the command that grants the permission to a token's host."""
+        return f"acme-manager host update {self._quote_host(token)} --allow-sync"
+
+    def _quote_host(self, token: Token) -> str:
         hosts = self._list_online_agents(token) or self.token_users.list_hosts(token)
-        return f"acme-manager host update {shlex.quote(hosts[0]) if hosts else 'HOST'} {option}"
+        return shlex.quote(hosts[0]) if hosts else "HOST"
 
     def _list_online_agents(self, token: Token) -> list[str]:
         """Return a name for each machine that reports with a token. The destinations of an agent are no machines."""

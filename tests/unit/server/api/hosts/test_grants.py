@@ -293,6 +293,19 @@ async def test_issuer_with_only_dns_01_can_be_granted():
         assert (examined["confirmation_reason"], examined["needs_route"]) == ("", False)
 
 
+async def test_private_ca_issues_the_internal_names_of_a_zone_without_a_challenge(monkeypatch):
+    async with open_host() as host:
+        monkeypatch.setattr(type(host.api.services.issuers), "is_private_ca", lambda _, name: name == "bare")
+        await update(host, allow_sync=False)
+        await update(host, grant_zones=[ZONE], issuer="bare")
+        assert not (await examine(host, INTERNAL))["needs_route"]
+        assert await order(host, INTERNAL) == ""
+        assert await order(host, INTERNAL, LATE, changed_uid=host.uid(INTERNAL)) == ""
+        certificate = host.certificates[INTERNAL]
+        assert (certificate.issuer, certificate.dns_challenge, certificate.http_challenge) == ("bare", "", "")
+        assert await order(host, "wiki.example.org")
+
+
 async def test_invalid_grants_change_nothing(monkeypatch):
     async with open_host() as host:
         before = host.token.sync_permission
