@@ -21,7 +21,12 @@ from acme_manager.agent.web_config.model import (
     ServerSites,
     Site,
 )
-from acme_manager.agent.web_config.site_roles import is_apache_https_redirect, is_catch_all, is_nginx_https_redirect
+from acme_manager.agent.web_config.site_roles import (
+    is_apache_https_redirect,
+    is_catch_all,
+    is_generated_file,
+    is_nginx_https_redirect,
+)
 from acme_manager.domain.certificates.wildcards import is_name_covered
 
 NGINX = "nginx"
@@ -47,11 +52,14 @@ def list_site_blocks(
             file=site.block.path,
             names=names,
             http_hosts=_list_http_hosts(site.block),
+            https_hosts=[address.host for address in site.addresses if address.port == HTTPS_PORT],
             has_tls=True,
             certificates=_apply_mod_md(certificates, names, sites, main_file),
             is_catch_all=is_catch_all(site.block),
             is_default=site.is_default,
             is_https_fallback=any(site is fallback for fallback in fallbacks),
+            is_generated=is_generated_file(files.read_text(site.block.path)),
+            directive=site.block,
         )
         blocks.append((site.block, block))
     for directive, plain_names in sites.plain:
@@ -64,6 +72,7 @@ def list_site_blocks(
             certificates=_apply_mod_md([], plain_names, sites, main_file),
             redirects_to_https=is_redirect(directive, plain_names),
             is_editable=bool(http_hosts),
+            directive=directive,
         )
         blocks.append((directive, block))
     return [

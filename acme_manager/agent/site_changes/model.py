@@ -8,6 +8,7 @@ from pathlib import Path
 
 import msgspec
 
+from acme_manager.agent.web_config.model import Directive
 from acme_manager.domain.hosts.sites import SiteStatus
 
 
@@ -62,6 +63,7 @@ class SiteBlock(msgspec.Struct, frozen=True, kw_only=True, eq=False):
     file: Path
     names: Sequence[str]
     http_hosts: Sequence[str] = ()  # the addresses at which the block has port 80
+    https_hosts: Sequence[str] = ()  # the addresses at which the block has TLS on port 443
     has_tls: bool = False
     certificates: Sequence[CertificateFile] = ()
     is_catch_all: bool = False  # has content for names that the block does not list
@@ -69,6 +71,8 @@ class SiteBlock(msgspec.Struct, frozen=True, kw_only=True, eq=False):
     is_https_fallback: bool = False  # gets the unknown names on port 443, as the declared or else the first site
     redirects_to_https: bool = False
     is_editable: bool = True
+    is_generated: bool = False  # a comment says that another program overwrites the file
+    directive: Directive | None = None  # of nginx or Apache
     excluded_names: Collection[str] = ()  # by a comment
 
     @property
@@ -98,6 +102,17 @@ class SiteHistory(msgspec.Struct, frozen=True, kw_only=True):
     left_out_names: frozenset[str] = frozenset()
 
 
+class TlsAlias(msgspec.Struct, frozen=True, kw_only=True):
+    """A name that only a site's block for port 80 has, and that `sync` adds to the site's TLS blocks.
+
+    Those blocks are in `files`, and each has one of the `shared_names`.
+    """
+
+    name: str
+    files: frozenset[Path]
+    shared_names: frozenset[str]
+
+
 class ComparedSite(msgspec.Struct, frozen=True, kw_only=True):
     """The blocks of one web server that belong together, such as a site's blocks for HTTP and HTTPS.
 
@@ -114,6 +129,7 @@ class ComparedSite(msgspec.Struct, frozen=True, kw_only=True):
     acme_files: Sequence[Path] = ()  # those of `foreign_files` that an ACME client has written
     uncovered_names: Sequence[str] = ()  # that get a managed certificate which does not cover them
     names_without_tls: Sequence[str] = ()  # that are on port 80, but are missing from the TLS block in `file`
+    tls_aliases: Sequence[TlsAlias] = ()  # that `sync` adds to the TLS block
     left_out_names: Sequence[str] = ()  # that a person has left out of the site's managed certificate
     own_certificate_names: Sequence[str] = ()  # that keep an unmanaged certificate, unlike the site's other names
 
@@ -121,6 +137,11 @@ class ComparedSite(msgspec.Struct, frozen=True, kw_only=True):
     def key(self) -> tuple[object, ...]:
         """What tells the site from the host's other sites."""
         return self.web_server, self.file, self.identity, *self.names
+
+    def list_names_to_add_manually(self, *, keeps_site_files: bool) -> Sequence[str]:
+        """Return the names that a person has to add to the site's TLS block."""
+        added_names = set() if keeps_site_files else {alias.name for alias in self.tls_aliases}
+        return [name for name in self.names_without_tls if name not in added_names]
 
 
 class CertificateChange(msgspec.Struct, frozen=True, kw_only=True):

@@ -9,6 +9,7 @@ from fnmatch import fnmatchcase
 import attrs
 from msgspec.structs import replace
 
+from acme_manager.agent.site_changes.aliases import find_tls_partners, only_redirects
 from acme_manager.agent.site_changes.grouping import BlockGroup
 from acme_manager.agent.site_changes.model import (
     CertificateFile,
@@ -18,6 +19,7 @@ from acme_manager.agent.site_changes.model import (
     ManagedCertificate,
     SiteBlock,
     SiteHistory,
+    TlsAlias,
 )
 from acme_manager.agent.site_changes.names import select_site_names
 from acme_manager.domain.certificates.wildcards import get_covering_wildcard, is_name_covered
@@ -78,22 +80,31 @@ class SiteExaminer:
             own_names = [name for name in wanted if _has_only_own_certificates(group.blocks_by_name[name])]
             site = replace(site, own_certificate_names=own_names)
             wanted = [name for name in wanted if name not in own_names]
-        site = replace(site, names_without_tls=[name for name in wanted if self._lacks_tls_block(group, name)])
         certificate = present or self._find_certificate_for(wanted)
+        found_aliases = (self._find_alias(group, name, certificate, replaces_own=is_named) for name in wanted)
+        aliases = {alias.name: alias for alias in found_aliases if alias}
+        site = replace(
+            site,
+            names_without_tls=[name for name in wanted if self._lacks_tls_block(group, name)],
+            tls_aliases=list(aliases.values()),
+        )
         if certificate is None:
             status = SiteStatus.LEFT_OUT if left_out else SiteStatus.NEW
             return SiteNeeds(replace(site, status=status), missing_names=() if left_out else wanted)
         skipped = [name for name in names if name in left_out and not self._is_served(group, name, replaces_own=False)]
         site = replace(site, left_out_names=skipped)
-        unserved = [name for name in wanted if not self._is_served(group, name, replaces_own=is_named)]
+        unserved = [
+            name for name in wanted if name in aliases or not self._is_served(group, name, replaces_own=is_named)
+        ]
         missing = [name for name in unserved if not is_name_covered(certificate.names, name)]
         unbound = [name for name in unserved if name not in missing]
-        if unbound:
+        has_other_files = any(name not in aliases for name in unbound) or bool(unserved and present is None)
+        if has_other_files and unbound:
             missing += self._list_names_of_old_files(group, certificate)
         status = SiteStatus.CURRENT
-        if unbound or (missing and present is None):
+        if has_other_files:
             status = SiteStatus.OTHER_FILES
-        elif missing:
+        elif unserved:
             status = SiteStatus.NAMES_CHANGED
         return SiteNeeds(replace(site, status=status, identity=certificate.identity), certificate, missing, unbound)
 
@@ -155,20 +166,48 @@ class SiteExaminer:
         )
 
     def _lacks_tls_block(self, group: BlockGroup, name: str) -> bool:
-        """Return True if a name of a site with TLS is only on port 80, and no certificate will cover the name.
+        """Return True if a name of a site with TLS is only on port 80, and no certificate will cover the name."""
+        return _is_only_on_port_80(group, name) and not any(
+            block in group.blocks or _may_cover(block.certificates, name)
+            for block in self._list_answering_blocks(group, name)
+        )
 
-        The setup adds no name to a TLS block. Regular expressions are not evaluated, and may match any name.
-        """
-        blocks = group.blocks_by_name[name]
-        if any(block.has_tls or _can_get_tls(group, block) for block in blocks) or not group.blocks[0].has_tls:
-            return False
-        answering_blocks = (
+    def _list_answering_blocks(self, group: BlockGroup, name: str) -> Sequence[SiteBlock]:
+        """Return the TLS blocks that may get an unlisted name. A regular expression may match any name."""
+        return [
             block
             for block in self._blocks_for_unlisted_names
-            if block.source == blocks[0].source
+            if block.source == group.blocks_by_name[name][0].source
             and (block.is_https_fallback or any(_may_match(pattern, name) for pattern in _list_patterns(block)))
+        ]
+
+    def _find_alias(
+        self, group: BlockGroup, name: str, certificate: ManagedCertificate | None, *, replaces_own: bool
+    ) -> TlsAlias | None:
+        """Return where to add a name that only the site's blocks for port 80 have; None if that would be a guess."""
+        if not _is_only_on_port_80(group, name) or name in self._tls_blocks_by_name:
+            return None
+        if certificate and certificate.is_fixed and not is_name_covered(certificate.names, name):
+            return None
+        plain_blocks = group.blocks_by_name[name]
+        shared_names = dict.fromkeys(select_site_names(other for block in plain_blocks for other in block.names))
+        namesakes = (block for other in shared_names for block in self._tls_blocks_by_name.get(other, ()))
+        tls_blocks = [block for block in dict.fromkeys(namesakes) if block.source == plain_blocks[0].source]
+        partners = find_tls_partners(group, name, tls_blocks)
+        if not partners or (any(map(_has_own_certificate, partners)) and not replaces_own):
+            return None
+        has_content = not all(map(only_redirects, plain_blocks))
+        if not has_content and any(self._had(other, name) for other in self._by_name.get(name, ())):
+            return None  # a shared redirect may have outlived the name's own site
+        for block in self._list_answering_blocks(group, name):
+            if any(fnmatchcase(name, pattern) for pattern in _list_patterns(block)):
+                return None
+            is_other_site = has_content and not (block in partners or block.is_catch_all or _list_patterns(block))
+            if _may_cover(block.certificates, name) and not is_other_site:
+                return None  # the name works
+        return TlsAlias(
+            name=name, files=frozenset(block.file for block in partners), shared_names=frozenset(shared_names)
         )
-        return not any(block in group.blocks or _may_cover(block.certificates, name) for block in answering_blocks)
 
     def _list_names_of_old_files(self, group: BlockGroup, certificate: ManagedCertificate) -> Sequence[str]:
         """Return the names that only another client's certificate has, and that the site may serve as the default."""
@@ -203,6 +242,12 @@ def _can_get_tls(group: BlockGroup, block: SiteBlock) -> bool:
     """Return False for a block that would redirect to itself, or that has a name of one of the site's TLS blocks."""
     namesakes = (other for name in block.names for other in group.blocks_by_name.get(name, ()))
     return not block.redirects_to_https and (block.has_tls or not any(other.has_tls for other in namesakes))
+
+
+def _is_only_on_port_80(group: BlockGroup, name: str) -> bool:
+    """Return True if a site has TLS, but a name is only in blocks that have no TLS, and can't get it."""
+    blocks = group.blocks_by_name[name]
+    return not any(block.has_tls or _can_get_tls(group, block) for block in blocks) and group.blocks[0].has_tls
 
 
 def _is_uncovered(group: BlockGroup, name: str) -> bool:

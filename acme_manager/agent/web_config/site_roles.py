@@ -116,6 +116,11 @@ def has_redirect_to_own_name(directives: Iterable[Directive], names: Collection[
     return any(_leads_to_own_name(target, names) for target in targets)
 
 
+def has_redirect_to_https(directives: Iterable[Directive], names: Collection[str]) -> bool:
+    """Return True if a directive redirects to one of a site's own names over HTTPS, under any condition."""
+    return any(_leads_to_own_name(target, names) for _, target in _list_redirect_targets(directives))
+
+
 def find_redirect_to_http(directives: Iterable[Directive], names: Collection[str]) -> Path | None:
     """Return the file of the first directive that may redirect to one of a site's own names over HTTP."""
     for directive, target in _list_redirect_targets(directives):

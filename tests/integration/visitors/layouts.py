@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from pathlib import Path
 from random import Random
@@ -73,6 +74,18 @@ class Layout:
         text = self._format_block(tls_hosts, 443, [name], [*content, self._write_certificate(name)])
         text += self._format_block(self._choose_hosts(), 80, [name], self._rng.choice([content, [redirect]]))
         return self._register(Site(label=label, names=[name], path=path), text)
+
+    def add_alias(self, site: Site, text: str) -> tuple[Site, str]:
+        """Return a site and the present text of its file with one more name, which only the block for port 80 gets."""
+        alias = f"alias.{site.names[0]}"
+        name = re.escape(site.names[0])
+        pattern = rf"(listen \S*80;.*?server_name {name})" if self._is_nginx else rf"(:80>.*?ServerName {name})"
+        addition = f" {alias}" if self._is_nginx else f"\nServerAlias {alias}"
+        changed = attrs.evolve(site, names=[*site.names, alias])
+        self.sites[self.sites.index(site)] = changed
+        if self._has_aaaa_records:
+            self.ipv6_names.add(alias)
+        return changed, re.sub(pattern, rf"\1{addition}", text, count=1, flags=re.DOTALL)
 
     def _name_site(self) -> tuple[str, str, Path]:
         label = f"site{len(self.sites)}"

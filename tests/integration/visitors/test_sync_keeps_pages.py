@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from random import Random
+from urllib.parse import urlsplit
 
 import pytest
 import trio
@@ -78,6 +79,24 @@ class Trial:
         await self._host.run(build_stop_script("/run/web.pid"))
         await remove_hosts(self._server)
 
+    async def run_with_aliases(self) -> None:
+        """Give two sites a name in only their blocks for port 80, and undo the sync that follows."""
+        find_program(self._web_server.program)
+        await self._enroll()
+        sites = [self._layout.add_plain_site(is_simple=True), self._layout.add_tls_site()]
+        await self._publish()
+        await self._sync_with_confirmation(*(site.names[0] for site in sites))
+        for index, site in enumerate(sites):
+            sites[index], text = self._layout.add_alias(site, self._host.locate(site.path).read_text())
+            self._host.write_file(site.path, text)
+        before = await self._publish()
+        assert "only the site's block for port 80" not in await self._sync_with_confirmation()
+        await self._expect(partial(find_lost_pages, before), partial(find_unserved_aliases, sites))
+        await self._run("acme-manager-client setup --undo --yes")
+        await self._expect(partial(find_changed_visits, before, [site.names[0] for site in sites]))
+        await self._host.run(build_stop_script("/run/web.pid"))
+        await remove_hosts(self._server)
+
     async def _enroll(self) -> None:
         await self._host.forget_agent(self._name)
         folder = self._web_server.main_file.parent
@@ -101,15 +120,16 @@ class Trial:
         await self._run(f"tail -n +1 {self._web_server.main_file} {self._web_server.sites_folder}/*")
         return await self._visit()
 
-    async def _sync_with_confirmation(self) -> str:
+    async def _sync_with_confirmation(self, *names: str) -> str:
         """Run `sync` with a proposal, because a host without systemd has no relay for the verification of names."""
-        await self._run(f"{SYNC} --propose --no-wait")
+        command = " ".join([SYNC, "--propose", "--no-wait", *names])
+        await self._run(command)
         migrations = await self._server.interfaces.get("migrations")
         (proposal_id,) = (migration["id"] for migration in migrations if migration["state"] == "proposed")
         proposal = await self._server.interfaces.get(f"migrations/{proposal_id}")
         keys = [certificate["key"] for certificate in proposal["certificates"]]
         await self._server.post(f"migrations/{proposal_id}/confirm", keys=keys, issuer=ISSUER)
-        return await self._run(f"{SYNC} --propose --no-wait")
+        return await self._run(command)
 
     async def _run(self, command: str) -> str:
         exit_code, output = await self._host.run(command)
@@ -139,6 +159,30 @@ def find_lost_pages(before: Results, after: Results) -> Iterator[str]:
             yield f"{visit} got '{result.page}', and now gets {after[visit]}"
 
 
+def find_changed_visits(before: Results, names: Sequence[str], after: Results) -> Iterator[str]:
+    for visit, result in before.items():
+        if urlsplit(visit.url).hostname in names and after[visit] != result:
+            yield f"{visit} got {result}, and now gets {after[visit]}"
+
+
+def find_unserved_aliases(sites: Sequence[Site], results: Results) -> Iterator[str]:
+    """Yield the visits in which a site's last name does not get the page and the scheme that its first name gets."""
+    for site in sites:
+        name, *_, alias = site.names
+        visits = [
+            visit
+            for visit, result in results.items()
+            if urlsplit(visit.url).hostname == name and result.page.startswith(f"{site.label}:")
+        ]
+        if not any(visit.url.startswith("https:") for visit in visits):
+            yield f"{name} has no HTTPS"
+        for visit in visits:
+            expected = results[visit]
+            result = results[visit._replace(url=visit.url.replace(name, alias))]
+            if (result.page, urlsplit(result.url).scheme) != (expected.page, urlsplit(expected.url).scheme):
+                yield f"{visit} gets {expected}, but {alias} gets {result}"
+
+
 def find_pages_of_site(site: Site, results: Results) -> Iterator[str]:
     for visit, result in results.items():
         if result.page.startswith(f"{site.label}:"):
@@ -158,12 +202,7 @@ def find_sites_without_redirect(sites: Sequence[Site], before: Results, output: 
             yield f"{name} has no redirect because of a loop that does not exist"
 
 
-@pytest.mark.parametrize(
-    "seeds",
-    [range(2), *(pytest.param(range(first, first + 4), marks=pytest.mark.long) for first in range(2, 42, 4))],
-    ids=lambda seeds: f"from{seeds[0]}",
-)
-async def test_visitors_keep_every_page_and_a_disabled_site_is_gone(tmp_path: Path, seeds: range) -> None:
+async def run_trials(tmp_path: Path, seeds: range, run: Callable[[Trial], Awaitable[None]]) -> None:
     source = extract_commit(AGENT_COMMIT, tmp_path / "source") if AGENT_COMMIT else THIS_CHECKOUT
     async with open_server(tmp_path, sections=TLS) as server, open_host(tmp_path, source) as host:
         roots = await read_roots(server)
@@ -172,4 +211,17 @@ async def test_visitors_keep_every_page_and_a_disabled_site_is_gone(tmp_path: Pa
             reason = "the visitor judges the sites, some of which the layout hides at some addresses"
             closing_check.allow("unseen", "old_served", "not_served", "alert", about=f"seed{seed}", reason=reason)
             with case(f"seed {seed}"):
-                await Trial(server, host, Visitor(roots), seed, tmp_path).run()
+                await run(Trial(server, host, Visitor(roots), seed, tmp_path))
+
+
+@pytest.mark.parametrize(
+    "seeds",
+    [range(2), *(pytest.param(range(first, first + 4), marks=pytest.mark.long) for first in range(2, 42, 4))],
+    ids=lambda seeds: f"from{seeds[0]}",
+)
+async def test_visitors_keep_every_page_and_a_disabled_site_is_gone(tmp_path: Path, seeds: range) -> None:
+    await run_trials(tmp_path, seeds, Trial.run)
+
+
+async def test_name_that_is_added_only_on_port_80_gets_its_site_on_https(tmp_path: Path) -> None:
+    await run_trials(tmp_path, range(2), Trial.run_with_aliases)

@@ -12,6 +12,7 @@ from acme_manager.agent.setup.inventory.model import Candidate, ClientCertificat
 from acme_manager.agent.setup.journal.changes import ChangeMetadata, ChangeRecord
 from acme_manager.agent.setup.targets.model import TargetPlan
 from acme_manager.agent.setup.web_servers.change import WebServerDriver
+from acme_manager.agent.site_changes.model import TlsAlias
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
@@ -32,6 +33,7 @@ class Binding:
     only_drops_names: bool = False  # edits no site, or else a name without a site would give TLS to the default site
     dropped_names: Collection[str] = ()  # that the sites may lose
     skipped_names: Collection[str] = ()  # whose sites stay as they are, even if the certificate covers them
+    tls_aliases: Sequence[TlsAlias] = ()
     candidate: Candidate | None = None  # whose services and renewals the certificate takes over
     request_key: str = ""  # of the certificate in its host request
     routed_names: Collection[str] = ()  # whose challenges the command has already routed

@@ -14,6 +14,7 @@ from acme_manager.agent.setup.host_request_client import HostRequestClient
 from acme_manager.agent.setup.inventory.model import Candidate
 from acme_manager.agent.setup.journal.store import Journal
 from acme_manager.agent.setup.web_servers.detection import WEB_SERVERS
+from acme_manager.agent.site_changes.model import TlsAlias
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
@@ -32,6 +33,7 @@ class WantedCertificate:
     may_get_route: bool = True  # for its renewals, even if its order needs no route
     dropped_names: Collection[str] = ()
     skipped_names: Collection[str] = ()
+    tls_aliases: Sequence[TlsAlias] = ()
     only_drops_names: bool = False
     redirects_to_https: bool = False
     names_with_closed_https_port: Collection[str] = ()
@@ -47,6 +49,7 @@ class WantedCertificate:
             only_drops_names=self.only_drops_names,
             dropped_names=self.dropped_names,
             skipped_names=self.skipped_names,
+            tls_aliases=self.tls_aliases,
             candidate=self.candidate,
             request_key=self.key,
             routed_names=self.route_names,

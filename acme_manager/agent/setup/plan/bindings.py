@@ -81,6 +81,7 @@ def _plan_binding(
         names_with_closed_https_port=binding.names_with_closed_https_port,
         dropped_names=binding.dropped_names,
         skipped_names=binding.skipped_names,
+        tls_aliases=binding.tls_aliases,
         keeps_site_files=not edits_sites,
     )
     switches = list[SiteSwitch]()

@@ -32,6 +32,7 @@ from acme_manager.agent.setup.web_servers.change import (
 )
 from acme_manager.agent.setup.web_servers.redirect_files import (
     is_redirect_file,
+    list_included_redirect_names,
     list_unused_redirect_files,
     plan_redirect_removal,
 )
@@ -101,10 +102,16 @@ def plan_site_restoration(
 
 
 def _remove_stranded_redirects(configuration: _Configuration, lost_names: Collection[str]) -> None:
-    """Delete the redirect to HTTPS from each site with a name that has lost HTTPS, even if the redirect was edited."""
+    """Delete the redirect to HTTPS from each site with a name that has lost HTTPS, even if the redirect was edited.
+
+    A redirect stays if it lists only other names, as after the undo of an added name.
+    """
     replacements = defaultdict[Path, list[Replacement]](list)
     for site in configuration.list_sites():
-        if any(name in lost_names for _, name in site.endpoints):
+        if not any(name in lost_names for _, name in site.endpoints):
+            continue
+        redirected_names = list_included_redirect_names(site.file_text, site.block, configuration.texts)
+        if not (site.names and redirected_names) or any(is_name_covered(redirected_names, name) for name in lost_names):
             replacements[site.block.path] += plan_redirect_removal(site.file_text, site.block)
     for path, deletions in replacements.items():
         configuration.update({path: apply_replacements(configuration.texts[path], deletions)})

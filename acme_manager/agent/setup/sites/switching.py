@@ -34,6 +34,7 @@ from acme_manager.agent.setup.web_servers.processes import require_main_file_in_
 from acme_manager.agent.setup.web_servers.readings import ConfigReadings
 from acme_manager.agent.setup.web_servers.redirects import describe_missing_redirect, describe_planned_redirect
 from acme_manager.agent.setup.web_servers.routing import REPLACE_ADVICE
+from acme_manager.agent.site_changes.model import TlsAlias
 from acme_manager.agent.verification.web_servers import WEB_SERVER_PROGRAMS
 from acme_manager.agent.web_config.model import WebConfigUnreadable
 from acme_manager.common.errors import AcmeManagerError, Conflict
@@ -56,6 +57,7 @@ class SwitchOptions(msgspec.Struct, frozen=True, kw_only=True):
     names_with_closed_https_port: Collection[str] = ()
     dropped_names: Collection[str] = ()
     skipped_names: Collection[str] = ()
+    tls_aliases: Sequence[TlsAlias] = ()
     keeps_site_files: bool = False  # the entry gets the web server's file formats and reload, but no site changes
 
 
@@ -128,6 +130,7 @@ def plan_site_switch(
         earlier=[plan.certificate for plan in earlier_on_server],
         dropped_names=options.dropped_names,
         skipped_names=options.skipped_names,
+        tls_aliases=options.tls_aliases,
     )
     readings = readings or ConfigReadings()
     plan = SiteSwitch(entry=enrolled, certificate=new, server=server, settings=entry)

@@ -185,6 +185,7 @@ class SyncSession(RequestSession):
             may_get_route=not (self._options.keeps_site_files and task.reuses_certificate),
             dropped_names={*task.dropped_names, *task.names, *self._plan.retired_names}.difference(names),
             skipped_names=self._plan.skipped_names,
+            tls_aliases=[alias for site in task.sites for alias in site.tls_aliases],
             only_drops_names=task.only_drops_names,
             redirects_to_https=self._options.redirects_to_https,
         )

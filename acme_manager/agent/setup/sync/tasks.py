@@ -128,12 +128,13 @@ def describe_unchanged_sites(comparison: SiteComparison, options: SyncOptions) -
         yield from _describe_skipped_sites(comparison)
     for site in comparison.sites:
         is_selected = not options.site_names or not set(options.site_names).isdisjoint(site.names)
-        if site.names_without_tls and is_selected:
+        names_without_tls = site.list_names_to_add_manually(keeps_site_files=options.keeps_site_files)
+        if names_without_tls and is_selected:
             message = (
                 "gets another site's certificate on HTTPS, because only the site's block for port 80 has the name. "
                 f"Add the name to the TLS block in {site.file}, and reload the web server."
             )
-            yield SyncNotice(subjects=site.names_without_tls, message=message, is_failure=True)
+            yield SyncNotice(subjects=names_without_tls, message=message, is_failure=True)
         has_wrong_files = site.status is SiteStatus.OTHER_FILES and site.uncovered_names
         if options.keeps_site_files and has_wrong_files and is_selected:
             message = (

@@ -13,6 +13,7 @@ from typing import TypeVar
 
 import msgspec
 
+from acme_manager.agent.setup.web_servers.aliases import AliasPlanner
 from acme_manager.agent.setup.web_servers.apache_placement import CopyPlacer
 from acme_manager.agent.setup.web_servers.change import (
     Replacement,
@@ -245,6 +246,15 @@ def _plan_edits(files: ConfigFiles, new: NewCertificate) -> WebServerConfigChang
         redirected_names=planner.list_redirected_names() if redirects else (),
         warnings=warnings,
     )
+
+
+def _insert_names(text: str, block: Directive, names: Sequence[str]) -> Replacement:
+    """Return the insertion of aliases below a virtual host's last name, or at its top if the names are included."""
+    (virtual_host,) = parse_apache_config(text[block.start : block.end], block.path)  # without includes and macros
+    ends = [block.start + directive.end for directive in virtual_host.children if directive.name in _NAME_DIRECTIVES]
+    offset = max(ends, default=block.body_start)
+    indentation = get_body_indentation(text, block)
+    return Replacement(offset, offset, "".join(f"{indentation}ServerAlias {name}\n" for name in names))
 
 
 def read_redirect_context(files: ConfigFiles) -> RedirectContext:
@@ -482,7 +492,9 @@ WEB_SERVER = WebServerDriver(
     build_test_command=lambda: find_test_command("apache"),
     reload_command=["apachectl", "graceful"],
     locate_main_file=lambda: _locate_main_file(ConfigFiles()),
-    plan_edits=_plan_edits,
+    plan_edits=AliasPlanner(
+        read_sites=read_editable_sites, insert_names=_insert_names, plan_certificate=_plan_edits
+    ).plan,
     read_listeners=_read_listeners,
     list_code_files=_list_code_files,
     read_sites=partial(_read_with_start_options, read_apache_sites),

@@ -132,6 +132,10 @@ class PlannedConfigFiles(ConfigFiles):
         self._texts = {edit.path: edit.after for edit in self.edits}
         self._readings = readings or ConfigReadings()
 
+    def with_edits(self, edits: Iterable[ConfigFileEdit]) -> PlannedConfigFiles:
+        """Return the configuration after further edits."""
+        return PlannedConfigFiles([*self.edits, *edits], self._readings)
+
     def read_once(self, key: Hashable, read: Callable[[], _Result], /) -> _Result:
         """Return the result of `read`, which is called again only after an edit of a file that it has used."""
         self._readings.use_planned_texts(self._texts)

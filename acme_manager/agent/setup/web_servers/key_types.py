@@ -12,6 +12,7 @@ import attrs
 import msgspec
 from cryptography import x509
 
+from acme_manager.agent.site_changes.model import TlsAlias
 from acme_manager.common.util.files import get_file_fingerprints
 from acme_manager.domain.certificates.keys import LeafCertificateInfo, parse_leaf_certificate
 from acme_manager.domain.certificates.wildcards import get_covering_wildcard
@@ -83,6 +84,7 @@ class NewCertificate:
     earlier: Sequence[NewCertificate] = ()  # that the same change installs
     dropped_names: Collection[str] = ()  # that a person has given up, so that they need no certificate
     skipped_names: Collection[str] = ()  # whose sites stay as they are, even if the certificate covers them
+    tls_aliases: Sequence[TlsAlias] = ()  # that TLS blocks get, as far as the certificate covers them
     _certificates_by_file: dict[Path, SiteCertificate] = attrs.field(factory=dict, init=False)
 
     @cached_property

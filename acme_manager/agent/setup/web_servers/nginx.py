@@ -10,6 +10,7 @@ from pathlib import Path
 
 import msgspec
 
+from acme_manager.agent.setup.web_servers.aliases import AliasPlanner
 from acme_manager.agent.setup.web_servers.certbot_lines import get_certbot_lineage_dir, strip_certbot_comments
 from acme_manager.agent.setup.web_servers.change import (
     Replacement,
@@ -282,6 +283,16 @@ def _plan_edits(files: ConfigFiles, new: NewCertificate) -> WebServerConfigChang
     )
 
 
+def _insert_names(text: str, block: Directive, names: Sequence[str]) -> Replacement:
+    """Return the insertion of names after a block's other names, because the first name is `$server_name`."""
+    last = [directive for directive in block.children if directive.name == "server_name"][-1]
+    if last.path == block.path:
+        return Replacement(last.end - 1, last.end - 1, f" {' '.join(names)}")
+    line = f"{get_body_indentation(text, block)}server_name {' '.join(names)};\n"
+    offset = block.end - 1 - len(_get_indentation(text, block.end - 1))
+    return Replacement(offset, offset, line if text.endswith("\n", 0, offset) else f"\n{line}")
+
+
 def read_redirect_context(files: ConfigFiles) -> RedirectContext:
     """Return what the redirects to HTTPS depend on. Raises WebConfigUnreadable."""
     _, main_file = _locate_configuration()
@@ -525,7 +536,9 @@ WEB_SERVER = WebServerDriver(
     build_test_command=lambda: find_test_command("nginx"),
     reload_command=["nginx", "-s", "reload"],
     locate_main_file=lambda: _locate_configuration()[1],
-    plan_edits=_plan_edits,
+    plan_edits=AliasPlanner(
+        read_sites=read_editable_sites, insert_names=_insert_names, plan_certificate=_plan_edits
+    ).plan,
     read_listeners=_read_listeners,
     list_code_files=_list_code_files,
     read_sites=lambda files: read_nginx_sites(files, _locate_configuration()[1]),

@@ -8,7 +8,7 @@ every reader list the folder. Release 0.6.0 wrote the rules between two comments
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Collection, Container, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
 from itertools import count
 from pathlib import Path
 from textwrap import wrap
@@ -155,6 +155,15 @@ def plan_redirect_removal(text: str, block: Directive) -> Sequence[Replacement]:
         for pattern in (_INCLUDE_LINE, _MARKED_LINES)
         for lines in pattern.finditer(text, block.start, block.end)
     ]
+
+
+def list_included_redirect_names(text: str, block: Directive, texts: Mapping[Path, str]) -> Sequence[str]:
+    """Return the names that a block's included redirect lists, or that wait for it; none if the names are unknown."""
+    line = _INCLUDE_LINE.search(text, block.start, block.end)
+    if line is None or _MARKED_LINES.search(text, block.start, block.end):
+        return []
+    included = "".join(texts[path] for path in texts if is_redirect_file(path) and path.parent.name == line["folder"])
+    return [*_read_labeled_names(included, _NAMES_LABEL), *_read_labeled_names(included, _WAITING_LABEL)]
 
 
 def is_redirect_file(path: Path) -> bool:
