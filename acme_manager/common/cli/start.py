@@ -26,11 +26,12 @@ def client() -> int:
     if sys.argv[1:] == ["relay"]:  # a CA is waiting, so the rest of the agent is not imported
         return _import_and_run_program("client", "acme_manager.agent.relay.main")
     if sys.argv[1:2] == ["sync"]:  # usually changes nothing, and then needs none of the service's code
-        return _import_and_run_program("client", "acme_manager.agent.cli.sync")
+        return _import_and_run_program("client", "acme_manager.agent.cli.sync", "acme_manager.agent.cli.sync_start")
     return _import_and_run_program("client", "acme_manager.agent.cli.main")
 
 
-def _import_and_run_program(program_name: str, module_name: str) -> int:
+def _import_and_run_program(program_name: str, module_name: str, start_module_name: str = "") -> int:
+    """Run a module's `main`. The `prepare` function of a start module runs before that module is imported."""
     if sys.getfilesystemencoding() != "utf-8":
         # Certificate names in output and file names need UTF-8. Python selects the encoding only at startup.
         os.execv(sys.executable, [sys.executable, "-X", "utf8", *sys.orig_argv[1:]])  # noqa: S606 restarts this program
@@ -45,6 +46,8 @@ def _import_and_run_program(program_name: str, module_name: str) -> int:
             # Some CAs write common names that exceed the standard's limit, and cryptography warns at each reading.
             warnings.filterwarnings("ignore", "Attribute's length must be", UserWarning)
             import_plainly()
+            if start_module_name:
+                import_module(start_module_name).prepare()
             program = import_module(module_name)
             gc.freeze()
             gc.enable()

@@ -6,6 +6,7 @@ from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from contextlib import suppress
 
 from acme_manager.agent.setup.facts import HostFacts
+from acme_manager.agent.setup.sync.early_tests import finish_configuration_test, has_slow_test
 from acme_manager.agent.setup.sync.model import SyncOptions
 from acme_manager.agent.setup.web_servers.change import WebServerDriver
 from acme_manager.agent.site_changes.blocks import HAPROXY
@@ -26,10 +27,9 @@ class ConfigurationTests:
 
     def start_for_running_servers(self) -> None:
         """Start the tests of nginx and Apache before their sites are read, because a test loads every certificate."""
-        for server in self._facts.web_servers.installed.values():
-            if server.read_sites and server.is_running:
-                with suppress(OSError, ValueError):  # the comparison reports a configuration that can't be read
-                    self._start(server)
+        for server in filter(has_slow_test, self._facts.web_servers.installed.values()):
+            with suppress(OSError, ValueError):  # the comparison reports a configuration that can't be read
+                self._start(server)
 
     def start_remaining(self, comparison: SiteComparison) -> None:
         """Test the web servers whose sites were read. A stopped web server counts only if the host has no other."""
@@ -59,7 +59,7 @@ class ConfigurationTests:
             with suppress(AcmeManagerError):  # each edit is refused with that reason
                 self._facts.web_servers.require_safe_to_run(server)
                 if server.locate_main_file().is_relative_to(self._facts.places.path.absolute()):
-                    self._tests[server.program] = self._executor.submit(server.test_configuration)
+                    self._tests[server.program] = self._executor.submit(finish_configuration_test, server)
         return self._tests.get(server.program)
 
 

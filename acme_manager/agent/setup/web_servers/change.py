@@ -338,14 +338,17 @@ class WebServerDriver(msgspec.Struct, frozen=True, kw_only=True):
 
         Returns what the check has read.
         """
-        self.require_safe_programs()
         readings = ConfigReadings()
-        files = PlannedConfigFiles(edits, readings)
-        code_files = list(self.list_code_files(files))
-        paths = {*files.accessed_paths, *code_files, *(edit.path for edit in edits)}
-        require_writable_only_by_root(self.kind.name, sorted(paths, key=str))
+        self.require_safe_files(PlannedConfigFiles(edits, readings))
         readings.is_safe_to_run = not edits
         return readings
+
+    def require_safe_files(self, files: PlannedConfigFiles) -> None:
+        """Like `require_safe_to_run`, for files whose readings are still empty."""
+        self.require_safe_programs()
+        code_files = list(self.list_code_files(files))
+        paths = {*files.accessed_paths, *code_files, *(edit.path for edit in files.edits)}
+        require_writable_only_by_root(self.kind.name, sorted(paths, key=str))
 
     def require_safe_once(self, readings: ConfigReadings) -> None:
         """Check the unedited files as `require_safe_to_run` does, unless they have passed for these readings."""

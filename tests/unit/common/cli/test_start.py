@@ -83,14 +83,14 @@ def test_agent_starts_without_the_models_of_the_server() -> None:
     assert [name for name in server_modules if f"acme_manager.{name}" in modules] == []
 
 
-def test_sync_starts_without_the_code_that_only_changes_need() -> None:
+def test_sync_starts_without_the_code_that_only_changes_need(tmp_path) -> None:
     body = """if True:
         import atexit, sys
         from acme_manager.common.cli.start import client
         atexit.register(lambda: print(*sys.modules))
         client()
     """
-    command = [sys.executable, "-c", body, "sync", "--help"]
+    command = [sys.executable, "-c", body, "sync", f"--root={tmp_path}"]
     modules = subprocess.run(command, capture_output=True, text=True, timeout=120, check=True).stdout.split()
     unneeded = (
         "agent.cli.main",
