@@ -325,7 +325,10 @@ class AgentConfig:
 
     def as_pull_only(self) -> AgentConfig:
         """Apply `--client.pull-only`: the host installs every entry, and everything else that its token can read."""
-        entries = tuple(attrs.evolve(entry, install=entry.identity) for entry in self.certificates)
+        entries = tuple(
+            entry if entry.install == entry.identity else attrs.evolve(entry, install=entry.identity)
+            for entry in self.certificates
+        )
         return attrs.evolve(self, certificates=entries, installs_all=True)
 
     def only_installs(self, identity: str) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import glob
 import os
 from collections.abc import Callable, Sequence
-from functools import cache
+from functools import cache, lru_cache
 from pathlib import Path
 
 from acme_manager.agent.web_config.model import FileReference, ServerSites
@@ -13,6 +13,7 @@ from acme_manager.agent.web_config.model import FileReference, ServerSites
 CERTBOT = "certbot"
 ACME_SH = "acme.sh"
 LEGO = "lego"
+_MAX_CACHED_FOLDERS = 64
 _HOME_FOLDERS = ("root", "home/*", "var/lib/*")
 _USUAL_FOLDERS_BY_CLIENT = {
     CERTBOT: ["etc/letsencrypt"],
@@ -79,5 +80,15 @@ def is_in_client_folder(
 
     A folder that has the web server's `main_file` doesn't count. For many paths, pass a cached `is_client_folder`.
     """
-    folders = {*path.parents, *Path(os.path.realpath(path)).parents} - set(main_file.parents)
-    return any(map(is_client_folder, folders))
+    folders = _list_parents(path) | _list_parents(os.path.realpath(path))
+    return any(map(is_client_folder, folders - _list_parents(main_file)))
+
+
+def _list_parents(path: Path | str) -> frozenset[Path]:
+    return _list_folder_and_parents(os.path.dirname(path))  # noqa: PTH120 much faster
+
+
+@lru_cache(_MAX_CACHED_FOLDERS)  # the files of all sites are in a few folders
+def _list_folder_and_parents(folder: str) -> frozenset[Path]:
+    path = Path(folder)
+    return frozenset({path, *path.parents})

@@ -6,10 +6,10 @@ Stricter than YAML: duplicate keys are an error, since the first value would be 
 from __future__ import annotations
 
 import hashlib
+import pickle
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
-from copy import deepcopy
 from functools import lru_cache
 from pathlib import Path
 from shlex import quote
@@ -190,13 +190,13 @@ class _LibyamlLoader(SingleDocumentLoader):
 
 def load_yaml_text(text: str) -> Any:
     """Return the unvalidated content of a configuration file's text. Raises YAMLError."""
-    return deepcopy(_load_shared_content(text))
+    return pickle.loads(_load_pickled_content(text))  # noqa: S301 our own bytes; ten times as fast as `deepcopy`
 
 
 @lru_cache(3)  # an edit reads the text before and after the change several times
-def _load_shared_content(text: str) -> Any:
+def _load_pickled_content(text: str) -> bytes:
     node = _compose_for_construction(text)
-    return None if node is None else SingleDocumentLoader("").construct_document(node)
+    return pickle.dumps(None if node is None else SingleDocumentLoader("").construct_document(node))
 
 
 @lru_cache(3)  # parsing is slow, and a setup reads the values and the positions of up to three texts in turn

@@ -13,7 +13,6 @@ import attrs
 from acme_manager.common.config import dotenv
 from acme_manager.common.config.address import parse_listen_address
 from acme_manager.common.config.flag_types import FlagType, flag, list_declared_flags
-from acme_manager.common.config.flags import Flags
 from acme_manager.common.config.writing import write_config_file_atomically
 from acme_manager.common.errors import ConfigInvalid, ValidationError, make_flag_error
 from acme_manager.common.installation.host_commands import SYSTEMD_RUNTIME_DIR
@@ -176,6 +175,8 @@ def set_variable_in_env_text(env_text: str, name: str, value: str) -> str:
 
 def select_cluster_wide_flags(flags: Sequence[str]) -> list[str]:
     """Return the flags that all nodes should share, without node-specific ones. Each keeps its one or two words."""
+    from acme_manager.common.config.flags import Flags  # noqa: PLC0415 the agent needs none of the server's flags
+
     declared_by_name = {declared_flag.name: declared_flag for declared_flag in list_declared_flags(Flags)}
     shared_words = list[str]()
     remaining = list(flags)
