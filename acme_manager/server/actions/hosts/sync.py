@@ -9,7 +9,9 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from acme_manager.common.errors import AccessDenied, Conflict, InvalidRequest
+from acme_manager.domain.access.grants import matches_grant
 from acme_manager.domain.access.restrictions import build_administrator_token
+from acme_manager.domain.access.sync_permission import SyncPermission
 from acme_manager.domain.access.token import Scope, Token, hash_secret, secret_matches_hash
 from acme_manager.domain.hosts.migration import HostProposal
 from acme_manager.domain.hosts.sync import SyncParams
@@ -61,7 +63,7 @@ def build_draft(host: SyncingHost, proposal: HostProposal) -> Migration:
     return Migration(
         id="",
         owner=token.username,
-        issuer=_choose_issuer(token),
+        issuer=_choose_issuer(token, proposal),
         expires_at=now + PROPOSAL_LIFETIME,
         has_team=services.state.teams.get(token.username) is not None,
         uses_server_keys=token.uses_server_keys,
@@ -75,13 +77,13 @@ def build_draft(host: SyncingHost, proposal: HostProposal) -> Migration:
     )
 
 
-def _choose_issuer(token: Token) -> str:
+def _choose_issuer(token: Token, proposal: HostProposal) -> str:
     """Return the permission's issuer, else the most frequent issuer of the host's certificates, else the default."""
     services = current_services()
     certificates = filter(None, map(services.state.certificates.get, token.certificates))
     counts = Counter(certificate.next_issuer for certificate in certificates)
     candidates = [
-        token.sync_permission.issuer if token.sync_permission else "",
+        _find_permitted_issuer(token.sync_permission, proposal),
         *(issuer for issuer, _ in counts.most_common()),
         services.settings.chosen_default_issuer,
         *sorted(services.settings.issuers, key=services.issuers.is_private_ca),
@@ -94,6 +96,15 @@ def _choose_issuer(token: Token) -> str:
     administrator = build_administrator_token(token.username)
     may_use = services.certificates.authorization.may_use_issuer
     return next((issuer for issuer in usable if may_use(administrator, issuer)), usable[0] if usable else "")
+
+
+def _find_permitted_issuer(permission: SyncPermission | None, proposal: HostProposal) -> str:
+    """Return a permission's issuer, unless the permission is only for other names, such as a private CA's zone."""
+    if permission is None:
+        return ""
+    names = (name for proposed in proposal.certificates for name in proposed.names)
+    applies = not permission.only_grants or any(matches_grant(permission, name) for name in names)
+    return permission.issuer if applies else ""
 
 
 async def submit_sync(enrolled: EnrollingHost, params: SyncParams) -> Migration:

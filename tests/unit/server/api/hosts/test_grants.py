@@ -298,6 +298,7 @@ async def test_private_ca_issues_the_internal_names_of_a_zone_without_a_challeng
         monkeypatch.setattr(type(host.api.services.issuers), "is_private_ca", lambda _, name: name == "bare")
         await update(host, allow_sync=False)
         await update(host, grant_zones=[ZONE], issuer="bare")
+        assert (await host.examine(propose("www.example.org")))["issuer"] == "test"
         assert not (await examine(host, INTERNAL))["needs_route"]
         assert await order(host, INTERNAL) == ""
         assert await order(host, INTERNAL, LATE, changed_uid=host.uid(INTERNAL)) == ""
