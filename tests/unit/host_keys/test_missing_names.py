@@ -7,13 +7,15 @@ from contextlib import asynccontextmanager
 from datetime import timedelta
 
 import pytest
+import trio
 from cryptography import x509
 
 from acme_manager.agent.files.formats import generate_private_key_pem
 from acme_manager.agent.run.csr_answers import build_csr
 from acme_manager.common.errors import InvalidRequest
 from acme_manager.domain.hosts.key_exchange import HostCsrParams
-from acme_manager.domain.renewal.omitted_names import MIN_REJECTIONS
+from acme_manager.domain.renewal.name_history import NameReadiness
+from acme_manager.domain.renewal.omitted_names import DEPARTURE_PERIOD, MIN_REJECTIONS
 from acme_manager.domain.renewal.plan import get_validity_period
 from tests.unit.host_keys.cluster import SITES
 from tests.unit.host_keys.observer import Observer, read_served, read_served_key
@@ -149,13 +151,23 @@ async def test_answer_with_other_names_or_two_keys_is_refused(
         assert services.orders.host_csr_store.find_next(current) == stored
 
 
-async def test_sync_adds_a_name_while_another_name_is_missing(tmp_path, autojump_clock, monkeypatch):
+@pytest.mark.parametrize("uses_sync", [True, False])
+async def test_host_answers_at_once_for_both_orders_of_an_added_name(tmp_path, autojump_clock, monkeypatch, uses_sync):
     async with open_rejected_machine(tmp_path, monkeypatch) as (machine, _):
+        omitted_names = machine.cluster.api.services.orders.omitted_names
+        omitted_names.record_readiness(machine.certificate, {WWW: NameReadiness.ELSEWHERE})
+        monkeypatch.setattr(omitted_names, "record_readiness", lambda *_: None)  # the simulated DNS stays the same
+        await machine.cluster.pass_time(DEPARTURE_PERIOD)
         await machine.run()
-        await pass_deadline(machine)
+        orders = machine.cluster.deployment.ca.requests
+        orders.clear()
+        if not uses_sync:
+            await machine.edit(san=f"{WWW},{SITES[1]}")
+        started_at = trio.current_time()
+        if uses_sync:
+            await machine.sync([SHOP, WWW, SITES[1]])
         await machine.run()
-        await machine.cluster.pass_time(timedelta(days=2))  # so that the order first tries the missing name
-        await machine.sync([SHOP, WWW, SITES[1]])
-        await machine.run()
+        assert trio.current_time() - started_at < 5
+        assert [len(order.identifiers) for order in orders] == [3, 2]
         assert (read_served_names(machine), machine.certificate.missing_names) == ({SHOP, SITES[1]}, WWW)
         assert machine.problems == ()

@@ -21,9 +21,10 @@ from acme_manager.agent.server.errors import KeyRefused, OrderFailed, ServerReje
 from acme_manager.common.errors import OrderInProgress
 from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
 from acme_manager.domain.certificates.keys import parse_leaf_certificate
-from acme_manager.domain.hosts.key_exchange import resolve_key_type
+from acme_manager.domain.hosts.key_exchange import CsrRequest, resolve_key_type
 
 _RECOVERY_REQUEST_ID = "recovery"
+_MAX_ANSWERS_PER_RUN = 5  # for one certificate: each order that fails for a name is followed by an order without it
 
 
 @attrs.frozen(kw_only=True)
@@ -41,16 +42,30 @@ class HostKeySteps:
 
     async def send_awaited_csr(self, step: PlannedStep) -> bool:
         """Send the CSR that an order waits for, and install the order's certificate. Return False if there is none."""
-        request = get_csr_request(step.server_certificate)
-        assert step.server_certificate is not None
-        assert request is not None
-        try:
-            stored = await self.sender.answer(step.identity, step.server_certificate, request)
-        except KeyRefused as error:
-            raise PlannedStepFailed(str(error)) from error
-        if stored is not None:
-            await self.install(step, stored)
-        return stored is not None
+        certificate = step.server_certificate
+        request = get_csr_request(certificate)
+        assert certificate is not None
+        for _ in range(_MAX_ANSWERS_PER_RUN):
+            if request is None:
+                break
+            try:
+                stored = await self.sender.answer(step.identity, certificate, request)
+            except KeyRefused as error:
+                raise PlannedStepFailed(str(error)) from error
+            if stored is not None:
+                await self.install(step, stored)
+                return True
+            request = await self._fetch_further_request(certificate, request)
+        return False
+
+    async def _fetch_further_request(self, certificate: Certificate, answered: CsrRequest) -> CsrRequest | None:
+        """Return the request for fewer names that has followed an answered request."""
+        for listed in await self.context.server_client.list_certificates():
+            request = get_csr_request(listed)
+            is_same_version = (listed.ref.uid, listed.serial) == (certificate.ref.uid, certificate.serial)
+            if is_same_version and request and request.is_awaited and set(request.names) < set(answered.names):
+                return request
+        return None
 
     async def install(self, step: PlannedStep, stored: StoredCertificate) -> None:
         """Install a version that was ordered for one of this host's keys."""

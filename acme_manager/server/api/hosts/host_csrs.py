@@ -31,7 +31,8 @@ async def supply_host_csr() -> Response:
 
     Only the token of the host that holds the key can supply a CSR, and needs only the scope `read`. If an order waits
     for the CSR, the response has the new version. The status is 204 if the next renewal will use the CSR, if the
-    server no longer wants the CSR, or if the order has failed. The request can be repeated.
+    server no longer wants the CSR, or if the order has failed. After a failure, the certificate may at once have a new
+    `csr_request`, without the names that the CA has rejected. The request can be repeated.
 
     The status is 409 if a new key could take the certificate away from a clone of the host.
     """

@@ -122,7 +122,7 @@ class HostKeyActions:
                 raise
         job = await self.exchange.accept_answer(current, request, params, token)
         try:
-            return None if job is None else await job.wait_for_result()
+            return None if job is None else await self.exchange.wait_for_version(job, current.ref.uid)
         except OrderInProgress:
             raise
         except AcmeManagerError:  # whoever has started the order gets the error, and the host has done its part

@@ -13,6 +13,7 @@ import shlex
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import timedelta
+from functools import partial
 
 import attrs
 import trio
@@ -31,6 +32,7 @@ from acme_manager.common.errors import (
     OrderWaitsForHost,
 )
 from acme_manager.common.portable.object_ids import shorten_id
+from acme_manager.common.util.concurrency import run_in_background
 from acme_manager.domain.access.token import Token
 from acme_manager.domain.access.token_versions import compute_secret_version
 from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
@@ -406,6 +408,23 @@ class HostCsrExchange:
         waiting.job.set_interim_response(None)
         waiting.answered.set()
         return waiting.job
+
+    async def wait_for_version(self, job: Job[StoredCertificate], uid: str) -> StoredCertificate | None:
+        """Return the result of an answered order; None as soon as its job asks the host for a CSR with fewer names.
+
+        Raises as `Job.wait_for_result`.
+        """
+        with trio.CancelScope() as scope:
+            async with run_in_background(partial(self._cancel_at_further_request, uid, scope)):
+                return await job.wait_for_result()
+        return None
+
+    async def _cancel_at_further_request(self, uid: str, scope: trio.CancelScope) -> None:
+        while True:
+            waiting = self._waiting.get(uid)
+            if waiting and not waiting.answered.is_set() and self.store.awaited.table.get(uid) == waiting.awaited:
+                scope.cancel()
+            await self.request_stated.wait()
 
     def _build_next_csr(
         self, certificate: Certificate, request: CsrRequest, answer: HostCsrParams, token: Token
