@@ -30,7 +30,7 @@ class PendingNameRecord(msgspec.Struct, frozen=True, kw_only=True):
     since: float = 0
     failure_count: int = 0  # of the attempts for this name
     retry_at: float = 0
-    held_site_digest: str = ""  # of the site's file; unless that file changes, no attempt precedes `retry_at`
+    held_site_digest: str = ""  # unless the name's site changes, no attempt precedes `retry_at`
     last_status: NameStatus | None = None  # of the server's verification; None: the agent's service does not repeat it
 
     def has_news(self, result: NameResult) -> bool:

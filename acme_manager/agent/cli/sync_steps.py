@@ -26,7 +26,12 @@ from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.left_out import list_left_out_names
 from acme_manager.agent.setup.site_observation import compare_host_sites, record_site_history
 from acme_manager.agent.setup.sync.configuration_tests import require_accepted_configurations
-from acme_manager.agent.setup.sync.links import list_linked_sites, plan_site_links, write_site_links
+from acme_manager.agent.setup.sync.links import (
+    describe_template_lines,
+    list_linked_sites,
+    plan_site_links,
+    write_site_links,
+)
 from acme_manager.agent.setup.sync.model import SyncOptions, TaskState
 from acme_manager.agent.setup.sync.open_requests import close_interrupted_requests
 from acme_manager.agent.setup.sync.runner import HostSync, SyncResult
@@ -61,7 +66,7 @@ def sync_host(
         print_lines(describe_results(result.results))
         print_lines(describe_notices(result.notices[len(plan.notices) :]))
     result.has_changed |= had_pending_changes
-    if flags.files_only:
+    if options.keeps_site_files:
         _update_site_links(host.places, options, result, is_dry_run=flags.dry_run)
     _print_conclusion(result, has_work=sync.has_work, is_dry_run=flags.dry_run)
     return result
@@ -82,6 +87,7 @@ def _update_site_links(
         require_accepted_configurations(facts, comparison, options)
     result.has_changed |= bool(changes)
     result.linked_sites = list_linked_sites(facts.common, comparison, facts.installed_names, changes)
+    print_lines(describe_template_lines(comparison, result.linked_sites))
 
 
 def _print_conclusion(result: SyncResult, *, has_work: bool, is_dry_run: bool) -> None:

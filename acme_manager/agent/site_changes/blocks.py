@@ -76,9 +76,14 @@ def list_site_blocks(
         )
         blocks.append((directive, block))
     return [
-        replace(block, excluded_names=block.names) if is_block_excluded(files, directive) else block
+        _add_text(block, directive, files.read_text(directive.path))
         for directive, block in sorted(blocks, key=lambda pair: (pair[0].path, pair[0].start))
     ]
+
+
+def _add_text(block: SiteBlock, directive: Directive, file_text: str) -> SiteBlock:
+    excluded_names = block.names if is_block_excluded(file_text, directive) else ()
+    return replace(block, text=file_text[directive.start : directive.end], excluded_names=excluded_names)
 
 
 def _list_https_fallbacks(sites: Sequence[Site]) -> Sequence[Site]:

@@ -14,9 +14,8 @@ EXCLUSION_COMMENT = "# acme-manager: ignore"
 _COMMENT = re.compile(r"#[ \t]*acme-manager[ \t]*:[ \t]*ignore\b", re.IGNORECASE)
 
 
-def is_block_excluded(files: ConfigFiles, block: Directive) -> bool:
-    """Return True if a site of nginx or Apache has the comment inside its block, or on the line above the block."""
-    text = files.read_text(block.path)
+def is_block_excluded(text: str, block: Directive) -> bool:
+    """Return True if a site of nginx or Apache has the comment inside its block in `text`, or on the line above."""
     line_start = text.rfind("\n", 0, block.start) + 1
     previous_line_start = text.rfind("\n", 0, max(line_start - 1, 0)) + 1
     previous_line = text[previous_line_start:line_start]

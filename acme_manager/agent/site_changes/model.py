@@ -74,6 +74,7 @@ class SiteBlock(msgspec.Struct, frozen=True, kw_only=True, eq=False):
     is_generated: bool = False  # a comment says that another program overwrites the file
     directive: Directive | None = None  # of nginx or Apache
     excluded_names: Collection[str] = ()  # by a comment
+    text: str = ""  # without its includes; empty for HAProxy
 
     @property
     def identities(self) -> Sequence[str]:
@@ -127,6 +128,7 @@ class ComparedSite(msgspec.Struct, frozen=True, kw_only=True):
     identity: str = ""
     foreign_files: Sequence[Path] = ()
     acme_files: Sequence[Path] = ()  # those of `foreign_files` that an ACME client has written
+    block_texts: Sequence[str] = ()
     uncovered_names: Sequence[str] = ()  # that get a managed certificate which does not cover them
     names_without_tls: Sequence[str] = ()  # that are on port 80, but are missing from the TLS block in `file`
     tls_aliases: Sequence[TlsAlias] = ()  # that `sync` adds to the TLS block

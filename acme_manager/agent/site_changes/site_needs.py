@@ -233,6 +233,7 @@ def _describe_site(group: BlockGroup, uncovered_names: Sequence[str]) -> Compare
         status=SiteStatus.CURRENT,
         identity=next(wrong_identities, ""),
         foreign_files=list(dict.fromkeys(file.path for file in files if not file.identity)),
+        block_texts=[block.text for block in blocks],
         acme_files=list(dict.fromkeys(file.path for file in files if file.origin is FileOrigin.ACME)),
         uncovered_names=uncovered_names,
     )

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import msgspec
 
+from acme_manager.agent.automatic_sync.reloads import compute_digest
 from acme_manager.agent.automatic_sync.state import MAX_RETRY_DELAY_SECONDS, AutomaticSyncState
 from acme_manager.agent.site_changes.model import ComparedSite, SiteComparison
 from acme_manager.domain.certificates.wildcards import is_name_covered
@@ -58,6 +59,14 @@ def find_other_client_holds(
             if leaf and unix_now < leaf.takeover_time and any(is_name_covered(leaf.names, name) for name in site.names):
                 holds |= dict.fromkeys(site.names, OtherClientHold(file=file, until=leaf.takeover_time))
     return holds
+
+
+def index_site_digests(comparison: SiteComparison) -> Mapping[str, str]:
+    """Return a digest of each name's site. An edit of another site in the same file does not change the digest."""
+    digests = dict[str, str]()
+    for site in comparison.sites:
+        digests |= dict.fromkeys(site.names, compute_digest(site.block_texts))
+    return digests
 
 
 def list_names_in_backoff(state: AutomaticSyncState, site_digests: Mapping[str, str], unix_now: float) -> set[str]:

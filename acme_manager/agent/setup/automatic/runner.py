@@ -10,13 +10,14 @@ import attrs
 import trio
 from msgspec.structs import replace
 
-from acme_manager.agent.automatic_sync.reloads import RunningWebServers, compute_digest, observe_web_servers
+from acme_manager.agent.automatic_sync.reloads import RunningWebServers, observe_web_servers
 from acme_manager.agent.automatic_sync.settings import AutomaticSyncSettings
 from acme_manager.agent.automatic_sync.state import load_state, save_state
 from acme_manager.agent.host.certificate_chains import read_chain
 from acme_manager.agent.setup.automatic.holds import (
     ClientLeaf,
     find_other_client_holds,
+    index_site_digests,
     list_changed_sites,
     list_names_in_backoff,
     list_reverted_names,
@@ -32,9 +33,8 @@ from acme_manager.agent.setup.journal.store import Journal
 from acme_manager.agent.setup.left_out import list_left_out_names
 from acme_manager.agent.setup.name_verification import verify_names
 from acme_manager.agent.setup.site_observation import compare_host_sites
-from acme_manager.agent.setup.sync.model import SyncNotice, SyncOptions
+from acme_manager.agent.setup.sync.model import SyncNotice, SyncOptions, TaskState
 from acme_manager.agent.setup.sync.runner import HostSync, SyncResult
-from acme_manager.agent.setup.web_servers.change import read_text_losslessly
 from acme_manager.agent.site_changes.model import SiteComparison
 from acme_manager.agent.verification.name_lookup import find_names_without_visitors
 from acme_manager.agent.verification.web_servers import RUNNING_CONFIGS
@@ -107,16 +107,19 @@ class AutomaticRun:
             raise UnloadedEdits(f"Automatic sync waits until you reload {unloaded}, whose files have unloaded edits.")
         return web_servers
 
+    def _compare_sites(self) -> SiteComparison:
+        facts = HostFacts(self._host.places)
+        return compare_host_sites(facts, left_out_names=list_left_out_names(facts))
+
     def _plan(self) -> HostSync:
         """Return the plan without the held names. Only a plan shows which sites have lost their route."""
-        facts = HostFacts(self._host.places)
-        comparison = compare_host_sites(facts, left_out_names=list_left_out_names(facts))
+        comparison = self._compare_sites()
         self._comparison = comparison
         unix_now = _read_clock()
         changed_sites = list_changed_sites(comparison)
         leaves = dict(self._read_client_leaves({file for site in changed_sites for file in site.acme_files}))
         other_client_holds = find_other_client_holds(changed_sites, leaves, unix_now)
-        names_in_backoff = list_names_in_backoff(self._state, self._compute_site_digests(self._state.names), unix_now)
+        names_in_backoff = list_names_in_backoff(self._state, index_site_digests(comparison), unix_now)
         held_names = {
             *comparison.list_skipped_names(),
             *comparison.excluded_names,
@@ -187,13 +190,14 @@ class AutomaticRun:
     def _record(self, result: SyncResult) -> None:
         findings = self._findings
         attempted_names = {name for item in result.results for name in item.task.gained_names}
+        has_failed_attempt = any(item.state is TaskState.FAILED for item in result.results)
         verified = self._verify(set(findings.missing_names) - result.finished_names - findings.held_names)
         findings = attrs.evolve(
             findings,
             result=result,
             unix_now=_read_clock(),
             rerouted_names=self._routed_names - attempted_names if result.has_changed else (),
-            site_digests=self._compute_site_digests(attempted_names),
+            site_digests=index_site_digests(self._compare_sites()) if has_failed_attempt else {},
             verified=verified,
             names_without_visitors=self._find_names_without_visitors(verified),
         )
@@ -225,14 +229,6 @@ class AutomaticRun:
             return ()
         served_names = [name for item in self._comparison.certificates for name in item.names if "*" not in name]
         return trio.run(find_names_without_visitors, {"": (candidates, served_names[:_MAX_REFERENCE_NAMES])})[""]
-
-    def _compute_site_digests(self, names: Collection[str]) -> Mapping[str, str]:
-        digests = dict[str, str]()
-        for site in self._comparison.sites:
-            if any(name in names for name in site.names):
-                with suppress(FileNotFoundError):  # the site was removed during the run
-                    digests |= dict.fromkeys(site.names, compute_digest([read_text_losslessly(site.file)]))
-        return digests
 
     def _read_client_leaves(self, files: Collection[Path]) -> Iterator[tuple[Path, ClientLeaf]]:
         """Yield the certificates in these files, apart from those that the agent has stopped renewing."""

@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
+from textwrap import indent
 
 import attrs
 
 from acme_manager.agent.config.model import CertificateFileFormat, CommonSection
 from acme_manager.agent.files.layout import SITE_CERTIFICATE_LINK_NAME, SITE_LINKS_FOLDER_NAME, get_certificate_paths
+from acme_manager.agent.setup.web_servers.detection import WEB_SERVERS
 from acme_manager.agent.site_changes.model import SiteComparison
 from acme_manager.domain.certificates.wildcards import is_name_covered
+from acme_manager.domain.hosts.service_snippets import HAPROXY
 from acme_manager.domain.hosts.sites import SiteStatus
 
 _KEY_LINK_NAME = "privkey.pem"
+_COMBINED_LINK_NAME = "combined.pem"
 
 
 @attrs.frozen(kw_only=True)
@@ -75,6 +79,18 @@ def list_linked_sites(
     ]
 
 
+def describe_template_lines(comparison: SiteComparison, linked_sites: Sequence[LinkedSite]) -> Iterator[str]:
+    """Yield the lines that a template needs, for each site that has links but names other files or none."""
+    folders = {name: folder for site in linked_sites for name, folder in site.folders.items()}
+    for site in comparison.sites:
+        folder = next((folders[name] for name in site.names if name in folders), None)
+        if folder and site.status is SiteStatus.OTHER_FILES:
+            snippet = WEB_SERVERS[site.web_server].kind
+            link_names = [_COMBINED_LINK_NAME] if snippet is HAPROXY else [SITE_CERTIFICATE_LINK_NAME, _KEY_LINK_NAME]
+            yield f"\nThe template of {site.file} needs TLS on port 443 for {site.names[0]}, with these lines:"
+            yield indent(snippet.lines.format(*(folder / name for name in link_names)), "  ")
+
+
 def write_site_links(changes: Mapping[Path, Path | None]) -> None:
     """Create, replace and remove links. Raises OSError."""
     for link, target in changes.items():
@@ -97,6 +113,6 @@ def _list_linked_files(common: CommonSection, identity: str) -> Mapping[str, Pat
     files = {
         SITE_CERTIFICATE_LINK_NAME: fullchain if fullchain and fullchain.exists() else paths.certificate,
         _KEY_LINK_NAME: paths.key,
-        "combined.pem": paths.formats.get(CertificateFileFormat.COMBINED),
+        _COMBINED_LINK_NAME: paths.formats.get(CertificateFileFormat.COMBINED),
     }
     return {name: file for name, file in files.items() if file and file.exists()}

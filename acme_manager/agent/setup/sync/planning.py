@@ -103,13 +103,14 @@ def plan_sync(
     notices = [notice for review in reviews for notice in review.notices]
     mentioned_names = {name for notice in notices for name in notice.subjects}
     mentioned_names.update(name for task in tasks for name in task.dropped_names)
+    ordered_names = {name for task in tasks for name in task.added_names}
     return SyncPlan(
         tasks=tasks,
         notices=[
             *notices,
             *stopped_server_notices,
             *check_notices,
-            *_describe_hidden_names(hidden_names),
+            *_describe_hidden_names(hidden_names, set(list_wanted_names(comparison) or ()) - ordered_names),
             *describe_unchanged_sites(comparison, options),
             *describe_unchanged_names(comparison, options, mentioned_names),
         ],
@@ -206,7 +207,7 @@ def _select_hidden_names(comparison: SiteComparison, names: Collection[str]) -> 
     return [hidden for key, hidden in candidates.items() if key in resolved]
 
 
-def _describe_hidden_names(hidden_names: Sequence[HiddenName]) -> Iterator[SyncNotice]:
+def _describe_hidden_names(hidden_names: Sequence[HiddenName], names_without_order: set[str]) -> Iterator[SyncNotice]:
     names_by_place = defaultdict[tuple[str, Path], list[str]](list)
     for hidden in hidden_names:
         names_by_place[hidden.address, hidden.hiding_file].append(hidden.name)
@@ -215,7 +216,7 @@ def _describe_hidden_names(hidden_names: Sequence[HiddenName]) -> Iterator[SyncN
             f"gets the site in {file} on port 80, because a site with the address {address} hides all sites for any "
             "address. Give all these sites the same address, and reload the web server."
         )
-        yield SyncNotice(subjects=names, message=message)
+        yield SyncNotice(subjects=names, message=message, is_failure=not names_without_order.isdisjoint(names))
 
 
 def _list_orderable_names(tasks: Sequence[SyncTask]) -> frozenset[str]:

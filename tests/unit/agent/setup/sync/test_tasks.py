@@ -122,5 +122,5 @@ def test_files_only_reports_a_site_that_names_the_files_of_another_certificate()
 
     (notice,) = describe_unchanged_sites(comparison, SyncOptions(keeps_site_files=True))
 
-    assert (notice.subjects, notice.is_failure) == ([WWW], False)
+    assert (notice.subjects, notice.is_failure) == ([WWW], True)
     assert not list(describe_unchanged_sites(comparison, SyncOptions()))

@@ -1,0 +1,309 @@
+"""The runs of automatic sync, and the undo of one site. tests/integration/automatic has real programs."""
+
+from __future__ import annotations
+
+import json
+import random
+from contextlib import redirect_stdout
+from datetime import timedelta
+from io import StringIO
+
+import pytest
+
+from acme_manager.agent.automatic_sync.reloads import RunningWebServers, WebServerReload
+from acme_manager.agent.automatic_sync.settings import AutomaticSyncSettings, load_settings
+from acme_manager.agent.automatic_sync.state import load_state
+from acme_manager.agent.cli import sync
+from acme_manager.agent.cli.commands import AGENT
+from acme_manager.agent.setup.automatic import runner
+from acme_manager.agent.setup.facts import HostFacts
+from acme_manager.common.cli.commands import parse_command_line
+from acme_manager.common.util.clock import SystemClock
+from acme_manager.domain.hosts.migration import MigrationState, OrderState
+from acme_manager.domain.hosts.sync import NameStatus
+from tests.support.seeds import split_seeds
+from tests.unit.agent.cli.syncing_host import SyncingHost
+
+pytestmark = pytest.mark.exhaustive
+
+MINUTE = 60
+DAY = 86400
+
+
+class AutomaticHost(SyncingHost):
+    """Has automatic sync on, and a clock that the test moves. `has_unloaded_edits` stands in for the web server."""
+
+    def __init__(self, root, monkeypatch, capsys):
+        super().__init__(root, monkeypatch, capsys, "a.test")
+        self.unix_now = SystemClock().now().timestamp()
+        self.has_unloaded_edits = False
+        monkeypatch.setattr(runner, "_read_clock", lambda: self.unix_now)
+        monkeypatch.setattr(runner, "observe_web_servers", self._observe_web_servers)
+        monkeypatch.setattr(
+            runner, "verify_names", lambda _, names, **_options: dict(zip(names, map(self._verify, names), strict=True))
+        )
+        assert self.run_sync("--automatic")["changed"]
+
+    @property
+    def state(self):
+        return load_state(self.places.get_certificate_dir())
+
+    def run_sync(self, *flags):
+        self.events.clear()
+        with redirect_stdout(StringIO()) as document:
+            self.exit_code = sync.main(parse_command_line(AGENT, ["sync", "--json", f"--root={self.root}", *flags]))
+        self.output = self._capsys.readouterr().err
+        return json.loads(document.getvalue() or "null")
+
+    def run(self, *, after_seconds=0):
+        """Perform a run, and return the state of each name that stays without its certificate."""
+        self.unix_now += after_seconds
+        self.run_sync("--unattended")
+        return {name: record.state.value for name, record in self.state.names.items()}
+
+    def fail_orders(self, *names):
+        self.order_states.clear()
+        self.on_request = lambda _path: self.order_states.update(dict.fromkeys(names, OrderState.FAILED))
+
+    def read_site(self, name):
+        return next(block for block in self.sites.read_text().split("server {") if f"server_name {name}" in block)
+
+    def _observe_web_servers(self, *_):
+        edited_since = self.unix_now if self.has_unloaded_edits else 0
+        reload = WebServerReload(web_server="nginx", generation="1", loaded_digest="", edited_since=edited_since)
+        return RunningWebServers(reloads={"nginx.conf": reload}, digest="digest", reload_signals=())
+
+
+@pytest.fixture(name="host")
+def fixture_host(tmp_path, monkeypatch, capsys):
+    return AutomaticHost(tmp_path / "root", monkeypatch, capsys)
+
+
+def revert_site(host, name):
+    host.remove_site(name)
+    host.add_site(name)
+
+
+def test_run_adds_a_site_and_drops_nothing(host):
+    host.remove_site("a.test")
+    host.add_site("new.test")
+    assert host.run() == {}
+    assert "ssl_certificate" in host.read_site("new.test")
+    assert set(host.places.load_config(pull_only=True).certificates_by_identity) == {"le/a.test", "le/new.test"}
+    assert [(change.kind, change.names) for change in host.state.changes] == [("order", ("new.test",))]
+
+
+def test_switch_remembers_its_flags_and_reports_only_real_changes(host):
+    assert not host.run_sync("--automatic")["changed"]
+    assert host.run_sync("--automatic", "--no-redirect")["changed"]
+    assert load_settings(host.places.config) == AutomaticSyncSettings(no_redirect=True)
+    assert [host.run_sync("--no-automatic")["changed"] for _ in range(2)] == [True, False]
+    host.add_site("new.test")
+    assert (host.run(), host.list_ordered_names()) == ({}, [])
+
+
+def test_files_only_edits_no_site_and_prints_the_lines_for_its_template(host, monkeypatch):
+    host.add_site("template.test")
+    host.run()
+    revert_site(host, "template.test")
+    monkeypatch.setattr(HostFacts, "installed_names", {"le/template.test": {"template.test"}})
+    host.run_sync("--automatic", "--files-only")
+    link = host.places.get_certificate_dir() / "sites/template.test/fullchain.pem"
+    assert f"  ssl_certificate {link};" in host.output
+    link.unlink()
+    host.run()
+    assert (link.exists(), "ssl_certificate" in host.read_site("template.test")) == (True, False)
+
+
+def test_host_without_systemd_gets_a_cron_line(host):
+    (host.root / "etc/cron.d").mkdir()
+    host.run_sync("--automatic")
+    (file,) = (host.root / "etc/cron.d").iterdir()
+    assert " sync --unattended" in file.read_text()
+    host.run_sync("--no-automatic")
+    assert not file.exists()
+
+
+@pytest.mark.parametrize("flags", ["--automatic --prune", "--automatic a.test", "--no-automatic --automatic"])
+def test_flags_that_automatic_sync_would_ignore_are_refused(host, flags):
+    with pytest.raises(SystemExit, match="2"):
+        host.run_sync(*flags.split())
+
+
+def test_name_with_late_dns_waits_without_an_order_or_a_timer(host):
+    host.add_site("late.test")
+    host.statuses["late.test"] = NameStatus.MISSING
+    assert host.run() == {"late.test": "waits_for_dns"}
+    assert (host.state.names["late.test"].last_status, host.state.next_run_at) == (NameStatus.MISSING, 0)
+    assert (host.run(), host.events, host.list_ordered_names()) == ({"late.test": "waits_for_dns"}, [], [])
+    host.statuses.clear()
+    assert (host.run(), host.list_ordered_names()) == ({}, ["late.test"])
+
+
+@pytest.mark.parametrize(("address", "state"), [("192.0.2.1", "failed"), ("192.0.2.2", "waits_for_dns")])
+def test_unverifiable_name_fails_only_if_it_has_the_address_of_this_host(host, monkeypatch, address, state):
+    async def find_names_without_visitors(names):
+        return {"": [name for name in names[""][0] if address != "192.0.2.1"]}
+
+    monkeypatch.setattr(runner, "find_names_without_visitors", find_names_without_visitors)
+    host.add_site("silent.test")
+    host.statuses["silent.test"] = NameStatus.UNREACHABLE
+    assert host.run() == {"silent.test": state}
+
+
+def test_unloaded_edits_stop_a_run_also_after_its_order(host):
+    host.add_site("new.test")
+    host.has_unloaded_edits = True
+    host.run()
+    assert (host.events, host.exit_code, host.state.examined_digest) == ([], 3, "")
+    assert "waits until you reload nginx" in host.output
+
+    def edit_during_order(path):
+        host.has_unloaded_edits |= path == "/orders"
+
+    host.has_unloaded_edits = False
+    host.on_request = edit_during_order
+    host.run()
+    assert (host.events, host.state.error) == (["reload"], ""), "only the route, before the order"
+
+
+def test_failed_order_is_retried_after_its_delay_or_after_an_edit_of_the_site(host):
+    host.add_site("bad.test")
+    host.fail_orders("bad.test")
+    assert host.run() == {"bad.test": "failed"}
+    assert host.state.next_run_at == host.unix_now + 5 * MINUTE
+    host.run(after_seconds=4 * MINUTE)
+    assert host.list_ordered_names() == ["bad.test"]
+    host.run(after_seconds=MINUTE)
+    assert (len(host.list_ordered_names()), host.state.next_run_at) == (2, host.unix_now + 15 * MINUTE)
+    host.fail_orders()
+    host.sites.write_text(host.sites.read_text().replace("bad.test;", "bad.test;\n  root /srv;"))
+    assert host.run() == {}
+
+
+def test_rejected_configuration_is_an_error_with_a_retry(host):
+    host.configuration_error = "unknown directive"
+    host.run()
+    assert ("unknown directive" in host.state.error, host.state.next_run_at > host.unix_now) == (True, True)
+    host.configuration_error = ""
+    host.run()
+    assert (host.state.error, host.state.next_run_at) == ("", 0)
+
+
+def test_confirmed_proposal_is_deployed_by_the_next_run(host):
+    host.add_site("pair.test")
+    host.unpermitted_names.add("pair.test")
+    assert host.run() == {"pair.test": "waits_for_confirmation"}
+    assert host.state.proposal.id == host.proposals[0].status.id
+    host.proposals[0].decision = MigrationState.CONFIRMED
+    assert (host.run(), host.state.proposal, host.list_ordered_names()) == ({}, None, ["pair.test"])
+
+
+def test_certificate_of_another_client_is_replaced_only_shortly_before_its_expiry(host):
+    now = SystemClock().now()
+    file = host.add_lineage("certbot.test", not_before=now - timedelta(days=80), not_after=now + timedelta(days=10))
+    host.add_site("certbot.test", "alias.test", file=file)
+    assert host.run(after_seconds=6 * DAY) == dict.fromkeys(["alias.test", "certbot.test"], "other_client")
+    assert (host.events, host.state.next_run_at <= host.unix_now + DAY) == ([], True)
+    assert host.run(after_seconds=2 * DAY) == {}
+    assert str(file) not in host.read_site("certbot.test")
+
+
+def test_site_that_keeps_being_reverted_is_given_up_until_a_person_acts(host):
+    host.add_site("template.test")
+    host.run()
+    for _ in range(2):
+        revert_site(host, "template.test")
+        assert host.run(after_seconds=DAY) == {}
+        assert "ssl_certificate" in host.read_site("template.test")
+    revert_site(host, "template.test")
+    host.add_site("new.test")
+    for delay in (DAY, 100 * DAY):
+        assert host.run(after_seconds=delay) == {"template.test": "reverted"}
+        assert "acme-manager" not in host.read_site("template.test")
+    assert "ssl_certificate" in host.read_site("new.test")
+    host.run_sync("--yes")
+    assert host.run() == {}
+
+
+def test_waiting_site_that_keeps_losing_its_route_is_given_up(host):
+    host.statuses["late.test"] = NameStatus.ELSEWHERE
+    states = []
+    for _ in range(4):
+        revert_site(host, "late.test")
+        states.append(host.run()["late.test"])
+    assert (states, host.events) == ([*["waits_for_dns"] * 3, "reverted"], [])
+
+
+@pytest.mark.parametrize("arguments", [(), ("new.test",)])
+def test_undone_site_stays_plain_until_a_person_names_it(host, arguments):
+    host.add_site("new.test")
+    plain = host.read_site("new.test")
+    host.run()
+    assert host.setup("--undo", "--yes", "--force", *arguments) == 0, host.output
+    assert (host.run(), host.events, host.read_site("new.test")) == ({}, [], plain)
+    host.run_sync("--yes", "new.test")
+    assert ("ssl_certificate" in host.read_site("new.test"), host.state.undone_names) == (True, frozenset())
+
+
+def test_undo_of_one_site_keeps_the_sites_of_the_same_and_of_later_runs(host):
+    host.add_site("first.test")
+    host.add_site("second.test")
+    plain = host.read_site("first.test")
+    host.run()
+    host.add_site("third.test")
+    host.run()
+    others = [host.read_site(name) for name in ("a.test", "second.test", "third.test")]
+    assert host.setup("--undo", "first.test", "--yes") == 0, host.output
+    assert host.read_site("first.test") == plain
+    assert [host.read_site(name) for name in ("a.test", "second.test", "third.test")] == others
+    assert "le/first.test" not in host.places.load_config(pull_only=True).certificates_by_identity
+
+
+def test_undo_of_a_site_that_no_command_has_edited_is_refused(host):
+    host.add_site("plain.test")
+    for name, cause in (("plain.test", "nothing to undo"), ("typo.test", "no site")):
+        assert (host.setup("--undo", name, "--yes"), cause in host.output) == (1, True)
+
+
+def test_undo_of_all_setups_turns_automatic_sync_off(host):
+    assert host.setup("--undo", "--all", "--yes", "--force") == 0, host.output
+    assert (host.places.has_automatic_sync, host.state.undone_names) == (False, frozenset())
+
+
+@pytest.mark.parametrize(
+    "template", ["# acme-manager: ignore\n{site}", "{head}  #acme-manager:ignore (intranet)\n}}\n"]
+)
+def test_comment_excludes_a_site_until_a_person_names_it(host, template):
+    head = "server {\n  listen 80;\n  server_name internal.test;\n"
+    host.sites.write_text(host.sites.read_text() + template.format(site=head + "}\n", head=head))
+    host.add_site("public.test")
+    assert (host.run(), host.list_ordered_names()) == ({}, ["public.test"])
+    assert not host.run_sync("--yes")["changed"]
+    assert "internal.test: excluded by the comment" in host.output
+    assert host.run_sync("--yes", "internal.test")["changed"]
+
+
+def test_wildcard_does_not_take_an_excluded_site(host):
+    host.sites.write_text(f"{host.sites.read_text()}# acme-manager: ignore\n")
+    host.add_site("internal.wild.test")
+    plain = host.read_site("internal.wild.test")
+    host.add_site("*.wild.test")
+    host.statuses["*.wild.test"] = NameStatus.NOT_CHECKED
+    host.run()
+    assert ("ssl_certificate" in host.read_site("*.wild.test"), host.read_site("internal.wild.test")) == (True, plain)
+
+
+@pytest.mark.parametrize("seed", split_seeds(range(20), in_ci=1))
+def test_no_sequence_of_runs_exceeds_the_limit_of_failed_validations(host, seed):
+    """Let's Encrypt allows five failed validations an hour for a name. Other sites start runs at any time."""
+    chance = random.Random(seed)
+    host.add_site("bad.test")
+    host.fail_orders("bad.test")
+    order_times = []
+    for number in range(12):
+        if chance.random() < 0.6:
+            host.add_site(f"site{number}.test")
+        host.run(after_seconds=chance.choice([1, 30, 5 * MINUTE]))
+        order_times += [host.unix_now] * (host.list_ordered_names().count("bad.test") - len(order_times))
+    assert 0 < len(order_times) < 5
