@@ -15,7 +15,7 @@ from acme_manager.agent.web_config.site_roles import is_generated_file
 class FilesWithoutMarkedLines(PlannedConfigFiles):
     """A whole configuration after some edits, and without its marked lines. Raises WebConfigUnreadable.
 
-    Only the files come from `readings`, whose parsed results have the marked lines.
+    The parsed results in `readings` are of the complete files, and so are shared only if no file has marked lines.
     """
 
     def __init__(
@@ -26,6 +26,8 @@ class FilesWithoutMarkedLines(PlannedConfigFiles):
         self.texts_on_disk = {edit.path: edit.before for edit in edits}  # of the files that may be edited
         self._stripped_texts: dict[Path, str] = {}
         list(server.list_code_files(self))  # reads every file
+        if all(text == self.read_complete_text(path) for path, text in self._stripped_texts.items()):
+            self.share_readings_of(self._complete_files)
 
     @property
     def has_marked_lines(self) -> bool:
@@ -51,8 +53,8 @@ class FilesWithoutMarkedLines(PlannedConfigFiles):
 
     def read_text(self, path: Path) -> str:
         """Return a file's planned text. A generated file keeps its marked lines."""
+        text = self.read_complete_text(path)  # each time, so that shared readings know which results depend on the file
         if path not in self._stripped_texts:
-            text = self._complete_files.read_text(path)
             if not is_generated_file(text):
                 self.texts_on_disk.setdefault(path, text)
                 text = strip_marked_lines(text)

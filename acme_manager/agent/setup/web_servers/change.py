@@ -136,6 +136,11 @@ class PlannedConfigFiles(ConfigFiles):
         """Return the configuration after further edits."""
         return PlannedConfigFiles([*self.edits, *edits], self._readings)
 
+    def share_readings_of(self, other: PlannedConfigFiles) -> None:
+        """From now on, use the readings of other files that have the same edits and texts."""
+        self._texts = other._texts
+        self._readings = other._readings
+
     def read_once(self, key: Hashable, read: Callable[[], _Result], /) -> _Result:
         """Return the result of `read`, which is called again only after an edit of a file that it has used."""
         self._readings.use_planned_texts(self._texts)

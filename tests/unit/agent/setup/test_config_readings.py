@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from acme_manager.agent.setup.challenges.model import BEGIN_MARKER, END_MARKER
+from acme_manager.agent.setup.challenges.routes import plan_routes
 from acme_manager.agent.setup.web_servers import nginx
 from acme_manager.agent.setup.web_servers.change import ConfigFileEdit
 from acme_manager.agent.setup.web_servers.key_types import NewCertificate
@@ -29,19 +31,26 @@ def write_sites(folder: Path, names: list[str], chance: random.Random) -> None:
             sites.write(f"server {{\n    {lines}\n}}\n")
 
 
-@pytest.mark.parametrize("seed", range(5))
-def test_shared_readings_change_no_plan(tmp_path, monkeypatch, seed):
+@pytest.mark.parametrize("has_marked_lines", [False, True])
+@pytest.mark.parametrize("seed", range(3))
+def test_shared_readings_change_no_plan(tmp_path, monkeypatch, seed, has_marked_lines):
     chance = random.Random(seed)
     names = [f"site{number}.test" for number in range(6)]
     write_sites(tmp_path, names, chance)
+    if has_marked_lines:
+        for file in (tmp_path / "sites").iterdir():
+            file.write_text(file.read_text().replace("{\n", f"{{\n{BEGIN_MARKER}\n{END_MARKER}\n", 1))
     use_nginx_site(monkeypatch, tmp_path / "sites")
     (tmp_path / "nginx.conf").write_text("http { include sites/*; }")
     readings = ConfigReadings()
     certificates = list[NewCertificate]()
     edits = list[ConfigFileEdit]()
-    for name in chance.choices(names, k=10):
+    for name in chance.choices(names, k=6):
         paths = [f"/agent/{name}.pem", f"/agent/{name}.key"]
         new = NewCertificate(names=[name], paths=paths, redirects_to_https=True, earlier=list(certificates))
+        route = plan_routes(nginx.WEB_SERVER, add=[name], earlier_edits=edits, readings=readings)
+        assert route.edits
+        assert route == plan_routes(nginx.WEB_SERVER, add=[name], earlier_edits=edits)
         change = nginx.WEB_SERVER.plan_change(new, edits, readings)
         assert change == nginx.WEB_SERVER.plan_change(new, edits)
         if chance.random() < 0.7:  # otherwise, the plan is refused, and the next plan must not see its edits
