@@ -21,7 +21,7 @@ from acme_manager.agent.cli.setup_dialogue import (
 from acme_manager.agent.cli.setup_flags import SetupFlags
 from acme_manager.agent.cli.setup_pending import waiting_for_person
 from acme_manager.agent.setup.apply.model import Unlock
-from acme_manager.agent.setup.automatic.switch import describe_trigger, turn_on
+from acme_manager.agent.setup.automatic.switch import describe_automatic_sync, turn_on
 from acme_manager.agent.setup.enrollment.enroller import HostEnroller
 from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
@@ -188,7 +188,7 @@ def _offer_automatic_sync(session: MigrationSession, prompter: SettingPrompter, 
     if is_wanted and not places.has_automatic_sync:
         turn_on(places, AutomaticSyncSettings())
     if places.has_automatic_sync:
-        print(f"\nAutomatic sync is on. {describe_trigger(places)}")
+        print_lines(["", *describe_automatic_sync(session.host)])
     else:
         print(f"After you add or remove a site or a name, run `{SYNC_COMMAND}`.")
 

@@ -27,13 +27,11 @@ def undo_site(places: AgentInstallation, prompter: SettingPrompter, flags: Setup
     """Revert the site with this name after the user confirms, and return the exit code. Raises AcmeManagerError."""
     require_finished_changes(places, is_dry_run=flags.dry_run)
     facts = HostFacts(places)
-    sites = [
-        site for site in compare_host_sites(facts, left_out_names=()).sites if site.status is not SiteStatus.REMOVED
-    ]
-    site_names = [site_name for site in sites if name in site.names for site_name in site.names]
-    if not site_names:
+    all_sites = compare_host_sites(facts, left_out_names=()).sites
+    sites = [site for site in all_sites if name in site.names and site.status is not SiteStatus.REMOVED]
+    if not sites:
         raise NotFound(f"no site of nginx, Apache or HAProxy on this host has the name {name}: check the spelling")
-    undo = SiteUndo(facts, list(dict.fromkeys([name, *site_names])))
+    undo = SiteUndo(facts, name, sites)
     host = HostEnroller.for_enrolled_host(places)
     request = create_sync_request(host)
     edits = plan_host(facts, undo.build_state((), request.id, force=flags.force)).restoration.edits

@@ -37,7 +37,7 @@ _SHARED_FLAGS = ("yes", "dry-run", "json")
 _FLAGS_BY_AUTOMATIC_COMMAND = {
     "automatic": ("files-only", "no-redirect", "no-wait"),
     "no-automatic": (),
-    "unattended": (),
+    "automatic-run": (),
 }
 
 
@@ -83,7 +83,7 @@ def _run_command(flags: SyncFlags, options: SyncOptions) -> int:
         redirect_stdout(sys.stderr) if flags.json else nullcontext(),
     ):
         host = HostEnroller.for_enrolled_host(places)
-        if flags.automatic or flags.no_automatic or flags.unattended:
+        if flags.automatic or flags.no_automatic or flags.automatic_run:
             from acme_manager.agent.cli.sync_automatic import run_automatic_command  # other syncs start faster
 
             result = run_automatic_command(host, flags, unlock)

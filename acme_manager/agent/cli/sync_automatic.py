@@ -1,4 +1,4 @@
-"""`sync --automatic`, `sync --no-automatic` and `sync --unattended`: the switch and the runs of automatic sync."""
+"""The switch and the runs of automatic sync: `sync --automatic`, `--no-automatic` and `--automatic-run`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from acme_manager.agent.cli.sync_output import describe_notices
 from acme_manager.agent.cli.sync_steps import sync_host
 from acme_manager.agent.setup.apply.model import Unlock
 from acme_manager.agent.setup.automatic.runner import AutomaticRun
-from acme_manager.agent.setup.automatic.switch import describe_trigger, turn_off, turn_on
+from acme_manager.agent.setup.automatic.switch import describe_automatic_sync, turn_off, turn_on
 from acme_manager.agent.setup.enrollment.enroller import HostEnroller
 from acme_manager.agent.setup.sync.runner import SyncResult
 from acme_manager.domain.hosts.automatic_sync import AUTOMATIC_SYNC_COMMAND
@@ -41,7 +41,7 @@ def _turn_on(host: HostEnroller, flags: SyncFlags, unlock: Unlock) -> SyncResult
         result.has_changed |= not host.places.has_automatic_sync
         return result
     are_settings_new = turn_on(host.places, settings)
-    print(f"Automatic sync is on. {describe_trigger(host.places)}")
+    print_lines(describe_automatic_sync(host))
     result = _run(host, settings, flags, unlock)
     result.has_changed |= are_settings_new
     return result

@@ -34,7 +34,10 @@ class SyncFlags:
         "Have a person confirm the certificates, even for names that the server can't verify to reach this host.",
     )
     no_wait: bool = flag("no-wait", False, "Don't wait for a person's confirmation. The next sync continues.")
-    unattended: bool = flag(
-        "unattended", False, "Perform one run of automatic sync, as its systemd unit or cron line does.", common=False
+    automatic_run: bool = flag(
+        "automatic-run",
+        False,
+        "Perform one run of automatic sync, as its systemd unit or cron line does.",
+        common=False,
     )
     root: str = flag("root", "/", "Use the agent's files below this directory instead of /, for testing.", common=False)

@@ -21,13 +21,14 @@ from acme_manager.agent.run.apply.installer import rotates_keys
 from acme_manager.agent.run.plan.model import FailedServerQuery, StepAction
 from acme_manager.agent.run.prepared_run import PreparedRun
 from acme_manager.agent.run.runner import COMMAND_FAILED, EMPTY_CONFIGURATION, INCOMPLETE, OK, UNREACHABLE, AgentRunner
-from acme_manager.agent.site_changes.model import SiteComparison
+from acme_manager.agent.site_changes.model import CertificateChange, SiteComparison
 from acme_manager.agent.state.model import AgentState
 from acme_manager.agent.trust.trust_store import find_most_urgent_crls, format_crl_expiry_warning
 from acme_manager.agent.verification.results import DeploymentVerificationResult
 from acme_manager.common.errors import InvalidRequest
 from acme_manager.domain.certificates.names import parse_identifier
 from acme_manager.domain.dane import HTTPS_PORT, SMTP_PORT, list_tlsa_record_names, parse_check_ports
+from acme_manager.domain.hosts.automatic_sync import AutomaticSyncReport
 from acme_manager.domain.hosts.sites import SYNC_COMMAND, SiteStatus
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import format_utc_time
@@ -48,7 +49,7 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
     to_do: Mapping[str, str]  # the work for an administrator
     tlsa_advice: Mapping[str, Sequence[str]]
     server_error: FailedServerQuery | None
-    sync_advice: str  # a sentence; empty if `sync` would change nothing
+    sync_advice: str  # empty if `sync` would change nothing, and automatic sync is off
     warnings: Sequence[str]  # of the last run
     last_run: str  # a sentence; empty if the agent has never run
     exit_code: int
@@ -90,6 +91,7 @@ async def collect_host_status(runner: AgentRunner, names: Collection[str]) -> Ho
         without_chain = {identity for identity, result in verification.results.items() if result.lacks_chain}
         with_problems = {*to_do, *verification.problems, *without_chain, *_find_damaged_certificates(prepared)}
         server = prepared.plan_input.server
+        automatic_sync = await runner.build_automatic_sync_report(context)
         return HostStatus(
             rows=rows,
             to_do=to_do,
@@ -98,7 +100,7 @@ async def collect_host_status(runner: AgentRunner, names: Collection[str]) -> Ho
                 for row in rows
             },
             server_error=server if isinstance(server, FailedServerQuery) else None,
-            sync_advice=_advise_sync(comparison),
+            sync_advice=_advise_sync(comparison, automatic_sync),
             warnings=state.warnings,
             last_run=_describe_last_run(state, context.unix_now) if state.ran_at else "",
             exit_code=_compute_status_exit_code(prepared, selected, with_problems, whole_host=not names),
@@ -125,8 +127,21 @@ def _describe_uncovered_names(
     }
 
 
-def _advise_sync(comparison: SiteComparison | None) -> str:
+def _advise_sync(comparison: SiteComparison | None, automatic_sync: AutomaticSyncReport | None) -> str:
+    """Return what automatic sync waits for, and the changes of sites that need a person's `sync`."""
     changes = comparison.changes if comparison else ()
+    if automatic_sync is None:
+        return _describe_site_changes(changes)
+    lines = [
+        f"automatic sync fails: {automatic_sync.error}" if automatic_sync.error else "automatic sync is on",
+        *(f"automatic sync waits until you reload {reload.web_server}" for reload in automatic_sync.pending_reloads),
+        *(f"{pending.name} ({pending.state.replace('_', ' ')}): {pending.detail}" for pending in automatic_sync.names),
+        _describe_site_changes([change for change in changes if change.dropped_names or change.is_unused]),
+    ]
+    return "\n".join(filter(None, lines))
+
+
+def _describe_site_changes(changes: Sequence[CertificateChange]) -> str:
     sites = dict.fromkeys(
         f"{site.names[0]} ({_SITE_LABELS[site.status]})" for change in changes for site in change.sites
     )

@@ -107,6 +107,7 @@ from acme_manager.common.ports.clock import Clock
 from acme_manager.common.util.clock import SystemClock
 from acme_manager.common.util.concurrency import map_concurrently, run_folder_io_in_thread
 from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.hosts.automatic_sync import AutomaticSyncReport
 from acme_manager.domain.hosts.facts import ManualStep
 from acme_manager.domain.times import format_approximate_duration
 
@@ -504,6 +505,13 @@ class AgentRunner:
             return await self.site_monitor.compare(context.config, entries, web_servers, read_only=read_only)
         return None
 
+    async def build_automatic_sync_report(self, context: RunContext) -> AutomaticSyncReport | None:
+        """Return the status of automatic sync; None if automatic sync is off. Raises OSError."""
+        folder = context.common.certificate_dir
+        return await run_folder_io_in_thread(
+            folder, self.automatic_sync.build_report, Path(self.flags.config_path), folder, context.unix_now
+        )
+
     async def _renew_and_save_credentials(self, context: RunContext) -> list[ManualStep]:
         """Renew the API token if that is due, save the token and the nodes' addresses, and return the problems."""
         folder = context.common.certificate_dir
@@ -620,10 +628,7 @@ class AgentRunner:
         )
         if sites is not None:
             report = report.with_sites(list_reported_sites(sites, context.state_file.entries))
-        folder = context.common.certificate_dir
-        automatic_sync = await run_folder_io_in_thread(
-            folder, self.automatic_sync.build_report, Path(self.flags.config_path), folder, context.unix_now
-        )
+        automatic_sync = await self.build_automatic_sync_report(context)
         if automatic_sync:
             report = report.with_automatic_sync(automatic_sync)
         report = add_manual_steps(report, manual_steps)

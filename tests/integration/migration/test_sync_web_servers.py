@@ -17,6 +17,7 @@ from tests.integration.migration.certbot_hosts import (
 )
 from tests.integration.migration.lab import ZONE, Lab, open_lab, run_on
 from tests.integration.migration.site_owner import (
+    UNDO,
     enroll,
     expect_current_certificates,
     find_certificate,
@@ -135,3 +136,6 @@ async def edit_haproxy_sites(lab: Lab, machine: Machine) -> None:
         expect_current_certificates(lab, machine, NEW_HAPROXY_NAME, *HAPROXY_KEY_TYPES)
         await renew_and_wait(lab, machine, [NEW_HAPROXY_NAME])
         assert not (await sync_as_script(machine, "--prune"))["changed"]
+        await run_on(machine, f"{UNDO} {NEW_HAPROXY_NAME}")
+        assert frozenset([NEW_HAPROXY_NAME]) not in list_certificates(lab)
+        assert not (await sync_as_script(machine, "--automatic"))["changed"]

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import shlex
+from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import msgspec
@@ -10,14 +12,17 @@ import msgspec
 from acme_manager.agent.automatic_sync.reloads import forget_reloads
 from acme_manager.agent.automatic_sync.settings import AUTOMATIC_SYNC_UNIT, AutomaticSyncSettings, get_settings_path
 from acme_manager.agent.automatic_sync.state import AutomaticSyncState, get_state_path, load_state, save_state
+from acme_manager.agent.host.identity import get_reported_host_name
+from acme_manager.agent.setup.enrollment.enroller import HostEnroller
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.installation.agent_service import (
     locate_agent_program,
     read_unit_properties,
     start_agent_service,
 )
-from acme_manager.common.errors import Conflict
+from acme_manager.common.errors import AcmeManagerError, Conflict
 from acme_manager.common.util.files import write_text_atomically
+from acme_manager.domain.hosts.sync import SyncExamination, SyncExaminationParams
 
 _CRON_FILE = "etc/cron.d/acme-manager-client-sync"
 _CRON_SCHEDULE = "*/15 * * * *"
@@ -59,8 +64,19 @@ def turn_off(places: AgentInstallation, folder: Path) -> bool:
     return True
 
 
-def describe_trigger(places: AgentInstallation) -> str:
-    """Return a sentence about when new sites get their certificates, or about what the user has to set up for that."""
+def describe_automatic_sync(host: HostEnroller) -> Iterator[str]:
+    """Yield when new sites get their certificates, and what a person still has to do for that."""
+    yield f"Automatic sync is on. {_describe_trigger(host.places)}"
+    with suppress(AcmeManagerError):  # the first run reports a server that does not answer
+        if not host.send_sync_request("/examination", SyncExaminationParams(), SyncExamination).has_permission:
+            yield (
+                "This host lacks the permission to get certificates for its sites, so a person confirms each "
+                f"certificate. To grant the permission, run `acme-manager host update {get_reported_host_name()} "
+                "--allow-sync`."
+            )
+
+
+def _describe_trigger(places: AgentInstallation) -> str:
     if places.has_systemd_service:
         return "A new site or name gets its certificate after you reload the web server."
     if _get_cron_file(places).parent.is_dir():
@@ -77,4 +93,4 @@ def _get_cron_file(places: AgentInstallation) -> Path:
 def _format_cron_command() -> str:
     """Return the command of the cron line, which does nothing once the agent is uninstalled."""
     program = shlex.quote(str(locate_agent_program()))
-    return f"[ ! -x {program} ] || {program} sync --unattended >/dev/null"
+    return f"[ ! -x {program} ] || {program} sync --automatic-run >/dev/null"

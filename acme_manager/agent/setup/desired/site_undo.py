@@ -20,20 +20,28 @@ from acme_manager.agent.setup.web_servers.change import ConfigFileEdit
 from acme_manager.agent.setup.web_servers.redirect_files import is_redirect_file
 from acme_manager.agent.site_changes.certificates import is_retired_by_sync
 from acme_manager.agent.site_changes.exclusions import EXCLUSION_COMMENT
+from acme_manager.agent.site_changes.model import ComparedSite
 from acme_manager.agent.site_changes.names import select_site_names
 from acme_manager.common.errors import NotFound
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 
 
 class SiteUndo:
-    """The undo of the site with some `names`. Raises NotFound if no command has given that site a certificate."""
+    """The undo of the `sites` that have one name. Raises NotFound if no command has given them a certificate."""
 
-    def __init__(self, facts: HostFacts, names: Sequence[str]) -> None:
+    def __init__(self, facts: HostFacts, name: str, sites: Sequence[ComparedSite]) -> None:
         self._facts = facts
-        self._title = names[0]
-        self.names = set(names)  # grows by the other sites that the same edit of a file has changed
+        self._title = name
+        self._certificate_files = {
+            str(path)
+            for site in sites
+            if site.identity
+            for path in get_certificate_paths(facts.common, site.identity).list_public_paths()
+        }
+        site_names = {site_name for site in sites for site_name in site.names}
+        self.names = set(site_names)  # grows by the other sites that the same edit of a file has changed
         self._restored = list(filter(None, map(self._limit_to_site, facts.changes)))
-        self._other_names = sorted(self.names.difference(names))
+        self._other_names = sorted(self.names - site_names)
         if not self._restored:
             raise NotFound(
                 f"no command has edited the site of {self._title}, so there is nothing to undo. To keep automatic sync "
@@ -98,6 +106,8 @@ class SiteUndo:
         return replace(record, metadata=replace(record.metadata, edited=edited))
 
     def _is_own(self, site: ChangedSite) -> bool:
+        if site.result.is_haproxy:  # has no block for a site, so each certificate counts as a site
+            return not self._certificate_files.isdisjoint(site.agent_files)
         return not self.names.isdisjoint(site.result.names)
 
 

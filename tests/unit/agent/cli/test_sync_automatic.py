@@ -13,8 +13,10 @@ import pytest
 from acme_manager.agent.automatic_sync.reloads import RunningWebServers, WebServerReload
 from acme_manager.agent.automatic_sync.settings import AutomaticSyncSettings, load_settings
 from acme_manager.agent.automatic_sync.state import load_state
-from acme_manager.agent.cli import sync
+from acme_manager.agent.cli import setup_host, sync
 from acme_manager.agent.cli.commands import AGENT
+from acme_manager.agent.server.client import ServerClient
+from acme_manager.agent.server.errors import ServerUnavailable
 from acme_manager.agent.setup.automatic import runner
 from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.common.cli.commands import parse_command_line
@@ -22,6 +24,7 @@ from acme_manager.common.util.clock import SystemClock
 from acme_manager.domain.hosts.migration import MigrationState, OrderState
 from acme_manager.domain.hosts.sync import NameStatus
 from tests.support.seeds import split_seeds
+from tests.unit.agent.cli.migrating_host import MigratingHost
 from tests.unit.agent.cli.syncing_host import SyncingHost
 
 pytestmark = pytest.mark.exhaustive
@@ -58,7 +61,7 @@ class AutomaticHost(SyncingHost):
     def run(self, *, after_seconds=0):
         """Perform a run, and return the state of each name that stays without its certificate."""
         self.unix_now += after_seconds
-        self.run_sync("--unattended")
+        self.run_sync("--automatic-run")
         return {name: record.state.value for name, record in self.state.names.items()}
 
     def fail_orders(self, *names):
@@ -119,7 +122,7 @@ def test_host_without_systemd_gets_a_cron_line(host):
     (host.root / "etc/cron.d").mkdir()
     host.run_sync("--automatic")
     (file,) = (host.root / "etc/cron.d").iterdir()
-    assert " sync --unattended" in file.read_text()
+    assert " sync --automatic-run" in file.read_text()
     host.run_sync("--no-automatic")
     assert not file.exists()
 
@@ -307,3 +310,21 @@ def test_no_sequence_of_runs_exceeds_the_limit_of_failed_validations(host, seed)
         host.run(after_seconds=chance.choice([1, 30, 5 * MINUTE]))
         order_times += [host.unix_now] * (host.list_ordered_names().count("bad.test") - len(order_times))
     assert 0 < len(order_times) < 5
+
+
+@pytest.mark.parametrize(
+    ("flags", "answer", "is_on"),
+    [([], None, False), (["--automatic-sync"], None, True), ([], "", True), ([], "no", False), (["--yes"], "", False)],
+)
+def test_install_command_turns_automatic_sync_on_by_its_flag_or_by_the_default_answer(
+    tmp_path, monkeypatch, capsys, flags, answer, is_on
+):
+    async def refuse(*_):
+        raise ServerUnavailable("no answer")
+
+    host = MigratingHost(tmp_path / "root", monkeypatch, capsys)
+    host.add_site("a.test")
+    monkeypatch.setattr(ServerClient, "send_sync_request", refuse)
+    monkeypatch.setattr(setup_host, "_attach_stdin_to_terminal", lambda: answer is not None)
+    monkeypatch.setattr("builtins.input", lambda _prompt="": answer)
+    assert (host.migrate(*flags), host.places.has_automatic_sync) == (0, is_on), host.output
