@@ -5,6 +5,7 @@ The callers of the Issuer port decide which step to take when.
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from datetime import timedelta
@@ -44,6 +45,7 @@ from acme_manager.domain.orders.order import (
     AcmeStatus,
     CaOrder,
     choose_next_order_step,
+    compute_poll_delay,
     merge_order_response,
 )
 from acme_manager.domain.versions.check import check_version
@@ -91,6 +93,7 @@ _MAX_REPLICA_LAG_RETRIES = 3  # for an order that the CA does not find: its repl
 _TOKENLESS_CHALLENGE_TYPE = "dns-persist-01"
 _CLEANUP_TIMEOUT_SECONDS = 10.0
 _FAILURE_LOOKUP_TIMEOUT_SECONDS = 5.0  # for asking the CA why an order failed
+_RUNNING_VALIDATIONS_TIMEOUT_SECONDS = 10.0  # for the other names of a failed order
 _DNS_RETRY_DELAYS_SECONDS = (2.0, 4.0, 8.0, 16.0, 30.0)  # before a challenge is answered again: resolvers cache misses
 _HTTP_RETRY_DELAYS_SECONDS = _DNS_RETRY_DELAYS_SECONDS[:2]  # fewer, since no resolver caches these responses
 _CA_RETRY_POLL_DELAYS_SECONDS = (5.0,) * 24  # while a CA repeats a failed validation itself; Vault does for 105 s
@@ -418,19 +421,37 @@ class AcmeOrderSteps(msgspec.Struct, frozen=True, kw_only=True):
         step = choose_next_order_step(order)
         if not isinstance(step, AbandonOrderStep):
             return order
-        problems: list[AcmeProblemDocument] = []
-        with trio.move_on_after(_FAILURE_LOOKUP_TIMEOUT_SECONDS):
-            try:
-                authorizations = await map_concurrently(self._fetch_authorization, order.authorizations)
-            except AcmeManagerError:
-                authorizations = []
-            problems = [authorization.problem for authorization in authorizations if authorization.problem]
+        authorizations: Sequence[CaAuthorization] = ()
+        with trio.move_on_after(_FAILURE_LOOKUP_TIMEOUT_SECONDS), suppress(AcmeManagerError):
+            authorizations = await map_concurrently(self._fetch_authorization, order.authorizations)
+        if order.answered and any(authorization.problem for authorization in authorizations):
+            authorizations = await self._wait_for_running_validations(authorizations)
+        problems = [authorization.problem for authorization in authorizations if authorization.problem]
         if problems:
             raise self._build_validation_error(order, problems)
         problem = order.problem or AcmeProblemDocument("about:blank", step.reason)
         await self._revalidate_after_caa_recheck(order, problem)
         was_validating = order.answered and not order.finalized and problem.code == "unauthorized"
         raise self._build_order_error(order, problem, validating=was_validating)
+
+    async def _wait_for_running_validations(
+        self, authorizations: Sequence[CaAuthorization]
+    ) -> Sequence[CaAuthorization]:
+        """Return the authorizations of a failed order once the CA has finished validating them, or after a timeout.
+
+        An order fails with its first name. If the responses were withdrawn then, the names that work would fail too.
+        """
+        latest = {authorization.url: authorization for authorization in authorizations}
+        with trio.move_on_after(_RUNNING_VALIDATIONS_TIMEOUT_SECONDS), suppress(AcmeManagerError):
+            for poll_count in itertools.count(1):
+                running = [
+                    url for url, item in latest.items() if item.status is AcmeStatus.PENDING and not item.problem
+                ]
+                if not running:
+                    break
+                await trio.sleep(compute_poll_delay(poll_count))
+                latest.update(zip(running, await map_concurrently(self._fetch_authorization, running), strict=True))
+        return list(latest.values())
 
     async def _revalidate_after_caa_recheck(self, order: CaOrder, problem: AcmeProblemDocument) -> None:
         """Deactivate reused authorizations that CAA records no longer allow, and raise OrderLost if there are any.

@@ -17,9 +17,10 @@ from acme_manager.domain.orders.causes import CHALLENGE, classify_issuance_error
 from acme_manager.server.acme_server.problems import to_acme_problem
 from tests.fakes.clock import elapsed
 from tests.unit.server.issuance.ca_quirks import CaQuirks
-from tests.unit.server.issuance.fake_ca import FakeCa
+from tests.unit.server.issuance.fake_ca import BASE, FakeCa
 from tests.unit.server.issuance.harness import MemorySolver, issue, make_request, open_test_issuer
 
+SECOND_NAME = {"type": "dns", "value": "shop.example.org"}
 MISMATCH = {
     "type": "urn:ietf:params:acme:error:rejectedIdentifier",
     "detail": "The server will not issue certificates for the identifier",
@@ -103,3 +104,36 @@ async def test_failure_ends_an_order_that_continues_in_the_background(autojump_c
     async with open_test_issuer(PendingOrderCa(validates=False, fails_at=600)) as issuer:
         with pytest.raises(DomainValidationFailed), trio.fail_after(900), trio.fail_after(60) as scope:
             await issue(issuer, late=remove_deadline)
+
+
+@attrs.define
+class SecondNameCa(FakeCa):
+    """Each order has a second name, whose validation takes `duration` seconds, and needs the response until then."""
+
+    solver: MemorySolver = attrs.field(factory=MemorySolver)
+    duration: float = 3.0
+    second_status: str = "pending"
+
+    def __attrs_post_init__(self) -> None:
+        self.order_overrides = {"authorizations": [f"{BASE}/authz/1", f"{BASE}/authz/second"]}
+        self._orders["second"] = {"identifiers": [], "status": "invalid"}  # the fake knows authorizations by order
+
+    def _authorization(self, number: str, payload: Any) -> httpx.Response:
+        if number != "second":
+            return super()._authorization(number, payload)
+        if not self.answered:  # a reused authorization needs no challenge from the fake
+            return httpx.Response(200, json={"status": "valid", "identifier": SECOND_NAME, "challenges": []})
+        if elapsed() >= self.duration and self.second_status == "pending":
+            self.second_status = "valid" if self.solver.visible else "invalid"
+        return httpx.Response(200, json={"status": self.second_status, "identifier": SECOND_NAME, "challenges": []})
+
+
+@pytest.mark.parametrize(("duration", "status"), [(3.0, "valid"), (math.inf, "pending")])
+async def test_responses_stay_for_a_while_until_the_other_names_of_a_failed_order_are_validated(
+    autojump_clock: MockClock, duration: float, status: str
+) -> None:
+    ca = SecondNameCa(failures=[MISMATCH], duration=duration)
+    async with open_test_issuer(ca) as issuer:
+        with pytest.raises(DomainValidationFailed) as caught, trio.fail_after(15):
+            await issue(issuer, make_request("www.example.org", SECOND_NAME["value"]), ca.solver)
+    assert (ca.second_status, caught.value.problem.identifier) == (status, "www.example.org")
