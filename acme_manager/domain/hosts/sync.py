@@ -141,6 +141,9 @@ class ExaminedCertificate(msgspec.Struct, frozen=True, kw_only=True):
     - `key_type`: the type of that key, if an existing certificate decides the type.
     - `warnings`: what a person should know before the order, such as a rate limit that is near.
     - `other_holders`: what else uses a changed certificate. Such a certificate can't lose a name.
+    - `missing_names`: the wanted names that the current version of a changed certificate lacks. They fail no order.
+    - `departed_names`: the names of that version that have pointed elsewhere for two days. If the CA rejects them, an
+      order that adds a name continues without them.
     """
 
     confirmation_reason: str = ""
@@ -153,6 +156,8 @@ class ExaminedCertificate(msgspec.Struct, frozen=True, kw_only=True):
     key_type: str = ""
     warnings: tuple[str, ...] = ()
     other_holders: tuple[str, ...] = ()
+    missing_names: tuple[str, ...] = ()
+    departed_names: tuple[str, ...] = ()
 
 
 class ExaminedRemoval(msgspec.Struct, frozen=True, kw_only=True):

@@ -154,15 +154,21 @@ class NameSituation(msgspec.Struct, frozen=True, kw_only=True):
         remaining = ordered - dropped
         if not dropped or not remaining:
             return None
-        if purpose is OrderPurpose.RETURN and remaining <= self.issued_names:
+        omitted = format_names(order.missing_identifiers) | dropped
+        gives_up_name_early = bool((omitted & self.issued_names) - self.overdue_names)
+        if (purpose is OrderPurpose.RETURN or gives_up_name_early) and not self._adds_name(remaining):
             return None
-        return format_names(order.missing_identifiers) | dropped
+        return omitted
+
+    def _adds_name(self, ordered: frozenset[str]) -> bool:
+        """Return True if an order has a new name, or a missing name that is ready and not merely tried again."""
+        return bool(ordered - self.issued_names - (self.missing_names - self._ready_missing_names))
 
     def _choose_dropped_names(self, ordered: frozenset[str], failure: OrderFailure) -> frozenset[str]:
         rejected = frozenset(failure.rejected)
         if rejected:
             omittable = self.overdue_names
-            if ordered - rejected - self.issued_names:
+            if self._adds_name(ordered - rejected):
                 omittable |= self.departed_names
             if not rejected <= omittable | self.missing_names:
                 return frozenset()

@@ -432,7 +432,7 @@ def _build_administration(
         plans=core.renewal.plans,
         results=core.orders.renewal_tests,
         host_names=core.host_names,
-        name_verifier=name_verifier,
+        list_unverified_names=name_verifier.list_unverified,
     )
     name_returns.schedule()
     renewal_previewer = RenewalPreviewer(

@@ -19,7 +19,8 @@ _MOVED_SITE_ADVICE = (
 _PROXY_ADVICE = f"If a proxy or CDN is in front of this host, make it pass {ACME_CHALLENGE_PATH} on to the host."
 _PRUNE_ADVICE = f"run `{SYNC_COMMAND}` on a terminal, or add --prune"
 _DEPARTED_NAME_ADVICE = (
-    f"The next renewal may fail. {_PROXY_ADVICE} To drop the name, remove the name from its site, and {_PRUNE_ADVICE}."
+    f"If the CA rejects the name, the server renews the certificate without the name. {_PROXY_ADVICE} "
+    f"To drop the name, remove the name from its site, and {_PRUNE_ADVICE}."
 )
 _PROPOSE_ADVICE = f"If the CA can validate the name anyway, or for a private CA, run `{SYNC_COMMAND} --propose NAME`."
 _ABSENT_ADVICE = f"Once the name points here, run this command again. {_PROPOSE_ADVICE}"
@@ -83,7 +84,7 @@ class NameChecks:
             *self.select_unready(task.added_names, NameStatus.UNREACHABLE, NameStatus.NOT_ALLOWED),
         ]
         has_ready_change = task.dropped_names or len(unready) < len(task.added_names)
-        return not has_ready_change or bool(self.list_departed(task.kept_names))
+        return not has_ready_change or not set(self.list_departed(task.kept_names)).isdisjoint(task.required_names)
 
     def describe(self, name: str) -> str:
         """Return what the server has observed for a name."""
@@ -136,7 +137,12 @@ class TaskReview:
 
     def apply_examination(self, examined: ExaminedCertificate) -> None:
         """Decide an order or an update, and who has to confirm it."""
-        self.task = attrs.evolve(self.task, needs_route=examined.needs_route)
+        self.task = attrs.evolve(
+            self.task,
+            needs_route=examined.needs_route,
+            missing_names=examined.missing_names,
+            departed_names=examined.departed_names,
+        )
         if examined.refusal and self.task.needs_order:
             self.cancel_order(f"stays as it is: {examined.refusal}")
             return
@@ -201,7 +207,8 @@ class TaskReview:
         """Keep the names that don't point to this host out of the order, because one such name fails the order.
 
         A name that a site lists stays on the certificate, and the order waits: the name may point to a maintenance page
-        for an hour, or a CDN may refuse the server's probe.
+        for an hour, or a CDN may refuse the server's probe. After two days, the server lets the CA decide: it orders
+        all names once, and again without the name if the CA rejects it. Later orders leave the name out from the start.
         """
         checks = self._checks
         if not self.task.needs_route:  # the CA sends no request to the names
@@ -217,14 +224,14 @@ class TaskReview:
             self._report_departed(departed, f"The name stays on the certificate, which {holders} also uses.")
         elif departed == self.task.names:
             self._report_departed(departed, f"{_PROXY_ADVICE} {_MOVED_SITE_ADVICE}")
-            self._postpone_order(departed[0])
+            self._postpone_order(departed)
         elif self._options.may_drop and set(departed).issubset(self.task.unlisted_names):
             notes = [f"{name} no longer points to this host: {checks.describe(name)}." for name in departed]
             dropped = [*self.task.dropped_names, *departed]
             self.task = attrs.evolve(self.task, dropped_names=dropped, notes=[*self.task.notes, *notes])
         else:
             self._report_departed(departed, _DEPARTED_NAME_ADVICE)
-            self._postpone_order(departed[0])
+            self._postpone_order(departed)
 
     def _skip_unready(self, names: Sequence[str]) -> None:
         """Leave out those of some added names that HTTP-01 can't validate now. Only a wait for DNS is no failure."""
@@ -250,8 +257,8 @@ class TaskReview:
     def explain_unverified_names(self) -> str:
         """Return why the host's permission does not cover names that the CA may be able to validate."""
         unverified = [
-            *self._checks.select_unready(self.task.names, NameStatus.SHARED, NameStatus.UNREACHABLE),
-            *self._checks.list_departed(self.task.names),
+            *self._checks.select_unready(self.task.required_names, NameStatus.SHARED, NameStatus.UNREACHABLE),
+            *self._checks.list_departed(self.task.required_names),
         ]
         if not (unverified and self.task.needs_route):
             return ""
@@ -273,9 +280,15 @@ class TaskReview:
         self.notices.append(SyncNotice(subjects=self.task.dropped_names, message=message))
         self.task = attrs.evolve(self.task, dropped_names=())
 
-    def _postpone_order(self, departed_name: str) -> None:
-        if self.task.needs_order:
-            self.cancel_order(f"has to wait, because an order with {departed_name} would fail.")
+    def _postpone_order(self, departed_names: Sequence[str]) -> None:
+        required_names = self.task.required_names
+        blocking_name = next((name for name in departed_names if name in required_names), None)
+        if blocking_name is None or not self.task.needs_order:
+            return
+        message = f"has to wait, because an order with {blocking_name} would fail."
+        if self.task.added_names:
+            message += " The wait ends once the server has seen that name point elsewhere for two days."
+        self.cancel_order(message)
 
     def _report_departed(self, names: Sequence[str], advice: str) -> None:
         for name in names:

@@ -53,6 +53,8 @@ class SyncTask:
     unlisted_names: Collection[str] = ()
     unbound_names: Sequence[str] = ()
     unrouted_names: Sequence[str] = ()
+    missing_names: Collection[str] = ()  # that the server has left out of the current version
+    departed_names: Collection[str] = ()  # that have pointed elsewhere for so long that they hold back no added name
     is_unused: bool = False
     expects_deletion: bool = False  # of an unused certificate, on the server
     needs_route: bool = False  # the built-in HTTP-01 responder validates the names
@@ -80,6 +82,12 @@ class SyncTask:
     def gained_names(self) -> Sequence[str]:
         """The names that the task adds, or whose sites the task repairs."""
         return list(dict.fromkeys([*self.added_names, *self.unbound_names, *self.unrouted_names]))
+
+    @property
+    def required_names(self) -> Sequence[str]:
+        """The names that the CA has to validate. The server leaves out the other names if the CA rejects them."""
+        dispensable = {*self.missing_names, *(self.departed_names if self.added_names else ())}
+        return [name for name in self.names if name not in dispensable] or self.names
 
     @property
     def title(self) -> str:

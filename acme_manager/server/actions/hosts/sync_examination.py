@@ -157,10 +157,13 @@ async def _examine_change(
     is_unchanged = set(list_certificate_names(current)) == set(proposed.names)
     reason = await rules.explain_uncovered_change(host, current, proposed.names, coverages)
     reason = reason or _predict_denial(host, requested)
+    situation = current_services().orders.omitted_names.build_situation(current)
     examined = ExaminedCertificate(
         confirmation_reason=reason,
         refusal=_predict_refusal(requested),
         needs_route=_uses_route(requested),
+        missing_names=tuple(sorted(situation.missing_names)),
+        departed_names=tuple(sorted(situation.departed_names)),
         other_holders=tuple(await rules.list_other_holders(host, current, proposed.names)),
     )
     if reason or is_unchanged:

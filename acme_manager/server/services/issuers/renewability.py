@@ -145,7 +145,7 @@ class RenewabilityRule:
         uncovered_names = []
         doubtful_names = []
         blocker = None
-        for name in dict.fromkeys(map(build_txt_record_name, certificate.identifiers)):
+        for name in dict.fromkeys(map(build_txt_record_name, certificate.issued_identifiers)):
             targets: Sequence[str] = (name,)
             if not self._select_bindings(provider, name, owner) and self._may_be_delegated(provider, owner):
                 uncovered_names.append(name)

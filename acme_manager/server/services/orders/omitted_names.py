@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
 
 from msgspec.structs import replace
@@ -92,10 +92,29 @@ class OmittedNames:
         issued = certificate.issued_identifiers
         return tuple(identifier for identifier in issued if str(identifier) not in overdue_names) or issued
 
-    def list_dispensable_names(self, certificate: Certificate) -> frozenset[str]:
-        """Return the names that can't hold back an added name: the order continues without them if they fail."""
+    def list_dispensable_names(self, certificate: Certificate, new_names: Iterable[str]) -> frozenset[str]:
+        """Return the names without which an edit that gives a certificate new names continues, if they fail."""
         situation = self.find_situation(certificate)
-        return situation.missing_names | situation.departed_names if situation else frozenset()
+        if situation is None:
+            return frozenset()
+        adds_name = not format_names(certificate.identifiers).issuperset(new_names)
+        return situation.missing_names | situation.departed_names if adds_name else situation.missing_names
+
+    def determine_purpose(self, requested: Certificate, current: Certificate, reason: str) -> OrderPurpose:
+        """Return the purpose of an order with this reason."""
+        if reason == RETURN_REASON:
+            return OrderPurpose.RETURN
+        if reason.startswith(REQUESTED_RENEWAL_REASON_PREFIX) or self._changes_validation(requested, current):
+            return OrderPurpose.ALL_NAMES
+        return OrderPurpose.ROUTINE
+
+    def _changes_validation(self, requested: Certificate, current: Certificate) -> bool:
+        """Return True for an edit of the issuer or the challenge. `sync` only spells out the default challenge."""
+        if requested.issuer != current.issuer:
+            return True
+        if (requested.dns_challenge, requested.http_challenge) == (current.dns_challenge, current.http_challenge):
+            return False
+        return not all(map(self._deps.issuers.uses_builtin_http01, (requested, current)))
 
     def apply_to_first_order(self, requested: Certificate, current: Certificate, purpose: OrderPurpose) -> Certificate:
         """Return a request with the names that its first order leaves out."""
@@ -109,9 +128,9 @@ class OmittedNames:
         if not (self.can_omit_names(order) and self.can_omit_names(current)):
             return None
         situation = self.build_situation(current)
-        purpose = determine_purpose(order, current, reason)
+        purpose = self.determine_purpose(order, current, reason)
         failure = summarize_failure(errors, order.issued_identifiers)
-        if _changes_validation(order, current):  # the new settings may be at fault, and not a name
+        if self._changes_validation(order, current):  # the new settings may be at fault, and not a name
             if not situation.missing_names.issuperset(failure.rejected):
                 return None
         else:
@@ -178,19 +197,3 @@ class OmittedNames:
             else:
                 self._histories.remove(uid)
             self._histories.request_early_flush()
-
-
-def _changes_validation(requested: Certificate, current: Certificate) -> bool:
-    """Return True if a request changes the challenge, or is an edit of the issuer."""
-    return any(
-        getattr(requested, field) != getattr(current, field) for field in ("issuer", "dns_challenge", "http_challenge")
-    )
-
-
-def determine_purpose(requested: Certificate, current: Certificate, reason: str) -> OrderPurpose:
-    """Return the purpose of an order with this reason."""
-    if reason == RETURN_REASON:
-        return OrderPurpose.RETURN
-    if reason.startswith(REQUESTED_RENEWAL_REASON_PREFIX) or _changes_validation(requested, current):
-        return OrderPurpose.ALL_NAMES
-    return OrderPurpose.ROUTINE

@@ -30,7 +30,7 @@ from acme_manager.server.services.orders import changes
 from acme_manager.server.services.orders.fallback import IssuerFailover
 from acme_manager.server.services.orders.host_csrs import HostCsrExchange
 from acme_manager.server.services.orders.key_reuse import KeyReusePolicy
-from acme_manager.server.services.orders.omitted_names import OmittedNames, determine_purpose
+from acme_manager.server.services.orders.omitted_names import OmittedNames
 from acme_manager.server.services.orders.open_orders import OpenOrders
 from acme_manager.server.services.orders.records import OrderRecord
 from acme_manager.server.services.orders.recovery import RecoveryAction, choose_recovery_action, find_replaced_leaf
@@ -172,7 +172,7 @@ class OrderPreparer:
         """Return the request of a first order. No routine order waits for a host only to try a missing name again."""
         if current is None or not current.missing_names:
             return requested.with_missing_names(())
-        purpose = determine_purpose(requested, current, request.reason)
+        purpose = self.omitted_names.determine_purpose(requested, current, request.reason)
         first = self.omitted_names.apply_to_first_order(requested, current, purpose)
         if purpose is not OrderPurpose.ROUTINE or not requested.key_token:
             return first

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 
 import attrs
@@ -18,7 +18,6 @@ from acme_manager.domain.renewal.omitted_names import RETURN_REASON
 from acme_manager.domain.renewal.renewal_tests import TakenName, collect_reached_addresses
 from acme_manager.domain.request_bodies import PreflightResult
 from acme_manager.server.services.certificates.actions import CertificateService
-from acme_manager.server.services.hosts.access.name_verifier import NameVerifier
 from acme_manager.server.services.hosts.name_lookup import HostNameLookup
 from acme_manager.server.services.orders.omitted_names import OmittedNames
 from acme_manager.server.services.preflight.results import RenewalTestResults
@@ -31,6 +30,9 @@ _log = structlog.get_logger(__name__)
 _RUN_INTERVAL_SECONDS = 120.0
 _MAX_CONCURRENT_ORDERS = 4
 
+UnverifiedNameFinder = Callable[[str, Iterable[str]], Sequence[str]]
+"""Returns those of some names that have not recently reached the host with a token ID."""
+
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class NameReturns:
@@ -42,7 +44,7 @@ class NameReturns:
     plans: RenewalPlanner
     results: RenewalTestResults
     host_names: HostNameLookup
-    name_verifier: NameVerifier
+    list_unverified_names: UnverifiedNameFinder
     _wakeup: WakeupEvent = attrs.field(factory=WakeupEvent, init=False)
 
     def schedule(self) -> None:
@@ -104,7 +106,7 @@ class NameReturns:
 
     def _list_unverified(self, certificate: Certificate) -> Sequence[str]:
         """Return the missing names for which the key's host has not recently proved that they reach the host."""
-        return self.name_verifier.list_unverified(certificate.key_token, map(str, certificate.missing_identifiers))
+        return self.list_unverified_names(certificate.key_token, map(str, certificate.missing_identifiers))
 
     def _advance_retry(self, certificate: Certificate) -> None:
         """Retry a failing renewal sooner if a name works again after all names have failed."""

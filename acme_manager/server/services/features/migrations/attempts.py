@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Set
 from contextlib import suppress
 
 from acme_manager.common.errors import AcmeManagerError, InvalidRequest, IssuanceTimedOut, OutcomeUnknown
@@ -14,12 +15,17 @@ from acme_manager.server.services.preflight.check import PreflightChecker
 from acme_manager.server.services.runtime.jobs import JobRunner
 
 
-async def require_no_dns_fault(preflight: PreflightChecker, caller: Token, params: CertificateParams) -> None:
-    """Raise InvalidRequest if DNS shows that the CA would refuse an authorized request."""
+async def require_no_dns_fault(
+    preflight: PreflightChecker, caller: Token, params: CertificateParams, dispensable_names: Set[str] = frozenset()
+) -> None:
+    """Raise InvalidRequest if DNS shows that the CA would refuse an authorized request.
+
+    The order can continue without the `dispensable_names`.
+    """
     faults = await preflight.find_dns_faults(caller, params)
-    if faults.blockers:
-        blocker = faults.blockers[0]
-        raise InvalidRequest(f"{blocker.detail}. Fix: {blocker.remedy}" if blocker.remedy else blocker.detail)
+    for blocker in faults.blockers:
+        if not (blocker.names and set(blocker.names) <= dispensable_names):
+            raise InvalidRequest(f"{blocker.detail}. Fix: {blocker.remedy}" if blocker.remedy else blocker.detail)
 
 
 async def finish_or_dismiss(jobs: JobRunner, deletion: DeletionService, certificate_id: CertificateId) -> None:

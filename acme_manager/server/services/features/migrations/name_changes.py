@@ -37,6 +37,7 @@ from acme_manager.server.services.features.migrations.record import (
 )
 from acme_manager.server.services.features.migrations.rights import MigrationRights, require_confirmer
 from acme_manager.server.services.features.migrations.sync_rules import SyncRules
+from acme_manager.server.services.orders.omitted_names import OmittedNames
 from acme_manager.server.services.preflight.check import PreflightChecker
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
@@ -57,6 +58,7 @@ class NameChanges:
     deletion: DeletionService
     preflight: PreflightChecker
     audit: AuditLog
+    omitted_names: OmittedNames
 
     async def apply(self, migration: Migration, selection: Selection) -> Selection:
         """Give a certificate the selection's names, and return the issued selection. Raises AcmeManagerError."""
@@ -101,10 +103,13 @@ class NameChanges:
     ) -> None:
         if not _has_names(current, expected_names):
             raise Conflict(f"{shorten_id(current.key)} has got other names in the meantime: {migration.restart_advice}")
+        dispensable_names = self.omitted_names.list_dispensable_names(current, _list_names(params))
+        names_to_verify = [name for name in names_to_verify if name not in dispensable_names]
         caller = await self._authorize(migration, current, params, names_to_verify)
         with suppress(ApprovalRequired):  # the edit requests the approval
             self.authorization.authorize_certificate(caller, with_further_names(current, _list_names(params)))
-            await require_no_dns_fault(self.preflight, caller, attrs.evolve(params, move_to=current.moved_to))
+            ordered = attrs.evolve(params, move_to=current.moved_to)
+            await require_no_dns_fault(self.preflight, caller, ordered, dispensable_names)
         caller = await self._authorize(migration, current, params, names_to_verify)  # the DNS checks take a while
         name = self._choose_name(migration, caller, current, params.domain, original_name)
         await self._order(migration, caller, current, attrs.evolve(params, name=name))

@@ -99,6 +99,7 @@ def build_migration_services(  # noqa: PLR0913 one parameter for each dependency
         deletion=core.certificates.deletion,
         preflight=preflight,
         audit=core.audit,
+        omitted_names=core.orders.omitted_names,
     )
     removals = SyncRemovals(
         deps=deps,

@@ -131,6 +131,27 @@ def test_order_waits_instead_of_dropping_a_name_that_a_site_lists(status) -> Non
     assert result.notices[-1].is_failure
 
 
+@pytest.mark.parametrize("status", [NameStatus.MISSING, NameStatus.ELSEWHERE, NameStatus.UNREACHABLE])
+@pytest.mark.parametrize("field", ["missing_names", "departed_names"])
+def test_name_that_the_server_can_leave_out_holds_back_no_added_name(status, field) -> None:
+    task = build_task([APEX, WWW], added_names=[SHOP], sites=[build_site(APEX, WWW, SHOP)])
+    result = review(task, {APEX: status}, examined=ExaminedCertificate(needs_route=True, **{field: (APEX,)}))
+    result.remove_absent_names()  # as before the order
+
+    assert (result.task.names, result.task.confirmation_reason) == ([APEX, WWW, SHOP], "")
+    assert not any(notice.is_failure for notice in result.notices)
+
+
+@pytest.mark.parametrize(
+    ("field", "action"), [("missing_names", SyncAction.UPDATE), ("departed_names", SyncAction.KEEP)]
+)
+def test_only_a_name_that_is_missing_already_holds_back_no_drop(field, action) -> None:
+    task = build_task([APEX, WWW, SHOP], dropped_names=[SHOP], sites=[build_site(APEX, WWW)])
+    examined = ExaminedCertificate(needs_route=True, **{field: (APEX,)})
+
+    assert review(task, {APEX: NameStatus.ELSEWHERE}, examined=examined).task.action is action
+
+
 @pytest.mark.parametrize("status", [NameStatus.MISSING, NameStatus.ELSEWHERE])
 def test_name_that_a_site_still_has_is_not_dropped_only_because_of_dns(status) -> None:
     result = review(build_task([APEX, WWW], sites=[build_site(APEX, WWW)]), {APEX: status})

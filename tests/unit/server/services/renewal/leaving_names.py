@@ -15,7 +15,7 @@ from acme_manager.common.errors import AcmeProblemDocument, DomainValidationFail
 from acme_manager.domain.orders.order import AcmeStatus
 from acme_manager.domain.renewal.plan import get_validity_period
 from tests.fakes.ca import MemoryCa
-from tests.unit.server.services.harness import ALICE, certificate_params
+from tests.unit.server.services.harness import ALICE, MovableClock, certificate_params
 from tests.unit.server.services.monitoring.alerts.receivers import compute_notified_alerts
 from tests.unit.server.services.renewal.tested_world import HOST, STRANGER, World, open_empty_world
 
@@ -27,8 +27,10 @@ MINUTE = timedelta(minutes=1)
 class ValidatingCa(MemoryCa):
     """Rejects the `gone` names, and those that it `dislikes` although they work. With `outage`, every order fails."""
 
-    def __init__(self):
+    def __init__(self, clock):
         super().__init__()
+        self.now = clock.now
+        self.said = replace(self.said, renewal_info=False)
         self.gone = set()
         self.dislikes = set()
         self.outage = None
@@ -58,6 +60,7 @@ class ValidatingCa(MemoryCa):
 class Hosting:
     world: World
     ca: ValidatingCa
+    key: str = CERTIFICATE_KEY
 
     @property
     def services(self):
@@ -69,7 +72,7 @@ class Hosting:
 
     @property
     def certificate(self):
-        return self.world.api.harness.state.certificates.get(CERTIFICATE_KEY)
+        return self.world.api.harness.state.certificates.get(self.key)
 
     @property
     def expires_at(self):
@@ -123,14 +126,21 @@ class Hosting:
 
 
 @asynccontextmanager
-async def open_hosting(lifetime=timedelta(days=90), **options):
-    ca = ValidatingCa()
-    async with open_empty_world(ca=ca, **options) as world:
-        ca.now = world.clock.now
-        ca.lifetime = lifetime
-        ca.said = replace(ca.said, renewal_info=False)
+async def open_empty_hosting(clock=None, **options):
+    """Run a node at which all names work, and that has only the certificates of its storage."""
+    clock = clock or MovableClock()
+    ca = ValidatingCa(clock)
+    async with open_empty_world(clock, ca=ca, **options) as world:
         hosting = Hosting(world, ca)
         hosting.move_here(*NAMES)
-        await world.api.harness.certificates.request(ALICE, certificate_params(domain=NAMES[0], san=",".join(NAMES[1:])))
+        yield hosting
+
+
+@asynccontextmanager
+async def open_hosting(lifetime=timedelta(days=90), **options):
+    async with open_empty_hosting(**options) as hosting:
+        hosting.ca.lifetime = lifetime
+        params = certificate_params(domain=NAMES[0], san=",".join(NAMES[1:]))
+        await hosting.world.api.harness.certificates.request(ALICE, params)
         await hosting.step(60 * MINUTE)
         yield hosting

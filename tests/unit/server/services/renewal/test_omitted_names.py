@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-from datetime import timedelta
 from itertools import pairwise
 
 import pytest
@@ -17,17 +16,22 @@ from acme_manager.common.errors import (
     IssuerUnavailable,
 )
 from acme_manager.domain.alerts.severity import Severity
+from acme_manager.domain.cluster import formats
 from acme_manager.domain.times import format_utc_time
+from tests.fakes.storage import MemoryStorage
 from tests.support.seeds import split_seeds
-from tests.unit.server.services.harness import ALICE
+from tests.unit.server.api.hosts.migrating_host import propose
+from tests.unit.server.api.hosts.syncing_host import SyncingHost
+from tests.unit.server.services.harness import ALICE, MovableClock
 from tests.unit.server.services.renewal.leaving_names import (
     CERTIFICATE_KEY,
     MINUTE,
     NAMES,
     ValidatingCa,
+    open_empty_hosting,
     open_hosting,
 )
-from tests.unit.server.services.renewal.tested_world import DAY, HOUR
+from tests.unit.server.services.renewal.tested_world import DAY, HOUR, STRANGER
 
 pytestmark = pytest.mark.exhaustive
 
@@ -165,6 +169,56 @@ async def test_name_that_has_been_gone_for_two_days_does_not_hold_back_an_added_
     assert hosting.certificate.missing_names == SECOND
 
 
+@pytest.mark.parametrize("addresses", [[STRANGER], []], ids=["moved", "no address"])
+async def test_sync_adds_names_beside_a_departed_name_with_a_single_failed_order(addresses):
+    async with open_empty_hosting() as hosting:
+        host = await SyncingHost.enroll(hosting.world.api, "web", *NAMES)
+        uid = host.uid(PRIMARY)
+        later_name = "e-club.example.com"
+        hosting.move_here(ADDED, later_name)
+        await hosting.step(HOUR)
+        hosting.move_away(SECOND)
+        hosting.world.dns.records_of[f"{SECOND} A"] = addresses
+        host.answered_names = {PRIMARY, THIRD, ADDED, later_name}
+        await hosting.run_until(hosting.now + 2 * DAY)
+        _, result = await host.sync(*NAMES, ADDED, changed_uid=uid)
+        assert (result["order"], hosting.ca.rejections) == ("failed", [])
+
+        await hosting.run_until(hosting.now + DAY)
+        (examined,) = (await host.examine(propose(*NAMES, ADDED, changed_uid=uid)))["certificates"].values()
+        assert examined["departed_names"] == [SECOND]
+        for names in ((*NAMES, ADDED), (*NAMES, ADDED, later_name)):
+            _, result = await host.sync(*names, changed_uid=uid)
+            assert result["order"] == "issued", result["error"]
+            assert await hosting.read_names() == set(names) - {SECOND}
+        assert len(hosting.ca.rejections) == 1
+
+
+async def test_restarted_server_remembers_the_rejections_and_the_missing_name():
+    clock = MovableClock()
+    storage = MemoryStorage(clock)
+    async with open_hosting(clock=clock, storage=storage) as hosting:
+        hosting.move_away(SECOND)
+        await hosting.run_until(hosting.expires_at - 10 * DAY, longest=10 * DAY)
+        await hosting.world.api.harness.base.collections.flush()
+        clock.at = hosting.expires_at - 3 * DAY
+    async with open_empty_hosting(clock, storage=storage) as hosting:
+        hosting.move_away(SECOND)
+        await hosting.step(MINUTE)
+        assert await hosting.read_names() == {PRIMARY, THIRD}
+    async with open_empty_hosting(clock, storage=storage) as hosting:
+        await hosting.run_until(hosting.now + 30 * MINUTE, longest=10 * MINUTE)
+        assert await hosting.read_names() == set(NAMES)
+
+
+async def test_no_name_is_left_out_while_a_node_runs_the_previous_release(hosting, monkeypatch):
+    monkeypatch.setattr(type(hosting.world.api.harness.base.ring), "get_data_format", lambda _: formats.RELEASE_0_7 - 1)
+    hosting.move_away(SECOND)
+    await hosting.run_until(hosting.expires_at - 2 * DAY, longest=10 * DAY)
+    assert hosting.certificate.renewal_count == 0
+    assert not hosting.services.orders.omitted_names.table.keys()
+
+
 async def test_added_name_is_never_left_out(hosting):
     hosting.move_away(SECOND)
     await run_past_deadline(hosting)
@@ -176,9 +230,7 @@ async def test_added_name_is_never_left_out(hosting):
 async def test_revoked_version_is_replaced_without_waiting_for_the_deadline(hosting):
     hosting.move_away(SECOND)
     serial = hosting.certificate.serial
-    output = await hosting.world.host.run_cli(
-        f"certificate replace-key {CERTIFICATE_KEY} --yes --no-wait"
-    )
+    output = await hosting.world.host.run_cli(f"certificate replace-key {CERTIFICATE_KEY} --yes --no-wait")
     await hosting.run_until(hosting.now + HOUR, longest=10 * MINUTE)
     assert hosting.certificate.serial != serial, output
     assert await hosting.read_names() == {PRIMARY, THIRD}
@@ -186,7 +238,7 @@ async def test_revoked_version_is_replaced_without_waiting_for_the_deadline(host
 
 async def test_name_that_the_ca_has_paused_does_not_block_the_other_names(hosting, monkeypatch):
     hosting.move_away(SECOND)
-    await hosting.run_until(hosting.expires_at - 10 * DAY, longest=10 * DAY)
+    await hosting.run_until(hosting.expires_at - 3 * DAY - 12 * HOUR, longest=10 * DAY)
     place_order = hosting.ca.place_order
 
     async def refuse_paused_name(request, deadline):
@@ -201,9 +253,9 @@ async def test_name_that_the_ca_has_paused_does_not_block_the_other_names(hostin
 
 
 async def test_rejections_of_a_fallback_ca_count_while_the_own_ca_is_down():
-    fallback = ValidatingCa()
-    async with open_hosting(fallback={"second": fallback}) as hosting:
-        fallback.now = hosting.ca.now
+    clock = MovableClock()
+    fallback = ValidatingCa(clock)
+    async with open_hosting(clock=clock, fallback={"second": fallback}) as hosting:
         fallback.gone = hosting.ca.gone
         hosting.ca.outage = lambda: IssuerUnavailable("down")
         hosting.move_away(SECOND)
@@ -231,6 +283,15 @@ async def test_paused_certificate_gets_no_order_for_a_returning_name(hosting):
     await hosting.world.wait(DAY)
     await hosting.world.host.run_cli(f"certificate renew {CERTIFICATE_KEY} --dry-run")
     assert (await hosting.services.name_returns.order_returning_names())["ordered"] == 0
+
+
+def assert_within_failure_limit(times):
+    """Apply the limit of Let's Encrypt: five failed validations of a name, and one more every twelve minutes."""
+    refill_time = 12 * MINUTE
+    full_at = None
+    for time in times:
+        full_at = max(full_at or time, time) + refill_time
+        assert full_at - time <= 5 * refill_time
 
 
 class Observer:
@@ -300,5 +361,4 @@ async def test_no_working_name_expires_or_is_left_out_while_names_leave_and_retu
 
         assert observer.omission_count
         for name in NAMES:
-            times = [time for time, rejected in hosting.ca.rejections if rejected == name]
-            assert all(sixth - first > HOUR for first, sixth in zip(times, times[5:], strict=False)), "a CA's limit"
+            assert_within_failure_limit([time for time, rejected in hosting.ca.rejections if rejected == name])

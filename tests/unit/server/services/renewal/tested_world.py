@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, contextmanager
 from datetime import timedelta
 from unittest import mock
 
@@ -90,12 +90,9 @@ class World:
             return await self.host.run_cli(f"certificate renew {KEY}")
 
 
-@asynccontextmanager
-async def open_empty_world(**options):
-    """Yield a world without a certificate, whose host can only run the CLI."""
-    clock = MovableClock()
-    dns = MemoryLookup({f"{name} A": [HOST] for name in (DOMAIN, WWW)}, ["example.com"])
-    answers = {HOST: WORKS}
+@contextmanager
+def answering_tests(answers):
+    """Answer the HTTP-01 requests of renewal tests by address."""
 
     async def send_request(request):
         return attrs.evolve(answers.get(request.address, NO_ROUTE), address=request.address)
@@ -105,6 +102,16 @@ async def open_empty_world(**options):
         mock.patch.object(ChallengeRequest, "send", send_request),
         mock.patch("acme_manager.server.http01.ca_request._find_route_error", return_value=None),
     ):
+        yield
+
+
+@asynccontextmanager
+async def open_empty_world(clock=None, **options):
+    """Yield a world without a certificate, whose host can only run the CLI."""
+    clock = clock or MovableClock()
+    dns = MemoryLookup({f"{name} A": [HOST] for name in (DOMAIN, WWW)}, ["example.com"])
+    answers = {HOST: WORKS}
+    with answering_tests(answers):
         async with open_api(clock=clock, lookup=dns, **options) as api:
             yield World(api, clock, dns, answers, SiteHost(api, clock, "web1", ""))
 
