@@ -143,6 +143,8 @@ def _host_scenes(admin: BrowserUser, data: SampleData) -> Iterator[Scene]:
     yield Scene("host-sync-permission", admin, f"host?{_HOST}", click("#sync-permission summary"))
     grant_form = (click("#sync-permission summary"), click("#grant-names summary"))
     yield Scene("host-grant-form", admin, f"host?{_HOST}", *grant_form)
+    public_suffix = (fill("grant_zones", "co.uk"), submit("Grant names"))
+    yield Scene("host-grant-error", admin, f"host?{_HOST}", *grant_form, *public_suffix, status=400)
     yield Scene("host-add", admin, "host-add")
     yield Scene("host-add-error", admin, "host-add", submit("Continue with this certificate"), status=400)
     yield Scene("host-acme-target", admin, "host-add?target=simple-acme")

@@ -19,7 +19,7 @@ from acme_manager.server.actions.hosts.sync_permissions import (
 )
 from acme_manager.server.http_server.requests.request import current_services
 from acme_manager.server.web.rendering.forms import Form, form_handler
-from acme_manager.server.web.rendering.page import redirect_to
+from acme_manager.server.web.rendering.page import redirect_to, render_page
 
 routes = Blueprint("ui_sync_permissions", __name__, url_prefix="/ui")
 
@@ -66,7 +66,20 @@ async def submit_sync_permission(viewer: Viewer, form: Form) -> Response:
     return redirect_to("host", owner=owner, host=host, flash="sync-allowed" if params.allow_sync else "sync-withdrawn")
 
 
-@form_handler(routes, "host-grants", "host.update")
+async def _render_grant_form(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
+    host = {"owner": form.sent.get("owner", ""), "name": form.sent.get("host", "")}
+    viewer.require_token_manager(host["owner"])
+    return await render_page(
+        "hosts/grants.html",
+        viewer,
+        host=host,
+        sync_card=await build_sync_permission_card(viewer, host["owner"], host["name"]),
+        values={field: form[field] for field in ("grant_names", "grant_zones", "grant_issuer")},
+        failure=error,
+    )
+
+
+@form_handler(routes, "host-grants", "host.update", _render_grant_form)
 async def submit_grants(viewer: Viewer, form: Form) -> Response:
     """Grant or withdraw names and zones."""
     params = SyncPermissionParams(

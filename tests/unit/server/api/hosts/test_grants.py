@@ -385,7 +385,9 @@ async def test_web_ui_grants_lists_and_withdraws():
         assert host.token.sync_permission.names == ()
 
         form = (await admin.get("host?owner=alice&host=web")).form("host-grants")
-        await admin.submit(form, grant_names=f"{WILDCARD} {WWW}", grant_zones=ZONE)
+        refused = await admin.submit(form, grant_names=f"{WILDCARD} {WWW}", grant_zones="co.uk")
+        assert "co.uk is a public suffix" in refused.text
+        await admin.submit(refused.form("host-grants"), grant_zones=ZONE)
         assert host.token.sync_permission.grants == (WILDCARD, WWW, ZONE)
 
 
