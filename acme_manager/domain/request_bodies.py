@@ -64,14 +64,12 @@ class EnrollmentParams(RenewParams):
 
     - `target`: what will use the certificate, as an `id` from GET `/api/v1/targets`. The default is `web-server`.
     - `allow_sync`: let the host get certificates for the names that it answers for, from this certificate's issuer.
-    - `automatic_sync`: add `--automatic-sync` to the install command of a web server. Implies `allow_sync`.
     - `other_issuers`: for a target of the group `trust`, all other issuers of client certificates that share a root
       with `issuer`. The service admits their clients too.
     """
 
     target: str = ""
     allow_sync: bool = False
-    automatic_sync: bool = False
     other_issuers: tuple[str, ...] = ()
 
 

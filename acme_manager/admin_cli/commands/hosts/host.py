@@ -311,7 +311,10 @@ def add_host(
     names = migration.read_given_names(selection.pop("names"), selection.pop("names_file"))
     wait = selection.pop("wait")
     automatic_sync = selection.pop("automatic_sync")
-    allow_sync = _imply_sync_permission(selection.pop("allow_sync"), target, automatic_sync=automatic_sync)
+    allow_sync = selection.pop("allow_sync")
+    if automatic_sync:
+        _check_automatic_sync_options(selection["certificate"], target, allow_sync)
+        allow_sync = True
     issuers = selection.pop("issuers")
     server_keys = selection.pop("server_keys")
     if server_keys and (selection["certificate"] is not None or target is not None):
@@ -350,20 +353,19 @@ def add_host(
         raise InvalidInput(
             "--domain, --domain-file and --wait apply only without a certificate", "Omit these options, or CERTIFICATE."
         )
-    _add_host_to_certificate(
-        session, target, unattended, confirmed_addresses, allow_sync, automatic_sync=automatic_sync, **selection
-    )
+    _add_host_to_certificate(session, target, unattended, confirmed_addresses, allow_sync, **selection)
 
 
-def _imply_sync_permission(allow_sync: bool | None, target: str | None, *, automatic_sync: bool) -> bool | None:
-    """Return the value of --allow-sync, which --automatic-sync implies. Raises InvalidInput for a contradiction."""
-    if not automatic_sync:
-        return allow_sync
+def _check_automatic_sync_options(certificate: str | None, target: str | None, allow_sync: bool | None) -> None:
+    """Raise InvalidInput for the options that contradict --automatic-sync."""
     if allow_sync is False:
         raise InvalidInput("--automatic-sync implies --allow-sync", "Omit --automatic-sync or --no-allow-sync.")
-    if target not in {None, _WEB_SERVER_TARGET}:
-        raise InvalidInput("--automatic-sync applies only to a web server", "Omit --automatic-sync or --target.")
-    return True
+    if certificate is not None or target is not None:
+        raise InvalidInput(
+            "--automatic-sync applies only to a host that proposes its certificates",
+            "Omit CERTIFICATE and --target. Or use --allow-sync instead, and after the install command, run "
+            "'sudo acme-manager-client sync --automatic' on the host.",
+        )
 
 
 def _add_trust_target(
@@ -399,18 +401,11 @@ def _add_host_to_certificate(
     unattended: bool,
     confirmed_addresses: tuple[str, ...],
     allow_sync: bool | None,
-    *,
-    automatic_sync: bool,
     **selection: Any,
 ) -> None:
     client = session.admin_client
     reference = find_certificate(client, **selection)
-    if (
-        target is None
-        and can_prompt()
-        and is_terminal(sys.stdout)
-        and not (unattended or automatic_sync or session.json)
-    ):
+    if target is None and can_prompt() and is_terminal(sys.stdout) and not (unattended or session.json):
         target = ask_for_target(client)
     body = reference.body
     place = "the host"
@@ -437,7 +432,7 @@ def _add_host_to_certificate(
             session, allow_sync, unattended=unattended, owner=reference.owner, certificate_id=reference.id
         )
     if allow_sync:
-        body = {**body, "automatic_sync" if automatic_sync else "allow_sync": True}
+        body = {**body, "allow_sync": True}
     enrollment = client.request("POST", "/enrollments", query={"owner": reference.owner}, body=body).json()
     _print_install_command(session, enrollment, place, unattended=unattended)
 

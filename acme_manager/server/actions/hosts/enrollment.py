@@ -24,7 +24,6 @@ from acme_manager.domain.access.token_versions import get_token_audit_fields
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.audit.changes import describe_field_changes
 from acme_manager.domain.certificates.certificate import SERVER_OWNER, Certificate, CertificateId
-from acme_manager.domain.hosts.automatic_sync import AUTOMATIC_SYNC_SETUP_FLAG
 from acme_manager.domain.hosts.host_report import (
     HostDeploymentStatus,
     InstalledCertificate,
@@ -80,17 +79,11 @@ class Enrollment(msgspec.Struct, frozen=True, kw_only=True):
 
 
 async def create_enrollment(
-    viewer: Viewer,
-    certificate_id: CertificateId,
-    target: Target,
-    *,
-    allow_sync: bool = False,
-    automatic_sync: bool = False,
+    viewer: Viewer, certificate_id: CertificateId, target: Target, *, allow_sync: bool = False
 ) -> Enrollment:
     """Create an enrollment token. Any node can do this, because the command has that node's address and key pin.
 
-    The target and `automatic_sync` are only flags of the command: the server neither stores them nor sends them to an
-    agent. `automatic_sync` implies `allow_sync`.
+    The target is only a flag of the command: the server neither stores the target nor sends it to an agent.
 
     Raises AdministratorsOnly, CertificateNotFound, NameNotAllowed, InvalidRequest, Conflict, RateLimited.
     """
@@ -102,22 +95,15 @@ async def create_enrollment(
         viewer.get_acting_token(certificate.owner), certificate
     )
     _validate_target(target, certificate)
-    if automatic_sync and target.id != DEFAULT_TARGET_ID:
-        raise InvalidRequest(
-            f"automatic sync needs a web server, not the target '{target.id}': omit automatic sync",
-            "automatic_sync",
-        )
     creator = describe_creator(viewer)
     hosts = current_services().hosts
     permission = None
-    if allow_sync or automatic_sync:
+    if allow_sync:
         caller = viewer.get_acting_token(certificate.owner)
         permission = hosts.sync_permissions.build_permission(caller, certificate.next_issuer, creator.origin)
         current_request().audit_detail = f"sync issuer: {permission.issuer}"
     code, expires = await hosts.enrollment.create_enrollment_code(certificate, creator, permission)
     flags = [] if target.id == DEFAULT_TARGET_ID else [f"--{TARGET_FLAG}={target.id}"]
-    if automatic_sync:
-        flags.append(AUTOMATIC_SYNC_SETUP_FLAG)
     return Enrollment(certificate=certificate, code=code, command=build_install_command(code, flags), expires=expires)
 
 

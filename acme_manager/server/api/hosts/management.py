@@ -538,12 +538,9 @@ async def create_enrollment_token() -> Response:
         if params.other_issuers:
             raise InvalidRequest(f"the target '{target.id}' checks no clients: remove 'other_issuers'", "other_issuers")
         certificate_id = params.to_certificate_id(parse_owner(viewer))
-        enrollment = await create_enrollment(
-            viewer, certificate_id, target, allow_sync=params.allow_sync, automatic_sync=params.automatic_sync
-        )
-    elif params.allow_sync or params.automatic_sync:
-        field = "allow_sync" if params.allow_sync else "automatic_sync"
-        raise InvalidRequest(f"the target '{target.id}' gets no certificate: remove '{field}'", field)
+        enrollment = await create_enrollment(viewer, certificate_id, target, allow_sync=params.allow_sync)
+    elif params.allow_sync:
+        raise InvalidRequest(f"the target '{target.id}' gets no certificate: remove 'allow_sync'", "allow_sync")
     elif params.name or params.domain:
         raise InvalidRequest(f"the target '{target.id}' gets no certificate: remove 'name' and 'domain'", "target")
     else:

@@ -358,10 +358,7 @@ async def submit_generate_install_command() -> Response:
     allow_sync = form.is_checked("allow_sync") and can_offer_sync(
         viewer, _find_visible_certificate(viewer, certificate_key), target
     )
-    automatic_sync = form.is_checked("automatic_sync")
-    enrollment = await create_enrollment(
-        viewer, CertificateId.from_key(certificate_key), target, allow_sync=allow_sync, automatic_sync=automatic_sync
-    )
+    enrollment = await create_enrollment(viewer, CertificateId.from_key(certificate_key), target, allow_sync=allow_sync)
     return await _render_add_host_page(
         viewer,
         enrollment.certificate,
@@ -369,7 +366,7 @@ async def submit_generate_install_command() -> Response:
         enrollment.command,
         enrollment.expires,
         enrollment_id=enrollment.code.host_id,
-        grants_sync=allow_sync or automatic_sync,
+        grants_sync=allow_sync,
     )
 
 

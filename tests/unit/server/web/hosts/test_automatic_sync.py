@@ -229,21 +229,16 @@ async def test_page_and_cli_show_the_waits_and_the_changes(host):
 @pytest.mark.exhaustive
 async def test_install_command_shows_the_flag_and_grants_the_permission(host):
     async with audited(host.api):
-        for arguments in ("--issuer test", f"{DOMAIN} --unattended", "--issuer test --unattended"):
-            output = await host.run_cli(f"host add --owner alice --automatic-sync {arguments}")
+        for option in ("", "--unattended"):
+            output = await host.run_cli(f"host add --owner alice --issuer test --automatic-sync {option}")
             assert "sh -s -- --automatic-sync" in output
         enrollments = [entry for entry in await entries(host.api) if entry["action"] == "host.invite"]
-    assert ["sync issuer: test" in entry["detail"] for entry in enrollments] == [True] * 3
+    assert ["sync issuer: test" in entry["detail"] for entry in enrollments] == [True, True]
     assert "implies --allow-sync" in await host.run_cli("host add --automatic-sync --no-allow-sync")
-    assert "only to a web server" in await host.run_cli(f"host add {DOMAIN} --automatic-sync --target files")
-
-    body = {"issuer": "test", "domain": DOMAIN, "target": "files", "automatic_sync": True}
-    response = await host.api.client.post("/api/v1/enrollments?owner=alice", json=body, headers=ADMIN)
-    assert (response.status_code, "web server" in await response.get_data(as_text=True)) == (400, True)
+    assert "only to a host that proposes" in await host.run_cli(f"host add {DOMAIN} --automatic-sync")
 
     browser = await administrator(host.api)
-    for path, fields in (("host-add", {"certificate": host.certificate.key}), ("host-migrate", {"issuer": "test"})):
-        form = (await browser.get("host-add")).form(path)
-        page = await browser.submit(form, automatic_sync="on", **fields)
-        assert "sh -s -- --automatic-sync" in page.text
-        assert page.id("sync-note")
+    form = (await browser.get("host-add")).form("host-migrate")
+    page = await browser.submit(form, issuer="test", allow_sync=(), automatic_sync="on")
+    assert "sh -s -- --automatic-sync" in page.text
+    assert page.id("sync-note")
