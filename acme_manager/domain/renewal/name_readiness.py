@@ -24,7 +24,7 @@ def judge_names(identifiers: Iterable[Identifier], findings: Iterable[PreflightR
         if finding.check in VALIDATION_CHECKS:
             for name in finding.names:
                 findings_by_name[name].append(finding)
-    readiness = {}
+    readiness: dict[str, NameReadiness] = {}
     for identifier in identifiers:
         own_findings = [*findings_by_name[str(identifier)], *findings_by_name[identifier.base]]
         result = _judge_name(own_findings)

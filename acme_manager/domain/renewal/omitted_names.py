@@ -122,13 +122,12 @@ class NameSituation(msgspec.Struct, frozen=True, kw_only=True):
         """Return the names that an order leaves out from the start. The current version lacks each of them too."""
         wanted = format_names(requested.identifiers)
         missing = self.missing_names & wanted
-        match purpose:
-            case OrderPurpose.ALL_NAMES:
-                omitted = frozenset[str]()
-            case OrderPurpose.RETURN:
-                omitted = missing - self.returning_names
-            case OrderPurpose.ROUTINE:
-                omitted = frozenset(name for name in missing if not self._is_worth_trying(name))
+        if purpose is OrderPurpose.ALL_NAMES:
+            return frozenset()
+        if purpose is OrderPurpose.RETURN:
+            omitted = missing - self.returning_names
+        else:
+            omitted = frozenset(name for name in missing if not self._is_worth_trying(name))
         return frozenset() if omitted == wanted else omitted
 
     def _is_worth_trying(self, name: str) -> bool:
