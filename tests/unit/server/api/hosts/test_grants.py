@@ -29,8 +29,8 @@ from tests.unit.server.api.hosts.migrating_host import (
     propose,
     read_json,
 )
+from tests.unit.server.api.hosts.permitted_host import get_acting_token, get_permission, migrate, open_team
 from tests.unit.server.api.hosts.syncing_host import NEWS, WWW, SyncingHost, open_sync_api
-from tests.unit.server.api.hosts.test_sync_permission import get_acting_token, get_permission, migrate, open_team
 from tests.unit.server.api.socket_server import serving
 from tests.unit.server.services.harness import ALICE, certificate_params
 from tests.unit.server.services.orders.dns_zone import save_credentials

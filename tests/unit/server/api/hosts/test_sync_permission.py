@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import random
 import re
-from contextlib import asynccontextmanager
 from unittest import mock
 
 import attrs
@@ -16,8 +14,7 @@ from acme_manager.domain.access.token import Scope
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.refs import ObjectKind
 from tests.unit.admin_cli import small_site
-from tests.unit.server.access.credential_model import GROUP, ISSUER, PROTECTED_CERTIFICATE, TEAM, Site
-from tests.unit.server.acme_server.harness import open_acme_test_server
+from tests.unit.server.access.credential_model import GROUP, ISSUER, PROTECTED_CERTIFICATE, TEAM
 from tests.unit.server.api.audit.helpers import audited, entries
 from tests.unit.server.api.harness import ADMIN, open_api
 from tests.unit.server.api.hosts.enrollment import HOST
@@ -28,21 +25,13 @@ from tests.unit.server.api.hosts.migrating_host import (
     configure_issuers,
     install,
     make_lookup,
-    propose,
 )
+from tests.unit.server.api.hosts.permitted_host import get_acting_token, get_permission, migrate, open_team, report
 from tests.unit.server.api.socket_server import serving
-from tests.unit.server.services.harness import ALICE, MovableClock, certificate_params
+from tests.unit.server.services.harness import ALICE, certificate_params
 from tests.unit.server.web.browser import administrator
 
 HOST_PAGE = "host?owner=alice&host=web-7"
-
-
-def get_permission(api, bearer):
-    return api.services.access.tokens.authenticate(bearer).sync_permission
-
-
-def get_acting_token(api, bearer):
-    return api.services.hosts.sync_permissions.get_acting_token(api.services.access.tokens.authenticate(bearer))
 
 
 def authorize(api, bearer, name, issuer="test"):
@@ -53,19 +42,6 @@ def authorize(api, bearer, name, issuer="test"):
 
 def find_code(text):
     return re.search(r"/install/([\w-]+)", text)[1]
-
-
-async def report(api, bearer, name="web-7"):
-    headers = {"Authorization": f"Bearer {bearer}"}
-    response = await api.client.post("/api/v1/certificate/report", json={"host": name}, headers=headers)
-    assert response.status_code == 204
-
-
-async def migrate(host, name=SHOP):
-    await host.submit(propose(name))
-    await host.order(name)
-    await host.fetch_token()
-    return host
 
 
 async def enroll_with_permission(api):
@@ -209,23 +185,6 @@ async def test_issuer_without_the_responder_and_a_missing_choice_are_refused():
         await change_permission(api, 400)
         body = {"owner": "alice", "issuer": "bare", "allow_sync": True}
         assert (await api.client.post("/api/v1/migrations", json=body, headers=ADMIN)).status_code == 400
-
-
-@asynccontextmanager
-async def open_team():
-    site = Site(random.Random(0))
-    async with open_acme_test_server(storage=site.storage, clock=MovableClock()) as acme_site:
-        await site.connect(acme_site)
-        site.api.services.dns_solvers.lookup = make_lookup()
-        async with audited(site.api):
-            await site.prepare()
-            issuers = site.api.services.settings.issuers
-            configure_issuers(site.api, {**issuers, ISSUER: attrs.evolve(issuers[ISSUER], restricted=False)})
-            host = await migrate(await MigratingHost.create(site.api.client, owner=TEAM, issuer=ISSUER, names=[SHOP]))
-            await report(site.api, host.bearer)
-            ann = site.browsers["ann"]
-            await ann.submit((await ann.get(f"host?owner={TEAM}&host=web-7")).form("host-sync-permission"))
-            yield site, host
 
 
 @pytest.mark.exhaustive
