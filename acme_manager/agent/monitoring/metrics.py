@@ -97,8 +97,8 @@ class AgentMetrics:
         )
         self.optional_failures = counter(
             "client_optional_failures_total",
-            "Errors and timeouts in the agent's optional tasks (discovery, verification, reporting, monitoring, automatic sync); "
-            "certificates are still installed",
+            "Errors and timeouts in the agent's optional tasks (discovery, verification, reporting, monitoring, "
+            "automatic sync); certificates are still installed",
             "task",
             "reason",
         )
