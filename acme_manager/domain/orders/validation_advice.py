@@ -105,9 +105,8 @@ def describe_other_names(diagnosis: ValidationDiagnosis, expires_at: datetime) -
     if omission is None:
         return f"The same certificate serves {names}, and expires on {expires_at:%Y-%m-%d}."
     return (
-        f"The same certificate serves {names}. If the CA's validation still fails on "
-        f"{format_utc_time(omission.starts_at)}, the certificate is renewed without "
-        f"{format_truncated_name_list(omission.names)}."
+        f"The same certificate serves {names}. The server tries all names until "
+        f"{format_utc_time(omission.starts_at)}, and then renews without {format_truncated_name_list(omission.names)}."
     )
 
 

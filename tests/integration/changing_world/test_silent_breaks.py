@@ -168,7 +168,7 @@ def find_unannounced_names(inbox: Inbox) -> Iterator[str]:
 
 
 def find_unaffected_names(sites: PublicSites, inbox: Inbox) -> Iterator[str]:
-    """Only a failing name may be in a title. The text may add the names that expire with a failing name."""
+    """Only a failing name may be in a title. The text may add the other names of its certificate."""
     for notification in inbox.notifications:
         if is_caused_by_test_setup(notification.title):
             continue
@@ -178,7 +178,7 @@ def find_unaffected_names(sites: PublicSites, inbox: Inbox) -> Iterator[str]:
         for sentence in list_sentences(notification):
             for name in set(re.findall(NAME, sentence)) - subjects:
                 shares_certificate = visit_site(sites, name).certificate_names & subjects & FAILING_NAMES
-                if not (shares_certificate and "expires on" in sentence):
+                if not (shares_certificate and "The same certificate serves" in sentence):
                     yield f"{name} is not at risk in the way that '{notification.title}' says: {sentence}"
 
 

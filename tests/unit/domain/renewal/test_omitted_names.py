@@ -27,6 +27,8 @@ from acme_manager.domain.renewal.name_history import (
 )
 from acme_manager.domain.renewal.omitted_names import NameSituation, OrderPurpose
 from acme_manager.domain.times import format_go_time, to_unix_milliseconds
+from acme_manager.domain.versions.check import check_version
+from acme_manager.domain.versions.model import Candidate, CurrentVersion
 
 NOW = datetime(2027, 3, 1, tzinfo=UTC)
 HOUR = timedelta(hours=1)
@@ -199,3 +201,11 @@ def test_only_a_long_absence_ends_the_backoff(absence, failed_returns):
 )
 def test_only_the_ca_itself_rejects_a_name(error, expected):
     assert summarize_failure([error], parse_san(f"{A},{B},*.{B}")).rejected.keys() == expected
+
+
+@pytest.mark.parametrize(("omitted_names", "lost_names"), [(f"{B},{C}", []), (B, [C])])
+def test_version_check_ignores_only_the_names_that_the_order_has_left_out(omitted_names, lost_names):
+    current = CurrentVersion(certificate=build_situation({}).current)
+    candidate = Candidate(names=parse_san(A), omitted_names=parse_san(omitted_names))
+    verdict = check_version(current, candidate, {A, B, C}, NOW)
+    assert (verdict.lost_names, bool(verdict.blocking)) == (lost_names, bool(lost_names))

@@ -77,12 +77,12 @@ async def test_every_interface_names_the_departed_customer_and_the_step_on_the_h
             ]
             for text in texts:
                 assert f"serves {DOMAIN}. " in text
-                assert f"the certificate is renewed without {WWW}." in text
+                assert f"and then renews without {WWW}." in text
                 assert step in text
                 assert PRUNE.strip("`") in text
                 assert "--remove-domain" not in text
                 assert "Edit button" not in text
-            assert f"on {deadline}," in notified.detail
+            assert f"until {deadline}," in notified.detail
             assert not lists_possibilities(notified.detail)
             assert alert["runbook"] in texts[2]
 

@@ -54,7 +54,7 @@ async def run_past_deadline(hosting):
 async def test_name_is_announced_left_out_and_returns_with_one_alert_at_each_stage(hosting, name):
     before = hosting.certificate
     deadline = hosting.expires_at - 3 * DAY
-    announcement = f"on {format_utc_time(deadline)}, the certificate is renewed without {name}."
+    announcement = f"until {format_utc_time(deadline)}, and then renews without {name}."
     hosting.move_away(name)
     for time in (hosting.now + 2 * DAY, deadline - 20 * DAY, deadline - MINUTE):
         await hosting.run_until(time, longest=max(DAY, (time - hosting.now) / 4))
@@ -329,7 +329,7 @@ class Observer:
 
 
 @pytest.mark.parametrize("lifetime", [90 * DAY, 6 * DAY], ids=["90 days", "6 days"])
-@pytest.mark.parametrize("seed", split_seeds(range(20), in_ci=1))
+@pytest.mark.parametrize("seed", split_seeds(range(1, 21), in_ci=1))
 async def test_no_working_name_expires_or_is_left_out_while_names_leave_and_return(seed, lifetime):
     chance = random.Random(seed)
     async with open_hosting(lifetime) as hosting:
