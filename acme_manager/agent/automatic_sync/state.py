@@ -6,7 +6,7 @@ Only a command that holds the journal's lock writes the state. Each host has its
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 
 import msgspec
@@ -50,7 +50,6 @@ class AutomaticSyncState(msgspec.Struct, frozen=True, kw_only=True):
     names: Mapping[str, PendingNameRecord] = {}
     proposal: MigrationCredentials | None = None  # that waits for a person
     repair_times: Mapping[str, Sequence[float]] = {}  # when each name's site has got lost lines back
-    undone_names: frozenset[str] = frozenset()  # count as left out, also while automatic sync is off
     changes: Sequence[AutomaticChange] = ()
 
     def is_retry_due(self, unix_now: float) -> bool:
@@ -69,6 +68,19 @@ def load_state(folder: Path) -> AutomaticSyncState:
         return msgspec.json.decode(get_state_path(folder).read_bytes(), type=AutomaticSyncState)
     except (FileNotFoundError, msgspec.DecodeError, UnicodeDecodeError):
         return AutomaticSyncState()
+
+
+def record_manual_sync(folder: Path, finished_names: Collection[str], unix_now: float) -> None:
+    """Forget the past of the names that a person's `sync` has served, and have the other names examined again."""
+    state = load_state(folder)
+    updated = msgspec.structs.replace(
+        state,
+        names={name: record for name, record in state.names.items() if name not in finished_names},
+        repair_times={name: times for name, times in state.repair_times.items() if name not in finished_names},
+        next_run_at=unix_now if state.error or state.names else state.next_run_at,
+    )
+    if updated != state:
+        save_state(folder, updated)
 
 
 def save_state(folder: Path, state: AutomaticSyncState) -> None:

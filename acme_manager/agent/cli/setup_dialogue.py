@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -44,7 +45,13 @@ def lock_setup(places: AgentInstallation, *, is_dry_run: bool) -> Iterator[Unloc
             held.enter_context(journal.lock(_RELOCK_TIMEOUT_SECONDS))
 
         if not is_dry_run:
-            held.enter_context(journal.lock(_AUTOMATIC_RUN_TIMEOUT_SECONDS if places.has_automatic_sync else 0))
+            try:
+                held.enter_context(journal.lock())
+            except Conflict:
+                if not places.has_automatic_sync:
+                    raise
+                print("Waiting for automatic sync, or for another command on this host...", file=sys.stderr)
+                held.enter_context(journal.lock(_AUTOMATIC_RUN_TIMEOUT_SECONDS))
         yield unlock
 
 

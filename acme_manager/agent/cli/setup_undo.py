@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import nullcontext
 
 from acme_manager.agent.cli.setup_dialogue import (
     EXIT_NOT_SERVED,
@@ -18,7 +17,6 @@ from acme_manager.agent.cli.setup_pending import finish_pending_changes, report_
 from acme_manager.agent.config.model import AgentConfig
 from acme_manager.agent.files.layout import get_certificate_paths
 from acme_manager.agent.setup.apply.runner import apply_plan
-from acme_manager.agent.setup.automatic.manual_commands import leaving_out
 from acme_manager.agent.setup.automatic.switch import turn_off
 from acme_manager.agent.setup.desired.undo import UNDO_ALL_COMMAND, Undo
 from acme_manager.agent.setup.facts import HostFacts
@@ -30,6 +28,7 @@ from acme_manager.agent.setup.installation.service_lookup import (
 )
 from acme_manager.agent.setup.journal.changes import CommandKind, list_bindings
 from acme_manager.agent.setup.journal.store import Journal
+from acme_manager.agent.setup.left_out import leaving_out
 from acme_manager.agent.setup.plan.planner import plan_host
 from acme_manager.agent.setup.targets.trust import describe_abandoned_trust_files
 from acme_manager.common.cli.prompts import SettingPrompter
@@ -51,10 +50,11 @@ def undo_setups(places: AgentInstallation, prompter: SettingPrompter, flags: Set
     previous_config = facts.config
     folder = facts.common.certificate_dir or places.get_certificate_dir()
     undone_names = [name for binding in list_bindings(plan.desired.undone) for name in binding.names]
-    with leaving_out(folder, undone_names) if places.has_automatic_sync else nullcontext():
+    with leaving_out(places, undone_names if places.has_automatic_sync else ()):
         result = apply_plan(facts, plan, print_lines)
     if not places.config.exists():
         turn_off(places, folder)
+        Journal(places).save_undone_names(())
     elif undone_names and places.has_automatic_sync:
         print(f"\nAutomatic sync leaves the undone names out. To add such a name again, run `{SYNC_COMMAND} NAME`.")
     config = HostFacts(places).config

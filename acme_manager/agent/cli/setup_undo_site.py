@@ -9,11 +9,11 @@ from acme_manager.agent.cli.setup_flags import SetupFlags
 from acme_manager.agent.cli.setup_pending import report_confirmation, require_finished_changes
 from acme_manager.agent.setup.apply.model import ServerSession
 from acme_manager.agent.setup.apply.runner import apply_plan
-from acme_manager.agent.setup.automatic.manual_commands import leaving_out
 from acme_manager.agent.setup.desired.site_undo import SiteUndo
 from acme_manager.agent.setup.enrollment.enroller import HostEnroller
 from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
+from acme_manager.agent.setup.left_out import leaving_out
 from acme_manager.agent.setup.plan.planner import plan_host
 from acme_manager.agent.setup.site_observation import compare_host_sites
 from acme_manager.agent.setup.sync.session import create_sync_request
@@ -43,7 +43,7 @@ def undo_site(places: AgentInstallation, prompter: SettingPrompter, flags: Setup
     if flags.dry_run or not confirm_restoration(prompter, plan, "Revert the site", assume_yes=flags.yes):
         print(NOTHING_CHANGED)
         return 0 if flags.dry_run else 1
-    with leaving_out(places.get_certificate_dir(), undo.names):
+    with leaving_out(places, undo.names):
         result = apply_plan(facts, plan, print_lines, ServerSession(host, request))
     print(f"\nThe site is reverted, and `sync` leaves it out. To give it HTTPS again, run `{SYNC_COMMAND} {name}`.")
     return report_confirmation(result.confirmation)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from contextlib import nullcontext, redirect_stdout
 from functools import partial
 from pathlib import Path
@@ -21,16 +21,17 @@ from acme_manager.agent.cli.sync_output import (
     convert_to_json,
 )
 from acme_manager.agent.cli.sync_steps import sync_host
-from acme_manager.agent.setup.automatic.manual_commands import record_manual_sync
 from acme_manager.agent.setup.enrollment.enroller import HostEnroller
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.installation.agent_service import require_root_agent
+from acme_manager.agent.setup.left_out import forget_undone_names
 from acme_manager.agent.setup.sync.model import SyncOptions
 from acme_manager.agent.setup.sync.runner import HostSync
 from acme_manager.common.cli.commands import ParsedCommandLine, parse_command_line
 from acme_manager.common.cli.goflags import exit_with_usage_error, parse_flags_or_exit, split_arguments_and_flags
 from acme_manager.common.cli.prompts import run_and_print_errors
 from acme_manager.common.errors import Conflict
+from acme_manager.common.util.clock import SystemClock
 from acme_manager.domain.certificates.names import normalize_name
 
 _SHARED_FLAGS = ("yes", "dry-run", "json")
@@ -90,7 +91,15 @@ def _run_command(flags: SyncFlags, options: SyncOptions) -> int:
         else:
             result = sync_host(host, flags, unlock, options, partial(HostSync, host, options))
             if not flags.dry_run:
-                record_manual_sync(places.get_certificate_dir(), result.finished_names)
+                _record_manual_sync(places, result.finished_names)
     if flags.json:
         print(json.dumps(convert_to_json(result), indent=2))
     return 0 if result.is_complete else EXIT_NOT_SERVED
+
+
+def _record_manual_sync(places: AgentInstallation, finished_names: Collection[str]) -> None:
+    forget_undone_names(places, finished_names)
+    if places.has_automatic_sync:
+        from acme_manager.agent.automatic_sync.state import record_manual_sync  # other hosts start faster
+
+        record_manual_sync(places.get_certificate_dir(), finished_names, SystemClock().now().timestamp())

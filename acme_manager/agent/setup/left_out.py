@@ -1,12 +1,15 @@
-"""Finds the names that a person has decided to leave without a managed certificate."""
+"""Finds and records the names that a person has decided to leave without a managed certificate."""
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager
 
-from acme_manager.agent.automatic_sync.state import load_state
 from acme_manager.agent.setup.facts import HostFacts
+from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.journal.changes import list_bindings
+from acme_manager.agent.setup.journal.store import Journal
+from acme_manager.common.errors import AcmeManagerError
 
 
 def list_left_out_names(facts: HostFacts) -> Collection[str]:
@@ -24,6 +27,25 @@ def list_left_out_names(facts: HostFacts) -> Collection[str]:
     for binding in list_bindings(facts.changes):
         if binding.identity in removed_identities:
             names.update(binding.names)
-    if facts.common.certificate_dir:
-        names.update(load_state(facts.common.certificate_dir).undone_names)
-    return names
+    return names | Journal(facts.places).read_undone_names()
+
+
+@contextmanager
+def leaving_out(places: AgentInstallation, names: Collection[str]) -> Iterator[None]:
+    """Leave out the names whose changes the block undoes. They are stored first, because a kill may end the block."""
+    journal = Journal(places)
+    earlier_names = journal.read_undone_names()
+    journal.save_undone_names(earlier_names.union(names))
+    try:
+        yield
+    except AcmeManagerError:  # the sites were rolled back
+        journal.save_undone_names(earlier_names)
+        raise
+
+
+def forget_undone_names(places: AgentInstallation, served_names: Collection[str]) -> None:
+    """Stop leaving out the undone names that have a managed certificate. Raises AcmeManagerError and OSError."""
+    journal = Journal(places)
+    names = journal.read_undone_names()
+    if not names.isdisjoint(served_names):
+        journal.save_undone_names(names.difference(served_names))

@@ -30,7 +30,7 @@ from acme_manager.agent.setup.automatic.outcomes import (
 from acme_manager.agent.setup.enrollment.enroller import HostEnroller
 from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.journal.store import Journal
-from acme_manager.agent.setup.left_out import list_left_out_names
+from acme_manager.agent.setup.left_out import forget_undone_names, list_left_out_names
 from acme_manager.agent.setup.name_verification import verify_names
 from acme_manager.agent.setup.site_observation import compare_host_sites
 from acme_manager.agent.setup.sync.model import SyncNotice, SyncOptions, TaskState
@@ -205,16 +205,14 @@ class AutomaticRun:
         if result.proposal:
             request = Journal(self._host.places).index_host_requests()[result.proposal.id]
             proposal = MigrationCredentials(id=request.id, secret=request.secret)
-        state = replace(self._state, proposal=proposal, undone_names=self._list_remaining_undone_names())
-        self._state = record_run(state, findings)
+        self._state = record_run(replace(self._state, proposal=proposal), findings)
+        forget_undone_names(self._host.places, self._list_served_names())
 
-    def _list_remaining_undone_names(self) -> frozenset[str]:
-        """Return the undone names without those that are served, such as the other names of a reverted certificate."""
-        sites = (
-            site for site in self._comparison.sites if site.status in {SiteStatus.CURRENT, SiteStatus.NAMES_CHANGED}
-        )
-        served_names = {name for site in sites for name in site.names if name not in site.left_out_names}
-        return self._state.undone_names - served_names
+    def _list_served_names(self) -> Collection[str]:
+        """Return the names with a managed certificate, such as those that remain after the undo of an added name."""
+        statuses = {SiteStatus.CURRENT, SiteStatus.NAMES_CHANGED}
+        sites = (site for site in self._comparison.sites if site.status in statuses)
+        return {name for site in sites for name in site.names if name not in site.left_out_names}
 
     def _verify(self, names: Collection[str]) -> Mapping[str, NameResult]:
         """Return the results with which the agent's service compares its own; empty after a failure."""

@@ -38,8 +38,7 @@ def turn_on(places: AgentInstallation, settings: AutomaticSyncSettings) -> bool:
         _get_cron_file(places).chmod(0o644)
     folder = places.get_certificate_dir()
     folder.mkdir(parents=True, exist_ok=True)
-    state = load_state(folder)
-    save_state(folder, AutomaticSyncState(undone_names=state.undone_names, changes=state.changes))
+    save_state(folder, AutomaticSyncState(changes=load_state(folder).changes))
     path = get_settings_path(places.config)
     text = f"{msgspec.json.encode(settings).decode()}\n"
     is_new = not path.exists() or path.read_bytes() != text.encode()
@@ -50,16 +49,12 @@ def turn_on(places: AgentInstallation, settings: AutomaticSyncSettings) -> bool:
 
 
 def turn_off(places: AgentInstallation, folder: Path) -> bool:
-    """Stop further runs, and return True if automatic sync was on. `folder` has the agent's certificates.
-
-    The undone names stay left out, unless the agent's configuration is gone too.
-    """
-    if not places.config.exists():
-        get_state_path(folder).unlink(missing_ok=True)
+    """Stop further runs, and return True if automatic sync was on. `folder` has the agent's certificates."""
     if not places.has_automatic_sync:
         return False
     get_settings_path(places.config).unlink()
     _get_cron_file(places).unlink(missing_ok=True)
+    get_state_path(folder).unlink(missing_ok=True)
     forget_reloads(folder)
     return True
 

@@ -10,7 +10,7 @@ import fcntl
 import os
 import shutil
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TypeVar
@@ -29,6 +29,7 @@ from acme_manager.common.util.files import write_text_atomically
 
 _CHANGE_FILE = "set-up.json"
 _REQUEST_FILE = "request.json"
+_UNDONE_NAMES_FILE = "undone-names.json"
 _INSTALL_KEY = "install"
 _LOCK_POLL_INTERVAL_SECONDS = 0.2
 
@@ -159,6 +160,22 @@ class Journal:
         file = next((file for file, stored in self._list_stored_requests() if stored.key == change.id), None)
         stored = _StoredRequest(version=JOURNAL_VERSION, pending=change)
         _encode(file or self.create_folder() / _REQUEST_FILE, stored)
+
+    def read_undone_names(self) -> frozenset[str]:
+        """Return the names that stay without a managed certificate after an undo, whose own records are gone."""
+        file = self.folder / _UNDONE_NAMES_FILE
+        if not file.exists():
+            return frozenset()
+        with _explain_damage(file):
+            return msgspec.json.decode(file.read_bytes(), type=frozenset[str])
+
+    def save_undone_names(self, names: Collection[str]) -> None:
+        """Replace the undone names."""
+        file = self.folder / _UNDONE_NAMES_FILE
+        if names:
+            write_text_atomically(file, msgspec.json.encode(sorted(names)).decode())
+        else:
+            file.unlink(missing_ok=True)
 
     def _list_record_names(self) -> Sequence[str]:
         """Return the folder names of all records, the most recent first. Paths would cost more than the listing."""
@@ -293,4 +310,5 @@ def _explain_damage(file: Path) -> Iterator[None]:
     try:
         yield
     except msgspec.DecodeError as error:
-        raise Conflict(f"{file} is damaged ({error}): restore the file, or delete its folder") from None
+        advice = "delete it" if file.name == _UNDONE_NAMES_FILE else "delete its folder"
+        raise Conflict(f"{file} is damaged ({error}): restore the file, or {advice}") from None

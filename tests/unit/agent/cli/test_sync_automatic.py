@@ -19,6 +19,7 @@ from acme_manager.agent.server.client import ServerClient
 from acme_manager.agent.server.errors import ServerUnavailable
 from acme_manager.agent.setup.automatic import runner
 from acme_manager.agent.setup.facts import HostFacts
+from acme_manager.agent.setup.journal.store import Journal
 from acme_manager.common.cli.commands import parse_command_line
 from acme_manager.common.util.clock import SystemClock
 from acme_manager.domain.hosts.migration import MigrationState, OrderState
@@ -246,7 +247,10 @@ def test_undone_site_stays_plain_until_a_person_names_it(host, arguments):
     assert host.setup("--undo", "--yes", "--force", *arguments) == 0, host.output
     assert (host.run(), host.events, host.read_site("new.test")) == ({}, [], plain)
     host.run_sync("--yes", "new.test")
-    assert ("ssl_certificate" in host.read_site("new.test"), host.state.undone_names) == (True, frozenset())
+    assert ("ssl_certificate" in host.read_site("new.test"), Journal(host.places).read_undone_names()) == (
+        True,
+        frozenset(),
+    )
 
 
 def test_undo_of_one_site_keeps_the_sites_of_the_same_and_of_later_runs(host):
@@ -271,7 +275,7 @@ def test_undo_of_a_site_that_no_command_has_edited_is_refused(host):
 
 def test_undo_of_all_setups_turns_automatic_sync_off(host):
     assert host.setup("--undo", "--all", "--yes", "--force") == 0, host.output
-    assert (host.places.has_automatic_sync, host.state.undone_names) == (False, frozenset())
+    assert (host.places.has_automatic_sync, Journal(host.places).read_undone_names()) == (False, frozenset())
 
 
 @pytest.mark.parametrize(
