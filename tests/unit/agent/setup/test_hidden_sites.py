@@ -69,7 +69,8 @@ def test_sync_names_the_hiding_site_only_for_names_that_point_to_its_address(
 
     monkeypatch.setattr(name_lookup, "_look_up_addresses", look_up)
     host.write(any="".join(map(plain_site, addresses)), own=plain_site("own.test", address="192.0.2.10:80"))
-    (notice,) = planning._describe_hidden_names(planning._select_hidden_names(compare(host), addresses))
+    hidden_names = planning._select_hidden_names(compare(host), addresses)
+    (notice,) = planning._describe_hidden_names(hidden_names, names_without_order=set())
     assert notice.subjects == ["hidden.test"]
     assert f"gets the site in {host.sites}/own.conf on port 80" in notice.message
 
