@@ -59,7 +59,9 @@ class WebServerFacts:
         return find_http_web_server()
 
     def get_files(self, server: WebServerDriver) -> ConfigFiles:
-        """Return a web server's files, whose readings all plans of this observation share."""
+        """Return a web server's files, whose readings all plans share. The caller has checked the programs."""
+        if server.program not in self._readings:
+            self._readings[server.program] = server.resume_readings()
         return PlannedConfigFiles(readings=self._readings[server.program])
 
     def require_safe_to_run(self, server: WebServerDriver) -> None:

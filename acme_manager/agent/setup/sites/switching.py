@@ -138,7 +138,7 @@ def plan_site_switch(
         return plan
     if options.keeps_site_files:
         return replace(plan, hook=build_reload_hook(server))
-    if readings.read_once("is stopped", partial(is_web_server_stopped, server)):
+    if readings.observe_once("is stopped", partial(is_web_server_stopped, server)):
         raise Conflict(f"{facts.name} is not running: start it, and run the install command again")
     try:
         plan = _plan_narrowly(plan, server, earlier_on_server, readings)

@@ -8,12 +8,12 @@ from __future__ import annotations
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 
-from acme_manager.agent.setup.web_servers.change import PlannedConfigFiles, WebServerDriver
+from acme_manager.agent.setup.web_servers.change import WebServerDriver
 from acme_manager.agent.setup.web_servers.detection import WEB_SERVERS
-from acme_manager.agent.web_config.files import ConfigFiles
+from acme_manager.agent.setup.web_servers.readings import ConfigReadings
 from acme_manager.common.errors import AcmeManagerError
 
-_UNUSED_TESTS: dict[str, tuple[ConfigFiles, Future[None]]] = {}  # by program
+_UNUSED_TESTS: dict[str, tuple[ConfigReadings, Future[None]]] = {}  # by program
 
 
 def has_slow_test(server: WebServerDriver) -> bool:
@@ -26,16 +26,15 @@ def start_early_tests() -> None:
     executor = ThreadPoolExecutor()
     for server in filter(has_slow_test, WEB_SERVERS.values()):
         with suppress(AcmeManagerError, OSError, ValueError):  # the command meets the same error, and reports it
-            files = PlannedConfigFiles()
-            server.require_safe_files(files)
-            _UNUSED_TESTS[server.program] = files, executor.submit(server.test_configuration)
+            readings = server.require_safe_to_run(())
+            _UNUSED_TESTS[server.program] = readings, executor.submit(server.test_configuration)
     executor.shutdown(wait=False)
 
 
 def finish_configuration_test(server: WebServerDriver) -> None:
     """Wait for a web server's early test, and run a new test unless that test counts. Raises HostCommandFailed."""
     if server.program in _UNUSED_TESTS:
-        files, test = _UNUSED_TESTS.pop(server.program)
-        if test.exception() is None and not files.have_changed():  # the command has a timeout
+        readings, test = _UNUSED_TESTS.pop(server.program)
+        if test.exception() is None and not readings.have_files_changed():  # the command has a timeout
             return
     server.test_configuration()

@@ -65,7 +65,9 @@ def require_ports_available(server: WebServerDriver, outcomes: Sequence[NameOutc
     existing = {outcome.address for outcome in outcomes if outcome.has_tls and not outcome.is_new_address}
     changed = {outcome.address for outcome in outcomes if outcome.after != outcome.before and outcome.address[1]}
     for host, port in sorted(filter(is_address_in_use, changed)):
-        listening = readings.read_once("listening addresses", partial(list_listening_addresses, server.process_names))
+        listening = readings.observe_once(
+            "listening addresses", partial(list_listening_addresses, server.process_names)
+        )
         own_hosts = {bound for bound, own_port in listening if own_port == port}
         if not own_hosts:
             raise WebServerRefused(f"another process uses port {port}: find the process with `ss -ltnp`")

@@ -37,6 +37,7 @@ _Result = TypeVar("_Result")
 _SYSTEMD_UNIT_DIR = Path("/usr/lib/systemd/system")
 _DIRECTIVE_INDENTATION = re.compile(r"^[ \t]*(?=[^\s#}])(?!</)", re.MULTILINE)
 _DEFAULT_INDENTATION = "    "
+_CHECKED_READINGS: dict[str, tuple[Path, ConfigReadings]] = {}  # by program, with its main file
 RELOAD_IF_RUNNING = "try-reload-or-restart"  # a stopped web server reads its files when it starts
 
 
@@ -176,6 +177,11 @@ class PlannedConfigFiles(ConfigFiles):
     def read_text(self, path: Path) -> str:
         """Return a file's planned text."""
         return self.read_once(("text", path), partial(self._load_text, path))
+
+    def _access(self, path: Path) -> Path:
+        file = super()._access(path)
+        self._readings.record_fingerprint(path, self._fingerprints[path])
+        return file
 
     def _load_text(self, path: Path) -> str:
         text = self._readings.get_planned_text(path)
@@ -343,17 +349,34 @@ class WebServerDriver(msgspec.Struct, frozen=True, kw_only=True):
 
         Returns what the check has read.
         """
-        readings = ConfigReadings()
-        self.require_safe_files(PlannedConfigFiles(edits, readings))
+        self.require_safe_programs()
+        readings = ConfigReadings() if edits else self.resume_readings()
+        if not readings.loaded_paths:
+            readings = ConfigReadings()  # earlier results would hide the paths that they have used
+            files = PlannedConfigFiles(edits, readings)
+            code_files = list(self.list_code_files(files))
+            readings.loaded_paths = sorted(
+                {*files.accessed_paths, *code_files, *(edit.path for edit in edits)}, key=str
+            )
+        require_writable_only_by_root(self.kind.name, readings.loaded_paths)
         readings.is_safe_to_run = not edits
+        if self.read_sites and not edits:
+            _CHECKED_READINGS[self.program] = self.locate_main_file(), readings
         return readings
 
-    def require_safe_files(self, files: PlannedConfigFiles) -> None:
-        """Like `require_safe_to_run`, for files whose readings are still empty."""
-        self.require_safe_programs()
-        code_files = list(self.list_code_files(files))
-        paths = {*files.accessed_paths, *code_files, *(edit.path for edit in files.edits)}
-        require_writable_only_by_root(self.kind.name, sorted(paths, key=str))
+    def resume_readings(self) -> ConfigReadings:
+        """Return the readings of the last check without edits if no file has changed since, or else empty readings.
+
+        A command observes the host again after each step, and most steps change no file of the web server. The caller
+        has checked that the programs are safe to run.
+        """
+        if self.program in _CHECKED_READINGS:
+            main_file, readings = _CHECKED_READINGS[self.program]
+            if main_file == self.locate_main_file() and not readings.have_files_changed():
+                readings.start_observation()
+                return readings
+            del _CHECKED_READINGS[self.program]
+        return ConfigReadings()
 
     def require_safe_once(self, readings: ConfigReadings) -> None:
         """Check the unedited files as `require_safe_to_run` does, unless they have passed for these readings."""

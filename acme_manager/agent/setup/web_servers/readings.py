@@ -8,6 +8,8 @@ from collections.abc import Set as AbstractSet
 from pathlib import Path
 from typing import Any, TypeVar
 
+from acme_manager.common.util.files import get_file_fingerprints
+
 _Result = TypeVar("_Result")
 
 _SHOWN_FILES = "shown files"  # the source of the results that depend on `NarrowReadings.show_only`
@@ -20,11 +22,34 @@ class ConfigReadings:
 
     def __init__(self) -> None:
         self.is_safe_to_run = False  # the files have passed `WebServerDriver.require_safe_to_run`
+        self.loaded_paths: Collection[Path] = ()  # whose permissions that check examines; empty before the check
+        self._fingerprints: dict[Path, object] = {}  # of each file and folder, before its first reading
+        self._host_facts: dict[str, Any] = {}
         self._results: dict[Hashable, Any] = {}
         self._users = defaultdict[Hashable, set[Hashable]](set)  # of each result, and of each file's planned text
         self._running: list[Hashable] = []
         self._planned_texts: Mapping[Path, str] = {}
         self._planned_files = defaultdict[Path, set[Path]](set)  # by folder
+
+    def record_fingerprint(self, path: Path, fingerprint: object) -> None:
+        """Record the state of a file or folder that is about to be read."""
+        self._fingerprints.setdefault(path, fingerprint)
+
+    def have_files_changed(self) -> bool:
+        """Return True if a file or folder has changed since its first reading. Any thread may call this method."""
+        return any(get_file_fingerprints(path) != known for path, known in self._fingerprints.copy().items())
+
+    def observe_once(self, fact: str, observe: Callable[[], _Result]) -> _Result:
+        """Return a fact about the host that the files don't show, and call `observe` once for each observation."""
+        if fact not in self._host_facts:
+            self._host_facts[fact] = observe()
+        result: _Result = self._host_facts[fact]
+        return result
+
+    def start_observation(self) -> None:
+        """Forget everything that does not follow from the files' contents, such as the check of their permissions."""
+        self.is_safe_to_run = False
+        self._host_facts.clear()
 
     def use_planned_texts(self, texts: Mapping[Path, str]) -> None:
         """Make some texts the planned texts, and drop the results that depend on a different text."""

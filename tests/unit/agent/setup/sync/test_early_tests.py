@@ -17,7 +17,12 @@ class RecordingServer:
     def __init__(self, file):
         self.file = file
         self.tested_texts = []
-        self.driver = replace(nginx.WEB_SERVER, build_test_command=list, list_code_files=self._read_configuration)
+        self.driver = replace(
+            nginx.WEB_SERVER,
+            build_test_command=list,
+            list_code_files=self._read_configuration,
+            locate_main_file=lambda: file,
+        )
 
     def _read_configuration(self, files):
         files.read_text(self.file)
