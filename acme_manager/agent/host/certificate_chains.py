@@ -16,15 +16,9 @@ from acme_manager.domain.discovery.pem_files import find_leaf_certificates
 
 def read_chain(path: Path) -> Sequence[x509.Certificate]:
     """Return a service's certificate, followed by the file's other certificates; empty if the file has none."""
-    chain = parse_chain(read_small_file_or_empty(path))
-    return [] if chain and is_system_trust_store(path) else chain
-
-
-def parse_chain(content: bytes) -> Sequence[x509.Certificate]:
-    """Like `read_chain`, for the content of a file."""
     with suppress(*UNREADABLE_X509):
-        file = PkiFile(content, decrypt=False)
+        file = PkiFile(read_small_file_or_empty(path), decrypt=False)
         leaves = find_leaf_certificates(file)
-        if len(leaves) == 1:  # a file with several is a trust store
+        if len(leaves) == 1 and not is_system_trust_store(path):  # a file with several is a trust store
             return list(dict.fromkeys([leaves[0].certificate, *file.certificates]))
     return []

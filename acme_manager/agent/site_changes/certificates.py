@@ -9,10 +9,12 @@ from functools import cache, lru_cache
 from pathlib import Path
 from typing import NamedTuple
 
+from cryptography import x509
+
 from acme_manager.agent.config.model import AgentConfig, ConfiguredCertificate
 from acme_manager.agent.config.services import derive_service_name
 from acme_manager.agent.files.layout import get_certificate_paths
-from acme_manager.agent.host.certificate_chains import parse_chain, read_chain
+from acme_manager.agent.host.certificate_chains import read_chain
 from acme_manager.agent.host.service_config import read_small_file_or_empty
 from acme_manager.agent.site_changes.model import CertificateFile, FileOrigin, ManagedCertificate
 from acme_manager.agent.site_changes.origins import is_private_certificate, looks_purchased
@@ -91,9 +93,8 @@ def is_retired_by_sync(configured: ConfiguredCertificate | None) -> bool:
 def _parse_leaf(content: bytes) -> _Leaf | None:
     """Parse each content once, because a command compares the sites before and after its changes."""
     with suppress(*UNREADABLE_X509):
-        for certificate in parse_chain(content)[:1]:
-            leaf = LeafCertificate.from_certificate(certificate)
-            return _Leaf(leaf.names, leaf.client_only)
+        leaf = LeafCertificate.from_certificate(x509.load_pem_x509_certificate(content))
+        return _Leaf(leaf.names, leaf.client_only)
     return None
 
 
