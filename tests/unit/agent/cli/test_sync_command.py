@@ -281,6 +281,7 @@ def test_plan_promises_no_order_for_a_site_that_is_refused(host, monkeypatch):
 
 
 def test_sync_without_changes_reads_the_sites_once(host, monkeypatch):
+    monkeypatch.setattr("acme_manager.agent.setup.web_servers.change._CHECKED_READINGS", {})  # as in a new process
     read_paths = []
     read_text = ConfigFiles.read_text
     monkeypatch.setattr(ConfigFiles, "read_text", lambda files, path: read_paths.append(path) or read_text(files, path))
