@@ -35,8 +35,11 @@ async def test_request_for_a_client_certificate_counts_only_for_its_own_connecti
     asking = await start_server(nursery, ssl.CERT_OPTIONAL)
     other = await start_server(nursery, ssl.CERT_NONE)
 
+    async def do_nothing(_connection):
+        await trio.lowlevel.checkpoint()
+
     async def is_requested(target):
-        _, has_request = await inspect_handshake(target, NAME, version, lambda _: trio.lowlevel.checkpoint())
+        _, has_request = await inspect_handshake(target, NAME, version, do_nothing)
         return has_request
 
     assert await map_concurrently(is_requested, [other, asking, other, asking]) == [False, True, False, True]
