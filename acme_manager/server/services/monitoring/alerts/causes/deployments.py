@@ -15,6 +15,7 @@ from acme_manager.domain.endpoints.endpoint import HTTPS_PORT, AutomaticEndpoint
 from acme_manager.domain.endpoints.state import EndpointProblemCode
 from acme_manager.domain.endpoints.status import EndpointStatus, build_endpoint_alert_key
 from acme_manager.domain.health.condition import ConditionCode
+from acme_manager.domain.health.condition_rules import URGENT_REPLACEMENT_CODES
 from acme_manager.domain.hosts.facts import ManualStep, ManualStepCode, ServiceFaultCode
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 from acme_manager.domain.orders.validation_advice import Http01Fault
@@ -140,8 +141,18 @@ class DeploymentCauses:
 
     def find_lost_route_cause(self, owner: str, facts: PredictedFailure) -> str:
         """Return the reverted edits that have removed the challenge route of all names that fail a renewal test."""
-        causes = {self._unadded_names.get((owner, name), "") for name in facts.failure.names}
-        is_explained = facts.failure.runbook_key in _LOST_ROUTE_FAULTS and causes.issubset(self._reverts.values())
+        return self._find_revert(owner, facts.failure.runbook_key, facts.failure.names)
+
+    def find_failed_order_cause(self, case: CertificateCase) -> str:
+        """Return the reverted edits that have removed the challenge route of all names that the CA has rejected."""
+        diagnosis = case.condition.diagnosis
+        if diagnosis is None or case.condition.code in URGENT_REPLACEMENT_CODES:
+            return ""
+        return self._find_revert(case.id.owner, diagnosis.runbook_key, diagnosis.names)
+
+    def _find_revert(self, owner: str, runbook_key: str, names: Iterable[str]) -> str:
+        causes = {self._unadded_names.get((owner, name), "") for name in names}
+        is_explained = runbook_key in _LOST_ROUTE_FAULTS and causes.issubset(self._reverts.values())
         return min(causes, default="") if is_explained else ""
 
     def _find_stopped_service(self, certificate_key: str, host_name: str) -> str:

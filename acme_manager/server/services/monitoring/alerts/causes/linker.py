@@ -69,7 +69,7 @@ def _find_cause(
         case HostFault():
             cause = deployments.find_host_cause(facts)
         case CertificateCase():
-            cause = orders.find_cause(facts)
+            cause = orders.find_cause(facts) or deployments.find_failed_order_cause(facts)
         case EndpointStatus():
             cause = deployments.find_endpoint_cause(problem.code, facts)
         case CutOffRelay():
