@@ -127,7 +127,7 @@ def build_host_services(  # noqa: PLR0913 one parameter for each dependency
     return HostServices(
         reports=reports,
         changes=changes,
-        automatic_changes=AutomaticChangeAudit(changes=changes, audit=core.audit, clock=deps.clock),
+        automatic_changes=AutomaticChangeAudit(changes=changes, reports=reports, audit=core.audit, clock=deps.clock),
         renames=renames,
         identify_versions=partial(identify_reported_versions, deps.state, core.orders.store),
         enrollment=enrollment,

@@ -19,6 +19,7 @@ from acme_manager.domain.refs import ObjectKind
 from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.server.services.audit.log import AuditLog
 from acme_manager.server.services.hosts.reports.changes import HostChanges
+from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
 
 _REQUESTED_KINDS = frozenset({AutomaticChangeKind.ORDER, AutomaticChangeKind.UPDATE})  # audited as `host.sync`
 _MAX_REPORT_DELAY = timedelta(hours=1)
@@ -35,6 +36,7 @@ class AutomaticChangeAudit:
     """
 
     changes: HostChanges
+    reports: HostReportRegistry
     audit: AuditLog
     clock: Clock
 
@@ -50,7 +52,7 @@ class AutomaticChangeAudit:
 
     def _list_new_changes(self, sender: Token, status: AutomaticSyncReport) -> list[AutomaticChange]:
         changes = [change for change in status.changes if change.kind not in _REQUESTED_KINDS]
-        rows = self.changes.reports.list_reports_sent_with_token(sender.id)  # a renamed host has two rows
+        rows = self.reports.list_reports_sent_with_token(sender.id)  # a renamed host has two rows
         earlier_statuses = [row.report.automatic_sync for row in rows if row.report.automatic_sync]
         if earlier_statuses:
             known_ids = {change.id for earlier in earlier_statuses for change in earlier.changes}
