@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from contextlib import nullcontext, redirect_stdout
 from functools import partial
 from pathlib import Path
@@ -31,7 +31,6 @@ from acme_manager.common.cli.commands import ParsedCommandLine, parse_command_li
 from acme_manager.common.cli.goflags import exit_with_usage_error, parse_flags_or_exit, split_arguments_and_flags
 from acme_manager.common.cli.prompts import run_and_print_errors
 from acme_manager.common.errors import Conflict
-from acme_manager.common.util.clock import SystemClock
 from acme_manager.domain.certificates.names import normalize_name
 
 _SHARED_FLAGS = ("yes", "dry-run", "json")
@@ -84,22 +83,14 @@ def _run_command(flags: SyncFlags, options: SyncOptions) -> int:
         redirect_stdout(sys.stderr) if flags.json else nullcontext(),
     ):
         host = HostEnroller.for_enrolled_host(places)
-        if flags.automatic or flags.no_automatic or flags.automatic_run:
-            from acme_manager.agent.cli.sync_automatic import run_automatic_command  # other syncs start faster
+        if flags.automatic or flags.no_automatic or flags.automatic_run or places.has_automatic_sync:
+            from acme_manager.agent.cli.sync_automatic import run_automatic_command  # other hosts start faster
 
-            result = run_automatic_command(host, flags, unlock)
+            result = run_automatic_command(host, flags, options, unlock)
         else:
             result = sync_host(host, flags, unlock, options, partial(HostSync, host, options))
-            if not flags.dry_run:
-                _record_manual_sync(places, result.finished_names)
+        if not flags.dry_run:
+            forget_undone_names(places, result.finished_names)
     if flags.json:
         print(json.dumps(convert_to_json(result), indent=2))
     return 0 if result.is_complete else EXIT_NOT_SERVED
-
-
-def _record_manual_sync(places: AgentInstallation, finished_names: Collection[str]) -> None:
-    forget_undone_names(places, finished_names)
-    if places.has_automatic_sync:
-        from acme_manager.agent.automatic_sync.state import record_manual_sync  # other hosts start faster
-
-        record_manual_sync(places.get_certificate_dir(), finished_names, SystemClock().now().timestamp())

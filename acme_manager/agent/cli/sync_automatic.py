@@ -1,4 +1,4 @@
-"""The switch and the runs of automatic sync: `sync --automatic`, `--no-automatic` and `--automatic-run`."""
+"""`sync` on a host with automatic sync, and the flags `--automatic`, `--no-automatic` and `--automatic-run`."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from functools import partial
 import attrs
 
 from acme_manager.agent.automatic_sync.settings import AutomaticSyncSettings, load_settings
+from acme_manager.agent.automatic_sync.state import record_manual_sync
 from acme_manager.agent.cli.setup_dialogue import NOTHING_CHANGED, print_lines
 from acme_manager.agent.cli.sync_flags import SyncFlags
 from acme_manager.agent.cli.sync_output import describe_notices
@@ -15,13 +16,15 @@ from acme_manager.agent.setup.apply.model import Unlock
 from acme_manager.agent.setup.automatic.runner import AutomaticRun
 from acme_manager.agent.setup.automatic.switch import describe_automatic_sync, turn_off, turn_on
 from acme_manager.agent.setup.enrollment.enroller import HostEnroller
-from acme_manager.agent.setup.sync.runner import SyncResult
+from acme_manager.agent.setup.sync.model import SyncOptions
+from acme_manager.agent.setup.sync.runner import HostSync, SyncResult
+from acme_manager.common.util.clock import SystemClock
 from acme_manager.domain.hosts.automatic_sync import AUTOMATIC_SYNC_COMMAND
 from acme_manager.domain.hosts.sites import SYNC_COMMAND
 
 
-def run_automatic_command(host: HostEnroller, flags: SyncFlags, unlock: Unlock) -> SyncResult:
-    """Run one of the three commands, while holding the journal's lock. Raises AcmeManagerError and OSError."""
+def run_automatic_command(host: HostEnroller, flags: SyncFlags, options: SyncOptions, unlock: Unlock) -> SyncResult:
+    """Run the command that the flags select, while holding the journal's lock. Raises AcmeManagerError and OSError."""
     if flags.no_automatic:
         return _turn_off(host, is_dry_run=flags.dry_run)
     if flags.automatic:
@@ -30,7 +33,24 @@ def run_automatic_command(host: HostEnroller, flags: SyncFlags, unlock: Unlock) 
     if settings is None:
         print(f"Automatic sync is off. To turn it on, run `{AUTOMATIC_SYNC_COMMAND}`.")
         return SyncResult()
-    return _run(host, settings, flags, unlock)
+    if flags.automatic_run:
+        return _run(host, settings, flags, unlock)
+    return _sync_manually(host, settings, flags, options, unlock)
+
+
+def _sync_manually(
+    host: HostEnroller, settings: AutomaticSyncSettings, flags: SyncFlags, options: SyncOptions, unlock: Unlock
+) -> SyncResult:
+    """Run a person's `sync` with the remembered flags, so that advice to run `sync` never edits a template's site."""
+    options = attrs.evolve(
+        options,
+        keeps_site_files=options.keeps_site_files or settings.files_only,
+        redirects_to_https=options.redirects_to_https and not settings.no_redirect,
+    )
+    result = sync_host(host, flags, unlock, options, partial(HostSync, host, options))
+    if not flags.dry_run:
+        record_manual_sync(host.places.get_certificate_dir(), result.finished_names, SystemClock().now().timestamp())
+    return result
 
 
 def _turn_on(host: HostEnroller, flags: SyncFlags, unlock: Unlock) -> SyncResult:

@@ -116,6 +116,7 @@ def test_files_only_edits_no_site_and_prints_the_lines_for_its_template(host, mo
     assert f"  ssl_certificate {link};" in host.output
     link.unlink()
     host.run()
+    host.run_sync("--yes")  # as an alert advises
     assert (link.exists(), "ssl_certificate" in host.read_site("template.test")) == (True, False)
 
 
