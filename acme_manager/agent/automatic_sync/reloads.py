@@ -34,6 +34,7 @@ from acme_manager.agent.web_config.model import WebConfigUnreadable
 from acme_manager.agent.web_config.nginx import walk_configuration
 from acme_manager.common.util.clock import SystemClock
 
+_CLOCK_SAMPLES = 3
 _PROCESS_CLOCK_TICK_SECONDS = 0.01  # the kernel rounds a process's start time down
 
 
@@ -130,7 +131,7 @@ class _RunningServer:
 
     def compare(self, last: WebServerReload | None, unix_now: float) -> WebServerReload:
         """Return the reload, with the time since which the files differ from what was loaded."""
-        generation, reload_time = self._identify_reload(unix_now)
+        generation, reload_time = self._identify_reload()
         if last and last.generation == generation:
             loaded_digest = last.loaded_digest
         elif not _has_edit_since(self._texts, self._folders, reload_time):
@@ -152,7 +153,7 @@ class _RunningServer:
         main_process = find_main_process(self._listener)
         return [main_process[0] / "task" / main_process[0].name / "children"] if main_process else []
 
-    def _identify_reload(self, unix_now: float) -> tuple[str, float]:
+    def _identify_reload(self) -> tuple[str, float]:
         """Return the generation and the Unix time of the last reload.
 
         Apache replaces its workers also without a reload, but writes its PID file only at a reload. For nginx and
@@ -163,8 +164,13 @@ class _RunningServer:
                 status = self._pid_file.stat()
                 return str(status.st_mtime_ns), status.st_mtime
         start_ticks, pid = get_oldest_worker(self._listener)
+        start_time = min(self._estimate_start_time() for _ in range(_CLOCK_SAMPLES))
+        return f"{pid}@{start_ticks}", start_time + _PROCESS_CLOCK_TICK_SECONDS
+
+    def _estimate_start_time(self) -> float:
+        """Return the oldest worker's start as a Unix time. A pause between the two clocks makes the result too late."""
         age_seconds = measure_seconds_since_reload(self._listener)
-        return f"{pid}@{start_ticks}", unix_now - age_seconds + _PROCESS_CLOCK_TICK_SECONDS
+        return SystemClock().now().timestamp() - age_seconds
 
 
 def _get_web_server_name(program: str) -> str:
