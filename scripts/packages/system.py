@@ -112,7 +112,8 @@ def boot_container(root: Path, *more: str, via: Sequence[str] = ()) -> Iterator[
         system = DebianContainer(root, _wait_for_init_pid(process))
         system.run("until systemctl is-system-running --wait | grep -E 'running|degraded'; do sleep 0.2; done")
         yield system
-        system.run("systemctl start --no-block poweroff.target")  # `systemctl poweroff` would first start logind
+        # Like `systemctl poweroff`, which would first start logind. A later start of a service can't cancel the job.
+        system.run("systemctl start --no-block --job-mode=replace-irreversibly poweroff.target")
         process.wait(_BOOT_TIMEOUT_SECONDS)
     finally:
         _stop_container(process)
