@@ -30,6 +30,7 @@ _BENCHES = {
     "agent": "the agent, next to the libraries that it is built on",
     "agents": "time until hosts serve renewed certificates",
     "sync": "acme-manager-client sync on hosts with many sites, next to certbot; needs root",
+    "automatic-sync": "time until a new site is served, next to Caddy, and an idle host's CPU time; needs root",
     "access-review": "access reviews with 400 days of audit entries",
     "hosts": "pages, alerts and metrics with 10,000 hosts, next to 100 hosts",
     "renewal-tests": "CPU time of the daily renewal tests of 10,000 certificates; needs root",
@@ -56,6 +57,7 @@ _PUBLISHED = (
     "agent",
     "agents",
     "sync",
+    "automatic-sync",
     "connections",
     "endpoints",
     "renewal-tests",
@@ -80,20 +82,22 @@ _COMPARING_BENCHES = (
 )
 _CERTBOT_PLUGIN = "/usr/lib/python3/dist-packages/certbot_dns_rfc2136"
 _CA = ("idle", "issue", "api", "failover", "fleet", "agent", "agents", "connections", "acme-server", "cli", "endpoints")
+_LAB = ("sync", "automatic-sync", "renewal-tests")
 _PROGRAMS = {  # the package of each program, and the benchmarks and contenders that run it
     "setpriv": ("util-linux", tuple(_BENCHES)),
-    "pebble": ("pebble", (*_CA, "start", "sync", "renewal-tests")),
-    "named": ("bind9", (*_CA, "start", "plugins", "sync", "renewal-tests")),
+    "pebble": ("pebble", (*_CA, "start", *_LAB)),
+    "named": ("bind9", (*_CA, "start", "plugins", *_LAB)),
     "lego": ("lego", ("lego", "plugins")),
-    "certbot": ("certbot", ("certbot", "sync")),
+    "certbot": ("certbot", ("certbot", "sync", "automatic-sync")),
+    "caddy": ("caddy", ("automatic-sync",)),
     "/usr/lib/python3/dist-packages/certbot_nginx": ("python3-certbot-nginx", ("sync",)),
     "/usr/lib/python3/dist-packages/certbot_apache": ("python3-certbot-apache", ("sync",)),
-    "nginx": ("nginx-light", ("sync", "renewal-tests")),
-    "systemd-nspawn": ("systemd-container", ("sync", "renewal-tests")),
+    "nginx": ("nginx-light", _LAB),
+    "systemd-nspawn": ("systemd-container", _LAB),
     _CERTBOT_PLUGIN: ("python3-certbot-dns-rfc2136", ("certbot",)),
-    "curl": ("curl", ("connections", "sync", "renewal-tests")),
+    "curl": ("curl", ("connections", *_LAB)),
     "wrk": ("wrk", ("api",)),
-    "ip": ("iproute2", ("sites", "sync", "renewal-tests")),
+    "ip": ("iproute2", ("sites", *_LAB)),
     "chromium-headless-shell": ("chromium-headless-shell", ("ui",)),
 }
 
@@ -116,7 +120,7 @@ def main(arguments: list[str]) -> int:
     )
     parser.add_argument("--certificates", type=_count, help=sizes)
     parser.add_argument("--agents", type=_count, default=50, help="agents: how many, each with a certificate")
-    parser.add_argument("--sites", type=_count, default=100, help="sync: how many the host has (100)")
+    parser.add_argument("--sites", type=_count, default=100, help="sync, automatic-sync: how many the host has (100)")
     parser.add_argument("--host", action="append", choices=_SYNC_HOSTS, help="sync: only these; may be repeated")
     parser.add_argument("--followers", type=_count, help="agents: also measure this many long polls on one node")
     parser.add_argument("--connections", type=_count, default=10_000, help="connections: how many agents")
@@ -128,7 +132,8 @@ def main(arguments: list[str]) -> int:
     parser.add_argument("--seconds", type=int, default=10, help="api: how long each load lasts; ring: the rest; busy")
     comparing = ", ".join(_COMPARING_BENCHES)
     parser.add_argument("--beside", metavar="COMMIT", help=f"{comparing}: also measure this commit, in the same run")
-    parser.add_argument("--idle", type=int, help="seconds to measure at rest (agent: 60, idle: 490); 0 for none")
+    idle_help = "seconds to measure at rest (agent: 60, idle: 490, automatic-sync: extrapolated); 0 for none"
+    parser.add_argument("--idle", type=int, help=idle_help)
     parser.add_argument("--missing", action="store_true", help="only print which Debian packages are missing")
     args = parser.parse_args(arguments)
     selected = _GROUPS.get(args.what, (args.what,))

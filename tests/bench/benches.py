@@ -20,6 +20,7 @@ from tests.bench.admin_cli import bench_cli
 from tests.bench.agent import bench_agent
 from tests.bench.agents import bench_agents
 from tests.bench.api import bench_api
+from tests.bench.automatic_sync import bench_automatic_sync
 from tests.bench.catalogue import bench_catalogue
 from tests.bench.connections import bench_connections
 from tests.bench.contenders import select_contenders
@@ -94,6 +95,7 @@ def _run_benches(names: Sequence[str], given: Namespace, sources: Sequence[Sourc
         "agent": partial(bench_agent, rounds, 60 if given.idle is None else given.idle, sources),
         "agents": partial(bench_agents, given.agents, 10, given.followers, sources),
         "sync": partial(bench_sync, given.host, given.sites, given.certificates or 1000, rounds),
+        "automatic-sync": partial(bench_automatic_sync, given.sites, rounds, given.idle),
         "access-review": partial(bench_access_review, given.entries, given.segment_entries, rounds, sources),
         "idle": partial(bench_idle, TWO_QUIET_PERIODS_SECONDS if given.idle is None else given.idle, sources),
         "hosts": partial(bench_hosts, given.rounds or 9),
