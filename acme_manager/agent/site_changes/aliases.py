@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 from acme_manager.agent.site_changes.grouping import BlockGroup
 from acme_manager.agent.site_changes.model import SiteBlock
@@ -42,11 +42,16 @@ def only_redirects(block: SiteBlock) -> bool:
     """Return True if a block for port 80 sends the visitors of all its names to HTTPS, and has no pages of its own."""
     if block.directive is None:
         return False
-    directives = _list_content_directives(block.directive)
-    if block.redirects_to_https and _CONDITIONS.isdisjoint(directive.name for directive in directives):
+    return is_redirect_without_pages(block.directive, block.names, redirects_to_https=block.redirects_to_https)
+
+
+def is_redirect_without_pages(block: Directive, names: Collection[str], *, redirects_to_https: bool) -> bool:
+    """Return True if a block's own directives do nothing but redirect to HTTPS. The agent's redirect doesn't count."""
+    directives = _list_content_directives(block)
+    if redirects_to_https and _CONDITIONS.isdisjoint(directive.name for directive in directives):
         return True
     has_only_rules = all(_REDIRECT_RULE.fullmatch(directive.name) for directive in directives)
-    return has_only_rules and has_redirect_to_https(walk_directives(directives), block.names)
+    return has_only_rules and has_redirect_to_https(walk_directives(directives), names)
 
 
 def _can_take_name(block: SiteBlock) -> bool:

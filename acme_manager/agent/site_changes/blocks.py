@@ -62,7 +62,7 @@ def list_site_blocks(
             directive=site.block,
         )
         blocks.append((site.block, block))
-    for directive, plain_names in sites.plain:
+    for position, (directive, plain_names) in enumerate(sites.plain):
         http_hosts = _list_http_hosts(directive)
         block = SiteBlock(
             source=source,
@@ -70,6 +70,7 @@ def list_site_blocks(
             names=plain_names,
             http_hosts=http_hosts,
             certificates=_apply_mod_md([], plain_names, sites, main_file),
+            plain_position=position,
             redirects_to_https=is_redirect(directive, plain_names),
             is_editable=bool(http_hosts),
             directive=directive,

@@ -69,6 +69,7 @@ class SiteBlock(msgspec.Struct, frozen=True, kw_only=True, eq=False):
     is_catch_all: bool = False  # has content for names that the block does not list
     is_default: bool = False  # declared as the site for unknown names
     is_https_fallback: bool = False  # gets the unknown names on port 443, as the declared or else the first site
+    plain_position: int = 0  # among the blocks without TLS, in the order in which the web server loads them
     redirects_to_https: bool = False
     is_editable: bool = True
     is_generated: bool = False  # a comment says that another program overwrites the file

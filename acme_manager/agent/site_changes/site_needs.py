@@ -10,6 +10,7 @@ import attrs
 from msgspec.structs import replace
 
 from acme_manager.agent.site_changes.aliases import find_tls_partners, only_redirects
+from acme_manager.agent.site_changes.blocks import APACHE
 from acme_manager.agent.site_changes.grouping import BlockGroup
 from acme_manager.agent.site_changes.model import (
     CertificateFile,
@@ -22,6 +23,7 @@ from acme_manager.agent.site_changes.model import (
     TlsAlias,
 )
 from acme_manager.agent.site_changes.names import select_site_names
+from acme_manager.agent.site_changes.pattern_sites import list_patterns, matches_pattern, overrides_pattern_site
 from acme_manager.domain.certificates.wildcards import get_covering_wildcard, is_name_covered
 from acme_manager.domain.hosts.sites import SiteStatus
 
@@ -54,8 +56,9 @@ class SiteExaminer:
                 self._by_name[name].append(certificate)
         self._tls_blocks_by_name = defaultdict[str, list[SiteBlock]](list)
         self._caught_names = set[str]()
+        self._pattern_blocks = [block for block in host.blocks if list_patterns(block.names)]
         self._blocks_for_unlisted_names = [
-            block for block in host.blocks if block.has_tls and (block.is_https_fallback or _list_patterns(block))
+            block for block in host.blocks if block.has_tls and (block.is_https_fallback or list_patterns(block.names))
         ]
         for block in host.blocks:
             if block.has_tls and any(file.origin is not FileOrigin.PLACEHOLDER for file in block.certificates):
@@ -153,16 +156,31 @@ class SiteExaminer:
         blocks = group.blocks_by_name[name]
         tls_blocks = [block for block in blocks if block.has_tls and (replaces_own or not _has_own_certificate(block))]
         if tls_blocks:
-            return all(
-                any(file.identity and is_name_covered(file.names, name) for file in block.certificates)
-                for block in tls_blocks
-            )
-        if any(_can_get_tls(group, block) for block in blocks):
-            return name in self._caught_names
+            return all(_has_managed_certificate(block, name) for block in tls_blocks)
+        plain_blocks = [block for block in blocks if _can_get_tls(group, block)]
+        if plain_blocks:
+            return self._is_served_by_other_site(plain_blocks, name)
         candidates = (*self._by_name.get(name, ()), *self._by_name.get(get_covering_wildcard(name), ()))
         return any(
             certificate.identity in self._served_identities and is_name_covered(certificate.names, name)
             for certificate in candidates
+        )
+
+    def _is_served_by_other_site(self, plain_blocks: Sequence[SiteBlock], name: str) -> bool:
+        """Return True if a catch-all or a pattern's site has a managed certificate for a name, and keeps that name."""
+        matching = [
+            block
+            for block in self._pattern_blocks
+            if block.source == plain_blocks[0].source
+            and any(matches_pattern(pattern, name) for pattern in list_patterns(block.names))
+        ]
+        tls_directives = [block.directive for block in matching if block.directive and block.has_tls]
+        http_directives = [block.directive for block in matching if block.directive and block.http_hosts]
+        is_hidden = all(_is_hidden(block, matching) for block in plain_blocks)
+        if not is_hidden and overrides_pattern_site(name, tls_directives, http_directives):
+            return False
+        return name in self._caught_names or any(
+            block.directive and _has_managed_certificate(block, name) for block in matching
         )
 
     def _lacks_tls_block(self, group: BlockGroup, name: str) -> bool:
@@ -178,7 +196,7 @@ class SiteExaminer:
             block
             for block in self._blocks_for_unlisted_names
             if block.source == group.blocks_by_name[name][0].source
-            and (block.is_https_fallback or any(_may_match(pattern, name) for pattern in _list_patterns(block)))
+            and (block.is_https_fallback or any(_may_match(pattern, name) for pattern in list_patterns(block.names)))
         ]
 
     def _find_alias(
@@ -200,9 +218,9 @@ class SiteExaminer:
         if not has_content and any(self._had(other, name) for other in self._by_name.get(name, ())):
             return None  # a shared redirect may have outlived the name's own site
         for block in self._list_answering_blocks(group, name):
-            if any(fnmatchcase(name, pattern) for pattern in _list_patterns(block)):
+            if any(fnmatchcase(name, pattern) for pattern in list_patterns(block.names)):
                 return None
-            is_other_site = has_content and not (block in partners or block.is_catch_all or _list_patterns(block))
+            is_other_site = has_content and not (block in partners or block.is_catch_all or list_patterns(block.names))
             if _may_cover(block.certificates, name) and not is_other_site:
                 return None  # the name works
         return TlsAlias(
@@ -261,12 +279,19 @@ def _may_cover(files: Sequence[CertificateFile], name: str) -> bool:
     return any(is_name_covered(file.names, name) or file.origin is FileOrigin.UNKNOWN for file in files)
 
 
-def _list_patterns(block: SiteBlock) -> Sequence[str]:
-    return [name for name in block.names if not set(name).isdisjoint("*?~")]
+def _is_hidden(block: SiteBlock, matching: Sequence[SiteBlock]) -> bool:
+    """Return True if earlier blocks with a matching pattern get a block's requests on port 80, as in Apache."""
+    earlier = (other for other in matching if not other.has_tls and other.plain_position < block.plain_position)
+    hosts = {host for other in earlier for host in other.http_hosts}
+    return block.source.web_server == APACHE and hosts.issuperset(block.http_hosts)
 
 
 def _may_match(pattern: str, name: str) -> bool:
     return pattern.startswith("~") or fnmatchcase(name, pattern)
+
+
+def _has_managed_certificate(block: SiteBlock, name: str) -> bool:
+    return any(file.identity and is_name_covered(file.names, name) for file in block.certificates)
 
 
 def _has_own_certificate(block: SiteBlock) -> bool:

@@ -25,6 +25,7 @@ from acme_manager.agent.web_config.model import (
     split_host_and_port,
 )
 
+NAMED_GROUP = re.compile(r"\(\?p?<\w+>")
 _DEFAULT_PORT = 80
 _MAX_CACHED_FILES = 4096
 _REFERENCE_DIRECTIVES = frozenset({"include", "ssl_dhparam"})
@@ -239,6 +240,11 @@ def parse_listen_directives(server: Directive) -> Iterator[tuple[tuple[str, int]
             case ["listen", address, *options] if "quic" not in options:
                 host, port = split_host_and_port(address, _DEFAULT_PORT)
                 yield (ANY_IPV4_ADDRESS if host in {"", ANY_ADDRESS} else host, port), {*options, *implied_options}
+
+
+def matches_expression(expression: str, name: str) -> bool:
+    """Return True if a `server_name` that starts with `~` matches a name. Raises re.error."""
+    return bool(name and re.search(NAMED_GROUP.sub("(", expression.removeprefix("~")), name))
 
 
 def list_server_names(server: Directive) -> Iterator[str]:

@@ -64,7 +64,7 @@ def is_catch_all(block: Directive) -> bool:
     """Return True if a site has content for names that the site does not list. That includes any `bind` of HAProxy."""
     words = (word for directive in _NAME_DIRECTIVES for word in list_arguments(block.children, directive))
     names = {word.lower().partition(":")[0] for word in words}
-    return ("_" in names or names <= {"", "localhost"}) and not _is_nginx_dead_end(block)
+    return ("_" in names or names <= {"", "localhost"}) and not is_nginx_dead_end(block)
 
 
 def list_content_sources(block: Directive) -> frozenset[str]:
@@ -79,7 +79,7 @@ def list_content_sources(block: Directive) -> frozenset[str]:
     return frozenset(sources)
 
 
-def _is_nginx_dead_end(server: Directive) -> bool:
+def is_nginx_dead_end(server: Directive) -> bool:
     """Return True if a `server` block rejects every request, as with `return 444`."""
     if "on" in list_arguments(server.children, "ssl_reject_handshake"):
         return True

@@ -75,6 +75,20 @@ class Layout:
         text += self._format_block(self._choose_hosts(), 80, [name], self._rng.choice([content, [redirect]]))
         return self._register(Site(label=label, names=[name], path=path), text)
 
+    def add_wildcard_site(self) -> Site:
+        """Add a site on port 80 that also has all names below its own name."""
+        label, name, path = self._name_site()
+        names = [name, f"*.{name}"]
+        text = self._format_block([_ANY_IPV4], 80, names, self._write_content(label, may_loop=False))
+        return self._register(Site(label=label, names=[name, f"any.{name}"], path=path), text)
+
+    def add_site_below(self, parent: Site) -> Site:
+        """Add a site on port 80 that overrides a site's wildcard. For Apache, its file has to be loaded first."""
+        label, _, _ = self._name_site()
+        names = [f"{label}.{parent.names[0]}"]
+        text = self._format_block([_ANY_IPV4], 80, names, self._write_content(label, may_loop=False))
+        return self._register(Site(label=label, names=names, path=parent.path.with_stem(f"1-{label}")), text)
+
     def add_alias(self, site: Site, text: str) -> tuple[Site, str]:
         """Return a site and the present text of its file with one more name, which only the block for port 80 gets."""
         alias = f"alias.{site.names[0]}"

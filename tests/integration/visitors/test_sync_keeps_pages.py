@@ -97,10 +97,39 @@ class Trial:
         await self._host.run(build_stop_script("/run/web.pid"))
         await remove_hosts(self._server)
 
-    async def _enroll(self) -> None:
+    async def run_with_site_below_wildcard(self) -> None:
+        """Add a site that overrides the wildcard of a site with TLS, and undo the sync that follows."""
+        find_program(self._web_server.program)
+        await self._reset_host()
+        parent = self._layout.add_wildcard_site()
+        await self._publish()
+        await issue_new_certificate(self._server, self._name, [parent.names[0], f"*.{parent.names[0]}"], exists=False)
+        await self._run(await create_install_command(self._server, self._name))
+        site = self._layout.add_site_below(parent)
+        before = await self._publish()
+        visit = Visit(f"https://{site.names[0]}/", (IPV4,))
+        assert before[visit].page.startswith(f"{parent.label}:")
+        assert "repaired" in await self._run(SYNC)
+        expected = {
+            other: result._replace(page=result.page.replace(parent.label, site.label))
+            if urlsplit(other.url).hostname in site.names
+            else result
+            for other, result in before.items()
+        }
+        await self._expect(partial(find_lost_pages, expected))
+        assert "repaired" not in await self._run(SYNC)
+        await self._run("acme-manager-client setup --undo --yes")
+        await self._expect(partial(find_changed_visits, before, [*site.names, *parent.names]))
+        await self._host.run(build_stop_script("/run/web.pid"))
+        await remove_hosts(self._server)
+
+    async def _reset_host(self) -> None:
         await self._host.forget_agent(self._name)
         folder = self._web_server.main_file.parent
         await self._run(f"rm -rf {folder}/sites {folder}/acme-manager; echo 'hosts: files' >/etc/nsswitch.conf")
+
+    async def _enroll(self) -> None:
+        await self._reset_host()
         for _ in range(self._rng.randrange(3)):
             self._layout.add_tls_site()
         site = self._layout.add_plain_site(is_simple=True)
@@ -225,3 +254,10 @@ async def test_visitors_keep_every_page_and_a_disabled_site_is_gone(tmp_path: Pa
 
 async def test_name_that_is_added_only_on_port_80_gets_its_site_on_https(tmp_path: Path) -> None:
     await run_trials(tmp_path, range(2), Trial.run_with_aliases)
+
+
+@pytest.mark.parametrize(
+    "seeds", [range(1), pytest.param(range(1, 2), marks=pytest.mark.long)], ids=["nginx", "apache"]
+)
+async def test_site_below_a_wildcard_site_gets_its_own_pages_on_https(tmp_path: Path, seeds: range) -> None:
+    await run_trials(tmp_path, seeds, Trial.run_with_site_below_wildcard)

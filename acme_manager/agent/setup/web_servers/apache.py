@@ -14,7 +14,7 @@ from typing import TypeVar
 import msgspec
 
 from acme_manager.agent.setup.web_servers.aliases import AliasPlanner
-from acme_manager.agent.setup.web_servers.apache_placement import CopyPlacer
+from acme_manager.agent.setup.web_servers.apache_placement import CopyPlacer, list_replaced_defaults
 from acme_manager.agent.setup.web_servers.change import (
     Replacement,
     WebServerConfigChange,
@@ -237,6 +237,12 @@ def _plan_edits(files: ConfigFiles, new: NewCertificate) -> WebServerConfigChang
         text = files.read_text(site.block.path)
         replacements[site.block.path] += context.redirect_files.plan_include_line(text, site.block, redirect)
     redirect_edits = context.redirect_files.plan_file_edits(redirects.values())
+    warnings += (
+        f"Warning: the HTTPS site for {edit.site_names[0]} must precede the wildcard in {default.block.path}, and so "
+        "becomes the default site of port 443, which answers for the names that no site has."
+        for edit in edits
+        for default in list_replaced_defaults(sites, edit, new)
+    )
     if "rewrite" in modules:
         warnings.append(REWRITE_MODULE_WARNING.format(purpose="the redirect to HTTPS"))
     return msgspec.structs.replace(
@@ -421,7 +427,7 @@ class _VirtualHostEditor(msgspec.Struct, frozen=True):
         elif edit.site_names != site.names:
             yield block.path, Replacement(block.body_start, body_end, self._set_names(body, block, edit.site_names))
         new_body = self._set_names(new_body, block, names)  # also drops a port, which Apache would use in redirects
-        placer = CopyPlacer(self.files, self.global_directives, self.sites, self._list_references)
+        placer = CopyPlacer(self.files, self.global_directives, self.sites, self._list_references, self.new)
         yield placer.place(f"{start_tag}{new_body}{tag_indentation}</VirtualHost>\n", edit, names)
 
     def _format_file_lines(self, edit: SiteEdit) -> str:

@@ -10,6 +10,7 @@ from pathlib import Path
 import attrs
 
 from acme_manager.agent.setup.web_servers.change import Replacement, WebServerRefused
+from acme_manager.agent.setup.web_servers.key_types import NewCertificate
 from acme_manager.agent.setup.web_servers.sites import EditableSite, SiteEdit, group_by_address
 from acme_manager.agent.web_config.apache import is_name_pattern, parse_apache_config
 from acme_manager.agent.web_config.files import ConfigFiles
@@ -32,6 +33,25 @@ def is_copy_of_disabled_site(files: ConfigFiles, path: Path) -> bool:
     )
 
 
+def list_replaced_defaults(
+    sites: Sequence[EditableSite], edit: SiteEdit, new: NewCertificate
+) -> Sequence[EditableSite]:
+    """Return the default sites of port 443 that the copy of a site on port 80 has to precede, and safely can.
+
+    Such a site has a wildcard that would hide the copy. It also has the copy's certificate and lists all names of that
+    certificate, so only the clients that already get a hostname mismatch reach another site afterwards.
+    """
+    addresses = {(host, HTTPS_PORT) for host in edit.https_hosts}
+    defaults = (group[0] for address, group in group_by_address(sites).items() if address in addresses)
+    return [
+        site
+        for site in dict.fromkeys(defaults)
+        if _hides_any_name(site.names, edit.site_names)
+        and list(site.certificate_files) == [new.file]
+        and all(name in site.names or _hides_any_name(site.names, [name]) for name in new.names)
+    ]
+
+
 @attrs.frozen
 class CopyPlacer:
     """Places copies among the `sites` of a whole configuration, whose top level is `directives`."""
@@ -40,6 +60,7 @@ class CopyPlacer:
     directives: Sequence[Directive]
     sites: Sequence[EditableSite]
     list_references: Callable[[], Iterable[FileReference]]
+    new: NewCertificate
 
     def place(self, copy: str, edit: SiteEdit, names: Sequence[str]) -> tuple[Path, Replacement]:
         """Return the insertion of a copy with these names, and its file. Raises WebServerRefused.
@@ -52,6 +73,8 @@ class CopyPlacer:
         addresses = {*source.tls_addresses, *((host, HTTPS_PORT) for host in edit.https_hosts)}
         neighbors = [site for site in self.sites if not addresses.isdisjoint(site.tls_addresses)]
         defaults = [group[0] for address, group in group_by_address(neighbors).items() if address in addresses]
+        replaced_defaults = list_replaced_defaults(neighbors, edit, self.new)
+        defaults = [site for site in defaults if site not in replaced_defaults]
         predecessors = [site for site in neighbors if site in defaults or _hides_any_name(names, site.names)]
         in_same_file = [site for site in predecessors if site.block.path == path and not site.obstacle]
         anchor = max([source, *in_same_file], key=self.sites.index)

@@ -16,6 +16,7 @@ from acme_manager.agent.setup.web_servers.sites import (
     find_default_site,
     group_by_address,
 )
+from acme_manager.agent.site_changes.pattern_sites import list_patterns, overrides_pattern_site
 from acme_manager.agent.web_config.model import ANY_ADDRESS, HTTPS_PORT
 from acme_manager.agent.web_config.site_roles import has_fixed_http_scheme, list_content_sources
 from acme_manager.domain.certificates.names import normalize_name
@@ -43,6 +44,9 @@ class NamePlanner:
         self._http_hosts = {host for host, _ in http_groups}
         self._tls_names = {name for site in sites if site.tls_addresses for name in site.names}
         self._http_names = {name for site in sites if site.http_addresses for name in site.names}
+        pattern_sites = [site for site in sites if list_patterns(site.names)]
+        self._tls_pattern_blocks = [site.block for site in pattern_sites if site.tls_addresses]
+        self._http_pattern_blocks = [site.block for site in pattern_sites if site.http_addresses]
 
     def plan(self) -> tuple[Sequence[SiteEdit], WebServerConfigChange]:
         """Return the pending edits in the order of the configuration, and the change without its file edits."""
@@ -104,6 +108,9 @@ class NamePlanner:
         """Return the sites that need the certificate for a name. Raises WebServerRefused."""
         if name in self._tls_names:
             return [site for site in self._sites if site.tls_addresses and name in (*site.names, site.inherited_name)]
+        overriding_sites = self._list_overriding_sites(name)
+        if overriding_sites:
+            return overriding_sites
         own_sites = [site for find_site in self._http_finders if (site := find_site(name))]
         content_sites = [site for site in own_sites if not site.redirects_to_https]
         matching = [site for find_site in self._tls_finders if (site := find_site(name))]
@@ -124,6 +131,16 @@ class NamePlanner:
         if serving or is_spare_apex or self._has_site_below(name):
             return serving
         return self._choose_default_sites(name, own_sites)
+
+    def _list_overriding_sites(self, name: str) -> Sequence[EditableSite]:
+        """Return the sites on port 80 that take a name from a pattern there, and so must take it on port 443 too."""
+        if name in self._tls_names:
+            return []
+        own_sites = (find_site(name) for find_site in self._http_finders)
+        content_sites = [site for site in own_sites if site and name in site.names and not site.redirects_to_https]
+        if content_sites and overrides_pattern_site(name, self._tls_pattern_blocks, self._http_pattern_blocks):
+            return content_sites
+        return []
 
     def _choose_default_sites(self, name: str, redirects: Sequence[EditableSite]) -> Sequence[EditableSite]:
         """Return the sites for a name that has no site with content. Raises WebServerRefused."""
@@ -249,7 +266,10 @@ class NamePlanner:
             is_caught = any(
                 default.is_catch_all and self._may_cover(default, name) for default in self._https_defaults.values()
             )
-            if is_caught or any(find_site(name) for find_site in self._tls_finders):
+            matching = [other for find_site in self._tls_finders if (other := find_site(name))]
+            if site in self._list_overriding_sites(name):  # such a name can lose only a valid certificate
+                matching = [other for other in matching if self._may_cover(other, name)]
+            if is_caught or matching:
                 raise WebServerRefused(
                     f"the site on port 80 in {site.block.path} also has the name {name}, which already has a TLS site"
                 )

@@ -52,7 +52,9 @@ from acme_manager.agent.web_config.model import (
     split_host_and_port,
 )
 from acme_manager.agent.web_config.nginx import (
+    NAMED_GROUP,
     list_server_names,
+    matches_expression,
     parse_listen_directives,
     parse_nginx_config,
     read_nginx_http_context,
@@ -83,7 +85,6 @@ _CODE_DIRECTIVES = {"load_module", "init_by_lua_file", "perl_modules"}
 _DEFAULT_SERVER_OPTIONS = {"default_server", "default"}
 _COPIED_LISTEN_OPTIONS = {"ssl", "http2", "quic", "proxy_protocol"}  # the others may appear only once per address
 _REST_OF_LINE = re.compile(r"[ \t]*(?:#[^\r\n]*)?(?=\r?\n)")
-_NAMED_GROUP = re.compile(r"\(\?p?<\w+>")
 
 
 def _locate_configuration() -> tuple[Path, Path]:
@@ -216,7 +217,7 @@ def index_sites(sites: Sequence[EditableSite]) -> SiteFinder:
 
 def _matches_expression(expression: str, name: str) -> bool:
     try:
-        return bool(name and re.search(_NAMED_GROUP.sub("(", expression.removeprefix("~")), name))
+        return matches_expression(expression, name)
     except re.error:
         raise WebServerRefused(f"the effect of the change on `server_name {expression}` can't be predicted") from None
 
@@ -409,7 +410,7 @@ class _BlockEditor(msgspec.Struct, frozen=True):
 
     def _copy_block(self, text: str) -> str:
         site = self.edit.site
-        if any(map(_NAMED_GROUP.search, site.names)):
+        if any(map(NAMED_GROUP.search, site.names)):
             raise WebServerRefused(
                 f"the `server` block in {site.block.path} can't be copied, because its `server_name` sets variables: "
                 f"add a block for {self.edit.copy_names[0]}"
