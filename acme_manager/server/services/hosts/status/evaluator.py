@@ -77,6 +77,7 @@ class HostDeployment(msgspec.Struct, frozen=True, kw_only=True):
     untrusted: bool = False  # the host has a version whose chain clients reject
     has_leaked_key: bool = False  # the host has an earlier version whose key is compromised
     has_agent_key: bool = False  # no other token can install the certificate
+    missing_names: tuple[str, ...] = ()  # that the server has left out of the current version
     services: Sequence[HostDeployment] = ()  # the state of each service, if several services use the certificate
     uncovered_names: Sequence[str] = ()  # that get the certificate from a site, although it does not cover them
 
@@ -548,6 +549,7 @@ class HostEvaluator:
             untrusted=untrusted,
             has_leaked_key=has_leaked_key,
             has_agent_key=bool(facts.certificate.key_token),
+            missing_names=tuple(map(str, facts.certificate.missing_identifiers)),
         )
 
     def _evaluate_missing_certificate(
@@ -597,7 +599,11 @@ def _list_sites(
             exists = deployment.use not in {HostDeploymentStatus.GONE, HostDeploymentStatus.DELETED}
             certificate = HostSiteCertificate(id=deployment.id, title=deployment.title, exists=exists)
             uncovered = tuple(name for name in reported.uncovered_names if name in deployment.uncovered_names)
-            sites.append(HostSite(reported=reported, certificate=certificate, uncovered_names=uncovered))
+            has_missing_name = any(name in deployment.missing_names for name in reported.names)
+            site = HostSite(
+                reported=reported, certificate=certificate, uncovered_names=uncovered, has_missing_name=has_missing_name
+            )
+            sites.append(site)
         elif not is_restricted:
             sites.append(HostSite(reported=reported))
     return sites

@@ -81,6 +81,7 @@ class HostSite(msgspec.Struct, frozen=True, kw_only=True):
     reported: ReportedSite
     certificate: HostSiteCertificate | None = None
     uncovered_names: Sequence[str] = ()
+    has_missing_name: bool = False  # that the server has left out of the certificate's current version
     progress: SiteProgress | None = None
     order_error: str = ""
     automatic: AutomaticAddition | None = None
@@ -94,6 +95,8 @@ class HostSite(msgspec.Struct, frozen=True, kw_only=True):
             return _PROGRESS_STATUSES[self.progress]
         if self.automatic is not None:
             return self.automatic.status
+        if self.has_missing_name and not self.reported.needs_sync:
+            return Status(Severity.WARN, "Name missing")
         wording = _WORDINGS.get(self.reported.status)
         return wording.status if wording else Status(Severity.QUIET, self.reported.status or "Unknown")
 
@@ -112,7 +115,8 @@ class HostSite(msgspec.Struct, frozen=True, kw_only=True):
         """Whether the site needs neither `sync` nor attention."""
         if self.automatic is not None and not self.automatic.keeps_other_client:
             return False
-        return not (self.uncovered_names or self.needs_sync or self.progress is SiteProgress.PROPOSED)
+        lacks_name = self.uncovered_names or self.has_missing_name
+        return not (lacks_name or self.needs_sync or self.progress is SiteProgress.PROPOSED)
 
     @property
     def sync_action(self) -> str:

@@ -76,6 +76,13 @@ async def test_pending_work_is_shown_everywhere_and_is_no_alert(host):
     assert SYNC_COMMAND in output
 
 
+async def test_site_whose_name_the_server_has_left_out_is_not_up_to_date(host):
+    host.api.harness.state.publish_certificate(replace(host.certificate, san=WWW, missing_names=WWW))
+    host.report([SHOP, attrs.evolve(SHOP, names=(WWW,))])
+    sites = (await get_resource(host))["sites"]
+    assert [site["display_status"]["label"] for site in sites] == ["Up to date", "Name missing"]
+
+
 async def test_many_sites_are_folded_and_counted(host):
     host.report([BLOG, *(attrs.evolve(SHOP, names=(f"{number}.example",)) for number in range(MAX_REPORTED_SITES))])
     page = await (await administrator(host.api)).get(HOST_PAGE)
