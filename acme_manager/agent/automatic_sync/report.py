@@ -48,7 +48,7 @@ class AutomaticSyncReporter:
                 for reload in reloads
                 if reload.edited_since
             ),
-            error=self._service_error or state.error,
+            error=_join_lines(self._service_error or state.error),
             error_since=format_unix_seconds(error_since) if error_since else "",
             names=tuple(_describe_name(name, record) for name, record in state.names.items()),
             changes=tuple(state.changes),
@@ -59,7 +59,12 @@ def _describe_name(name: str, record: PendingNameRecord) -> PendingName:
     return PendingName(
         name=name,
         state=record.state.value,
-        detail=record.detail,
+        detail=_join_lines(record.detail),
         since=format_unix_seconds(record.since),
         retry_at=format_unix_seconds(record.retry_at) if record.state is PendingNameState.FAILED else "",
     )
+
+
+def _join_lines(text: str) -> str:
+    """Return a command's output as one line, because a report has no line breaks."""
+    return " ".join(text.split())

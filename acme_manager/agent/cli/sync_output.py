@@ -90,13 +90,14 @@ def _describe_source(task: SyncTask, issuer: str) -> str:
     return f"order a certificate from {issuer}, with {key}"
 
 
-def describe_notices(notices: Sequence[SyncNotice]) -> Iterator[str]:
-    """Yield a line for each notice."""
+def describe_notices(notices: Sequence[SyncNotice], *, has_advice: bool = True) -> Iterator[str]:
+    """Yield a line for each notice. Without `has_advice`, a name that waits for DNS only gets the cause."""
     if notices:
         yield "\nNot changed:"
     for notice in notices:
         prefix = f"{', '.join(notice.subjects)}: " if notice.subjects else ""
-        yield indent(f"{prefix}{notice.message}", "  ")
+        text = notice.cause if notice.waits_for_dns and not has_advice else notice.message
+        yield indent(f"{prefix}{text}", "  ")
 
 
 def describe_results(results: Sequence[TaskResult]) -> Iterator[str]:

@@ -51,7 +51,7 @@ def sync_host(
     print_lines(sync.redirects.describe())
     host_plans = list(sync.list_host_plans())
     print_lines(describe_sync_plan(plan, host_plans))
-    print_lines(describe_notices(plan.notices))
+    print_lines(describe_notices(plan.notices, has_advice=not options.is_automatic))
     result = SyncResult(notices=list(plan.notices))
     if sync.has_work and flags.dry_run:
         result.results = predict_results(plan, host_plans)
@@ -64,7 +64,7 @@ def sync_host(
         result = sync.run(print_lines, partial(waiting_for_person, host.places, unlock))
         print_agent_problems(result.agent_problems)
         print_lines(describe_results(result.results))
-        print_lines(describe_notices(result.notices[len(plan.notices) :]))
+        print_lines(describe_notices(result.notices[len(plan.notices) :], has_advice=not options.is_automatic))
     result.has_changed |= had_pending_changes
     if options.keeps_site_files:
         _update_site_links(host.places, options, result, is_dry_run=flags.dry_run)

@@ -136,6 +136,11 @@ async def edit_haproxy_sites(lab: Lab, machine: Machine) -> None:
         expect_current_certificates(lab, machine, NEW_HAPROXY_NAME, *HAPROXY_KEY_TYPES)
         await renew_and_wait(lab, machine, [NEW_HAPROXY_NAME])
         assert not (await sync_as_script(machine, "--prune"))["changed"]
+        alias = f"www.{NEW_HAPROXY_NAME}"
+        await lab.publish(machine, alias)
+        add_alias = f"s/-i {NEW_HAPROXY_NAME}/& {alias}/"
+        await run_on(machine, f"sed -i '{add_alias}' /etc/haproxy/haproxy.cfg; systemctl reload haproxy")
+        await wait_for_https(machine, alias)
         await run_on(machine, f"{UNDO} {NEW_HAPROXY_NAME}")
-        assert frozenset([NEW_HAPROXY_NAME]) not in list_certificates(lab)
+        assert not any(NEW_HAPROXY_NAME in names for names in list_certificates(lab))
         assert not (await sync_as_script(machine, "--automatic"))["changed"]

@@ -103,7 +103,12 @@ class SiteUndo:
             return path not in other_files
 
         edited = [file for file in record.metadata.edited if is_own_file(Path(file))]
-        return replace(record, metadata=replace(record.metadata, edited=edited))
+        newly_covered_names = record.metadata.newly_covered_names
+        if newly_covered_names:  # the site had no certificate, and so the names that it has got since lose theirs too
+            newly_covered_names = sorted({*newly_covered_names, *self.names})
+        return replace(
+            record, metadata=replace(record.metadata, edited=edited, newly_covered_names=newly_covered_names)
+        )
 
     def _is_own(self, site: ChangedSite) -> bool:
         if site.result.is_haproxy:  # has no block for a site, so each certificate counts as a site

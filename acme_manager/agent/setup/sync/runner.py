@@ -300,6 +300,8 @@ class HostSync:
             return
         self._result.proposal = proposal.status
         detail = f"After the confirmation, run `{SYNC_COMMAND}` again."
+        if self._options.is_automatic:
+            detail = "Automatic sync continues after the confirmation."
         self._result.results += [TaskResult(task=task, state=TaskState.WAITING, detail=detail) for task in tasks]
 
     def _submit(self, tasks: Sequence[SyncTask], undecided: Sequence[OpenProposal]) -> OpenProposal:
