@@ -27,6 +27,7 @@ from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.inventory.renewals import advise_stopping
 from acme_manager.agent.setup.journal.requests import HostRequest
+from acme_manager.agent.setup.left_out import list_left_out_names
 from acme_manager.agent.setup.migration.proposal import describe_overridden_reasons, describe_proposal
 from acme_manager.agent.setup.migration.results import CertificateOutcome, list_outcomes, report_outcomes
 from acme_manager.agent.setup.migration.session import MigrationSession
@@ -39,6 +40,7 @@ from acme_manager.common.cli.prompts import SettingPrompter
 from acme_manager.common.errors import AcmeManagerError, Conflict
 from acme_manager.domain.hosts.migration import MigrationState, MigrationStatus, SwitchOutcome
 from acme_manager.domain.hosts.sites import SYNC_COMMAND
+from acme_manager.domain.text.name_lists import format_truncated_name_list
 
 _CONTINUE_ADVICE = f"To continue, run `{RETRY_COMMAND}`."
 _UNDO_ADVICE = "To undo these changes, run `sudo acme-manager-client setup --undo`."
@@ -189,6 +191,12 @@ def _offer_automatic_sync(session: MigrationSession, prompter: SettingPrompter, 
         turn_on(places, AutomaticSyncSettings())
     if places.has_automatic_sync:
         print_lines(["", *describe_automatic_sync(session.host)])
+        left_out_names = sorted(list_left_out_names(HostFacts(places)))
+        if left_out_names:
+            print(
+                f"Automatic sync skips the names that were left out: {format_truncated_name_list(left_out_names)}. "
+                f"To give such a name HTTPS, run `{SYNC_COMMAND} NAME`."
+            )
     else:
         print(f"After you add or remove a site or a name, run `{SYNC_COMMAND}`.")
 

@@ -25,7 +25,7 @@ from acme_manager.common.util.clock import SystemClock
 from acme_manager.domain.hosts.migration import MigrationState, OrderState
 from acme_manager.domain.hosts.sync import NameStatus
 from tests.support.seeds import split_seeds
-from tests.unit.agent.cli.migrating_host import MigratingHost
+from tests.unit.agent.cli.migrating_host import DEAD_NAME, MigratingHost
 from tests.unit.agent.cli.syncing_host import SyncingHost
 
 pytestmark = pytest.mark.exhaustive
@@ -328,8 +328,9 @@ def test_install_command_turns_automatic_sync_on_by_its_flag_or_by_the_default_a
         raise ServerUnavailable("no answer")
 
     host = MigratingHost(tmp_path / "root", monkeypatch, capsys)
-    host.add_site("a.test")
+    host.add_site("a.test", DEAD_NAME)
     monkeypatch.setattr(ServerClient, "send_sync_request", refuse)
     monkeypatch.setattr(setup_host, "_attach_stdin_to_terminal", lambda: answer is not None)
     monkeypatch.setattr("builtins.input", lambda _prompt="": answer)
     assert (host.migrate(*flags), host.places.has_automatic_sync) == (0, is_on), host.output
+    assert (f"were left out: {DEAD_NAME}." in host.output) is is_on
