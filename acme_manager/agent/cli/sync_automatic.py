@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import AbstractContextManager
 from functools import partial
 
 import attrs
@@ -47,9 +48,16 @@ def _sync_manually(
         keeps_site_files=options.keeps_site_files or settings.files_only,
         redirects_to_https=options.redirects_to_https and not settings.no_redirect,
     )
-    result = sync_host(host, flags, unlock, options, partial(HostSync, host, options))
+    folder = host.places.get_certificate_dir()
+
+    def unlock_for_confirmation() -> AbstractContextManager[None]:
+        """Have automatic sync watch the proposal, because the person may stop this command during the wait."""
+        record_manual_sync(folder, (), SystemClock().now().timestamp())
+        return unlock()
+
+    result = sync_host(host, flags, unlock_for_confirmation, options, partial(HostSync, host, options))
     if not flags.dry_run:
-        record_manual_sync(host.places.get_certificate_dir(), result.finished_names, SystemClock().now().timestamp())
+        record_manual_sync(folder, result.finished_names, SystemClock().now().timestamp())
     return result
 
 

@@ -99,13 +99,17 @@ class NameChecks:
 
 
 class TaskReview:
-    """Reduces one task to what can succeed, and collects a notice for each part that is left out."""
+    """Reduces one task to what can succeed, and collects a notice for each part that is left out.
 
-    def __init__(self, task: SyncTask, checks: NameChecks, options: SyncOptions) -> None:
+    In a run of automatic sync, `is_proposed` says that an open proposal has the task's certificate.
+    """
+
+    def __init__(self, task: SyncTask, checks: NameChecks, options: SyncOptions, *, is_proposed: bool = False) -> None:
         self.task = task
         self.notices = list[SyncNotice]()
         self._checks = checks
         self._options = options
+        self._is_proposed = is_proposed
 
     def remove_forbidden_names(self) -> None:
         """Leave out the added names that the host may not have now, so that they hold back no other name.
@@ -154,7 +158,7 @@ class TaskReview:
                 notes=[*self.task.notes, *examined.warnings],
             )
         if (examined.existing_key or examined.sibling_key) and self.task.needs_order:
-            has_claim = self._checks.are_granted_or_verified(self.task.names)
+            has_claim = self._checks.are_granted_or_verified(self.task.names) or self._can_wait_for_proof(examined)
             is_takeover = bool(examined.existing_key and self.task.replaced_uid)
             if examined.confirmation_reason or self._options.always_proposes or is_takeover or not has_claim:
                 self._propose_for_existing(examined)
@@ -175,6 +179,13 @@ class TaskReview:
             if self._options.always_proposes:
                 reason = reason or "--propose has asked for a confirmation"
             self.task = attrs.evolve(self.task, confirmation_reason=reason)
+
+    def _can_wait_for_proof(self, examined: ExaminedCertificate) -> bool:
+        """Return True if the site gets its route, and its order once the names reach only this host.
+
+        Only automatic sync notices that moment. An open proposal continues, because it moves a site without a gap.
+        """
+        return self._options.is_automatic and examined.needs_route and not self._is_proposed
 
     def _propose_for_existing(self, examined: ExaminedCertificate) -> None:
         """Ask a person for names that already have a certificate, wherever the names point."""

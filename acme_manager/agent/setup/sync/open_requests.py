@@ -74,8 +74,8 @@ def list_open_proposals(host: HostEnroller, tasks: Sequence[SyncTask]) -> Sequen
         matched = match_tasks(request, tasks)
         if request.selections and not matched:
             continue
-        status = _find_status(HostRequestClient(host, request))
-        if status and not (request.is_replaced and status.state is MigrationState.DECLINED):
+        status = _find_proposal_status(host, request)
+        if status:
             proposals.append(OpenProposal(request=request, status=status, tasks=matched))
         elif not request.selections:
             journal.delete_host_request(request.id)
@@ -83,6 +83,18 @@ def list_open_proposals(host: HostEnroller, tasks: Sequence[SyncTask]) -> Sequen
             request.requested_names = ()
             journal.save_host_request(request)
     return proposals
+
+
+def list_proposed_tasks(
+    host: HostEnroller, requests: Mapping[str, HostRequest], tasks: Sequence[SyncTask]
+) -> Sequence[SyncTask]:
+    """Return the tasks that an open proposal has. Changes nothing. Raises AcmeManagerError and OSError."""
+    proposed = list[SyncTask]()
+    for request in filter(_is_open_proposal, requests.values()):
+        matched = match_tasks(request, tasks)
+        if matched and _find_proposal_status(host, request):
+            proposed += matched.values()
+    return proposed
 
 
 def match_tasks(request: HostRequest, tasks: Sequence[SyncTask]) -> Mapping[str, SyncTask]:
@@ -121,6 +133,14 @@ def _is_open_proposal(request: HostRequest) -> bool:
 
 def _list_sync_requests(journal: Journal) -> Sequence[HostRequest]:
     return [request for request in journal.index_host_requests().values() if request.is_sync]
+
+
+def _find_proposal_status(host: HostEnroller, request: HostRequest) -> MigrationStatus | None:
+    """Return a proposal's status; None if the proposal has ended, or a newer proposal has replaced it."""
+    status = _find_status(HostRequestClient(host, request))
+    if status and request.is_replaced and status.state is MigrationState.DECLINED:
+        return None
+    return status
 
 
 def _find_status(client: HostRequestClient) -> MigrationStatus | None:

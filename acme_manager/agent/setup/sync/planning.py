@@ -27,7 +27,7 @@ from acme_manager.agent.setup.sync.configuration_tests import ConfigurationTests
 from acme_manager.agent.setup.sync.decisions import NameChecks, TaskReview
 from acme_manager.agent.setup.sync.model import SyncAction, SyncNotice, SyncOptions, SyncPlan, SyncTask
 from acme_manager.agent.setup.sync.name_checks import check_task_names
-from acme_manager.agent.setup.sync.open_requests import list_requested_names
+from acme_manager.agent.setup.sync.open_requests import list_proposed_tasks, list_requested_names
 from acme_manager.agent.setup.sync.presence_check import PresenceCheck, list_expected_names
 from acme_manager.agent.setup.sync.tasks import (
     describe_unchanged_names,
@@ -81,8 +81,14 @@ def plan_sync(
         checks, check_notices = check_task_names(tasks, check_names, capacity)
     tasks = [_drop_names_without_visitors(task, comparison, checks) for task in tasks]
     requested_names = _select_requested_names(tasks, options, list_requested_names(facts.host_requests))
+    proposed_tasks = list_proposed_tasks(host, facts.host_requests, tasks) if options.is_automatic else ()
     reviews = [
-        TaskReview(task, checks, attrs.evolve(options, always_proposes=not requested_names.isdisjoint(task.names)))
+        TaskReview(
+            task,
+            checks,
+            attrs.evolve(options, always_proposes=not requested_names.isdisjoint(task.names)),
+            is_proposed=task in proposed_tasks,
+        )
         for task in tasks
     ]
     for review in reviews:

@@ -13,6 +13,7 @@ from acme_manager.domain.access.grants import matches_grant
 from acme_manager.domain.access.restrictions import build_administrator_token
 from acme_manager.domain.access.sync_permission import SyncPermission
 from acme_manager.domain.access.token import Scope, Token, hash_secret, secret_matches_hash
+from acme_manager.domain.cluster import formats
 from acme_manager.domain.hosts.migration import HostProposal
 from acme_manager.domain.hosts.sync import SyncParams
 from acme_manager.server.actions.hosts.granted_challenges import add_challenges
@@ -146,6 +147,8 @@ async def submit_sync(enrolled: EnrollingHost, params: SyncParams) -> Migration:
                     migrations.automatic_budget.admit(migration)
             else:
                 migration = await _prepare_for_person(migration, host)
+                if params.is_automatic:
+                    migration = _keep_open(migration)
             await migrations.store.save_new(migration)
         else:
             _require_same_request(stored, enrolled.token, params, proposal, removed_uids)
@@ -156,6 +159,14 @@ async def submit_sync(enrolled: EnrollingHost, params: SyncParams) -> Migration:
     if not params.uses_permission:
         await migrations.store.decline_earlier_sync_proposals(migration)
     return migration
+
+
+def _keep_open(migration: Migration) -> Migration:
+    """Return a proposal that expires only once the host stops waiting. Automatic sync would repeat an expired one."""
+    assert migration.sync is not None
+    if current_services().cluster.get_data_format() < formats.RELEASE_0_7:
+        return migration
+    return replace(migration, sync=replace(migration.sync, stays_open=True))
 
 
 def _describe_request(migration: Migration, removed_uids: Sequence[str], *, is_automatic: bool) -> None:

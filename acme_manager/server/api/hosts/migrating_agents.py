@@ -119,9 +119,12 @@ async def wait_for_host_migration() -> Response:
     params = await read_json_body(MigrationStatusParams)
     if not 0 <= params.wait <= MAX_MIGRATION_WAIT_SECONDS:
         raise InvalidRequest(f"'wait' must be from 0 to {MAX_MIGRATION_WAIT_SECONDS} seconds", "wait")
-    await _authenticate_host(params)
+    migrations = current_services().features.migrations
+    migration = await _authenticate_host(params)
+    if migration.stays_open:
+        await migrations.store.postpone_expiry(migration.id)
     started_at = trio.current_time()
-    migration = await current_services().features.migrations.orders.wait_for_progress(params.id, params.wait)
+    migration = await migrations.orders.wait_for_progress(params.id, params.wait)
     current_request().long_poll_seconds = trio.current_time() - started_at
     return json_response(build_migration_status(migration))
 

@@ -41,6 +41,7 @@ class SyncingHost(InstallingHost):
         self.addresses: dict[str, str] = {}  # as the host's own resolver answers
         self.has_permission = True
         self.unpermitted_names: set[str] = set()
+        self.names_of_other_hosts: set[str] = set()
         self.order_states: dict[str, OrderState] = {}
         self.on_request: Callable[[str], None] = lambda _path: None  # before the server gets a part's message
         self.requests: dict[str, FakeServer] = {}
@@ -125,6 +126,7 @@ class SyncingHost(InstallingHost):
         certificates = {
             proposed.key: ExaminedCertificate(
                 needs_route=True,
+                sibling_key="" if self.names_of_other_hosts.isdisjoint(proposed.names) else "web/le/other",
                 confirmation_reason="" if self.unpermitted_names.isdisjoint(proposed.names) else "of the permission",
             )
             for proposed in params.proposal.certificates

@@ -19,6 +19,7 @@ from acme_manager.agent.server.client import ServerClient
 from acme_manager.agent.server.errors import ServerUnavailable
 from acme_manager.agent.setup.automatic import runner
 from acme_manager.agent.setup.facts import HostFacts
+from acme_manager.agent.setup.host_request_client import HostRequestClient
 from acme_manager.agent.setup.journal.store import Journal
 from acme_manager.common.cli.commands import parse_command_line
 from acme_manager.common.util.clock import SystemClock
@@ -202,6 +203,48 @@ def test_confirmed_proposal_is_deployed_by_the_next_run(host):
     assert host.state.proposal.id == host.proposals[0].status.id
     host.proposals[0].decision = MigrationState.CONFIRMED
     assert (host.run(), host.state.proposal, host.list_ordered_names()) == ({}, None, ["pair.test"])
+
+
+def add_site_of_another_host(host):
+    host.add_site("moved.test")
+    host.names_of_other_hosts.add("moved.test")
+    host.statuses["moved.test"] = NameStatus.ELSEWHERE
+
+
+def test_moved_site_waits_for_dns_without_a_proposal(host):
+    add_site_of_another_host(host)
+    for _ in range(2):
+        assert (host.run(), host.list_ordered_names()) == ({"moved.test": "waits_for_dns"}, [])
+    host.statuses.clear()
+    assert (host.run(), host.list_ordered_names(), host.proposals) == ({}, ["moved.test"], [])
+
+
+@pytest.mark.parametrize("ending", ["confirmed", "expired"])
+def test_run_continues_the_proposal_of_a_person_for_a_moved_site(host, ending):
+    add_site_of_another_host(host)
+    host.run()
+    host.run_sync("--yes", "--no-wait")
+    (proposal,) = host.proposals
+    assert host.state.is_retry_due(SystemClock().now().timestamp())
+    assert (host.run(), host.state.proposal.id) == ({"moved.test": "waits_for_confirmation"}, proposal.status.id)
+    if ending == "confirmed":
+        proposal.decision = MigrationState.CONFIRMED
+    else:
+        del host.requests[proposal.status.id]
+        assert host.run() == {"moved.test": "waits_for_dns"}
+        host.statuses.clear()
+    assert (host.run(), host.list_ordered_names(), host.proposals) == ({}, ["moved.test"], [proposal])
+
+
+def test_proposal_is_watched_after_a_person_has_stopped_waiting(host, monkeypatch):
+    def interrupt(_client):
+        raise ServerUnavailable("the connection was lost")
+
+    add_site_of_another_host(host)
+    host.run()
+    monkeypatch.setattr(HostRequestClient, "wait_for_decision", interrupt)
+    host.run_sync("--yes")
+    assert (len(host.proposals), host.state.is_retry_due(SystemClock().now().timestamp())) == (1, True)
 
 
 def test_certificate_of_another_client_is_replaced_only_shortly_before_its_expiry(host):

@@ -238,7 +238,14 @@ class Migration(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         """The time of the confirmation, or else of the proposal, or else of the install command."""
         if self.confirmer_fields:
             return self.expires_at - CONFIRMATION_LIFETIME
+        if self.sync and self.sync.stays_open:
+            return self.sync.created_at
         return self.expires_at - (PROPOSAL_LIFETIME if self.host else INVITATION_LIFETIME)
+
+    @property
+    def stays_open(self) -> bool:
+        """Whether this is an undecided proposal whose expiry the host's requests postpone."""
+        return bool(self.sync and self.sync.stays_open) and self.state is MigrationState.PROPOSED
 
     @property
     def is_complete(self) -> bool:

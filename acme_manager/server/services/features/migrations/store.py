@@ -39,7 +39,7 @@ from acme_manager.server.services.features.migrations.index import (
     MigrationIndex,
     MigrationSummary,
 )
-from acme_manager.server.services.features.migrations.record import CONFIRMATION_LIFETIME, Migration
+from acme_manager.server.services.features.migrations.record import CONFIRMATION_LIFETIME, PROPOSAL_LIFETIME, Migration
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
 UNKNOWN_MIGRATION_MESSAGE = (
@@ -191,6 +191,13 @@ class MigrationStore:
             async with self._locks.hold(summary.id):
                 await self._entries.delete(summary.id)
                 self._notify_listeners(summary.id, None)
+
+    async def postpone_expiry(self, migration_id: str) -> None:
+        """Give a proposal that stays open a new lifetime, once half of its lifetime has passed. Raises NotFound."""
+        async with self.lock(migration_id) as migration:
+            now = self._clock.now()
+            if migration.stays_open and migration.expires_at - now <= PROPOSAL_LIFETIME / 2:
+                await self.save(replace(migration, expires_at=now + PROPOSAL_LIFETIME))
 
     async def decline_earlier_sync_proposals(self, newest: Migration) -> None:
         """Decline the proposals that a host has sent before this one, and that nobody has decided on."""

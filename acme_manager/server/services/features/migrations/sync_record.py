@@ -46,6 +46,8 @@ class SyncDetails(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
 
     The host chooses the migration's ID, so labels and bindings name the migration by `grant_id`, which the server
     chooses. A host could otherwise pass another host's certificate off as its own.
+
+    A proposal of automatic sync `stays_open` for as long as the host asks for the decision.
     """
 
     grant_id: str
@@ -53,3 +55,4 @@ class SyncDetails(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     uses_permission: bool = False
     changed: tuple[ChangedCertificate, ...] = ()
     removals: tuple[Removal, ...] = ()
+    stays_open: bool = False

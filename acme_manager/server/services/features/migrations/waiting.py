@@ -6,6 +6,7 @@ from contextlib import suppress
 from datetime import datetime
 
 import msgspec
+from msgspec.structs import replace
 
 from acme_manager.common.errors import NotFound, Unavailable
 from acme_manager.common.util.concurrency import CooperativeIterator, map_concurrently
@@ -50,6 +51,7 @@ class WaitingProposal(msgspec.Struct, frozen=True, kw_only=True):
             host=migration.host,
             creator_fields=migration.creator_fields,
             token_id=migration.token_id,
+            sync=replace(migration.sync, changed=()) if migration.sync and migration.stays_open else None,
         )
         siblings = [sibling for sibling in migration.siblings if sibling.issuer == migration.issuer]
         related = () if migration.uses_server_keys else (*siblings, *migration.splits)

@@ -264,3 +264,24 @@ def test_no_combination_drops_without_consent_or_orders_a_name_that_must_fail() 
             assert all(name in unrouted or statuses[name] not in failing for name in decided.names), case
         omitted = {*task.added_names, *task.dropped_names} - {*decided.added_names, *decided.dropped_names}
         assert omitted <= set(list_subjects(result)), case
+
+
+@pytest.mark.parametrize("other", [{"sibling_key": "web/shop"}, {"existing_key": "web/shop"}])
+@pytest.mark.parametrize(
+    ("fields", "is_proposed", "needs_person"),
+    [
+        ({"needs_route": True}, False, False),
+        ({"needs_route": True}, True, True),
+        ({"needs_route": True, "confirmation_reason": "no permission"}, False, True),
+        ({"needs_route": False}, False, True),
+    ],
+    ids=["moved site", "open proposal", "no permission", "no route can prove the name"],
+)
+def test_automatic_sync_proves_the_names_of_another_host_with_a_route(other, fields, is_proposed, needs_person) -> None:
+    checks = NameChecks({SHOP: NameResult(status=NameStatus.ELSEWHERE)}, [SHOP])
+    task = build_task(added_names=[SHOP])
+    result = TaskReview(task, checks, SyncOptions(is_automatic=True), is_proposed=is_proposed)
+
+    result.apply_examination(ExaminedCertificate(**other, **fields))
+
+    assert (result.task.names, bool(result.task.confirmation_reason)) == ([SHOP], needs_person)

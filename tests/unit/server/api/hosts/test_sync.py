@@ -474,3 +474,23 @@ async def test_certificate_of_an_expired_migration_without_grants_counts_as_orde
         clock.at += timedelta(days=31)
         uid = host.uid(SHOP)
         assert (await host.examine(removed=[uid]))["removals"][uid]["keep_reason"] == ""
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("is_verified", [True, False])
+async def test_automatic_sync_gets_a_certificate_beside_that_of_another_host_once_the_name_has_moved(is_verified):
+    async with open_sync_api() as api:
+        old_host = await SyncingHost.enroll(api, "old", SHOP)
+        host = await SyncingHost.enroll(api, "new", BLOG)
+        old_certificate = old_host.certificates[SHOP]
+        examined = (await host.examine(propose(SHOP), is_automatic=True))["certificates"][SHOP]
+        assert (examined["sibling_key"], examined["needs_route"]) == (old_certificate.key, True)
+        assert not examined.get("confirmation_reason")
+        if is_verified:
+            host.answered_names.add(SHOP)
+        await host.verify(SHOP)
+        sync = await host.submit(propose(SHOP), is_automatic=True)
+        result = (await sync.order(SHOP))[SHOP]
+        assert result["order"] == ("issued" if is_verified else "failed")
+        assert result.get("uid") != old_certificate.ref.uid
+        assert old_host.certificates[SHOP] == old_certificate

@@ -119,6 +119,35 @@ async def test_alert_ends_with_the_proposal(host, ending):
 
 
 @pytest.mark.exhaustive
+@pytest.mark.parametrize("ending", ["confirmed", "host stops waiting"])
+async def test_proposal_of_automatic_sync_is_one_alert_while_the_host_waits(host, ending):
+    clock = host.api.services.clock
+    sync = await host.submit(propose(BLOG), uses_permission=False, is_automatic=True)
+    clock.at += timedelta(minutes=5)
+    (first,) = await list_notified(host.api)
+    for _ in range(8):
+        clock.at += timedelta(hours=7)
+        await sync.send("status")
+        (alert,) = await list_notified(host.api)
+        assert (alert.key, alert.since, alert.page, alert.detail) == (first.key, first.since, first.page, first.detail)
+    if ending == "confirmed":
+        assert "acme-manager host confirm web" in first.detail
+        await run_cli(host, "host confirm web --yes --no-wait")
+    else:
+        clock.at += timedelta(days=1)
+    assert await list_alerts(host.api) == []
+
+
+@pytest.mark.exhaustive
+async def test_waiting_does_not_extend_the_proposal_of_a_person(host):
+    sync = await submit_proposal(host, BLOG)
+    host.api.services.clock.at += timedelta(hours=23)
+    await sync.send("status")
+    host.api.services.clock.at += timedelta(hours=1)
+    assert await list_alerts(host.api) == []
+
+
+@pytest.mark.exhaustive
 async def test_leader_restores_the_alert_after_a_restart_and_forgets_expired_proposals(host):
     await submit_proposal(host, BLOG)
     async with open_api(storage=host.api.harness.storage, clock=host.api.services.clock) as restarted:

@@ -44,16 +44,19 @@ def build_proposal_problem_key(proposal: WaitingProposal) -> str:
 def _build_problem(proposal: WaitingProposal, now: datetime) -> Problem:
     migration = proposal.migration
     host = build_owned_subject(ObjectKind.HOST, migration.owner, migration.host)
+    if migration.stays_open:
+        expiry = "The proposal stays open while automatic sync waits for the decision."
+        reference = migration.host  # also valid after a change of the sites has replaced the proposal
+    else:
+        expiry = f"The proposal expires on {format_utc_time(migration.expires_at)}."
+        reference = migration.id
     return Problem(
         key=build_proposal_problem_key(proposal),
         code="proposal waiting",
         subject=Subject(ref=host, visibility=Visibility.TEAM_MEMBERS),
         names=(proposal.site_names, migration.host),
-        reason=(
-            "The host gets the proposed certificates only after a confirmation. "
-            f"The proposal expires on {format_utc_time(migration.expires_at)}."
-        ),
-        arguments={"ID": migration.id},
+        reason=f"The host gets the proposed certificates only after a confirmation. {expiry}",
+        arguments={"ID": reference},
         since=proposal.proposed_at,
         needs_person=now - proposal.proposed_at >= _REVIEW_TIME,
         fix=Fix(proposal.page, "Review"),
