@@ -15,19 +15,19 @@ from pathlib import Path
 import pytest
 
 _EPOCHS = 62_135_596_800 - 59_453_308_800  # seconds from the years 1 and 1885 to 1970 (Go's `unixToInternal - minWall`)
-
-
-def _instruction(constant: int) -> bytes:
-    return b"\xbe" + struct.pack("<I", constant)  # mov esi, constant
+_OPCODES = (b"\xbe", b"\xba")  # `mov esi, constant` in OpenBao, and `mov edx, constant` in Debian's Pebble
 
 
 @cache
 def _place_in(program: Path) -> int:
     """Return the constant's offset in the binary. Skips the test if the binary was built differently."""
     code = program.read_bytes()
-    if platform.machine() != "x86_64" or code.count(_instruction(_EPOCHS)) != 1:
-        pytest.skip(f"the clock of {program.name} can't be set")
-    return code.index(_instruction(_EPOCHS)) + 1
+    if platform.machine() == "x86_64":
+        for opcode in _OPCODES:
+            instruction = opcode + struct.pack("<I", _EPOCHS)
+            if code.count(instruction) == 1:
+                return code.index(instruction) + len(opcode)
+    pytest.skip(f"the clock of {program.name} can't be set")
 
 
 def _address(pid: int, program: Path) -> int:

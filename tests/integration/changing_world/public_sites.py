@@ -135,8 +135,8 @@ async def open_public_sites(folder: Path) -> AsyncIterator[PublicSites]:
                 connect_machine(machine, dns, ca, roots)
             _add_ipv6_address(network.hosts[0], _SERVER_IPV6)
             _add_ipv6_address(network.services, STRANGER_IPV6)
-            stack.enter_context(_run_stranger(network.services))
-            stack.enter_context(_run_stranger(network.hosts[0]))  # the router's page
+            stack.enter_context(run_stranger(network.services))
+            stack.enter_context(run_stranger(network.hosts[0]))  # the router's page
             server = Server(machines.pop("server"))
             yield PublicSites(
                 server=server, hosts=machines, server_place=network.hosts[0], internet=network.services, dns=dns, ca=ca
@@ -169,7 +169,7 @@ def _add_ipv6_address(place: Place, address: str) -> None:
 
 
 @contextmanager
-def _run_stranger(place: Place) -> Iterator[None]:
+def run_stranger(place: Place) -> Iterator[None]:
     """Answer every request on port 80 with status 404, over IPv4 and IPv6."""
 
     class Handler(BaseHTTPRequestHandler):
