@@ -7,7 +7,7 @@ evidence that the CA would meet it too.
 from __future__ import annotations
 
 import enum
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from datetime import datetime, timedelta
 
 import msgspec
@@ -172,6 +172,17 @@ def has_passed_after_failure(previous: RenewalTestResult | None, run: RenewalTes
         return False
     passed_now = _collect_passed_names(run)
     return all(passed_now.get(failure.check, set()) >= run.names & set(failure.names) for failure in previous.failures)
+
+
+def has_reached_names(run: RenewalTestRun, names: Set[str]) -> bool:
+    """Return True if the HTTP-01 requests for all these names have arrived, and only other names fail a check."""
+    reached_names = set[str]()
+    for finding in run.findings:
+        if finding.ok is False and not (finding.names and names.isdisjoint(finding.names)):
+            return False
+        if finding.ok and finding.check == HTTP01_CHECK:
+            reached_names.update(finding.names)
+    return reached_names.issuperset(names)
 
 
 def collect_reached_addresses(findings: Iterable[PreflightResult]) -> dict[str, tuple[str, ...]]:

@@ -20,6 +20,7 @@ from acme_manager.domain.renewal.renewal_tests import (
     TakenName,
     evaluate_renewal_test,
     has_passed_after_failure,
+    has_reached_names,
 )
 from acme_manager.domain.request_bodies import PreflightResult
 from acme_manager.domain.times import from_unix_milliseconds, parse_timestamp
@@ -53,6 +54,8 @@ class RenewalTestResults:
         self._attempts = attempts
         self._results = deps.collections.open(RENEWAL_TEST_RESULTS)
         self.table = self._results.table
+        # By certificate key: the version that has had its early retry, and has passed every test since.
+        self._retried_serials: dict[str, str] = {}
 
     @property
     def is_enabled(self) -> bool:
@@ -108,7 +111,7 @@ class RenewalTestResults:
             self._results.put(certificate.key, result)
             if result.failures != (previous.failures if previous else ()):
                 self._results.request_early_flush()
-            if has_passed_after_failure(previous, run):
+            if self._may_validation_work_now(certificate, previous, run):
                 self._retry_failed_validation(certificate)
 
     async def remove_unused(self) -> None:
@@ -116,6 +119,22 @@ class RenewalTestResults:
         async for key in CooperativeIterator(tuple(self.table.keys())):
             if not self.is_enabled or self._deps.state.certificates.get(key) is None:
                 self._results.remove(key)
+                self._retried_serials.pop(key, None)
+
+    def _may_validation_work_now(
+        self, certificate: Certificate, previous: RenewalTestResult | None, run: RenewalTestRun
+    ) -> bool:
+        """Return True if a test justifies an early retry. An unbroken series of passed tests justifies only one.
+
+        No test may have failed before: the result is unknown while a host is down, and a short fault escapes all tests.
+        """
+        is_reached = has_reached_names(run, set(map(str, certificate.issued_identifiers)))
+        if not is_reached:
+            self._retried_serials.pop(certificate.key, None)
+        if has_passed_after_failure(previous, run):
+            return True
+        has_failed_challenge = self._deps.state.get_renewal_state(certificate).cause == CHALLENGE
+        return is_reached and has_failed_challenge and self._retried_serials.get(certificate.key) != certificate.serial
 
     def _retry_failed_validation(self, certificate: Certificate) -> None:
         """Make the next attempt due now. The failures stay counted, so the backoff continues if that attempt fails."""
@@ -123,6 +142,7 @@ class RenewalTestResults:
         renewal = self._deps.state.get_renewal_state(certificate)
         if renewal.cause in _VALIDATION_CAUSES and renewal.retry_at is not None and renewal.retry_at > now:
             self._deps.state.publish_renewal_state(certificate.key, replace(renewal, retry_at=now))
+            self._retried_serials[certificate.key] = certificate.serial
 
     def _has_ca_failed(self, certificate: Certificate) -> bool:
         """Return True if the last renewal has failed at domain validation. A failed edit may concern other names."""

@@ -18,6 +18,7 @@ from acme_manager.domain.orders.causes import CHALLENGE
 from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.domain.renewal.renewal_tests import TEST_INTERVAL, RenewalTestResult, compute_next_test_time
 from acme_manager.server.dns.preflight import HostedZoneCache
+from acme_manager.server.services.hosts.reports.record import OFFLINE_AFTER, HostReport
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.server.services.orders.omitted_names import OmittedNames
 from acme_manager.server.services.preflight.request import SharedAnswers
@@ -50,8 +51,8 @@ class RenewalTester:
     plans: RenewalPlanner
     omitted_names: OmittedNames
     _started_at: datetime = attrs.field(init=False)
-    _site_digests: dict[str, int] = attrs.field(factory=dict, init=False)  # by host key
-    _keys_with_changed_sites: set[str] = attrs.field(factory=set, init=False)
+    _last_reports: dict[str, HostReport] = attrs.field(factory=dict, init=False)  # by host key
+    _keys_with_changed_hosts: set[str] = attrs.field(factory=set, init=False)
     _hosted_zones: HostedZoneCache = attrs.field(factory=HostedZoneCache, init=False)
 
     @_started_at.default
@@ -59,17 +60,26 @@ class RenewalTester:
         return self.deps.clock.now()
 
     def note_host_report(self, host_key: str) -> None:
-        """On the leader, make a host's certificates due if the host's sites have changed."""
+        """On the leader, make a host's certificates due if the host's sites have changed.
+
+        If a host is back, its certificates with a failed challenge are due too.
+        """
         host = self.reports.all_reports().get(host_key)
         if host is None:
-            self._site_digests.pop(host_key, None)
+            self._last_reports.pop(host_key, None)
             return
-        digest = _compute_site_digest(host.report)
-        has_changed = self._site_digests.get(host_key, digest) != digest
-        self._site_digests[host_key] = digest
-        if has_changed and self.deps.ring.is_leader() and self.results.is_enabled:
-            certificates = host.report.certificates
-            self._keys_with_changed_sites.update(item.build_certificate_key(host.owner) for item in certificates)
+        previous = self._last_reports.get(host_key, host)
+        self._last_reports[host_key] = host
+        if not (self.deps.ring.is_leader() and self.results.is_enabled):
+            return
+        keys = (item.build_certificate_key(host.owner) for item in host.report.certificates)
+        if _compute_site_digest(previous.report) != _compute_site_digest(host.report):
+            self._keys_with_changed_hosts.update(keys)
+        elif _has_returned(previous, host):
+            state = self.deps.state
+            for certificate in filter(None, map(state.certificates.get, keys)):
+                if state.get_renewal_state(certificate).cause == CHALLENGE:
+                    self._keys_with_changed_hosts.add(certificate.key)
 
     async def test_due_certificates(self) -> WorkerStats:
         """Test the certificates that are due, the most urgent first. Raises Unavailable."""
@@ -86,7 +96,7 @@ class RenewalTester:
         shared = SharedAnswers(hosted_zones=self._hosted_zones)
 
         async def test_certificate(certificate: Certificate) -> None:
-            self._keys_with_changed_sites.discard(certificate.key)
+            self._keys_with_changed_hosts.discard(certificate.key)
             try:
                 await self.run_test(certificate, shared)
             except AcmeManagerError as error:  # the certificate was deleted, or storage has its own alert
@@ -97,7 +107,7 @@ class RenewalTester:
 
     async def _list_due_certificates(self, now: datetime) -> list[Certificate]:
         certificates = self.deps.state.certificates
-        self._keys_with_changed_sites.intersection_update(certificates.keys())
+        self._keys_with_changed_hosts.intersection_update(certificates.keys())
         urgent = []
         routine = []
         async for certificate in certificates.iter_records_cooperatively():
@@ -105,7 +115,7 @@ class RenewalTester:
                 continue
             result = self.results.get(certificate)
             is_new = result is None or result.version != certificate.serial
-            has_changed = certificate.key in self._keys_with_changed_sites or (
+            has_changed = certificate.key in self._keys_with_changed_hosts or (
                 result is not None and self._has_failed_validation(certificate, result.tested_at, now)
             )
             is_current = result is not None and self._is_current(certificate, result, now)
@@ -160,6 +170,12 @@ def schedule_renewal_tests(
         RUN_INTERVAL_SECONDS, "renewal tests", tester.test_due_certificates, wakeup
     )
     return tester
+
+
+def _has_returned(previous: HostReport, host: HostReport) -> bool:
+    """Return True if a host reports again after it was disconnected or offline."""
+    was_away = bool(previous.disconnected_at) or timedelta(milliseconds=host.at - previous.at) > OFFLINE_AFTER
+    return was_away and not host.disconnected_at
 
 
 def _compute_site_digest(report: AgentHostReport) -> int:
