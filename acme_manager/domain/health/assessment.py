@@ -39,10 +39,12 @@ class CertificateAssessment(msgspec.Struct, frozen=True, kw_only=True):
 
 def assess_certificate(inputs: ConditionInputs, places: CertificatePlaces, now: datetime) -> CertificateAssessment:
     """Evaluate a certificate and its places."""
+    is_site_removed = places.have_only_removed_sites and not inputs.has_acme_client
     inputs = replace(
         inputs,
         is_observed=places.is_observed,
         is_served_elsewhere=places.have_other_certificates and not inputs.has_acme_client,
+        hosts_with_removed_site=tuple(places.hosts_with_removed_site) if is_site_removed else (),
     )
     conditions = list_conditions(inputs, now)
     return CertificateAssessment(

@@ -6,7 +6,7 @@ A condition describes only the certificate. The rules are in condition_rules.py,
 from __future__ import annotations
 
 import enum
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from itertools import product
 from typing import Any
@@ -259,6 +259,7 @@ class ConditionInputs(msgspec.Struct, frozen=True, kw_only=True):
     host_key: bool = False  # a new key needs a CSR that the server can't ask for
     is_observed: bool = False  # a host or a monitored endpoint has the certificate, or should have it
     is_served_elsewhere: bool = False  # visitors of every name get another valid certificate, and nothing shows a use
+    hosts_with_removed_site: Sequence[str] = ()  # set only if these hosts are the certificate's only places
     client_activity: ClientActivity | None = None  # set once an ACME client should renew
     attempt: IssuanceAttempt | None = None  # the latest attempt, unless it succeeded
 
@@ -297,6 +298,11 @@ class ConditionInputs(msgspec.Struct, frozen=True, kw_only=True):
     def has_evidence_of_use(self) -> bool:
         """Whether an ACME client's certificate is observed, or the client tries or can't try to renew it."""
         return self.is_observed or self.attempt is not None or self.blocker is not None
+
+    @property
+    def is_unused(self) -> bool:
+        """Whether no visitor gets the certificate, because its sites have moved or were removed."""
+        return self.is_served_elsewhere or bool(self.hosts_with_removed_site)
 
     @property
     def may_be_unused(self) -> bool:

@@ -27,7 +27,7 @@ from acme_manager.domain.health.condition import (
     ConditionRemedy,
     IssuanceAttempt,
 )
-from acme_manager.domain.health.served_elsewhere import SERVED_ELSEWHERE_KEY, rate_as_unused
+from acme_manager.domain.health.unused import UNUSED_KEYS, rate_as_unused
 from acme_manager.domain.orders.validation_advice import LOST_NAME_FAULTS, ValidationDiagnosis, describe_other_names
 from acme_manager.domain.renewal.omitted_names import RETURN_REASON
 from acme_manager.domain.text.name_lists import format_truncated_name_list
@@ -45,8 +45,8 @@ def list_conditions(inputs: ConditionInputs, now: datetime) -> list[CertificateC
     """Return all conditions that apply, apart from the expiry, the most urgent first. The list is never empty."""
     results = (rule(inputs, now) for rule in _RULES)
     conditions = [condition for condition in results if condition is not None]
-    if inputs.is_served_elsewhere and not any(map(_is_unsafe, conditions)):
-        return list(map(rate_as_unused, conditions))
+    if inputs.is_unused and not any(map(_is_unsafe, conditions)):
+        return [rate_as_unused(condition, inputs) for condition in conditions]
     return conditions
 
 
@@ -165,7 +165,7 @@ def describe_expiry(inputs: ConditionInputs) -> str:
 
 def _build_expired_condition(underlying: CertificateCondition, inputs: ConditionInputs) -> CertificateCondition:
     is_unexplained = underlying.code in {ConditionCode.LATE, ConditionCode.FINE}
-    if underlying.runbook_key == SERVED_ELSEWHERE_KEY:
+    if underlying.runbook_key in UNUSED_KEYS:
         sentence = f"{describe_expiry(inputs)} {underlying.sentence}"
         return replace(underlying, code=ConditionCode.EXPIRED, sentence=sentence)
     if not inputs.has_acme_client and (is_unexplained or underlying.code is ConditionCode.DUE):
@@ -176,7 +176,7 @@ def _build_expired_condition(underlying: CertificateCondition, inputs: Condition
     if underlying.may_be_unused:
         return replace(underlying, code=ConditionCode.EXPIRED, sentence=f"{expired} {_UNUSED_SENTENCE}")
     condition = replace(underlying, code=ConditionCode.EXPIRED, severity=Severity.BAD, sentence=sentence)
-    return rate_as_unused(condition) if inputs.is_served_elsewhere and not _is_unsafe(underlying) else condition
+    return rate_as_unused(condition, inputs) if inputs.is_unused and not _is_unsafe(underlying) else condition
 
 
 def _advise_replacement(condition: CertificateCondition, inputs: ConditionInputs) -> CertificateCondition:

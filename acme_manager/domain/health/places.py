@@ -72,6 +72,12 @@ class CertificatePlaces(msgspec.Struct, frozen=True, kw_only=True):
         """Whether visitors of every name get another valid certificate, and no download shows a use."""
         return self.endpoint_evidence is EndpointEvidence.SERVED_ELSEWHERE and not self.downloads
 
+    @property
+    def have_only_removed_sites(self) -> bool:
+        """Whether every host reports the certificate's site as removed, and no endpoint or download shows a use."""
+        has_other_use = bool(self.downloads) or self.endpoint_evidence not in _EVIDENCE_WITHOUT_DEPLOYMENT
+        return 0 < len(self.hosts_with_removed_site) == self.host_count and not has_other_use
+
     def has_failed_deployment(self, host: str) -> bool:
         """Return True if a host does not serve the current version."""
         return any(host in names for status, names in self.hosts.items() if status.needs_attention)

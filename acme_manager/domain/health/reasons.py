@@ -108,7 +108,7 @@ def list_certificate_reasons(assessment: CertificateAssessment, host_outage: Hea
     conditions = assessment.conditions
     deployment = assessment.deployment
     expires_at = None if inputs.validity is None else inputs.validity.end
-    outage_at = None if conditions[0].may_be_unused or inputs.is_served_elsewhere else expires_at
+    outage_at = None if conditions[0].may_be_unused or inputs.is_unused else expires_at
     reasons = []
     if expires_at is not None and expires_at <= assessment.at:
         reasons.append(HealthReason(code=ConditionCode.EXPIRED, message=describe_expiry(inputs), outage_at=outage_at))

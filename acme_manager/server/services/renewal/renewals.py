@@ -69,6 +69,7 @@ _log = structlog.get_logger(__name__)
 _CERTIFICATES_PER_CHECKPOINT = 50  # processed before yielding to other tasks
 _SHORT_RETRY_DELAY = timedelta(minutes=1)
 _CRL_POLL_INTERVAL = timedelta(seconds=2)
+_ABANDONED_POLL_INTERVAL = timedelta(minutes=2)  # to notice that a site or a name has returned
 _MIN_RENEWAL_INTERVAL = timedelta(hours=1)  # between two renewals of a certificate
 _FAILURES_AT_MAX_BACKOFF = 9  # after so many failures, the backoff stops growing
 _URGENT_LIFETIME_FRACTION = 0.1  # with so little left, a renewal is urgent
@@ -131,6 +132,8 @@ class RenewalScheduler:
     _clock: Clock
     _metrics: RenewalMetrics
     _interval: float  # maximum seconds between two runs
+    # Says whether nothing uses a certificate, and its order can't succeed. Monitoring sets the function.
+    is_abandoned: Callable[[Certificate], bool] = attrs.field(default=lambda _certificate: False, init=False)
     # Signalled when a run is due, or the clock was set.
     wakeup: WakeupEvent = attrs.field(factory=WakeupEvent, init=False)
     _timetable: DelayQueue = attrs.field(factory=DelayQueue, init=False)
@@ -317,8 +320,11 @@ class RenewalScheduler:
                 self._ari.queue_poll(certificate)
             planned = self._plan_if_schedulable(certificate, now)
             if planned is not None and planned.due <= now and self._retry_not_before.get(key, now) <= now:
-                self._retry_not_before.pop(key, None)
-                self._queues.setdefault(issuer, IssuerPriorityQueue()).add(key, _expiry_timestamp(certificate))
+                if planned.code != "forced" and self.is_abandoned(certificate):
+                    self._retry_not_before[key] = now + _ABANDONED_POLL_INTERVAL
+                else:
+                    self._retry_not_before.pop(key, None)
+                    self._queues.setdefault(issuer, IssuerPriorityQueue()).add(key, _expiry_timestamp(certificate))
         self._schedule_certificate(key)
 
     def _has_free_slot(self, issuer: str) -> bool:

@@ -63,6 +63,7 @@ TESTED_ELSEWHERE = {
     "unit/host_keys/status/test_waits.py": ["host_token", "pinned_key", "server key not accepted"],
     "unit/host_keys/status/test_replacement.py": ["leaked key waits for host"],
     "unit/server/services/renewal/test_omitted_names.py": ["missing names"],
+    "unit/server/services/renewal/test_removed_sites.py": ["site removed"],
     "unit/server/api/access/test_restricted_keys.py": ["kept key rights"],
     "unit/admin_cli/commands/hosts/test_key_replacement_outage.py": ["host access revoked"],
     "unit/server/api/certificates/test_client_certificate_deletion.py": ["deleted client certificates"],

@@ -38,7 +38,7 @@ def test_catalogue_sets_every_condition_input():
     calls = (node for node in ast.walk(module) if isinstance(node, ast.Call))
     [constructor_call] = (call for call in calls if ast.unparse(call.func) == ConditionInputs.__name__)
     arguments = {keyword.arg for keyword in constructor_call.keywords}
-    set_from_places = {"is_observed", "is_served_elsewhere"}
+    set_from_places = {"is_observed", "is_served_elsewhere", "hosts_with_removed_site"}
     assert arguments | set_from_places == set(ConditionInputs.__struct_fields__), "see _collect_condition_inputs"
 
 

@@ -398,7 +398,10 @@ class HostReportRegistry:
         ):
             return CountedDeployment(host=host.report.host, status=HostDeploymentStatus.UNSEEN, is_unknown=True)
         status = self.deployment_state(host, installed, certificate)
-        is_site_removed = status is HostDeploymentStatus.INSTALLED and host.report.is_site_removed(installed)
+        # An agent that only restarts must not make the certificate of a removed site count as used.
+        is_only_disconnected = status is HostDeploymentStatus.UNSEEN and not (installed.served or installed.unseen)
+        is_only_installed = status is HostDeploymentStatus.INSTALLED or is_only_disconnected
+        is_site_removed = is_only_installed and host.report.is_site_removed(installed)
         has_known_service = bool(installed.check) and not (host.report.redelivers or is_site_removed)
         if status is HostDeploymentStatus.INSTALLED and has_known_service:
             status = HostDeploymentStatus.UNSEEN  # the service is silent, and other hosts can't vouch for this host

@@ -360,8 +360,8 @@ class HostEvaluator:
     clock: Clock
     # The serial number and expiry of each discovered certificate that causes an outage. `HostIndexes` updates the set.
     expired_unmanaged: set[tuple[str, datetime]] = attrs.field(factory=set, init=False)
-    # The keys of the certificates whose visitors all get another valid certificate. `HostIndexes` updates the set.
-    served_elsewhere: set[str] = attrs.field(factory=set, init=False)
+    # The keys of the certificates that no visitor gets. `HostIndexes` updates the set.
+    unused_keys: set[str] = attrs.field(factory=set, init=False)
     _facts: dict[str, CertificateFacts] = attrs.field(factory=dict, init=False)
     _rollouts: dict[str, tuple[tuple[object, ...], RolloutSchedule]] = attrs.field(factory=dict, init=False)
 

@@ -97,12 +97,12 @@ class HostIndexes:
             self._evaluator.expired_unmanaged.update(expired)
             self._invalidate(Input.EXPIRED_UNMANAGED)
 
-    def set_served_elsewhere(self, certificate_key: str, *, is_served_elsewhere: bool) -> None:
-        """Record whether a certificate's visitors get another certificate. Its expiry on a host is then no outage."""
-        keys = self._evaluator.served_elsewhere
-        if is_served_elsewhere == (certificate_key in keys):
+    def set_unused(self, certificate_key: str, *, is_unused: bool) -> None:
+        """Record whether no visitor gets a certificate. Its expiry on a host is then no outage."""
+        keys = self._evaluator.unused_keys
+        if is_unused == (certificate_key in keys):
             return
-        if is_served_elsewhere:
+        if is_unused:
             keys.add(certificate_key)
         else:
             keys.remove(certificate_key)

@@ -124,7 +124,7 @@ class HostOutagePredictor(msgspec.Struct, frozen=True, kw_only=True):
         is_untrusted = status.is_outdated and reports.has_untrusted_version(installed, certificate)
         if is_revoked or is_untrusted or status is HostDeploymentStatus.NOT_SERVED:
             yield self._build_outage(None, certificate=key)
-        elif key in self.evaluator.served_elsewhere:
+        elif key in self.evaluator.unused_keys:
             return
         elif status.is_outdated or reports.is_outdated(installed, certificate):
             rollout = self.evaluator.get_schedule(facts).rollout

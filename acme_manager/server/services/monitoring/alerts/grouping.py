@@ -17,7 +17,7 @@ from acme_manager.domain.certificates.names import guess_dns_zone
 from acme_manager.domain.certificates.titles import format_certificate_title
 from acme_manager.domain.health.condition import CertificateCondition, ConditionCode
 from acme_manager.domain.health.condition_rules import UNRENEWABLE_SENTENCE, URGENT_REPLACEMENT_CODES
-from acme_manager.domain.health.served_elsewhere import SERVED_ELSEWHERE_KEY
+from acme_manager.domain.health.unused import UNUSED_KEYS
 from acme_manager.domain.orders.validation_advice import Http01Fault
 from acme_manager.domain.text.comma_lists import split_comma_list
 from acme_manager.domain.text.sentences import append_error
@@ -78,8 +78,8 @@ class CertificateCase(msgspec.Struct, ProblemFacts, frozen=True, kw_only=True):
         """The grouping key of the cause. An issuer's refusals are distinguished by their error messages."""
         condition = self.condition
         issuer = self.issuer
-        if condition.runbook_key == SERVED_ELSEWHERE_KEY:  # the advice must not reach a certificate in use
-            return SERVED_ELSEWHERE_KEY, self.id.key
+        if condition.runbook_key in UNUSED_KEYS:  # the advice must not reach a certificate in use
+            return condition.runbook_key, self.id.key
         if self.about.renewer is Renewer.PERSON:  # the advice has the certificate's own renewal note
             return condition.code, self.id.key
         if condition.code in URGENT_REPLACEMENT_CODES and condition.cause:  # apart from ordinary failures

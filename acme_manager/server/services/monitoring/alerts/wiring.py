@@ -103,7 +103,9 @@ def build_alert_services(  # noqa: PLR0913, PLR0917 one parameter for each sourc
         dns_status=core.orders.dns_status,
         reports=core.host_reports,
         omitted_names=core.orders.omitted_names,
+        list_hosts_with_removed_site=catalogue.certificates.list_hosts_with_removed_site,
     )
+    core.renewal.scheduler.is_abandoned = failed_renewal_tests.is_abandoned
     alerts = AlertCollector(
         deps=deps,
         context=alert_context,

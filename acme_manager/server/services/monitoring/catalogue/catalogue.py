@@ -224,7 +224,7 @@ class CatalogueRowCache:
         async for due_key in CooperativeIterator(self._refresh_schedule.pop_due(now.timestamp())):
             self._dirty_keys.add(due_key)
         await self._evaluate_dirty_rows(now)
-        # The rows have shown which certificates are served elsewhere, which changes the outages on their hosts.
+        # The rows have shown which certificates are unused, which changes the outages on their hosts.
         await self.health.refresh_hosts()
         await self._evaluate_dirty_rows(now)
         await self.health.refresh_obstacles(now)
@@ -302,9 +302,10 @@ class CatalogueRowCache:
     def assess(self, certificate: Certificate, now: datetime) -> CertificateAssessment:
         """Evaluate a certificate and its places. Don't keep the result across a checkpoint."""
         inputs = self._collect_condition_inputs(certificate, now)
-        return assess_certificate(inputs, self._collect_places(certificate, now), now)
+        return assess_certificate(inputs, self.collect_places(certificate, now), now)
 
-    def _collect_places(self, certificate: Certificate, now: datetime) -> CertificatePlaces:
+    def collect_places(self, certificate: Certificate, now: datetime) -> CertificatePlaces:
+        """Return what is known about a certificate's places. Don't keep the result across a checkpoint."""
         places = _SERVER_CERTIFICATE_PLACES
         if not is_server_certificate(certificate):
             places = self.reports.get_deployment_totals(certificate).places
@@ -489,6 +490,11 @@ class CertificateCatalogue:
     def add_reason_source(self, source: ReasonSource) -> None:
         """Include a service's findings in the health of certificates. Call this before `watch_state`."""
         self._rows.health.reason_sources.append(source)
+
+    def list_hosts_with_removed_site(self, certificate: Certificate) -> Sequence[str]:
+        """Return the hosts that keep a certificate for a removed site; empty if anything may use the certificate."""
+        places = self._rows.collect_places(certificate, self._rows.clock.now())
+        return tuple(places.hosts_with_removed_site) if places.have_only_removed_sites else ()
 
     def set_failure_diagnoser(self, diagnoser: FailureDiagnoser) -> None:
         """Set the function that finds the names, the cause and the fix of a renewal's failed validation."""

@@ -17,7 +17,7 @@ from acme_manager.domain.endpoints.state import EndpointEvidence
 from acme_manager.domain.health.assessment import CertificateAssessment
 from acme_manager.domain.health.health import HealthLevel, HealthReason, evaluate_health
 from acme_manager.domain.health.reasons import list_certificate_reasons
-from acme_manager.domain.health.served_elsewhere import SERVED_ELSEWHERE_KEY
+from acme_manager.domain.health.unused import UNUSED_KEYS
 from acme_manager.domain.orders.validation_advice import ValidationDiagnosis
 from acme_manager.server.services.hosts.status.index import HostIndex
 from acme_manager.server.services.hosts.status.indexes import HostIndexes
@@ -107,7 +107,7 @@ class CertificateHealthIndex:
 
     def collect_reasons(self, row: CatalogueRow, assessment: CertificateAssessment) -> tuple[HealthReason, ...]:
         """Return a certificate's reasons, without the obstacles."""
-        self._hosts.set_served_elsewhere(row.key, is_served_elsewhere=assessment.inputs.is_served_elsewhere)
+        self._hosts.set_unused(row.key, is_unused=assessment.inputs.is_unused)
         host_outage = None if self._host_index is None else self._host_index.find_first_outage(row.key)
         reasons = list_certificate_reasons(assessment, host_outage)
         for source in self.reason_sources:
@@ -121,7 +121,7 @@ class CertificateHealthIndex:
     def update_row(self, row: CatalogueRow, now: datetime) -> None:
         """Store the health of a row that was added."""
         reasons = list(row.own_reasons)
-        if row.runbook_key != SERVED_ELSEWHERE_KEY:  # an obstacle would predict an outage
+        if row.runbook_key not in UNUSED_KEYS:  # an obstacle would predict an outage
             for source in self.obstacle_sources:
                 reasons += source.list_health_reasons(row, now)
         health = evaluate_health(reasons, now, is_verified=row.is_verified)
@@ -139,7 +139,7 @@ class CertificateHealthIndex:
         """Stop counting a row."""
         self._count(row, -1)
         self._transitions.remove(row.key)
-        self._hosts.set_served_elsewhere(row.key, is_served_elsewhere=False)
+        self._hosts.set_unused(row.key, is_unused=False)
 
     def count_by_level(self, owner: str | None) -> Mapping[HealthLevel, int]:
         """Return how many certificates of an owner, or of all owners, have each level."""

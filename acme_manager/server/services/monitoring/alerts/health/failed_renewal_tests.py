@@ -21,6 +21,7 @@ from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.titles import build_certificate_page_url
 from acme_manager.domain.health.health import HealthReason, rate_outage
 from acme_manager.domain.health.reasons import ReasonCode
+from acme_manager.domain.health.unused import SITE_REMOVED_KEY, build_retirement_steps, describe_removed_site
 from acme_manager.domain.orders.causes import CAA, CHALLENGE
 from acme_manager.domain.orders.validation_advice import (
     CLOSED_PORT_FAULTS,
@@ -86,6 +87,7 @@ class FailedRenewalTests:
     dns_status: DnsStatusRecords
     reports: HostReportRegistry
     omitted_names: OmittedNames
+    list_hosts_with_removed_site: Callable[[Certificate], Sequence[str]]
 
     def watch_changes(self, listener: Callable[[str], None]) -> AbstractContextManager[None]:
         """Call `listener` with the key of each certificate whose result changes, while the block runs."""
@@ -120,12 +122,23 @@ class FailedRenewalTests:
             if not self.dns_status.get_failures_by_zone(failure.credentials)  # the credentials have their own alert
         )
         due = plan.due if plan.due > now else None
-        return [
-            _build_problem(
-                certificate, _build_facts(certificate, failure, due, self._diagnose(certificate, failure)), now
-            )
+        predictions = [
+            _build_facts(certificate, failure, due, self._diagnose(certificate, failure))
             for failure in _merge_by_cause(failures)
         ]
+        hosts = self.list_hosts_with_removed_site(certificate) if predictions else ()
+        if hosts:
+            return [_build_removed_site_problem(certificate, predictions[0], hosts, now)]
+        return [_build_problem(certificate, prediction, now) for prediction in predictions]
+
+    def is_abandoned(self, certificate: Certificate) -> bool:
+        """Return True if a certificate's sites were removed, and all its names keep failing the renewal test."""
+        result = self.results.get(certificate) if self.results.is_enabled else None
+        if result is None:
+            return False
+        failing_names = {name for failure in result.failures if failure.is_alerting for name in failure.names}
+        do_all_names_fail = failing_names.issuperset(map(str, certificate.issued_identifiers))
+        return do_all_names_fail and bool(self.list_hosts_with_removed_site(certificate))
 
     def diagnose_failed_order(
         self, certificate: Certificate, runbook_key: str, error: str
@@ -242,6 +255,27 @@ def _build_problem(certificate: Certificate, facts: PredictedFailure, now: datet
         facts=facts,
         group=f"{_RUNBOOK_KEY} {cause} {certificate.owner} at {shared_cause}" if shared_cause else "",
     )
+
+
+def _build_removed_site_problem(
+    certificate: Certificate, facts: PredictedFailure, hosts: Sequence[str], now: datetime
+) -> Problem:
+    """Return the only problem of a certificate that nothing uses. The cause of the failure needs no fix."""
+    diagnosis = replace(facts.diagnosis, runbook_key=SITE_REMOVED_KEY)
+    prediction = PredictedFailure(facts.failure, facts.due, diagnosis, None)
+    return replace(
+        _build_problem(certificate, prediction, now),
+        reason=f"{describe_removed_site(hosts)} {_format_reason([prediction])}",
+        steps=build_retirement_steps(hosts),
+        describe=_describe_removed_site,
+        group="",
+    )
+
+
+def _describe_removed_site(problems: Sequence[Problem], reader: Reader) -> AlertText:
+    diagnosis = select_facts(problems, PredictedFailure)[0].diagnosis
+    problem = replace(problems[0], code=SITE_REMOVED_KEY, names=(format_failing_names([diagnosis]),))
+    return describe_from_runbook([problem], reader)
 
 
 def _identify_shared_cause(failure: FailedCheck) -> str:

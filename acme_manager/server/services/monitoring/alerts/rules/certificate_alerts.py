@@ -18,6 +18,7 @@ from acme_manager.domain.certificates.titles import build_certificate_page_url, 
 from acme_manager.domain.health.condition import CertificateCondition, ConditionCode
 from acme_manager.domain.health.condition_rules import EXPIRED_SENTENCE
 from acme_manager.domain.health.condition_traits import get_condition_label
+from acme_manager.domain.health.unused import SITE_REMOVED_KEY
 from acme_manager.domain.orders.causes import CHALLENGE, FailureRecovery
 from acme_manager.domain.orders.validation_advice import format_failing_names
 from acme_manager.domain.refs import ObjectKind, Ref
@@ -51,8 +52,14 @@ async def find_certificate_problems(state: NodeState) -> Sequence[Problem]:
     return [
         _build_problem(case, fixes.choose(case), state)
         async for case in cases
-        if case.about.serial_number not in awaiting_deletion
+        if case.about.serial_number not in awaiting_deletion and not _is_reported_by_renewal_test(case, state)
     ]
+
+
+def _is_reported_by_renewal_test(case: CertificateCase, state: NodeState) -> bool:
+    """Return True if the certificate of a removed site already has its one alert, which lasts beyond the expiry."""
+    is_site_removed = case.condition.runbook_key == SITE_REMOVED_KEY
+    return is_site_removed and bool(state.sources.failed_renewal_tests.list_problems(case.about))
 
 
 def get_certificate_group(problems: Iterable[Problem]) -> CertificateCaseGroup | None:
@@ -67,6 +74,8 @@ def find_failed_renewal_key(case: CertificateCase) -> str:
     A renewal that has failed for an unrelated, temporary reason must not hide the test's result.
     """
     condition = case.condition
+    if condition.runbook_key == SITE_REMOVED_KEY:
+        return ""
     covers_test = bool(condition.next_try) and (condition.cause == CHALLENGE or _needs_person(condition))
     return list_certificate_problem_keys(case)[0] if covers_test else ""
 
