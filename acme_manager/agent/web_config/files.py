@@ -70,6 +70,9 @@ class ConfigFiles:
         """
         return read()
 
+    def record_access(self, _path: Path, _fingerprint: object, /) -> None:
+        """Do nothing. A subclass that keeps results learns here which version of a file each result has seen."""
+
     def read_text(self, path: Path) -> str:
         """Return a file's text, with its line endings and any bytes that are not UTF-8. Special files are empty.
 
@@ -170,6 +173,7 @@ class ConfigFiles:
         file = self._resolve(path)
         if path not in self._fingerprints:
             self._fingerprints[path] = get_file_fingerprints(file)
+        self.record_access(path, self._fingerprints[path])
         return file
 
     def _resolve(self, path: Path) -> Path:

@@ -178,10 +178,9 @@ class PlannedConfigFiles(ConfigFiles):
         """Return a file's planned text."""
         return self.read_once(("text", path), partial(self._load_text, path))
 
-    def _access(self, path: Path) -> Path:
-        file = super()._access(path)
-        self._readings.record_fingerprint(path, self._fingerprints[path])
-        return file
+    def record_access(self, path: Path, fingerprint: object, /) -> None:
+        """Let the readings notice a later change of a file."""
+        self._readings.record_fingerprint(path, fingerprint)
 
     def _load_text(self, path: Path) -> str:
         text = self._readings.get_planned_text(path)

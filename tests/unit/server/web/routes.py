@@ -265,6 +265,10 @@ POSTS: Mapping[str, Post] = {
     "ui_sync_permissions.submit_sync_permission": Post(
         who=Role.ADMIN, fields={"owner": "{owner}", "host": "{host}", "allow_sync": "on", "issuer": "test"}
     ),
+    "ui_sync_permissions.submit_grants": Post(
+        who=Role.ADMIN,
+        fields={"owner": "{owner}", "host": "{host}", "grant_names": "granted.example", "grant_issuer": "test"},
+    ),
     "ui_hosts.submit_remove_host": Post(who=Role.ADMIN, fields={"machine": "{machine}:x", "typed": "{owner}"}),
     "ui_key_moves.submit_key_moves": Post(who=Role.ADMIN, fields={"owner": "{owner}", "host": "{host}"}),
     "ui_emergencies.submit_lock_out_host": Post(who=Role.ADMIN, fields={"owner": "{owner}", "host": "{host}"}),
