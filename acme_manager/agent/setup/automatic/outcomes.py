@@ -147,11 +147,11 @@ class _NameRecorder:
         """Hold the name back, unless the error blames only other names, without which the next order can succeed."""
         record = self._enter(name, PendingNameState.FAILED, result.detail)
         blamed_names = set(_HOST_NAME.findall(result.detail)).intersection(result.task.added_names)
-        is_spared = bool(blamed_names) and name not in blamed_names and not record.failure_count
+        is_spared = bool(blamed_names) and name not in blamed_names
         delay_seconds = _MIN_RECHECK_DELAY_SECONDS if is_spared else _ATTEMPT_BACKOFF.get_delay(record.failure_count)
         return replace(
             record,
-            failure_count=record.failure_count + 1,
+            failure_count=record.failure_count if is_spared else record.failure_count + 1,
             retry_at=self._unix_now + delay_seconds,
             held_site_digest=self._findings.site_digests.get(name, ""),
         )

@@ -50,6 +50,7 @@ class FakeServer:
         self.decision = MigrationState.CONFIRMED
         self.selected: dict[str, SelectedCertificate] = {}
         self.order_states: dict[str, OrderState] = {}
+        self.order_error = "the server's advice"
         self.reachable_names: set[str] = set()
         self.renewal_failures: dict[str, list[RenewalFailure]] | None = {}  # None: an older server
         self.ordered: list[str] = []
@@ -83,7 +84,7 @@ class FakeServer:
         name = selection.names[0]
         self.ordered.append(name)
         if name in self.order_states:
-            return replace(selection, order=self.order_states.pop(name), error="the server's advice")
+            return replace(selection, order=self.order_states.pop(name), error=self.order_error)
         return replace(
             selection,
             order=OrderState.ISSUED,

@@ -187,6 +187,21 @@ def test_failed_order_is_retried_after_its_delay_or_after_an_edit_of_the_site(ho
     assert host.run() == {}
 
 
+def test_name_that_the_ca_rejects_does_not_hold_back_the_other_names_of_its_site(host):
+    def reject_bad_name(_path):
+        for request in host.requests.values():
+            request.order_error = "a CAA record forbids a certificate for bad.shop.test."
+            if not request.ordered and any("bad.shop.test" in item.names for item in request.selected.values()):
+                request.order_states = {"shop.test": OrderState.FAILED}
+
+    host.on_request = reject_bad_name
+    host.add_site("shop.test", "bad.shop.test")
+    for delay in (0, DAY):  # after a day without a run, both names are due again
+        assert host.run(after_seconds=delay) == {"shop.test": "failed", "bad.shop.test": "failed"}
+    assert host.run(after_seconds=MINUTE) == {"bad.shop.test": "failed"}
+    assert "ssl_certificate" in host.read_site("shop.test")
+
+
 def test_rejected_configuration_is_an_error_with_a_retry(host):
     host.configuration_error = "unknown directive"
     host.run()
