@@ -7,7 +7,7 @@ request to storage, and work while it is unavailable.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Sized
 from contextlib import contextmanager
 from datetime import datetime
 from typing import Any, TypeVar
@@ -62,6 +62,7 @@ TOKEN_PREFIX = "token/"  # noqa: S105 a key prefix
 TEAM_PREFIX = "team/"
 _COMPLETE_KEY = "complete"  # holds the map version at which a leader had read everything from storage
 _ACCESS_LOADED_KEY = "access-loaded"  # likewise, for the records that authorize and validate writes
+_HAS_MISSING_NAMES = "missing names"  # the only value in the index of such certificates
 
 
 class ClusterState:
@@ -81,6 +82,9 @@ class ClusterState:
         self.certificates = ReplicatedTable(certificate_entries)
         self.access_index = CertificateAccessIndex(self.certificates)
         self.uid_index = LazyCertificateIndex(self.certificates, lambda certificate: [certificate.ref.uid])
+        self._missing_names_index = LazyCertificateIndex(
+            self.certificates, lambda certificate: [_HAS_MISSING_NAMES] if certificate.missing_names else []
+        )
         self.serials = SerialIndex(shared, self.certificates, self.get_renewal_state)
         self.namesakes = ConfusableNameIndex()
         self.certificates.add_listener(self._on_certificate_changed)
@@ -118,6 +122,10 @@ class ClusterState:
             self._shared.watch(_COMPLETE_KEY, lambda _key, value: self._complete.set() if value else None),
         ):
             yield
+
+    async def list_certificates_with_missing_names(self) -> Sequence[Certificate]:
+        """Return the certificates whose current version lacks a wanted name, without reading all records."""
+        return await self._missing_names_index.get_all(_HAS_MISSING_NAMES)
 
     def publish_certificate(self, certificate: Certificate) -> None:
         """Publish a stored certificate to every node. Raises OutcomeUnknown."""

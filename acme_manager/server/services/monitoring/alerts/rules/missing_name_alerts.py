@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 import msgspec
 
+from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.alerts.advice import build_text_steps, fill_arguments
 from acme_manager.domain.alerts.facts import ProblemFacts
 from acme_manager.domain.alerts.problem import Fix, Problem
@@ -34,8 +35,8 @@ class MissingNames(msgspec.Struct, ProblemFacts, frozen=True):
 async def find_missing_names(state: NodeState) -> Sequence[Problem]:
     """Return one problem for each certificate with missing names."""
     problems = []
-    async for certificate in state.cluster_state.certificates.iter_records_cooperatively():
-        situation = state.sources.omitted_names.find_situation(certificate) if certificate.missing_names else None
+    async for certificate in CooperativeIterator(await state.cluster_state.list_certificates_with_missing_names()):
+        situation = state.sources.omitted_names.find_situation(certificate)
         if situation is not None and not _is_reported_as_abandoned(situation, state):
             problems.append(_build_problem(situation, state))
     return problems
