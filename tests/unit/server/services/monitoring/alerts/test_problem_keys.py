@@ -122,6 +122,8 @@ COMPUTED_KEYS = {
     "forecasts: outage.obstacle",
     "node_alerts: alert.key",
     "notified_alerts: key",
+    # No key: the problem belongs to no group.
+    "failed_renewal_tests: ''",
 }
 
 
