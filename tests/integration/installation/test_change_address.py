@@ -114,9 +114,10 @@ async def test_agent_stays_connected_while_name_and_port_change(tmp_path: Path) 
             installed = agent.certificates / "www.crt"
             return installed.exists() and leaf in installed.read_text()
 
+        *switch_context, list_hosts = log_in.splitlines()
+
         async def is_host_listed() -> bool:
-            *_, hosts = [await run(line) for line in log_in.splitlines()]
-            return socket.gethostname() in hosts
+            return socket.gethostname() in await run(list_hosts)
 
         with case("step 1"):
             await run_init_and_reload(server, add_name)
@@ -125,6 +126,8 @@ async def test_agent_stays_connected_while_name_and_port_change(tmp_path: Path) 
         with case("steps 2 to 4, with one agent process"), agent.serving(trust_flag, "--server.listen-address="):
             await eventually(is_deployed)
             await restart_with_changes(server, settings, flags)
+            for line in switch_context:
+                await run(line)
             await eventually(is_host_listed)  # the restart may have interrupted the agent's first report
             await run("acme-manager certificate renew www")
             await eventually(is_deployed)
