@@ -63,7 +63,7 @@ _PUBLISHED = (
     "renewal-tests",
 )
 _GROUPS = {"published": _PUBLISHED, "all": tuple(_BENCHES)}
-_GROUP_HELP = {"published": "the benchmarks of docs/internals/performance.md", "all": "every benchmark (default)"}
+_GROUP_HELP = {"published": "the benchmarks of docs/reference/performance.md", "all": "every benchmark (default)"}
 _SYNC_HOSTS = ("nginx", "apache", "large")
 _CONTENDERS = ("acme-manager", "bare loop", "lego", "certbot")
 # These can measure another commit too.

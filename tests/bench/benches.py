@@ -114,4 +114,4 @@ def _run_benches(names: Sequence[str], given: Namespace, sources: Sequence[Sourc
         before = machine.baseline()
         trio.run(benches[name])
         taken = statistics.mean((before, machine.baseline()))
-        say(f"baseline: {taken:.1f} ms of CPU to write and read 1,000 records (see docs/internals/performance.md)")
+        say(f"baseline: {taken:.1f} ms of CPU to write and read 1,000 records (see docs/reference/performance.md)")

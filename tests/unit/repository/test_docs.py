@@ -38,6 +38,7 @@ def test_links_of_pages_outside_the_manual_lead_to_a_file_and_heading(page: Path
 def test_every_python_file_in_the_pages_for_contributors_exists() -> None:
     files = [str(file) for folder in ("acme_manager", "scripts", "tests") for file in (ROOT / folder).rglob("*.py")]
     pages = [ROOT / "CONTRIBUTING.md", *CODE_READMES, *ROOT.glob("docs/internals/*.md")]
+    pages += [ROOT / "docs/reference/performance.md", ROOT / "docs/reference/threat-model.md"]
     named = {name for page in pages for name in re.findall(r"`([\w/]+\.py)`", page.read_text())}
     missing = {name for name in named if not any(file.endswith(f"/{name}") for file in files)}
     # Another project's program, and the file that a recipe adds.
@@ -108,7 +109,7 @@ def test_every_installation_is_from_a_lock_file() -> None:
 
 
 def test_every_protection_in_the_threat_model_names_existing_tests() -> None:
-    page = (ROOT / "docs/internals/threat-model.md").read_text()
+    page = (ROOT / "docs/reference/threat-model.md").read_text()
     rows = "".join(re.findall(r"\| Test \|\n\|---\|---\|\n((?:\|.*\n)+)", page)).splitlines()
     sources = "".join(file.read_text() for file in ROOT.glob("tests/**/test_*.py"))
     existing = set(re.findall(r"def (test_\w+)\(", sources))
