@@ -1,6 +1,7 @@
 """Builds the manual as a website with Zensical. `scripts/docs`, `scripts/check` and the wheel's build hook run this.
 
 `build/manual/docs` gets a self-contained copy of the Markdown pages, and `build/manual/site` the website.
+Both leave out `docs/internals`, which is for contributors.
 This module imports only the standard library, because it also runs in pip's isolated build environment.
 """
 
@@ -21,6 +22,7 @@ from pathlib import Path
 ROOT = Path(__file__).parents[2]
 OUTPUT = ROOT / "build/manual"
 CONFIG = ROOT / "config/website/manual.toml"
+_INTERNALS = ROOT / "docs/internals"
 _ADDED_FILES = {
     "config/website/manual.css": "manual.css",
     "CHANGELOG.md": "changelog.md",
@@ -57,7 +59,8 @@ def build() -> Path:
 
 def _prepare_source_files() -> dict[str, bytes]:
     """Return the content of each source file of the website, by its path there."""
-    sources = sorted(path for path in (ROOT / "docs").rglob("[!.]*") if path.is_file())
+    all_files = (path for path in (ROOT / "docs").rglob("[!.]*") if path.is_file())
+    sources = sorted(path for path in all_files if not path.is_relative_to(_INTERNALS))
     places = {path.relative_to(ROOT).as_posix(): path.relative_to(ROOT / "docs").as_posix() for path in sources}
     places |= _ADDED_FILES
     files = {}

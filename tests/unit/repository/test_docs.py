@@ -17,7 +17,8 @@ from tests.support.manual import steps
 ROOT = Path(__file__).parents[3]
 PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")])
 CODE_READMES = [*ROOT.glob("acme_manager/**/README.md"), *ROOT.glob("tests/**/README.md")]
-REPOSITORY_PAGES = sorted([*ROOT.glob("*.md"), *CODE_READMES, *ROOT.glob("config/README.md")])
+INTERNALS = sorted(ROOT.glob("docs/internals/*.md"))
+REPOSITORY_PAGES = sorted([*ROOT.glob("*.md"), *CODE_READMES, *INTERNALS, *ROOT.glob("config/README.md")])
 
 
 def anchors(page: Path) -> set[str]:
@@ -28,16 +29,22 @@ def anchors(page: Path) -> set[str]:
 
 @pytest.mark.parametrize("page", REPOSITORY_PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 def test_links_of_pages_outside_the_manual_lead_to_a_file_and_heading(page: Path) -> None:
-    """The build of the manual's website checks the links in docs/."""
+    """The build of the manual's website checks the links of its own pages."""
     links = re.findall(r"\]\(([^)#\s]*)(?:#([^)]*))?\)", page.read_text())
     local = [(page.parent / file if file else page, anchor) for file, anchor in links if "://" not in file]
     assert [target for target, _ in local if not target.exists()] == []
     assert [(target.name, anchor) for target, anchor in local if anchor and anchor not in anchors(target)] == []
 
 
+def test_contributing_links_every_page_of_the_internals() -> None:
+    """The manual's index and navigation don't list these pages."""
+    text = (ROOT / "CONTRIBUTING.md").read_text()
+    assert [page.name for page in INTERNALS if f"(docs/internals/{page.name})" not in text] == []
+
+
 def test_every_python_file_in_the_pages_for_contributors_exists() -> None:
     files = [str(file) for folder in ("acme_manager", "scripts", "tests") for file in (ROOT / folder).rglob("*.py")]
-    pages = [ROOT / "CONTRIBUTING.md", *CODE_READMES, *ROOT.glob("docs/internals/*.md")]
+    pages = [ROOT / "CONTRIBUTING.md", *CODE_READMES, *INTERNALS]
     pages += [ROOT / "docs/reference/performance.md", ROOT / "docs/reference/threat-model.md"]
     named = {name for page in pages for name in re.findall(r"`([\w/]+\.py)`", page.read_text())}
     missing = {name for name in named if not any(file.endswith(f"/{name}") for file in files)}

@@ -43,6 +43,12 @@ def test_all_code_blocks_are_rendered_and_nothing_is_loaded_from_other_hosts(sit
 
 
 @pytest.mark.exhaustive
+def test_help_has_no_pages_for_contributors(site):
+    assert not (site / "internals").exists()
+    assert not (site.parent / "docs/internals").exists()
+
+
+@pytest.mark.exhaustive
 def test_links_are_adapted_to_the_website():
     places = {"docs/a/b.md": "a/b.md", "CHANGELOG.md": "changelog.md"}
     text = "[log](../../CHANGELOG.md#fixes) [`LICENSE`](../../LICENSE) [gone](gone.md) `[code](../../LICENSE)`"
