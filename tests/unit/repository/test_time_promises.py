@@ -128,4 +128,4 @@ def test_private_ca_keeps_its_schedule(promise: str, default: timedelta, min_day
 
 
 def test_expiring_ca_is_announced_as_early_as_the_manual_says() -> None:
-    assert_manual_says("reference/issuer-rules.md", f"expires within {signing_ca._CA_EXPIRY_NOTICE.days} days")
+    assert_manual_says("reference/certificate-rules.md", f"expires within {signing_ca._CA_EXPIRY_NOTICE.days} days")
