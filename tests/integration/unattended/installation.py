@@ -18,7 +18,7 @@ from tests.support.manual import steps
 from tests.support.program import WAIT_TIMEOUT_SECONDS
 
 _TUTORIAL = "docs/getting-started/mutual-tls.md"
-_SHARED_CERTIFICATE = "docs/getting-started/shared-certificate.md"
+_SHARED_CERTIFICATE = "docs/deployment/install.md"
 _PRIVATE_CA = "docs/certificates/private-ca.md"
 _AGENT = "docs/deployment/agent.md"
 _ACME_SERVER = "docs/deployment/acme-server.md"
