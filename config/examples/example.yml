@@ -112,7 +112,7 @@ common:
       # teams: false                   # true notifies each team, at the {contact} in `to`
       digest: true                     # also send a monthly summary
 
-  # The leader calls this secret URL every minute while renewals and notifications work (docs/operations/heartbeat.md).
+  # The leader calls this secret URL every minute while renewals and notifications work (docs/operations/notifications.md).
   # heartbeat_url: ""
 
   # Requests to CAs: the number of retries, and the shortest and longest pause between attempts, in seconds.

@@ -201,6 +201,7 @@ SECTIONS: Mapping[str, Mapping[str, type[attrs.AttrsInstance]]] = {
     "docs/reference/server-configuration.md": {
         "`common`": CommonConfig,
         "`common.api_keys[]`": ApiKey,
+        "`common.notifications[]`": NotificationReceiver,
         "`common.plugins[]`": Plugin,
         "`issuer.<name>`": IssuerConfig,
         "`issuer.<name>.limits`": CaRateLimits,
@@ -216,7 +217,6 @@ SECTIONS: Mapping[str, Mapping[str, type[attrs.AttrsInstance]]] = {
         "`storage.embedded`": EmbeddedConfig,
         "`storage.embedded.kubernetes`": KubernetesConfig,
     },
-    "docs/reference/notification-receivers.md": {"Receiver settings": NotificationReceiver},
     "docs/certificates/http-01.md": {"S3 bucket": S3Config},
     "docs/reference/agent-configuration.md": {
         "`common`": CommonSection,

@@ -193,7 +193,7 @@ class CommonConfig:
     plugins: tuple[Plugin, ...] = ()
     # The receivers of notifications (docs/operations/notifications.md).
     notifications: tuple[NotificationReceiver, ...] = ()
-    # Called while renewals and notifications work (docs/operations/heartbeat.md).
+    # Called while renewals and notifications work (docs/operations/notifications.md).
     heartbeat_url: Annotated[str, readers.read_heartbeat_url] = attrs.field(default="", repr=False)
     http_client_retry_max: Count = 5
     http_client_retry_wait_min: RetryDelay = 1.0

@@ -261,7 +261,7 @@ async def test_example_urls_from_the_manual_work_for_stored_receivers(tmp_path: 
             return Reply(status=200, body=b'{"token_type": "Bearer", "expires_in": 3599, "access_token": "token"}')
         return Reply(status=200, body=b"ok")
 
-    manual = (Path(__file__).parents[3] / "docs/operations/notifications.md").read_text()
+    manual = (Path(__file__).parents[3] / "docs/operations/notifications.md").read_text().partition("## Addresses")[2]
     addresses = dict.fromkeys(re.findall(r"`(\w+://\S+)`|to: (\w+://\S+)", manual))
     examples = {inline or configured for inline, configured in addresses}
     examples.add(

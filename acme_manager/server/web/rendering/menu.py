@@ -20,7 +20,7 @@ from acme_manager.server.web.rendering.features import get_features_in_use
 
 HELP_PAGES: Mapping[str, str] = {
     "./": "manual/operations/troubleshooting.html",
-    "health": "manual/operations/health.html",
+    "health": "manual/operations/notifications.html#health-status",
     "certificates": "manual/operations/web-ui.html#certificates",
     "certificates-deleted": "manual/certificates/request.html#restore-a-deleted-certificate",
     "certificate-request": "manual/certificates/request.html",
