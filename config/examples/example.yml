@@ -1,5 +1,5 @@
 # ACME Manager: an example configuration with every key. Commented-out keys show their default, unless it says "none".
-# For a short, complete configuration, see docs/installation/embedded-storage.md.
+# For a short, complete configuration, see docs/installation/storage.md.
 # Check a file with: acme-manager-server --config-check --config-path=FILE
 # The server applies changes to its file within 30 s, or immediately with: systemctl reload acme-manager
 # The number 0 or an empty string selects the default.
@@ -325,7 +325,7 @@ storage:
     # retry_wait_min: 1
     # retry_wait_max: 10
 
-  # Embedded storage, as an alternative to an external Vault: docs/installation/embedded-storage.md
+  # Embedded storage, as an alternative to an external Vault: docs/installation/storage.md
   # embedded:
   #   path: /var/lib/acme-manager/storage             # data directory, on a local disk
   #   secret_file: /etc/acme-manager/storage.secret   # the same on all nodes: openssl rand -base64 32

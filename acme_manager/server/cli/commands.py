@@ -21,7 +21,7 @@ def _define_storage_command(name: str, summary: str, details: str, argument: str
         examples=(example,),
         flags_class=_DRY_RUN_FLAGS_CLASS,
         shown_flags=(*_NODE_FLAGS, "dry-run"),
-        manual_page="certificates/offline-root.md" if name.startswith("ca-") else "installation/embedded-storage.md",
+        manual_page="certificates/offline-root.md" if name.startswith("ca-") else "installation/storage.md",
     )
 
 
@@ -33,7 +33,7 @@ _STORAGE_COMMAND = CliCommand(
     min_arguments=1,
     examples=("status", "snapshot /var/backups"),
     shown_flags=_NODE_FLAGS,
-    manual_page="installation/embedded-storage.md",
+    manual_page="installation/storage.md",
     commands=(
         CliCommand(
             name="status",
@@ -42,7 +42,7 @@ _STORAGE_COMMAND = CliCommand(
             examples=("", "--json"),
             flags_class="acme_manager.server.cli.data.storage_status:StatusFlags",
             shown_flags=(*_NODE_FLAGS, "json"),
-            manual_page="installation/embedded-storage.md",
+            manual_page="installation/storage.md",
         ),
         _define_storage_command(
             "create",

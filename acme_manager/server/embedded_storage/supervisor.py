@@ -145,7 +145,7 @@ class OpenBaoSupervisor:
             copies["storage copies"] = (
                 f"an earlier release stored the encryption keys in {self._path}, so a copy of this directory from "
                 "that time, such as a backup, can decrypt current data too. Delete these copies, or recreate the "
-                f"storage (see {locate_manual_page('installation/embedded-storage.md')}). If no such copies exist, "
+                f"storage (see {locate_manual_page('installation/storage.md')}). If no such copies exist, "
                 f"remove {marker_file} to clear this alert"
             )
         self._metrics.free.labels(self._path).set(free)

@@ -27,8 +27,8 @@ from tests.support.servers.openbao import CERTIFICATES, openbao
 
 
 def policy() -> str:
-    """Return the host policy from docs/installation/vault.md, for the owner `web`."""
-    (block,) = (block for block in blocks("docs/installation/vault.md") if block.language == "hcl")
+    """Return the host policy from docs/reference/server-rules.md, for the owner `web`."""
+    (block,) = (block for block in blocks("docs/reference/server-rules.md") if block.language == "hcl")
     return block.text.replace("OWNER", "web")
 
 

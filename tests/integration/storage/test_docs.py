@@ -1,4 +1,4 @@
-"""The commands of docs/installation/vault.md, run as they stand."""
+"""The Vault commands of the manual, run as they stand."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ async def test_the_set_up_that_is_documented_works(
 ) -> None:
     for made_already in ("sys/mounts/secret", "sys/auth/approle"):
         await bao.api("DELETE", made_already)
-    examples = blocks("docs/installation/vault.md")
+    examples = [*blocks("docs/installation/storage.md"), *blocks("docs/reference/server-rules.md")]
     commands = [block.text for block in examples if (block.language, block.run) == ("sh", "tested")]
     assert len(commands) == 2
     script = "\n".join(['set -eu; vault() { "$PRODUCT" "$@"; }', *commands]).replace(

@@ -290,7 +290,7 @@ class ServerConfigWriter:
             raise make_flag_error(
                 "--storage",
                 "init can't change existing storage. To migrate the data, see "
-                f"{locate_manual_page('installation/embedded-storage.md')}",
+                f"{locate_manual_page('installation/storage.md')}",
             )
         config = load_installed_config(self.places)  # refuses to change a file that the server can't load
         issuer_name = next(iter(config.issuers), "")

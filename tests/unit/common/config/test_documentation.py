@@ -84,15 +84,13 @@ def test_uncommented_example_config_loads(tmp_path: Path) -> None:
             assert documented[field.name] == expected, field.name
 
 
-def read_tested_config(page: str) -> dict[str, object]:
-    examples = blocks(f"docs/installation/{page}")
-    (text,) = (block.text for block in examples if (block.language, block.run) == ("yaml", "tested"))
-    return dict(yaml.safe_load(text))
-
-
-@pytest.mark.parametrize("page", ["embedded-storage.md", "vault.md"])
-def test_complete_example_passes_the_strict_check(tmp_path: Path, page: str) -> None:
-    text = yaml.safe_dump(read_tested_config("embedded-storage.md") | read_tested_config(page))
+@pytest.mark.parametrize("has_vault", [False, True], ids=["embedded", "vault"])
+def test_complete_example_passes_the_strict_check(tmp_path: Path, has_vault: bool) -> None:
+    examples = blocks("docs/installation/storage.md")
+    complete, vault = (
+        yaml.safe_load(block.text) for block in examples if (block.language, block.run) == ("yaml", "tested")
+    )
+    text = yaml.safe_dump(complete | vault if has_vault else complete)
     secret = tmp_path / "storage.secret"
     secret.write_bytes(bytes(range(32)))
     path = tmp_path / "config.yml"
