@@ -515,7 +515,7 @@ def _explain_login_failure(error: VaultResponseError, config: VaultConfig) -> st
             "new, someone else may have used it: destroy its secret ID"
         )
     if config.secret_id.startswith(_WRAPPING_TOKEN_PREFIXES) and not config.secret_id_response_wrapping_path:
-        page = locate_manual_page("installation/storage.md")
+        page = locate_manual_page("reference/server-rules.md")
         return f"{message}. If secret_id is a wrapping token, set secret_id_response_wrapping_path, as in {page}"
     if _COUNTED_FAILURE_TEXT not in str(error):
         return message

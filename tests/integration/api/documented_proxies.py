@@ -62,7 +62,7 @@ async def open_documented_proxy(
             "/etc/haproxy/acme.example.com.pem": str(pem),
             "acme.example.com {": f"https://{at} {{\n tls {pem} {pem}",
         }
-        lines = read_proxy_config_from_manual("docs/installation/reverse-proxies.md", proxy, replacements | changes)
+        lines = read_proxy_config_from_manual("docs/installation/https.md", proxy, replacements | changes)
         if not has_node_tls:
             lines = re.sub(r"(proxy_pass|ProxyPass /|reverse_proxy) https:", r"\1 http:", lines)
             lines = lines.replace(" ssl verify none", "").replace("tls_insecure_skip_verify", "")

@@ -33,12 +33,13 @@ DOMAIN = "www.example.test"
 
 
 def read_procedure(old_port: str, new_port: str) -> list[str]:
-    """Return the page's blocks, with the addresses of the test."""
+    """Return the procedure's blocks, with the addresses of the test."""
     values = {"old.example.com": OLD_HOST, "new.example.com": NEW_HOST, "8989": old_port, "9443": new_port}
     pattern = re.compile("|".join(map(re.escape, values)))
     return [
         pattern.sub(lambda match: values[match[0]], block.text).strip()
-        for block in blocks("docs/installation/change-address.md")
+        for block in blocks("docs/installation/https.md")
+        if block.heading == "Change the host name or port"
     ]
 
 
