@@ -32,7 +32,6 @@ from acme_manager.domain.hosts.sites import (
     MAX_REPORTED_SITES,
     MAX_SITE_NAMES,
     ReportedSite,
-    SiteStatus,
     sort_sites_by_urgency,
 )
 
@@ -399,13 +398,6 @@ class AgentHostReport:
     def with_automatic_sync(self, status: AutomaticSyncReport) -> AgentHostReport:
         """Return the report with this status of automatic sync, within the limits of a report."""
         return attrs.evolve(self, automatic_sync=_fit_automatic_sync(status))
-
-    def is_site_removed(self, installed: InstalledCertificate) -> bool:
-        """Return True if the agent reports that a certificate's last site is gone."""
-        certificate_id = installed.id_without_owner
-        return any(
-            site.status == SiteStatus.REMOVED and site.certificate == certificate_id for site in self.sites or ()
-        )
 
     def without_sites(self) -> AgentHostReport:
         """Return the report with unknown sites, and with only a summary of automatic sync."""
@@ -788,7 +780,7 @@ class HostDeploymentStatus(enum.StrEnum):
     ARRIVING = "arriving"  # the current certificate is so new that the host may still be deploying it
     UNSEEN = "unseen"  # the deployment should be verified, but can't be, or has not been for long
     GONE = "gone"  # this server has no such certificate
-    INSTALLED = "installed"  # the current certificate is installed, but no known service serves it
+    INSTALLED = "installed"  # the current certificate, or a removed site's, is installed, and no service serves it
     CURRENT = "current"  # the service serves the current certificate
 
     @property

@@ -47,7 +47,7 @@ from acme_manager.domain.hosts.host_report import (
     validate_host_report,
 )
 from acme_manager.domain.hosts.plain_names import remove_markup_from_names
-from acme_manager.domain.hosts.sites import ReportedSite
+from acme_manager.domain.hosts.sites import ReportedSite, SiteStatus
 from acme_manager.domain.relations import Relation
 from acme_manager.domain.times import MILLISECONDS_PER_DAY, from_unix_milliseconds, to_unix_milliseconds
 from acme_manager.server.services.certificate_store.versions import RevocationLookup
@@ -117,6 +117,7 @@ class HostReportRegistry:
         self._reports: dict[str, HostReport] = {}
         self._installed: dict[str, dict[str, InstalledCertificate]] = {}  # by certificate key, then by report key
         self._sites_with_uncovered_names: dict[str, list[ReportedSite]] = {}  # by report key
+        self._ids_with_removed_site: dict[str, set[str]] = {}  # of certificates, without the owner; by report key
         self._capacity = ReportCapacity()
         self.machines = MachineIndex(self._reports)
         self._offline = set[str]()
@@ -390,6 +391,8 @@ class HostReportRegistry:
         """Return a host's contribution to a certificate's totals."""
         for serial in _list_old_serials(installed, certificate):
             self._hosts_by_old_serial.setdefault(serial, set()).add(host.key)
+        if self.is_leftover(host, installed):
+            return CountedDeployment(host=host.report.host, status=HostDeploymentStatus.INSTALLED, is_site_removed=True)
         if self.is_offline(host, (installed,)) and not (
             self.is_not_served(installed, certificate)
             or self.has_revoked_version(installed, certificate)
@@ -398,11 +401,7 @@ class HostReportRegistry:
         ):
             return CountedDeployment(host=host.report.host, status=HostDeploymentStatus.UNSEEN, is_unknown=True)
         status = self.deployment_state(host, installed, certificate)
-        # An agent that only restarts must not make the certificate of a removed site count as used.
-        is_only_disconnected = status is HostDeploymentStatus.UNSEEN and not (installed.served or installed.unseen)
-        is_only_installed = status is HostDeploymentStatus.INSTALLED or is_only_disconnected
-        is_site_removed = is_only_installed and host.report.is_site_removed(installed)
-        has_known_service = bool(installed.check) and not (host.report.redelivers or is_site_removed)
+        has_known_service = bool(installed.check) and not host.report.redelivers
         if status is HostDeploymentStatus.INSTALLED and has_known_service:
             status = HostDeploymentStatus.UNSEEN  # the service is silent, and other hosts can't vouch for this host
         is_outdated = self.is_outdated(installed, certificate)
@@ -411,7 +410,6 @@ class HostReportRegistry:
             status=status,
             is_outdated=is_outdated and not self._is_host_down_since_renewal(host, installed, certificate),
             is_not_served=status is not HostDeploymentStatus.ARRIVING and self.is_not_served(installed, certificate),
-            is_site_removed=is_site_removed,
             faults=self._find_faults(host, installed, certificate, status),
             predecessor_expiry=installed.expiry_in_use if status.is_outdated else None,
         )
@@ -450,6 +448,8 @@ class HostReportRegistry:
         self, host: HostReport, installed: InstalledCertificate, certificate: Certificate
     ) -> HostDeploymentStatus:
         """Return a certificate's deployment state on a host. A host with an old one installed can't serve the new."""
+        if self.is_leftover(host, installed):
+            return HostDeploymentStatus.INSTALLED
         if self._is_delivery_pending(host, installed, certificate):
             is_current = is_same_version(installed.fingerprint, certificate)
             return HostDeploymentStatus.ARRIVING if is_current else HostDeploymentStatus.NOT_INSTALLED
@@ -470,6 +470,14 @@ class HostReportRegistry:
         if outdated or installed.unseen or is_probe_stale or host.disconnected_at:
             return HostDeploymentStatus.UNSEEN
         return HostDeploymentStatus.CURRENT if served else HostDeploymentStatus.INSTALLED
+
+    def is_leftover(self, host: HostReport, installed: InstalledCertificate) -> bool:
+        """Return True if a host's last report shows that a certificate's sites are gone, and that nothing serves it.
+
+        No client gets such files, so neither their version nor a stopped agent can cause an outage.
+        """
+        is_unserved = installed.served is None and not installed.unseen
+        return is_unserved and installed.id_without_owner in self._ids_with_removed_site.get(host.key, ())
 
     def _is_delivery_pending(self, host: HostReport, installed: InstalledCertificate, certificate: Certificate) -> bool:
         """Return True while a destination has time to apply a certificate, and its previous version does no harm.
@@ -718,6 +726,7 @@ class HostReportRegistry:
         self._clear_offline_state(host)
         self._redelivery_requested.discard(key)
         self._sites_with_uncovered_names.pop(key, None)
+        self._ids_with_removed_site.pop(key, None)
         self._capacity.remove(host)
         self.machines.remove(host)
         for installed in host.report.certificates:
@@ -739,6 +748,9 @@ class HostReportRegistry:
         faulty_sites = [site for site in host.report.sites or () if site.uncovered_names]
         if faulty_sites:
             self._sites_with_uncovered_names[key] = faulty_sites
+        removed_ids = {site.certificate for site in host.report.sites or () if site.status == SiteStatus.REMOVED}
+        if removed_ids:
+            self._ids_with_removed_site[key] = removed_ids
         self._capacity.add(host)
         self.machines.add(host)
         for installed in host.report.certificates:

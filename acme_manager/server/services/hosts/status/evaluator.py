@@ -77,6 +77,7 @@ class HostDeployment(msgspec.Struct, frozen=True, kw_only=True):
     untrusted: bool = False  # the host has a version whose chain clients reject
     has_leaked_key: bool = False  # the host has an earlier version whose key is compromised
     has_agent_key: bool = False  # no other token can install the certificate
+    is_leftover: bool = False  # of a removed site, so that no client gets the certificate from this host
     missing_names: tuple[str, ...] = ()  # that the server has left out of the current version
     services: Sequence[HostDeployment] = ()  # the state of each service, if several services use the certificate
     uncovered_names: Sequence[str] = ()  # that get the certificate from a site, although it does not cover them
@@ -509,12 +510,13 @@ class HostEvaluator:
         use = self.reports.deployment_state(host, installed, facts.certificate)
         severity = Severity.QUIET
         until = None
+        is_leftover = self.reports.is_leftover(host, installed)
         if use.is_outdated:
             revoked = self.reports.has_revoked_version(installed, facts.certificate)
             untrusted = self.reports.has_untrusted_version(installed, facts.certificate)
         else:
-            revoked = self.state.serials.look_up(installed.serial_number).is_revoked
-            untrusted = self.reports.is_serial_untrusted(installed.serial_number)
+            revoked = not is_leftover and self.state.serials.look_up(installed.serial_number).is_revoked
+            untrusted = not is_leftover and self.reports.is_serial_untrusted(installed.serial_number)
         has_leaked_key = use.is_outdated and self.reports.has_leaked_version(installed, facts.certificate)
         if revoked or untrusted or has_leaked_key:
             severity = Severity.BAD
@@ -549,6 +551,7 @@ class HostEvaluator:
             untrusted=untrusted,
             has_leaked_key=has_leaked_key,
             has_agent_key=bool(facts.certificate.key_token),
+            is_leftover=is_leftover,
             missing_names=tuple(map(str, facts.certificate.missing_identifiers)),
         )
 

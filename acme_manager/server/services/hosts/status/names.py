@@ -1,6 +1,6 @@
 """Finds the names that visitors type to reach a host's certificates.
 
-A certificate's title is only the last resort, because its main name can belong to a site that is not affected.
+A certificate's own name is only the last resort, because its main name can belong to a site that is not affected.
 """
 
 from __future__ import annotations
@@ -26,6 +26,8 @@ def list_affected_names(faults: Iterable[HostFault]) -> list[str]:
         if host.alert_key not in site_names_by_host:
             site_names_by_host[host.alert_key] = _index_site_names(host)
         for deployment in _list_affected_deployments(fault):
+            if deployment.is_leftover:
+                continue
             names += site_names_by_host[host.alert_key].get(deployment.id.key) or _list_probed_names(deployment)
     return list(dict.fromkeys(names))
 
@@ -52,4 +54,5 @@ def _index_site_names(host: HostStatus) -> Mapping[str, Sequence[str]]:
 
 
 def _list_probed_names(deployment: HostDeployment) -> Sequence[str]:
-    return [site.host for site in parse_verified_sites(deployment.installed)] or [deployment.title]
+    installed = deployment.installed
+    return [site.host for site in parse_verified_sites(installed)] or [installed.domain or deployment.title]

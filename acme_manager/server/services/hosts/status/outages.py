@@ -86,7 +86,7 @@ class HostOutagePredictor(msgspec.Struct, frozen=True, kw_only=True):
         facts = self.evaluator.get_facts(key)
         if facts is None:
             yield from self._predict_for_deleted_certificate(key, installed)
-        elif self.access.covers(facts.certificate):
+        elif self.access.covers(facts.certificate) and not self.reports.is_leftover(self.host, installed):
             for outage in self._predict_for_certificate(installed, facts):
                 status = self.reports.deployment_state(self.host, installed, facts.certificate)
                 is_failure_current = status.needs_attention and not self._is_report_stale(installed)

@@ -82,7 +82,7 @@ async def test_removed_site_keeps_one_warning_beyond_the_expiry(world, has_dns_r
 @pytest.mark.parametrize("change", ["site returns", "name returns", "other host is offline", "script downloads"])
 async def test_orders_resume_if_the_certificate_may_be_used_or_can_be_renewed(world, change):
     if change == "other host is offline":
-        report_removed_site(await enroll_host(world.api, world.clock, "web2"))
+        (await enroll_host(world.api, world.clock, "web2")).report([SHOP])
     world.answers[HOST] = NO_ROUTE
     await wait_without_site(world, 100 * DAY)
     if change == "site returns":

@@ -291,7 +291,7 @@ def _format_affected_names(group: _HostGroup) -> str:
 
 
 def _describe_risk(group: _HostGroup) -> str:
-    """Say which names depend on the hosts that get no renewed certificates; empty if the hosts have only CRLs."""
+    """Say which names depend on the hosts that get no renewed certificates; empty if no name does."""
     outages = [fault for host in group.hosts for fault in list_host_faults(host) if _is_rejected_predecessor(fault)]
     sentences = [describe_failed_deployments(outages, group.count)[1]] if outages else []
     failing_names = set(list_affected_names(outages))
