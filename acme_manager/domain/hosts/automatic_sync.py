@@ -111,6 +111,11 @@ class AutomaticSyncReport:
     omitted_names: int = 0
     changes: tuple[AutomaticChange, ...] = ()
 
+    @property
+    def is_blocked(self) -> bool:
+        """Whether no run gets to the sites, because of an error or of edits that nobody has reloaded."""
+        return bool(self.error or self.pending_reloads)
+
     def list_names_to_add(self, site: ReportedSite) -> tuple[str, ...]:
         """Return the names of a site that lack their managed certificate, and for which no person has to run `sync`."""
         if not site.needs_sync or site.status == SiteStatus.REMOVED:
@@ -120,7 +125,7 @@ class AutomaticSyncReport:
 
     def list_names_being_added(self, sites: Iterable[ReportedSite]) -> list[str]:
         """Return the names that automatic sync should be adding now, because nothing is known to hold them back."""
-        if self.error or self.pending_reloads or self.omitted_names:
+        if self.is_blocked or self.omitted_names:
             return []
         pending_names = {pending.name for pending in self.names}
         names = {name for site in sites for name in self.list_names_to_add(site)}

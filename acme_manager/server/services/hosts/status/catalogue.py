@@ -21,8 +21,10 @@ from acme_manager.server.services.hosts.status.evaluator import (
     HostEvaluator,
     HostState,
     HostStatus,
+    build_host_alert_key,
     parse_host_alert_key,
 )
+from acme_manager.server.services.hosts.status.faults import AUTOMATIC_SYNC_CODES, HostFaultKind
 from acme_manager.server.services.hosts.status.index import HostIndex
 from acme_manager.server.services.hosts.status.indexes import HostIndexes
 from acme_manager.server.services.hosts.status.queries import DeploymentPage, HostPage, HostQuery, HostTotals
@@ -30,6 +32,10 @@ from acme_manager.server.services.hosts.status.row import HostRow
 from acme_manager.server.services.state.state import ClusterState
 
 _OUTDATED_AGENT_SEARCH_TEXT = "outdated agent"
+_SERVICE_FAULT_KEY_SUFFIXES = (" uncovered names", " undone")  # of a hostname mismatch, and of a missing chain
+_SYNC_FAULT_KEY_SUFFIXES = tuple(
+    f" {code}" for kind, code in AUTOMATIC_SYNC_CODES.items() if kind is not HostFaultKind.SYNC_ERROR
+)
 _STATUS_ORDER = tuple(HostDeploymentStatus)
 
 
@@ -173,10 +179,20 @@ class HostCatalogue:
         host_key = parse_host_alert_key(alert_key)
         return host_key is not None and host_key not in self._reports.all_reports()
 
-    def is_alert_of_unobservable_host(self, alert_key: str) -> bool:
-        """Return True if an alert key belongs to a host that is offline, or has a service that does not answer."""
+    def is_fault_unobservable(self, alert_key: str) -> bool:
+        """Return True if a host can't show whether the fault with this notification key is over.
+
+        The host's own key is also the key of its offline alert, whose end the server sees without the host.
+        """
         host = self._reports.all_reports().get(parse_host_alert_key(alert_key) or "")
-        return host is not None and (self._reports.is_offline(host) or host.report.has_silent_service)
+        if host is None or alert_key == build_host_alert_key(host.owner, host.report.host):
+            return False
+        if self._reports.is_offline(host):
+            return True
+        if alert_key.endswith(_SERVICE_FAULT_KEY_SUFFIXES):
+            return host.report.has_silent_service
+        automatic_sync = host.report.automatic_sync
+        return alert_key.endswith(_SYNC_FAULT_KEY_SUFFIXES) and automatic_sync is not None and automatic_sync.is_blocked
 
 
 def get_deployment_sort_key(row: HostRow, certificate_key: str) -> SortKey:

@@ -151,7 +151,7 @@ def add_automatic_sync(sites: Sequence[HostSite], report: AgentHostReport, sync:
     """Return the sites, of which those that lack names get the status of their most urgent name."""
     assert report.automatic_sync is not None
     ranks = {name.reported.name: rank for rank, name in enumerate(sync.names)}
-    unlisted_status = sync.status if sync.error or sync.pending_reloads else BEING_ADDED_STATUS
+    unlisted_status = sync.status if report.automatic_sync.is_blocked else BEING_ADDED_STATUS
     result = []
     for site in sites:
         names = report.automatic_sync.list_names_to_add(site.reported)

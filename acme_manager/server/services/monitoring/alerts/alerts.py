@@ -15,7 +15,6 @@ from acme_manager.domain.alerts.forecast import OutageForecast
 from acme_manager.domain.alerts.problem import Problem
 from acme_manager.domain.alerts.visibility import OwnerFilter, Reader
 from acme_manager.domain.health.health import HealthTotals
-from acme_manager.server.services.monitoring.alerts.compatibility import SERVICE_FAULT_KEY_SUFFIXES
 from acme_manager.server.services.monitoring.alerts.grouping import iter_cases
 from acme_manager.server.services.monitoring.alerts.health.blocked_renewals import add_blocked_renewals
 from acme_manager.server.services.monitoring.alerts.health.forecasts import build_forecast
@@ -62,8 +61,8 @@ class AlertCollector(ProblemSources):
         return keys
 
     def is_fault_on_host_unobservable(self, alert_key: str) -> bool:
-        """Return True for the alert of a fault that only a running service shows, while the host can't show it."""
-        return alert_key.endswith(SERVICE_FAULT_KEY_SUFFIXES) and self.hosts.is_alert_of_unobservable_host(alert_key)
+        """Return True for the alert of a reported fault, while the host can't show whether the fault is over."""
+        return self.hosts.is_fault_unobservable(alert_key)
 
     def is_alert_of_dismissed_host(self, alert_key: str) -> bool:
         """Return whether an alert is about a host that has been dismissed."""

@@ -30,8 +30,6 @@ _KINDS_FROM_LEAST_TO_WORST = (
     ConditionCode.REVOKED,
 )
 
-SERVICE_FAULT_KEY_SUFFIXES = (" uncovered names", " undone")
-"""How the notification keys of a hostname mismatch and of a missing chain end."""
 _SEPARATELY_NOTIFIED_KINDS = frozenset(
     {
         HostFaultKind.UNCOVERED_NAMES,
