@@ -255,7 +255,7 @@ AUDIT_ACTIONS: Mapping[str, AuditActionDescription] = {
         "`automatic` for automatic sync, the migration's ID, the issuer, the names, and removed certificates",
     ),
     "host.change_site": AuditActionDescription(
-        "Changed a site automatically", "name of the host", "`repair` or `redirect`, and the names"
+        "Changed a site automatically", "name of the host", "`repair`, `redirect` or `copy`, and the names"
     ),
     "host.confirm": AuditActionDescription(
         "Confirmed the proposal of a host",

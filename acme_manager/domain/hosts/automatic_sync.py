@@ -18,10 +18,11 @@ _MAX_NAMES_IN_SUMMARY = 20
 
 
 class PendingNameState(enum.StrEnum):
-    """Why automatic sync has not given a name a managed certificate. The most urgent state comes first.
+    """Why automatic sync has not finished its work for a name. The most urgent state comes first.
 
     - `reverted`: something keeps reverting the edits, so automatic sync has stopped for the name's site.
     - `failed`: the last attempt has failed, and automatic sync retries.
+    - `outdated_copy`: the name has its certificate, but Apache's HTTPS block could not follow the block for port 80.
     - `waits_for_confirmation`: a person has to confirm the host's proposal.
     - `waits_for_dns`: the name does not point to the host.
     - `other_client`: the name's site keeps the working certificate of another ACME client.
@@ -29,6 +30,7 @@ class PendingNameState(enum.StrEnum):
 
     REVERTED = "reverted"
     FAILED = "failed"
+    OUTDATED_COPY = "outdated_copy"
     WAITS_FOR_CONFIRMATION = "waits_for_confirmation"
     WAITS_FOR_DNS = "waits_for_dns"
     OTHER_CLIENT = "other_client"
@@ -44,12 +46,14 @@ class AutomaticChangeKind(enum.StrEnum):
     - `update`: names were added to a site's certificate.
     - `repair`: a site was pointed to the files of its managed certificate, or has got its challenge route back.
     - `redirect`: a site has got a redirect from HTTP to HTTPS.
+    - `copy`: the HTTPS block of an Apache site has followed an edit of the site's block for port 80.
     """
 
     ORDER = "order"
     UPDATE = "update"
     REPAIR = "repair"
     REDIRECT = "redirect"
+    COPY = "copy"
 
 
 @attrs.frozen(kw_only=True)
@@ -62,7 +66,7 @@ class PendingReload:
 
 @attrs.frozen(kw_only=True)
 class PendingName:
-    """A name that is not served with a managed certificate yet.
+    """A name for which automatic sync has work left.
 
     - `state`: a `PendingNameState`. The server shows an unknown value as it is.
     - `detail`: the cause, such as the addresses that the name points to, or the CA's error.
@@ -99,7 +103,7 @@ class AutomaticSyncReport:
     - `files_only`: true if automatic sync installs certificates, but edits no site.
     - `pending_reloads`: up to 10 web servers for which automatic sync waits until a person reloads them.
     - `error`, `error_since`: what stops whole runs, such as a configuration that the web server rejects.
-    - `names`: up to 500 names that are not served yet. `omitted_names` is the number of further names.
+    - `names`: up to 500 names with work left. `omitted_names` is the number of further names.
     - `changes`: up to 50 of the most recent changes, the oldest first.
     """
 

@@ -34,11 +34,11 @@ def describe_automatic_sync(host: JsonObject) -> str:
 
 
 def print_automatic_sync(host: JsonObject) -> None:
-    """Print the names that are not served yet, and the recent changes. Prints nothing if automatic sync is off."""
+    """Print the names with work left, and the recent changes. Prints nothing if automatic sync is off."""
     status = host.get("automatic_sync")
     if not status:
         return
-    print_section("Names that are not served yet", status["names"], _NAME_COLUMNS)
+    print_section("Pending names", status["names"], _NAME_COLUMNS)
     for name in status["names"]:
         retry = f" (next attempt: {format_time(name['retry_at'])})" if name["retry_at"] else ""
         if name["detail"] or retry:

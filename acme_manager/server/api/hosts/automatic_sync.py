@@ -10,10 +10,10 @@ from acme_manager.server.services.hosts.status.automatic_sync import AutomaticNa
 
 
 class AutomaticNameResponse(msgspec.Struct, frozen=True, kw_only=True):
-    """A name that automatic sync does not serve yet.
+    """A name for which automatic sync has work left.
 
-    - `state`: `being_added`, `waits_for_dns`, `waits_for_confirmation`, `failed`, `reverted` or `other_client`. A newer
-      agent may report other values.
+    - `state`: `being_added`, `waits_for_dns`, `waits_for_confirmation`, `failed`, `reverted`, `outdated_copy` or
+      `other_client`. A newer agent may report other values.
     - `detail`: the cause, in the agent's words.
     - `retry_at`: the time of the next attempt after a failure; otherwise null.
     """
@@ -27,7 +27,10 @@ class AutomaticNameResponse(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class AutomaticChangeResponse(msgspec.Struct, frozen=True, kw_only=True):
-    """A change that automatic sync has made. `kind` is `order`, `update`, `repair` or `redirect`, or a newer value."""
+    """A change that automatic sync has made.
+
+    `kind` is `order`, `update`, `repair`, `redirect` or `copy`. A newer agent may report other values.
+    """
 
     id: str
     at: str
@@ -42,7 +45,7 @@ class AutomaticSyncResponse(msgspec.Struct, frozen=True, kw_only=True):
     - `files_only`: true if automatic sync installs certificates, but edits no site.
     - `pending_reloads`: the web servers with edits that no person has reloaded, for which automatic sync waits.
     - `error`: what stops all runs since `error_since`; otherwise empty.
-    - `names`: the names that are not served yet, the most urgent first. `name_count` is the number of all such names,
+    - `names`: the names with work left, the most urgent first. `name_count` is the number of all such names,
       even if `nested_limit` or the report's size has shortened the list.
     - `changes`: up to 50 of the most recent changes, the newest first.
     """

@@ -55,6 +55,7 @@ TESTED_ELSEWHERE = {
         "sync awaits reload",
         "sync error",
         "sync failed",
+        "sync outdated copy",
         "sync reverted",
         "sync stalled",
     ],

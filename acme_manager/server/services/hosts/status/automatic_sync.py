@@ -23,12 +23,14 @@ from acme_manager.server.services.hosts.reports.record import HostReport
 BEING_ADDED_STATE = "being_added"
 BEING_ADDED_STATUS = Status(Severity.BUSY, "Being added")
 WAITS_FOR_RELOAD_LABEL = "Waits for a reload"
+OUTDATED_COPY_LABEL = "HTTPS block outdated"
 MAX_RELOAD_WAIT = timedelta(hours=1)
 MAX_ADDITION_TIME = timedelta(minutes=30)  # enough for hundreds of sites, and for the waits of DNS-01
 
 _NAME_STATUSES: Mapping[str, Status] = {
     PendingNameState.REVERTED: Status(Severity.WARN, "Edits reverted"),
     PendingNameState.FAILED: Status(Severity.WARN, "Failed"),
+    PendingNameState.OUTDATED_COPY: Status(Severity.WARN, OUTDATED_COPY_LABEL),
     PendingNameState.WAITS_FOR_CONFIRMATION: Status(Severity.WARN, "Awaiting confirmation"),
     PendingNameState.WAITS_FOR_DNS: Status(Severity.QUIET, "Waits for DNS"),
     PendingNameState.OTHER_CLIENT: Status(Severity.QUIET, "Other ACME client"),
@@ -39,11 +41,12 @@ _CHANGE_LABELS: Mapping[str, str] = {
     AutomaticChangeKind.UPDATE: "Names added",
     AutomaticChangeKind.REPAIR: "Site repaired",
     AutomaticChangeKind.REDIRECT: "Redirect to HTTPS added",
+    AutomaticChangeKind.COPY: "HTTPS block updated",
 }
 
 
 class AutomaticName(msgspec.Struct, frozen=True):
-    """A name that is not served yet. With `is_uncovered`, clients get a certificate that lacks the name."""
+    """A name with work left. With `is_uncovered`, clients get a certificate that lacks the name."""
 
     reported: PendingName
     is_uncovered: bool = False

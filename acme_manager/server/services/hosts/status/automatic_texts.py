@@ -36,6 +36,9 @@ def _iter_causes(fault: HostFault, status: AutomaticSyncStatus) -> Iterator[str]
     elif fault.kind is HostFaultKind.SYNC_REVERTED:
         yield "Automatic sync has stopped editing these sites."
         yield from _iter_details(status, PendingNameState.REVERTED)
+    elif fault.kind is HostFaultKind.SYNC_OUTDATED_COPY:
+        yield "HTTPS visitors don't get the latest edits of the site's block for port 80."
+        yield from _iter_details(status, PendingNameState.OUTDATED_COPY)
     else:
         yield from _iter_details(status, PendingNameState.FAILED)
 

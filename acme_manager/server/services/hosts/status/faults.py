@@ -16,7 +16,7 @@ from acme_manager.domain.hosts.automatic_sync import PendingNameState
 from acme_manager.domain.hosts.facts import ServiceFault, ServiceFaultCode
 from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 from acme_manager.domain.hosts.legacy_reports import identify_step
-from acme_manager.server.services.hosts.status.automatic_sync import AutomaticName
+from acme_manager.server.services.hosts.status.automatic_sync import OUTDATED_COPY_LABEL, AutomaticName
 from acme_manager.server.services.hosts.status.evaluator import HostDeployment, HostStatus
 
 FAILED_RELOAD_CODE = "reload failed"
@@ -41,6 +41,7 @@ class HostFaultKind(enum.IntEnum):
     SYNC_AWAITS_RELOAD = enum.auto()
     SYNC_REVERTED = enum.auto()
     SYNC_FAILED = enum.auto()
+    SYNC_OUTDATED_COPY = enum.auto()
     SYNC_STALLED = enum.auto()
     CRL = enum.auto()
     UNVERIFIABLE = enum.auto()
@@ -54,6 +55,7 @@ AUTOMATIC_SYNC_CODES = {
     HostFaultKind.SYNC_AWAITS_RELOAD: "sync awaits reload",
     HostFaultKind.SYNC_REVERTED: "sync reverted",
     HostFaultKind.SYNC_FAILED: "sync failed",
+    HostFaultKind.SYNC_OUTDATED_COPY: "sync outdated copy",
     HostFaultKind.SYNC_STALLED: "sync stalled",
 }
 
@@ -367,6 +369,7 @@ def _iter_automatic_sync_faults(host: HostStatus) -> Iterator[HostFault]:
     for kind, label, names in (
         (HostFaultKind.SYNC_REVERTED, "Edits reverted", status.list_names(PendingNameState.REVERTED)),
         (HostFaultKind.SYNC_FAILED, "Name not added", status.list_names(PendingNameState.FAILED)),
+        (HostFaultKind.SYNC_OUTDATED_COPY, OUTDATED_COPY_LABEL, status.list_names(PendingNameState.OUTDATED_COPY)),
         (HostFaultKind.SYNC_STALLED, "Sync stalled", status.stalled_names),
     ):
         if names:

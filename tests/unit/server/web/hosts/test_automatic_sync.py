@@ -135,6 +135,15 @@ async def test_failure_raises_one_alert_with_its_cause(host, site, name, severit
     assert list_commands(alert["steps"]) == []
 
 
+async def test_outdated_https_block_raises_one_warning_with_its_step(host):
+    detail = "Repeat the edit of line 7 in shop-https.conf."
+    host.report([SHOP], automatic_sync=build_status(host, "outdated_copy", DOMAIN, WWW, detail=detail))
+    (alert,) = await list_alerts(host)
+    assert (alert["title"], alert["severity"]) == (f"HTTPS block outdated for {DOMAIN}, {WWW} on web1", "warning")
+    assert detail in alert["detail"]
+    assert (await read(host, "hosts/alice/web1"))["display_status"]["label"] == "HTTPS block outdated"
+
+
 async def test_error_raises_one_alert_also_beside_a_pending_reload_and_a_broken_web_server(host):
     reloads = (PendingReload(web_server="nginx", since=now(host)),)
     status = AutomaticSyncReport(error="The web server rejects line 3", error_since=now(host), pending_reloads=reloads)

@@ -53,7 +53,7 @@ async def test_expired_version_on_a_host_is_an_outage_only_with_a_site(host, sit
         (certificate,) = await read(host, "certificates")
         assert (certificate["health"]["level"] == "outage") is is_outage
         (deployment,) = (await read(host, "hosts/alice/web1"))["deployments"]
-        assert (deployment["display_status"]["label"] == "Expired on host") is is_outage
+        assert (deployment["severity"] == "critical") is is_outage
     counts = host.api.services.hosts.reports.count_outdated_hosts(host.certificate)
     assert is_outage or not counts.outdated
 

@@ -196,7 +196,7 @@ class DeploymentCauses:
 
     def _find_automatic_sync_cause(self, facts: HostFault) -> str:
         host = facts.host
-        if facts.kind is HostFaultKind.SYNC_REVERTED:  # only a change of the template helps
+        if facts.kind in {HostFaultKind.SYNC_REVERTED, HostFaultKind.SYNC_OUTDATED_COPY}:  # only a person's edit helps
             return ""
         stopped_agent = self._stopped_agents.get(host.alert_key, "")
         if not stopped_agent and host.has_broken_web_server and facts.kind is not HostFaultKind.SYNC_FAILED:
