@@ -81,7 +81,7 @@ _LAST_RUN_KEY = "cleanup"  # when the latest run started, on whichever node, in 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
 class StorageCleanup:
-    """Revokes and removes old certificate versions and deleted tokens. See docs/operations/data-retention.md."""
+    """Revokes and removes old certificate versions and deleted tokens. See docs/operations/hardening.md."""
 
     deps: NodeDeps
     scanner: CleanupScanner

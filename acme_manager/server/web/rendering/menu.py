@@ -44,7 +44,7 @@ HELP_PAGES: Mapping[str, str] = {
     "restore-review": "manual/operations/restore.html#review-the-restore",
     "acme-clients": "manual/deployment/acme-server.html",
     "audit": "manual/operations/audit-log.html",
-    "readiness": "manual/operations/compliance-report.html",
+    "readiness": "manual/operations/audit-log.html#compliance-report",
 }
 """Where the manual explains each page of the UI. Any other page uses the entry of its section in the menu."""
 
