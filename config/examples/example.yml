@@ -47,7 +47,7 @@ common:
   # If true, administrators can download private keys and PKCS#12 files (docs/access/roles.md). `init` sets true.
   # admin_key_downloads: false
 
-  # If true, API updates and deletions that omit `revoke` revoke the old certificate (docs/operations/api.md).
+  # If true, API updates and deletions that omit `revoke` revoke the old certificate (docs/reference/api.md).
   # revoke_by_default: false
 
   # By default, the audit log records the first download of each private key by each credential from each address.

@@ -239,7 +239,7 @@ TABLES: Mapping[str, Mapping[str, Table]] = {
         "Other providers": _build_other_provider_rows,
         "Default TTLs": _build_default_ttl_rows,
     },
-    "docs/reference/api-errors.md": {"Error types": _build_error_rows},
+    "docs/reference/api.md": {"Error types": _build_error_rows},
     "docs/reference/audit-events.md": {"Events": _build_audit_event_rows},
     **acme_client_table.TABLES,
     **ansible_tables.TABLES,
