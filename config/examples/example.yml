@@ -63,7 +63,7 @@ common:
   # (docs/certificates/renewal.md). Default: true.
   # renewal_tests: true
 
-  # Compare TLSA records (DANE) in DNS with certificates, and raise an alert if they differ (docs/certificates/dane.md). Default: true.
+  # Compare TLSA records (DANE) in DNS with certificates, and raise an alert if they differ (docs/certificates/private-keys.md). Default: true.
   # tlsa_check: true
 
   # Internal networks in which the server may check monitored endpoints (docs/certificates/endpoints.md). Every team can

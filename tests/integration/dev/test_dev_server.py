@@ -24,7 +24,7 @@ from tests.support.program import free_port
 from tests.support.tls import self_signed
 
 FORMER_DATA = Path(__file__).parents[2] / "data" / "dev-data-1.zip"
-ONE_OWNER_PAGE = "docs/getting-started/wildcard-dns-01.md"  # needs a server on which no other page has added an owner
+ONE_OWNER_PAGE = "docs/certificates/dns-01.md"  # needs a server on which no other page has added an owner
 
 
 async def paste(line: str) -> dict[str, object]:
