@@ -172,7 +172,7 @@ def restore() -> None:
     _run_manual_section(
         "Back up with Docker", page="docs/operations/backup.md", RECIPIENT=run("age-keygen", "-y", key_file).strip()
     )
-    _run_manual_section("Restore with Docker", page="docs/operations/restore.md")
+    _run_manual_section("Restore with Docker", page="docs/operations/backup.md")
     _wait_for_three_storage_voters()
     restored_certificate = client.read_certificate(DOMAIN)
     for field in ("cert", "private_key", "labels"):

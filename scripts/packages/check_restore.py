@@ -20,7 +20,6 @@ from scripts.packages.release import print_build_step
 from scripts.packages.system import DebianContainer, Failed
 
 _BACKUP_PAGE = "docs/operations/backup.md"
-_RECOVERY_PAGE = "docs/operations/restore.md"
 _TOKEN = {"username": "me", "scope": ["create", "read", "update"]}
 _CERTIFICATE = "/api/v1/certificate/test/www.example.com"
 
@@ -110,7 +109,7 @@ def restore_backup(system: DebianContainer, backup_dir: Path) -> None:
     system.run("sed -i /ring_members/d /etc/acme-manager/config.yml")
     (file,) = (backup_dir / "acme-manager-backup").iterdir()
     commands = read_documented_commands(
-        _RECOVERY_PAGE, "Restore a data-only backup", {"FILE": f"acme-manager-backup/{file.name}"}
+        _BACKUP_PAGE, "Restore a data-only backup", {"FILE": f"acme-manager-backup/{file.name}"}
     )
     system.run(f"cd /root/kept; {commands}")
 

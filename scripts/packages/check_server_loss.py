@@ -89,11 +89,11 @@ def check_server_loss(folder: Path, base: Path) -> None:
         with network.host() as copy:
             print_build_step("restore a test copy")
             _check_rejected_restores(copy, backup, kept)
-            _restore(copy, backup, kept, "docs/operations/restore.md", "Test a restore")
+            _restore(copy, backup, kept, "docs/operations/backup.md", "Test a restore")
             copy.system.expect("acme-manager certificate renew www.example.com", "test copy", fails=True)
         with network.host(_SERVER_ADDRESS) as server:
             print_build_step("restore the server on a new machine, and renew on every host")
-            _restore(server, backup, kept, "docs/operations/restore.md", "Restore a lost cluster")
+            _restore(server, backup, kept, "docs/operations/backup.md", "Restore a lost cluster")
             _renew_all_certificates(server, web)
             for (host, command), old_serial in zip(serial_commands, old_serials, strict=True):
                 _wait_for(host, f'serial=$({command}) && test "$serial" != {shlex.quote(old_serial)}')

@@ -103,14 +103,14 @@ class StorageMarkers:
                 "If a disk is not mounted, or a Vault or node with the data is down, correct that and restart the "
                 "server. If the data is lost, stop the server, and run `acme-manager-server restore FILE`. "
                 "With your own backup key, add `--backup.identity-file=KEY_FILE` "
-                f"(see {locate_manual_page('operations/restore.md')}). To "
+                f"(see {locate_manual_page('operations/backup.md')}). To "
                 "give up all certificates, tokens and keys instead, start all nodes with "
                 f"--storage.start-empty={cluster_ids} (for a service, in FLAGS of /etc/default/acme-manager)"
             )
         restart = "" if self.config_map else ", and then delete the pods"
         return (
             "If a volume, pod or Vault with the data still exists, bring it back. If the data is lost, restore a "
-            f"backup (see {locate_manual_page('operations/restore.md')}). To give up all certificates, tokens "
+            f"backup (see {locate_manual_page('operations/backup.md')}). To give up all certificates, tokens "
             f'and keys instead, set the Helm value storage.startEmpty to "{cluster_ids}", or the flag '
             f"--storage.start-empty={cluster_ids}{restart}"
         )

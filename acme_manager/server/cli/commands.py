@@ -230,7 +230,7 @@ SERVER = CliCommand(
                 "ring.force-new-cluster",
                 "dry-run",
             ),
-            manual_page="operations/restore.md",
+            manual_page="operations/backup.md",
         ),
         CliCommand(
             name="backup-key",
@@ -238,7 +238,7 @@ SERVER = CliCommand(
             details="The program age and earlier releases need this key to read a backup that the secret opens.",
             examples=("--backup.secret-file=/etc/acme-manager/storage.secret",),
             flags_class="acme_manager.server.cli.data.backup_keys:BackupKeyFlags",
-            manual_page="operations/restore.md",
+            manual_page="operations/backup.md",
         ),
         _STORAGE_COMMAND,
         HELP_COMMAND,

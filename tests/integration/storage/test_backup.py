@@ -59,7 +59,7 @@ async def test_each_restore_runbook_recovers_all_data(tmp_path: Path) -> None:
 
         with case("moving to another Vault"):
             await program.stop()
-            backup, restore = read_documented_commands("operations/restore", "Migrate to other storage", placeholders)
+            backup, restore = read_documented_commands("operations/backup", "Migrate to other storage", placeholders)
             await run(node, backup)
             node.use(second)
             await run(node, restore)
@@ -75,7 +75,7 @@ async def test_each_restore_runbook_recovers_all_data(tmp_path: Path) -> None:
             await program.stop(signal.SIGKILL)
             await second.stop(signal.SIGKILL)
             node.use(third)
-            (restore,) = read_documented_commands("operations/restore", "Restore a data-only backup", placeholders)
+            (restore,) = read_documented_commands("operations/backup", "Restore a data-only backup", placeholders)
             await run(node, restore)
             program.argv += ("--ring.instance-id=another",)
             await node.start()
@@ -104,7 +104,7 @@ async def test_restored_copy_runs_beside_the_cluster_and_orders_nothing(tmp_path
         config["common"]["test_copy"] = True
         (folder / "config.yml").write_text(yaml.safe_dump(config))
         shutil.copy(key, folder)
-        (restore,) = read_documented_commands("operations/restore", "Test a data-only backup", {"FILE": str(file)})
+        (restore,) = read_documented_commands("reference/backup-rules", "Test a data-only backup", {"FILE": str(file)})
         assert "marked as a test copy" in await run(copy, restore)
         assert "must not contact production" in await run(copy, ["--account.rollover=pebble"], fails=True)
         try:

@@ -171,7 +171,7 @@ async def test_restored_snapshot_is_immediately_readable_and_writable(
     cluster: OpenBaoCluster, storage: VaultStorage, folder: str, tmp_path: Path
 ) -> None:
     active = await cluster.active()
-    snapshot = [product().binary, "operator", "raft", "snapshot"]  # as in docs/operations/restore.md
+    snapshot = [product().binary, "operator", "raft", "snapshot"]  # as in docs/reference/backup-rules.md
     environ = {"VAULT_ADDR": active.url, "VAULT_TOKEN": active.root_token, "HOME": str(tmp_path)}
     await storage.put(f"{folder}/a", {"n": 1}, expected=0)
     with trio.fail_after(60):

@@ -30,7 +30,7 @@ from acme_manager.server.cli.installation.init import offer_to_start_service
 from acme_manager.server.setup.backup_folders import DROP_IN_FILE
 from acme_manager.server.setup.restored_config import ConfigRestorer, RestorePlan
 
-_RECOVERY_PAGE = "operations/restore.md"
+_RECOVERY_PAGE = "operations/backup.md"
 
 
 async def restore_server(flags: RestoreFlags, file: Path) -> None:

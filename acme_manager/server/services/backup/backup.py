@@ -439,7 +439,7 @@ class BackupRestorer:
         if existing_keys and not replace_existing:
             raise Conflict(
                 f"storage already has secrets ({len(existing_keys)}) below {' and '.join(self.prefixes.values())}, "
-                f"such as {existing_keys[0]}. Restore into empty storage (see restore.md in the manual), or stop all "
+                f"such as {existing_keys[0]}. Restore into empty storage (see backup.md in the manual), or stop all "
                 "nodes and add --backup.replace to erase the existing data"
             )
         if (

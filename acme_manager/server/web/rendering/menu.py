@@ -41,7 +41,7 @@ HELP_PAGES: Mapping[str, str] = {
     "tokens": "manual/access/tokens.html",
     "users": "manual/access/users.html",
     "offboarding": "manual/access/offboarding.html",
-    "restore-review": "manual/operations/restore.html#review-the-restore",
+    "restore-review": "manual/operations/backup.html#review-the-restore",
     "acme-clients": "manual/deployment/acme-server.html",
     "audit": "manual/operations/audit-log.html",
     "readiness": "manual/operations/audit-log.html#compliance-report",

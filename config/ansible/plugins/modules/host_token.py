@@ -65,7 +65,7 @@ def find_token(module: AnsibleModule, purpose: str) -> dict[str, Any]:
         module.fail_json(
             msg=f"The host has a token that the server does not list as '{purpose}' of the owner '{owner}'. The token "
             "was revoked or not created by this role, or agent_owner or the inventory name has changed. If the "
-            "cluster was rebuilt, restore its backup, which has the token: see docs/operations/restore.md. "
+            "cluster was rebuilt, restore its backup, which has the token: see docs/operations/backup.md. "
             "Otherwise, if you trust the host, run the playbook once for this host with '-e agent_reenroll=true'."
         )
     return next(iter(tokens.values()), {})

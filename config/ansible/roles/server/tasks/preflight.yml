@@ -90,7 +90,7 @@
   ansible.builtin.debug:
     msg: >-
       No node has a configuration, so the role creates a new, empty cluster. If the nodes replace a lost cluster, follow
-      'Restore with Ansible' in docs/operations/restore.md before you enroll hosts.
+      'Restore with Ansible' in docs/operations/backup.md before you enroll hosts.
   when:
     - _server_is_embedded and inventory_hostname == _server_nodes | first
     - _server_nodes | map('extract', hostvars) | map(attribute='_server_is_new', default=false) is all
