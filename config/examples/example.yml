@@ -213,7 +213,7 @@ issuer:
     # File with CA certificates to trust for this issuer, in addition to the system trust store. Default: none.
     # ca_bundle: /etc/acme-manager/internal-ca.pem
 
-  # A private CA: a role of the Vault or OpenBao PKI engine (docs/certificates/vault-pki.md). `engine` is the mount path.
+  # A private CA: a role of the Vault or OpenBao PKI engine (docs/certificates/own-ca.md). `engine` is the mount path.
   # private-client:
   #   type: vault-pki
   #   role: clients

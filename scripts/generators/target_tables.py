@@ -77,7 +77,7 @@ def _link_to_instructions(target: Target) -> str:
             anchor = "hooks-of-acmesh" if target.acmesh_hook else target.program
             return f"[destination](../reference/destination-programs.md#{anchor})"
         case TargetGroup.TRUST:
-            return "[service](../certificates/private-ca.md#configure-the-server)"
+            return "[service](../certificates/mutual-tls.md#configure-the-server)"
         case TargetGroup.ACME:
             anchor = re.sub(r"[^\w -]", "", target.name).lower().replace(" ", "-")
             return f"[ACME client](acme-clients.md#{anchor})" if target.steps else "ACME client"

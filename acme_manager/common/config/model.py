@@ -237,7 +237,7 @@ class IssuerConfig:
     """`issuer.<name>`: a CA, and our account there."""
 
     name: str
-    # acme, or vault-pki: a role of the PKI engine in the storage itself (docs/certificates/vault-pki.md).
+    # acme, or vault-pki: a role of the PKI engine in the storage itself (docs/certificates/own-ca.md).
     type: Annotated[str, readers.make_choice_reader(ISSUER_TYPES)] = ACME
     engine: VaultPath = "pki"  # vault-pki: where that engine is mounted
     role: StrippedString = ""  # vault-pki: the role that signs

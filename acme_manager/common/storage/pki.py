@@ -63,7 +63,7 @@ class PkiEngine:
                 is_permanent_error=_is_permanent_engine_error,
             )
         except StorageDenied as error:
-            page = locate_manual_page("certificates/vault-pki.md")
+            page = locate_manual_page("certificates/own-ca.md")
             raise AccountRefused(
                 f"storage denies {permission}; add this permission to the server's Vault policy, as described in {page}"
             ) from error

@@ -21,7 +21,7 @@ def _define_storage_command(name: str, summary: str, details: str, argument: str
         examples=(example,),
         flags_class=_DRY_RUN_FLAGS_CLASS,
         shown_flags=(*_NODE_FLAGS, "dry-run"),
-        manual_page="certificates/offline-root.md" if name.startswith("ca-") else "installation/storage.md",
+        manual_page="certificates/own-ca.md" if name.startswith("ca-") else "installation/storage.md",
     )
 
 
@@ -93,7 +93,7 @@ _STORAGE_COMMAND = CliCommand(
             examples=("signed.pem", "root.crl"),
             flags_class="acme_manager.server.cli.data.storage_flags:CaImportFlags",
             shown_flags=(*_NODE_FLAGS, "dry-run", "drop-revocations", "yes"),
-            manual_page="certificates/offline-root.md",
+            manual_page="certificates/own-ca.md",
         ),
         _define_storage_command(
             "reset",

@@ -22,7 +22,7 @@ from tests.support.program import WAIT_TIMEOUT_SECONDS, find_program
 
 pytestmark = pytest.mark.starts_first
 
-MANUAL = "docs/certificates/offline-root.md"
+MANUAL = "docs/certificates/own-ca.md"
 URL = "https://localhost:8989"
 ISSUER = "private-client"
 POLL_INTERVAL_SECONDS = 2

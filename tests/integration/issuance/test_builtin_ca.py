@@ -56,12 +56,13 @@ from tests.unit.server.services.harness import MovableClock, open_harness
 PURPOSES = {"private-server": ExtendedKeyUsageOID.SERVER_AUTH, "private-client": ExtendedKeyUsageOID.CLIENT_AUTH}
 PAGE = list(blocks("docs/certificates/private-ca.md"))
 [COMMAND] = (block.text.split() for block in PAGE if "init" in block.text)
-[ROOT] = (block.text for block in blocks("docs/certificates/offline-root.md") if "openssl req" in block.text)
+[ROOT] = (block.text for block in blocks("docs/certificates/own-ca.md") if "openssl req" in block.text)
 [FIRST_CERTIFICATE] = (block for block in PAGE if block.heading == "Issue a certificate")
 [TRUST] = (block.text for block in PAGE if "update-ca" in block.text)
-[CALLER] = (yaml.safe_load(block.text) for block in PAGE if "\ncertificate:" in block.text)
-[NGINX] = (block.text for block in PAGE if block.language == "nginx")
-[HAPROXY, *APACHE] = re.findall("`(verify [^`]+|SSL[^`]+)`", pages()["docs/certificates/private-ca.md"].read_text())
+MUTUAL_TLS_PAGE = "docs/certificates/mutual-tls.md"
+[CALLER] = (yaml.safe_load(block.text) for block in blocks(MUTUAL_TLS_PAGE) if block.heading == "Configure the client")
+[NGINX] = (block.text for block in blocks(MUTUAL_TLS_PAGE) if block.language == "nginx")
+[HAPROXY, *APACHE] = re.findall("`(verify [^`]+|SSL[^`]+)`", pages()[MUTUAL_TLS_PAGE].read_text())
 FOLDER = "/var/lib/acme-manager-client/certificates"
 [CLIENT] = CALLER["certificate"]
 NAME = CLIENT["domain"]  # DNS does not know it

@@ -17,7 +17,7 @@ from tests.support.manual import run_blocks
 from tests.support.node import API_KEY, AS_ADMINISTRATOR, Node
 from tests.support.program import free_port, new_folder
 
-PAGE = "docs/getting-started/mutual-tls.md"
+PAGE = "docs/certificates/mutual-tls.md"
 # `nginx -s reload` returns before the old worker has exited. A reader is slower than nginx, but a test is not.
 WAIT_FOR_RELOAD = "until grep -q 'exited with code' error.log; do sleep 0.05; done\n"
 
@@ -25,7 +25,7 @@ WAIT_FOR_RELOAD = "until grep -q 'exited with code' error.log; do sleep 0.05; do
 def tutorial_blocks() -> list[Block]:
     selected = []
     for block in blocks(PAGE):
-        if block.run != "tested":
+        if block.run != "tested" or block.language not in {"bash", "console"}:
             continue
         selected.append(block)
         if "-s reload" in block.text:

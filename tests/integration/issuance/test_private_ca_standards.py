@@ -39,8 +39,8 @@ from tests.support.servers.openbao import openbao
 from tests.support.servers.reverse_proxies import apache, haproxy
 from tests.unit.server.services.harness import MovableClock, open_harness
 
-[OFFLINE_ROOT] = (block.text for block in blocks("docs/certificates/offline-root.md") if "openssl req" in block.text)
-[VAULT_CRL_URLS] = (block.text for block in blocks("docs/certificates/vault-pki.md") if "config/urls" in block.text)
+[OFFLINE_ROOT] = (block.text for block in blocks("docs/certificates/own-ca.md") if "openssl req" in block.text)
+[VAULT_CRL_URLS] = (block.text for block in blocks("docs/certificates/own-ca.md") if "config/urls" in block.text)
 CLIENT_SOURCES = Path(__file__).parents[2] / "data" / "tls_clients"
 STORE_PASSWORD = "test-only"
 

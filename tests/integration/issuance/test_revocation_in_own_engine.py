@@ -37,7 +37,7 @@ path "pki/sign/*" { capabilities = ["update"] }
 path "pki/revoke" { capabilities = ["update"] }
 """
 ROTATE = 'path "pki/crl/rotate" { capabilities = ["read"] }\n'
-[ADD_TO_CRL] = (block.text for block in blocks("docs/certificates/vault-pki.md") if block.language == "hcl")
+[ADD_TO_CRL] = (block.text for block in blocks("docs/certificates/own-ca.md") if block.language == "hcl")
 SIGN_CRL, MERGE_CRLS = ADD_TO_CRL.strip().splitlines()
 DOCUMENTED_POLICY = "\n".join(line for line in SET_UP.splitlines() if line.startswith("path "))
 TOO_LARGE = "1 error occurred:\n\t* error storing CRL: put failed due to value being too large; got 1072840 bytes\n\n"

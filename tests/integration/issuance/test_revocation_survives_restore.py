@@ -21,7 +21,7 @@ from tests.support.node import AS_ADMINISTRATOR
 from tests.support.program import WAIT_TIMEOUT_SECONDS
 
 PAGES = [*blocks("docs/certificates/revocation.md"), *blocks("docs/reference/backup-rules.md")]
-[ADD_TO_CRL] = (block.text for block in blocks("docs/certificates/vault-pki.md") if block.language == "hcl")
+[ADD_TO_CRL] = (block.text for block in blocks("docs/certificates/own-ca.md") if block.language == "hcl")
 REVOKE_BY_PEM, FIND_IN_CRL, SEND_CRLS = (block.text for block in PAGES if "acme-manager issuer" in block.text)
 [ROTATE_ROOT] = (block.text for block in blocks("docs/certificates/private-ca.md") if "add-root" in block.text)
 

@@ -1,4 +1,4 @@
-"""Follows docs/certificates/vault-pki.md with a role of an external PKI engine as an issuer."""
+"""Follows docs/certificates/own-ca.md with a role of an external PKI engine as an issuer."""
 
 from __future__ import annotations
 

@@ -12,7 +12,7 @@ from scripts.support.markdown_pages import blocks
 from tests.support.program import WAIT_TIMEOUT_SECONDS, find_program
 from tests.support.servers.openbao import OpenBao, product
 
-PAGE = list(blocks("docs/certificates/vault-pki.md"))
+PAGE = list(blocks("docs/certificates/own-ca.md"))
 SET_UP = next(block.text for block in PAGE if "secrets enable" in block.text)
 
 

@@ -17,7 +17,7 @@ from tests.integration.machines import Machine
 from tests.support.manual import steps
 from tests.support.program import WAIT_TIMEOUT_SECONDS
 
-_TUTORIAL = "docs/getting-started/mutual-tls.md"
+_MUTUAL_TLS = "docs/certificates/mutual-tls.md"
 _SHARED_CERTIFICATE = "docs/deployment/install.md"
 _PRIVATE_CA = "docs/certificates/private-ca.md"
 _AGENT = "docs/deployment/agent.md"
@@ -61,14 +61,14 @@ class Installation:
         return json.loads(self.server.run(f"{curl} {_URL}/api/v1{path}"))
 
     def _set_up_server(self) -> None:
-        output = self.server.run_on_terminal(_read_command(_TUTORIAL, "acme-manager-server init"))
+        output = self.server.run_on_terminal(_read_command(_MUTUAL_TLS, "acme-manager-server init"))
         self._api_key = _extract(r"shown only now:\s+(\S+)", output)
         self._pin = _extract(r"(sha256//\S+)", output)
         with self.server.file("/etc/acme-manager/config.yml").open("a") as config:
             config.write(f"{_read_block(_ACME_SERVER, 'acme_server:')}  issuer: {_ISSUER}\n")
         self.server.run("systemctl restart acme-manager")
         self.server.wait_for(f"curl -fsSk {_URL}/api/v1/issuers/{_ISSUER}/root.crt")
-        login = _read_command(_TUTORIAL, "acme-manager login")
+        login = _read_command(_MUTUAL_TLS, "acme-manager login")
         self.server.run(f"URL={_URL} API_KEY={self._api_key} PIN={self._pin}\n{login}")
         self.server.run("acme-manager get-started --dismiss backup")  # the machine has no second disk
 
@@ -80,23 +80,23 @@ class Installation:
         host.run_on_terminal(_extract("(curl .*)", output).replace("| sudo ", "| "))
 
     def _set_up_mutual_tls(self) -> None:
-        self.server.run(_read_block(_TUTORIAL, "-o api.token"))
-        self._start_agent("worker", yaml.safe_load(_read_block(_PRIVATE_CA, "trust: [private-server]")))
+        self.server.run(_read_block(_MUTUAL_TLS, "-o api.token"))
+        self._start_agent("worker", yaml.safe_load(_read_block(_MUTUAL_TLS, "trust: [private-server]")))
 
         api = self.hosts["api"]
-        api.run(_read_block(_TUTORIAL, "cat > api.yml"))
-        config = yaml.safe_load(_read_block(_PRIVATE_CA, "trust: [private-client]"))
+        api.run(_read_block(_MUTUAL_TLS, "cat > api.yml"))
+        config = yaml.safe_load(_read_block(_MUTUAL_TLS, "trust: [private-client]"))
         config["certificate"] = yaml.safe_load(api.run("cat api.yml"))["certificate"]
         _start_nginx(api, "listen 80;")
         self._start_agent("api", config)
         files = f"{CERTIFICATE_DIR}/{_ISSUER}/{SITES['api']}"
         api.wait_for(f"test -e {files}.crt")
         tls = f"listen 443 ssl;\nssl_certificate {files}.crt;\nssl_certificate_key {files}.key;\n"
-        _start_nginx(api, tls + _read_block(_PRIVATE_CA, "ssl_verify_client on"))
+        _start_nginx(api, tls + _read_block(_MUTUAL_TLS, "ssl_verify_client on"))
 
     def _set_up_certbot(self) -> None:
         host = self.hosts["store"]
-        create_token = _extract("`(acme-manager token create NAME .*?)`", (ROOT / _PRIVATE_CA).read_text("utf-8"))
+        create_token = _extract("`(acme-manager token create NAME .*?)`", (ROOT / _MUTUAL_TLS).read_text("utf-8"))
         self.server.run(f"{create_token.replace('NAME', 'storefront/trust')} >store.token")
         self._start_agent("store", {"common": {"trust": [_ISSUER]}})
         host.run(_read_block(_PRIVATE_CA, "update-ca-certificates"))

@@ -100,7 +100,7 @@ def test_crls_outlast_the_server_outage_and_warn_before_expiry() -> None:
     assert_manual_says("installation/high-availability.md", "expire after 7 to 14 days")
     assert CRL_LIFETIME == 14 * DAY
     assert CRL_LIFETIME * publication._REBUILD_AT_LIFETIME_FRACTION_LEFT >= SERVER_OUTAGE + CLIENT_INTERVAL
-    assert_manual_says("certificates/revocation.md", "Warnings start four days before the expiry")
+    assert_manual_says("certificates/private-ca.md", "Warnings start four days before the expiry")
     crl = InstalledCrl(this_update=START.isoformat(), next_update=(START + CRL_LIFETIME).isoformat())
     assert crl.expires_at - crl.compute_warning_time() == 4 * DAY
 

@@ -532,7 +532,7 @@ def _find_missing_private_issuers(flags: InitFlags, config: Config) -> Mapping[s
         raise make_flag_error(
             "--private-ca",
             "requires embedded storage, but this server uses Vault. Omit this flag, and set up a PKI engine in Vault "
-            f"instead: see {locate_manual_page('certificates/vault-pki.md')}",
+            f"instead: see {locate_manual_page('certificates/own-ca.md')}",
         )
     role_names = {issuer.role: name for name, issuer in config.issuers.items() if issuer.type == VAULT_PKI}
     missing = {}

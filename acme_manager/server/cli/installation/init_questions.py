@@ -467,7 +467,7 @@ class InitQuestionnaire:
                 raise make_flag_error(
                     "--storage",
                     f"must be {EMBEDDED} for a server with only a private CA. To use a PKI engine in Vault instead, "
-                    f"see {locate_manual_page('certificates/vault-pki.md')}",
+                    f"see {locate_manual_page('certificates/own-ca.md')}",
                 )
             return {}
         if is_required:

@@ -466,7 +466,7 @@ def test_private_ca_in_external_vault_must_be_created_manually(run: Run) -> None
     run(*VAULT, "--contact=me@example.com")
     code, output = run("--private-ca")
     assert code == 1
-    assert "certificates/vault-pki.md" in output
+    assert "certificates/own-ca.md" in output
 
 
 def test_answering_none_for_the_ca_creates_only_a_private_ca(run):

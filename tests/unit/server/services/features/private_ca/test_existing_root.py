@@ -32,7 +32,7 @@ BIND_TO_SERIAL_NUMBER = "-extfile <(echo authorityKeyIdentifier=keyid,issuer:alw
 
 
 def test_manual_has_the_printed_commands():
-    documented = {block.text.strip() for block in blocks("docs/certificates/offline-root.md")}
+    documented = {block.text.strip() for block in blocks("docs/certificates/own-ca.md")}
     assert documented >= {EASY_RSA_COMMANDS, OPENSSL_COMMANDS}
 
 
