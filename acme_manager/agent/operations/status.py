@@ -70,7 +70,7 @@ async def collect_host_status(runner: AgentRunner, names: Collection[str]) -> Ho
         to_do = {identity: reason for identity, (_, reason) in prepared.manual_actions.items()}
         comparison = await runner.compare_sites(context, read_only=True)
         to_do = {**_describe_uncovered_names(comparison, verification), **to_do}
-        to_do[THIS_HOST] = "; ".join(_list_host_problems(prepared))
+        to_do[THIS_HOST] = "; ".join([*_list_host_problems(prepared), *_describe_own_certificates(comparison)])
         crls = {
             trust_files_identity(crl.issuer): crl for crl in await find_most_urgent_crls(context.common.certificate_dir)
         }
@@ -123,8 +123,18 @@ def _describe_uncovered_names(
             f"cover, so clients get a hostname mismatch. To fix this, run `{SYNC_COMMAND}`"
         )
         for identity, names in names_by_identity.items()
-        if names
+        if identity and names
     }
+
+
+def _describe_own_certificates(comparison: SiteComparison | None) -> Sequence[str]:
+    """Return the fix for each site whose unmanaged certificate lacks some of the site's names."""
+    return [
+        f"the certificate of the site in {site.file} does not cover {format_truncated_name_list(site.uncovered_names)}"
+        f": install a certificate for all names, or get a managed one with `{SYNC_COMMAND} {site.uncovered_names[0]}`"
+        for site in (comparison.sites if comparison else ())
+        if site.uncovered_names and not site.identity
+    ]
 
 
 def _advise_sync(comparison: SiteComparison | None, automatic_sync: AutomaticSyncReport | None) -> str:

@@ -130,7 +130,7 @@ class ComparedSite(msgspec.Struct, frozen=True, kw_only=True):
     foreign_files: Sequence[Path] = ()
     acme_files: Sequence[Path] = ()  # those of `foreign_files` that an ACME client has written
     block_texts: Sequence[str] = ()
-    uncovered_names: Sequence[str] = ()  # that get a managed certificate which does not cover them
+    uncovered_names: Sequence[str] = ()  # that get a managed or own certificate which does not cover them
     names_without_tls: Sequence[str] = ()  # that are on port 80, but are missing from the TLS block in `file`
     tls_aliases: Sequence[TlsAlias] = ()  # that `sync` adds to the TLS block
     left_out_names: Sequence[str] = ()  # that a person has left out of the site's managed certificate

@@ -79,7 +79,8 @@ class SiteExaminer:
         site = _describe_site(group, uncovered_names=[name for name in wanted if _is_uncovered(group, name)])
         if not is_named:
             if present is None and any(map(_has_own_certificate, group.blocks)):
-                return SiteNeeds(replace(site, status=SiteStatus.OWN_CERTIFICATE))
+                uncovered_names = [*site.uncovered_names, *_list_names_that_own_certificate_lacks(group, wanted)]
+                return SiteNeeds(replace(site, status=SiteStatus.OWN_CERTIFICATE, uncovered_names=uncovered_names))
             own_names = [name for name in wanted if _has_only_own_certificates(group.blocks_by_name[name])]
             site = replace(site, own_certificate_names=own_names)
             wanted = [name for name in wanted if name not in own_names]
@@ -273,6 +274,21 @@ def _is_uncovered(group: BlockGroup, name: str) -> bool:
     """Return True if a name gets a managed certificate, and none that covers the name. A pattern has no clients."""
     files = [file for block in group.blocks_by_name[name] for file in block.certificates]
     return any(file.identity for file in files) and not (_may_cover(files, name) or name.startswith("*"))
+
+
+def _list_names_that_own_certificate_lacks(group: BlockGroup, names: Sequence[str]) -> Sequence[str]:
+    """Return the names that get only unmanaged certificates for other names of their site.
+
+    A certificate for none of the site's names is a stand-in, as behind a proxy that does not validate the name.
+    """
+    lacking = []
+    for name in names:
+        files = [file for block in group.blocks_by_name[name] for file in block.certificates]
+        if name.startswith("*") or any(file.identity for file in files) or _may_cover(files, name):
+            continue
+        if any(is_name_covered(file.names, other) for file in files for other in group.names):
+            lacking.append(name)
+    return lacking
 
 
 def _may_cover(files: Sequence[CertificateFile], name: str) -> bool:

@@ -43,7 +43,7 @@ class ReportedSite:
     - `status`: a `SiteStatus`. The server shows an unknown value as it is.
     - `certificate`: the ID, without the owner, of the site's managed certificate, as in the report's certificates.
     - `added_names`, `dropped_names`: what `sync` would add to that certificate, and drop from it.
-    - `uncovered_names`: the names that get that certificate, although the certificate does not cover them.
+    - `uncovered_names`: the names that get that certificate, or the site's own, although it does not cover them.
     """
 
     web_server: str = ""

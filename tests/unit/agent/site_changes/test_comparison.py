@@ -206,12 +206,13 @@ def test_sites_that_are_left_alone_count_once_they_are_named() -> None:
     assert summarize_changes(named) == ["new +l.test +www.l.test", "new +o.test", "B +dead.test"]
 
 
-def test_only_a_tls_block_with_a_managed_certificate_has_uncovered_names() -> None:
+def test_only_a_tls_block_with_a_managed_or_its_own_certificate_has_uncovered_names() -> None:
     blocks = [
         tls("b.test x.test *.b.test", B),
         tls("copy.test", B),
         plain("n.test"),
         tls("o.test", FileOrigin.OWN, "p.test"),
+        tls("paid.test www.paid.test *.paid.test", FileOrigin.OWN, "paid.test"),
     ]
     uncovered = {site.names[0]: (site.identity, site.uncovered_names) for site in compare(blocks, [B]).sites}
     assert uncovered == {
@@ -219,6 +220,7 @@ def test_only_a_tls_block_with_a_managed_certificate_has_uncovered_names() -> No
         "copy.test": ("B", ["copy.test"]),
         "n.test": ("", []),
         "o.test": ("", []),
+        "paid.test": ("", ["www.paid.test"]),
     }
 
 

@@ -38,7 +38,7 @@ from acme_manager.domain.hosts.host_report import (
     parse_delivering_host,
 )
 from acme_manager.domain.hosts.migration import STOP_OLD_CLIENT_COMMAND
-from acme_manager.domain.hosts.sites import SYNC_COMMAND, sort_sites_by_urgency
+from acme_manager.domain.hosts.sites import SYNC_COMMAND, SiteStatus, sort_sites_by_urgency
 from acme_manager.domain.renewal.plan import ValidityPeriod, get_validity_period
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import from_unix_milliseconds
@@ -417,7 +417,7 @@ class HostEvaluator:
         is_offline = self.reports.is_offline(host)
         refusal = self.find_refusal(host)
         automatic_sync = evaluate_automatic_sync(host, self.clock.now())
-        sites = _list_sites(host, certificates, is_restricted=is_restricted)
+        sites = _list_sites(host, certificates, is_restricted=is_restricted, is_offline=is_offline)
         if sites and automatic_sync is not None:
             sites = add_automatic_sync(sites, host.report, automatic_sync)
         if is_restricted and automatic_sync is not None:  # the details name other sites
@@ -589,7 +589,7 @@ class HostEvaluator:
 
 
 def _list_sites(
-    host: HostReport, deployments: Sequence[HostDeployment], *, is_restricted: bool
+    host: HostReport, deployments: Sequence[HostDeployment], *, is_restricted: bool, is_offline: bool
 ) -> list[HostSite] | None:
     """Return a host's sites, if known. A restricted viewer sees only the sites of the visible `deployments`."""
     if host.report.sites is None:
@@ -608,7 +608,9 @@ def _list_sites(
             )
             sites.append(site)
         elif not is_restricted:
-            sites.append(HostSite(reported=reported))
+            has_current_fault = reported.status == SiteStatus.OWN_CERTIFICATE and not is_offline
+            uncovered = reported.uncovered_names if has_current_fault else ()
+            sites.append(HostSite(reported=reported, uncovered_names=uncovered))
     return sites
 
 

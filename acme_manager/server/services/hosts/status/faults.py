@@ -301,22 +301,33 @@ def _build_missing_chain_fault(host: HostStatus, deployment: HostDeployment, det
 
 
 def _iter_uncovered_name_faults(host: HostStatus) -> Iterator[HostFault]:
+    """Yield a fault for each managed certificate that lacks names, and one for all sites with their own certificate."""
     deployments = [deployment for deployment in host.certificates if deployment.uncovered_names]
     keys = tuple(deployment.id.key for deployment in deployments)
     for deployment in deployments:
-        yield HostFault(
-            host=host,
-            kind=HostFaultKind.UNCOVERED_NAMES,
-            code="uncovered names",
-            severity=Severity.BAD,
-            label=NAME_NOT_COVERED_LABEL,
-            deployment=deployment,
-            names=deployment.uncovered_names,
-            outage_at=host.reported,
-            details=keys,
-            outages=tuple(f"{deployment.id.key} does not cover {name}" for name in deployment.uncovered_names),
-            silence_parts=tuple(deployment.uncovered_names),
-        )
+        yield _build_uncovered_name_fault(host, deployment, deployment.uncovered_names, keys)
+    names = [name for site in host.sites or () if site.certificate is None for name in site.uncovered_names]
+    if names:
+        yield _build_uncovered_name_fault(host, None, names, (host.alert_key,))
+
+
+def _build_uncovered_name_fault(
+    host: HostStatus, deployment: HostDeployment | None, names: Sequence[str], details: tuple[str, ...]
+) -> HostFault:
+    certificate = deployment.id.key if deployment else "own certificate"
+    return HostFault(
+        host=host,
+        kind=HostFaultKind.UNCOVERED_NAMES,
+        code="uncovered names",
+        severity=Severity.BAD,
+        label=NAME_NOT_COVERED_LABEL,
+        deployment=deployment,
+        names=names,
+        outage_at=host.reported,
+        details=details,
+        outages=tuple(f"{certificate} does not cover {name}" for name in names),
+        silence_parts=tuple(names),
+    )
 
 
 def _classify_manual_steps(host: HostStatus) -> tuple[str, str]:

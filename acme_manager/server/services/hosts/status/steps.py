@@ -72,11 +72,12 @@ def choose_group_steps(faults: Sequence[HostFault], *, may_name_token: bool) -> 
 def choose_steps(fault: HostFault, *, may_name_token: bool) -> Steps:
     """Return the runbook's step for a fault."""
     host = fault.host
-    if fault.kind is HostFaultKind.UNCOVERED_NAMES and are_uncovered_names_proposed(host.sites or ()):
+    uncovered_sites = _list_uncovered_sites(fault)
+    if are_uncovered_names_proposed(uncovered_sites):
         return fill_arguments(get_runbook_entry("proposal waiting").steps, {"ID": host.name})
     steps = get_runbook_entry(fault.code).with_case(_choose_case(fault)).steps
-    if fault.kind is HostFaultKind.UNCOVERED_NAMES:  # `sync` takes any name of a site
-        sites = (site.reported.names for site in host.sites or () if site.uncovered_names)
+    if uncovered_sites:  # `sync` takes any name of a site
+        sites = (site.reported.names for site in uncovered_sites)
         steps = fill_argument(steps, "SITE", shlex.join(names[0] for names in sites if names))
     if host.has_only_trust_targets:
         steps = fill_argument(steps, "CERTIFICATE", "--target TARGET --issuer ISSUER")
@@ -98,8 +99,9 @@ def _choose_case(fault: HostFault) -> str:
     if fault.is_agent_stopped and host.delivering_host:
         return "destination"
     if fault.kind is HostFaultKind.UNCOVERED_NAMES:
-        is_skipped = any(site.uncovered_names and site.reported.is_skipped for site in host.sites or ())
-        return "left out" if is_skipped else ""
+        is_skipped = any(site.reported.is_skipped for site in _list_uncovered_sites(fault))
+        skipped_case = "left out" if fault.deployment else "own certificate"
+        return skipped_case if is_skipped else ""
     if fault.deployment is None:
         return ""
     sites = _list_sites(host, fault.deployment)
@@ -113,6 +115,14 @@ def _choose_case(fault: HostFault) -> str:
     if any(site.reported.status == SiteStatus.OTHER_FILES for site in sites):
         return "files only" if host.automatic_sync and host.automatic_sync.files_only else "other files"
     return "wrong certificate" if served is not None and served.names_with_wrong_certificate else ""
+
+
+def _list_uncovered_sites(fault: HostFault) -> list[HostSite]:
+    """Return the sites of a hostname mismatch's alert: either those with managed certificates, or the others."""
+    if fault.kind is not HostFaultKind.UNCOVERED_NAMES:
+        return []
+    sites = (site for site in fault.host.sites or () if site.uncovered_names)
+    return [site for site in sites if (site.certificate is None) == (fault.deployment is None)]
 
 
 def _list_sites(host: HostStatus, deployment: HostDeployment) -> list[HostSite]:

@@ -8,6 +8,7 @@ import attrs
 import pytest
 from msgspec.structs import replace
 
+from acme_manager.domain.hosts.automatic_sync import AutomaticSyncReport
 from acme_manager.domain.hosts.facts import ServiceFault, ServiceFaultCode
 from acme_manager.domain.hosts.host_report import ServedCertificateProbe
 from acme_manager.domain.hosts.sites import MAX_REPORTED_SITES, SYNC_COMMAND, SiteStatus
@@ -115,6 +116,27 @@ async def test_uncovered_name_is_one_outage_until_the_certificate_covers_the_nam
     host.api.harness.state.publish_certificate(replace(host.certificate, san=WWW))
     assert await list_host_alerts(host) == []
     assert "Name not covered" not in await get_certificate_list(host)
+
+
+@pytest.mark.exhaustive
+async def test_name_that_a_purchased_certificate_lacks_has_its_own_alert_and_step(host):
+    paid = build_new_site("paid.example.com", "www.paid.example.com", status=SiteStatus.OWN_CERTIFICATE)
+    lacking = attrs.evolve(paid, uncovered_names=("www.paid.example.com",))
+    host.report([SHOP, lacking], automatic_sync=AutomaticSyncReport())
+    (alert,) = await list_host_alerts(host)
+    assert (alert["title"], alert["severity"]) == ("Hostname mismatch for www.paid.example.com on web1", "critical")
+    resource = await get_resource(host)
+    assert alert["steps"][0]["command"] == resource["steps"][0]["command"] == f"{SYNC_COMMAND} paid.example.com"
+    assert "Name not covered" in (await (await administrator(host.api)).get(HOST_PAGE)).id("sites").text
+    assert "Name not covered" in await host.run_cli("host show web1")
+    assert "paid" not in str(await get_resource(host, host.api.token(domains=(DOMAIN,), limits_reading=True)))
+
+    host.report([EXPANDED, lacking])
+    commands = {alert["id"]: alert["steps"][0]["command"] for alert in await list_host_alerts(host)}
+    assert sorted(commands.values()) == [SYNC_COMMAND, f"{SYNC_COMMAND} paid.example.com"]
+
+    host.report([SHOP, paid])
+    assert await list_host_alerts(host) == []
 
 
 async def test_name_of_a_failed_verification_raises_no_second_alert(host):

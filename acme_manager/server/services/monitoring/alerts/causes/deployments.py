@@ -94,7 +94,7 @@ class DeploymentCauses:
 
     def _add_host_fault(self, problem: Problem, facts: HostFault) -> None:
         if facts.kind is HostFaultKind.UNCOVERED_NAMES:
-            for name in self._get_deployment(facts.host, facts.certificate_key).uncovered_names:
+            for name in facts.names:
                 self._uncovered_names.setdefault((facts.certificate_key, name), problem.key)
         elif facts.kind in AUTOMATIC_SYNC_CODES:
             self._unadded_names.update({(facts.host.owner, name): problem.key for name in facts.names})

@@ -279,6 +279,11 @@ def _build_outdated_key(group: _HostGroup) -> str:
     return first.alert_key if group.count == 1 else f"hosts with {first.problem_deployments[0].id.key}"
 
 
+def _build_uncovered_names_key(group: _HostGroup) -> str:
+    host_key = group.hosts[0].alert_key
+    return f"{host_key} uncovered names" if group.faults[0].deployment else f"{host_key} own uncovered names"
+
+
 def _build_text(code: str, group: _HostGroup, *names: str, reason: str = "", page: str) -> AlertText:
     """Return the text of a runbook entry, with the step that fits the group's hosts."""
     text = build_runbook_text(code, *names, reason=reason, page=page)
@@ -331,7 +336,8 @@ def _describe_missing_chain(code: str, group: _HostGroup) -> AlertText:
 def _describe_uncovered_names(code: str, group: _HostGroup) -> AlertText:
     names = format_truncated_name_list(list_affected_names(group.faults))
     reason = f"Clients of {names} get errors, because the site's certificate does not cover all names of the site."
-    page = _build_group_url(group, _get_first_deployment(group).title)
+    deployment = group.faults[0].deployment
+    page = _build_group_url(group, deployment.title if deployment else "")
     return _build_text(code, group, _format_affected_names(group), _format_names(group), reason=reason, page=page)
 
 
@@ -416,7 +422,7 @@ _HANDLERS: Mapping[HostFaultKind, _KindHandler] = {
         describe=_describe_missing_chain,
     ),
     HostFaultKind.UNCOVERED_NAMES: _KindHandler(
-        build_alert_key=lambda group: f"{group.hosts[0].alert_key} uncovered names",
+        build_alert_key=_build_uncovered_names_key,
         describe=_describe_uncovered_names,
     ),
     HostFaultKind.DELETED: _KindHandler(
