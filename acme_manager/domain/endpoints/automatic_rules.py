@@ -115,8 +115,13 @@ def is_explained_by_site_host(
     `installed` is that host's entry for the certificate. A site that works on the host, or that gives visitors another
     certificate than the host has seen, fails somewhere else.
     """
+    if code == EndpointProblemCode.NOT_CHECKED:
+        return False
+    versions = status.state.certificates
+    if is_agent_stopped and versions and all(installed.has_version(served.serial_number) for served in versions):
+        return True  # also if the last report is from a shutdown, when no service answered
     probe = installed.served
-    if code == EndpointProblemCode.NOT_CHECKED or probe is None:
+    if probe is None:
         return False
     if code == EndpointProblemCode.UNREACHABLE:
         verified_addresses = {site.partition("/")[0] for site in installed.verified_sites}

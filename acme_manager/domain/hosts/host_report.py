@@ -301,6 +301,10 @@ class InstalledCertificate:
         """Return the certificate's key (CertificateId.key)."""
         return f"{owner}/{self.name}" if self.name else f"{owner}/{self.issuer}/{self.domain}"
 
+    def has_version(self, serial: Serial) -> bool:
+        """Return True if the host has installed or serves the version with this serial number."""
+        return bool(serial) and any(copy.serial_number == serial for copy in (self, self.served) if copy)
+
     def has_manual_step(self, steps: Iterable[ManualStep], *codes: ManualStepCode) -> bool:
         """Return True if a manual step with one of the codes concerns this certificate."""
         identity = self.id_without_owner

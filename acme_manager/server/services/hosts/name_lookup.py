@@ -82,6 +82,15 @@ class HostNameLookup:
         best_matches = {name: _select_best_matches(matches) for name, matches in candidates.items()}
         return {name: matches for name, matches in best_matches.items() if matches}
 
+    async def index_hosts_by_address(self, owner: str) -> Mapping[str, Sequence[HostReport]]:
+        """Return an owner's hosts, also the offline hosts, by each address from which their agents have connected."""
+        hosts_by_address = defaultdict[str, list[HostReport]](list)
+        async for host in CooperativeIterator(tuple(self.reports.all_reports().values())):
+            if host.owner == owner and not host.report.delivering_host:
+                for address in _parse_addresses(self._iter_source_addresses(host)):
+                    hosts_by_address[str(address)].append(host)
+        return hosts_by_address
+
     def list_hosts_of_certificate(self, certificate: Certificate, name: str, address: str) -> list[AnsweringHost]:
         """Return the evidence for each host that reports a certificate, also if the host is offline."""
         addresses = _parse_addresses([address])

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 
 from acme_manager.common.util.concurrency import CooperativeIterator
+from acme_manager.domain.access.filter import OwnerData
 from acme_manager.domain.alerts.advice import AdviceStep
 from acme_manager.domain.alerts.problem import Problem, select_facts
 from acme_manager.domain.alerts.text import AlertText
 from acme_manager.domain.alerts.visibility import Reader, Subject
+from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.endpoints.certificate_rules import is_earlier_version
 from acme_manager.domain.endpoints.endpoint import AutomaticEndpoint
 from acme_manager.domain.endpoints.state import AddressResult, EndpointProblemCode
@@ -18,29 +20,44 @@ from acme_manager.domain.health.health import HealthLevel, HealthProblem, Subjec
 from acme_manager.domain.hosts.sharing import adapt_steps_to_host_keys
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.text.name_lists import format_truncated_name_list
+from acme_manager.server.services.hosts.reports.record import HostReport
 from acme_manager.server.services.monitoring.alerts.node_state import NodeState
 
 _NO_AGENT_CASE = "no agent"
+_ENROLLED_HOST_CASE = "enrolled host"
+_HostsByAddress = Mapping[str, Sequence[HostReport]]
 
 
 async def find_endpoint_problems(state: NodeState) -> Sequence[Problem]:
     """Return each problem of each endpoint.
 
     An owner's endpoints with one kind of problem share a notification. They also share an alert, except that each
-    machine that needs an agent has its own alert, because it has its own step.
+    machine without the current version has its own alert, because it has its own step.
     """
     registry = state.sources.endpoints
     problems = list[Problem]()
+    hosts_by_owner = dict[str, _HostsByAddress]()
     async for status in CooperativeIterator(registry.iter_problem_statuses()):
         endpoint = status.endpoint
         ref = Ref(kind=ObjectKind.ENDPOINT, name=endpoint.key, owner=endpoint.owner)
         subject = Subject(ref=ref, resource=registry.list_resources(endpoint))
-        if state.is_wanted(subject):
-            problems += _iter_problems(status, subject, state)
+        if not state.is_wanted(subject):
+            continue
+        codes = sorted({reason.code for reason in status.health.reasons})
+        addresses_by_code = {code: _list_addresses_without_deployment(code, status, state) for code in codes}
+        if any(addresses_by_code.values()) and endpoint.owner not in hosts_by_owner:
+            hosts_by_owner[endpoint.owner] = await state.sources.host_names.index_hosts_by_address(endpoint.owner)
+        problems += _iter_problems(status, subject, state, addresses_by_code, hosts_by_owner.get(endpoint.owner, {}))
     return problems
 
 
-def _iter_problems(status: EndpointStatus, subject: Subject, state: NodeState) -> Iterator[Problem]:
+def _iter_problems(
+    status: EndpointStatus,
+    subject: Subject,
+    state: NodeState,
+    addresses_by_code: Mapping[str, Sequence[str]],
+    hosts_by_address: _HostsByAddress,
+) -> Iterator[Problem]:
     """Yield an endpoint's problems, without their start: a restart resets the start, which must not end a silence."""
     now = state.now
     endpoint = status.endpoint
@@ -52,10 +69,9 @@ def _iter_problems(status: EndpointStatus, subject: Subject, state: NodeState) -
         page=endpoint.page,
         health=status.health,
     )
-    for code in sorted({reason.code for reason in status.health.reasons}):
+    for code, addresses in addresses_by_code.items():
         health = evaluate_health((reason for reason in status.health.reasons if reason.code == code), now)
         group = build_endpoint_alert_key(code, endpoint.owner)
-        addresses = _list_addresses_without_agent(code, status, state)
         outage_at = health.outage_at
         if outage_at is None and health.level is HealthLevel.OUTAGE:
             outage_at = now
@@ -69,12 +85,12 @@ def _iter_problems(status: EndpointStatus, subject: Subject, state: NodeState) -
             group=" ".join((group, *addresses)),
             notified_as=group,
             facts=status,
-            describe=partial(_describe, state, addresses),
+            describe=partial(_describe, state, addresses, hosts_by_address),
         )
 
 
-def _list_addresses_without_agent(code: str, status: EndpointStatus, state: NodeState) -> Sequence[str]:
-    """Return the addresses of the machines on which an install command would end an automatic endpoint's problem."""
+def _list_addresses_without_deployment(code: str, status: EndpointStatus, state: NodeState) -> Sequence[str]:
+    """Return the addresses of the machines on which a working agent would end an automatic endpoint's problem."""
     endpoint = status.endpoint
     if not isinstance(endpoint, AutomaticEndpoint):
         return ()
@@ -101,13 +117,49 @@ def _list_addresses_without_agent(code: str, status: EndpointStatus, state: Node
     return sorted({result.address for result in results if result.address in faulty and has_old_version(result)})
 
 
-def _describe(state: NodeState, addresses: Sequence[str], problems: Sequence[Problem], _reader: Reader) -> AlertText:
+def _find_enrolled_hosts(
+    state: NodeState, addresses: Sequence[str], hosts_by_address: _HostsByAddress, statuses: Sequence[EndpointStatus]
+) -> list[str]:
+    """Return the hosts that connect from these addresses, or else the hosts that have the version served there.
+
+    The version identifies a host whose agent reaches the server over another network than visitors use.
+    """
+    hosts = [host for address in addresses for host in hosts_by_address.get(address, ())]
+    if hosts:
+        return sorted({host.report.host for host in hosts})
+    results = (result for status in statuses for result in status.state.addresses if result.address in addresses)
+    served = (result.certificate for result in results if result.certificate and result.certificate.managed)
+    reports = state.sources.reports
+    return sorted(
+        {
+            host.report.host
+            for key, serial in {(version.managed, version.serial_number) for version in served}
+            for host, installed in reports.hosts_with_certificate(CertificateId.from_key(key))
+            if installed.has_version(serial) and not reports.is_leftover(host, installed)
+        }
+    )
+
+
+def _describe(
+    state: NodeState,
+    addresses: Sequence[str],
+    hosts_by_address: _HostsByAddress,
+    problems: Sequence[Problem],
+    reader: Reader,
+) -> AlertText:
     now = state.now
     code = problems[0].code
     statuses = select_facts(problems, EndpointStatus)
     if not addresses:
         return describe_endpoints(code, statuses, now)
     cause = f"Visitors reach the machine at {format_truncated_name_list(addresses)}."
+    hosts = _find_enrolled_hosts(state, addresses, hosts_by_address, statuses)
+    if hosts:
+        visible_hosts = hosts if reader.access.covers(OwnerData(statuses[0].endpoint.owner)) else []
+        names = f": {format_truncated_name_list(visible_hosts)}" if visible_hosts else ""
+        cause += f" That machine is probably an enrolled host{names}."
+        text = describe_endpoints(code, statuses, now, cause=cause, case=_ENROLLED_HOST_CASE)
+        return text.with_arguments({"HOST": visible_hosts[0]}) if len(visible_hosts) == 1 else text
     if not any(problem.caused_by for problem in problems):
         cause += " No agent reports this fault."
     text = describe_endpoints(code, statuses, now, cause=cause, case=_NO_AGENT_CASE)

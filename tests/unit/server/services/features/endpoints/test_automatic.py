@@ -12,6 +12,8 @@ import pytest
 from msgspec.structs import force_setattr
 from structlog.testing import capture_logs
 
+from acme_manager.domain.hosts.host_report import AgentHostReport
+from acme_manager.domain.hosts.sites import SYNC_COMMAND
 from acme_manager.server.services.hosts.name_lookup import HostNameLookup
 from acme_manager.server.services.monitoring.alerts.notified_alerts import select_notified_alerts
 from tests.unit.admin_cli.declarative.site import Site
@@ -83,7 +85,7 @@ async def test_each_machine_without_an_agent_has_its_own_step_in_one_notificatio
 
 
 @pytest.mark.parametrize("is_address_of_host", [True, False])
-async def test_unknown_expired_certificate_needs_an_install_command_only_on_the_enrolled_host(is_address_of_host):
+async def test_unknown_expired_certificate_leads_to_the_enrolled_host_with_that_address(is_address_of_host):
     async with open_shop() as shop:
         await shop.report(HTTPS)
         await shop.check()
@@ -94,7 +96,39 @@ async def test_unknown_expired_certificate_needs_an_install_command_only_on_the_
         with mock.patch.object(HostNameLookup, "_iter_source_addresses", return_value=addresses):
             (alert,) = await shop.monitor.list_notified_alerts()
         assert alert.key == "endpoint_expiring alice"
-        assert alert.steps[0].command == ("acme-manager host add alice/shop" if is_address_of_host else "")
+        assert alert.steps[0].command == ("acme-manager host show web1" if is_address_of_host else "")
+
+
+@pytest.mark.exhaustive
+async def test_site_that_has_moved_to_an_enrolled_host_needs_no_install_command():
+    async with open_shop() as shop:
+        await shop.report(HTTPS)
+        await shop.check()
+        await shop.monitor.send("POST", "certificate/renew", {"name": "shop"}, headers=shop.token)
+        await shop.check(hours=25)
+        await shop.report(HTTPS)
+        shop.services.hosts.reports.accept_report("alice", AgentHostReport(host="web2"))
+
+        def list_addresses(_lookup, host):
+            return ["127.0.0.1"] if host.report.host == "web2" else []
+
+        with mock.patch.object(HostNameLookup, "_iter_source_addresses", list_addresses):
+            (alert,) = await shop.monitor.list_notified_alerts()
+        assert "an enrolled host: web2." in alert.detail
+        assert [step.command for step in alert.steps[:2]] == ["acme-manager host show web2", SYNC_COMMAND]
+
+
+@pytest.mark.exhaustive
+async def test_old_version_on_an_offline_host_needs_no_install_command():
+    async with open_shop() as shop:
+        await shop.report(HTTPS)
+        await shop.check()
+        await shop.report(HTTPS, served={"ok": False, "why": "nginx has stopped"})
+        await shop.monitor.send("POST", "certificate/renew", {"name": "shop"}, headers=shop.token)
+        await shop.check(days=2)
+        assert "host add" not in " ".join(alert.detail for alert in await shop.monitor.list_notified_alerts())
+        await shop.check(days=6)
+        assert await shop.list_alerts() == ["host"]
 
 
 @pytest.mark.parametrize("has_host", [True, False])
