@@ -34,7 +34,7 @@ HELP_PAGES: Mapping[str, str] = {
     "ratelimits": "manual/certificates/certificate-authorities.html#ca-rate-limits",
     "cluster": "manual/installation/high-availability.html",
     "backups": "manual/operations/backup.html",
-    "operations": "manual/certificates/bulk-operations.html",
+    "operations": "manual/certificates/revocation.html#bulk-operations",
     "notifications": "manual/operations/notifications.html",
     "teams": "manual/access/teams.html",
     "approvals": "manual/access/approvals.html",
