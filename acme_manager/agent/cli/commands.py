@@ -191,7 +191,7 @@ AGENT = CliCommand(
             "PATH is a certificate file, a directory, or the XML output of 'nmap --script ssl-cert -oX'.",
             flags=("password-file", "dry-run"),
             examples=("/etc/ssl/private scan.xml",),
-            manual_page="certificates/discovery.md",
+            manual_page="certificates/endpoints.md",
         ),
         _define_agent_command(
             "eab",

@@ -24,7 +24,7 @@ HELP_PAGES: Mapping[str, str] = {
     "certificates": "manual/operations/interfaces.html#web-ui",
     "certificates-deleted": "manual/certificates/request.html#restore-a-deleted-certificate",
     "certificate-request": "manual/certificates/request.html",
-    "findings": "manual/certificates/discovery.html",
+    "findings": "manual/certificates/endpoints.html#discover-unmanaged-certificates",
     "endpoints": "manual/certificates/endpoints.html",
     "hosts": "manual/deployment/install.html",
     "inventory": "manual/operations/interfaces.html#web-ui",
