@@ -246,7 +246,7 @@ issuer:
 #   slow.example:
 #     wait: 300                              # seconds to wait instead of checking
 
-# The web UI and single sign-on (SSO): docs/access/single-sign-on.md.
+# The web UI and single sign-on (SSO): docs/access/users.md.
 # ui:
 #   public_read: false                       # true shows certificates and tokens without login (no secrets)
 #   session_duration: 12h                    # a session expires earlier if its token does

@@ -40,7 +40,7 @@ HELP_PAGES: Mapping[str, str] = {
     "approvals": "manual/access/approvals.html",
     "tokens": "manual/access/tokens.html",
     "users": "manual/access/users.html",
-    "offboarding": "manual/access/offboarding.html",
+    "offboarding": "manual/access/users.html#offboard-a-user",
     "restore-review": "manual/operations/backup.html#review-the-restore",
     "acme-clients": "manual/deployment/acme-server.html",
     "audit": "manual/operations/audit-log.html",
