@@ -21,7 +21,7 @@ from acme_manager.domain.health.condition import (
     SettingsBlocker,
 )
 from acme_manager.domain.health.places import CertificatePlaces
-from acme_manager.domain.hosts.host_report import HostDeploymentStatus
+from acme_manager.domain.hosts.deployment_status import HostDeploymentStatus
 from acme_manager.domain.renewal.plan import RenewalPlan, RenewalState, ValidityPeriod
 from acme_manager.server.services.monitoring.catalogue.views import build_timeline
 from tests.property.strategies import instants

@@ -15,12 +15,8 @@ from acme_manager.common.config.model import CommonConfig
 from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAccessFilter
 from acme_manager.domain.access.token import Token
 from acme_manager.domain.alerts.forecast import FORECAST_HORIZON_SECONDS, OutageForecast
-from acme_manager.domain.hosts.host_report import (
-    AgentHostReport,
-    HostDeploymentStatus,
-    InstalledCertificate,
-    ServedCertificateProbe,
-)
+from acme_manager.domain.hosts.deployment_status import HostDeploymentStatus
+from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
 from acme_manager.domain.hosts.installed_crl import InstalledCrl
 from acme_manager.domain.times import format_go_time, format_rfc3339, to_unix_milliseconds
 from acme_manager.server.services.hosts.status.crl_samples import HostCrlSamples

@@ -38,8 +38,9 @@ from acme_manager.domain.certificates.names import (
     parse_san,
     parse_san_leniently,
 )
-from acme_manager.domain.hosts.host_report import MAX_PENDING_TIME, validate_host_name
+from acme_manager.domain.hosts.host_report import validate_host_name
 from acme_manager.domain.hosts.key_exchange import CsrRequest
+from acme_manager.domain.hosts.report_limits import MAX_PENDING_TIME
 from acme_manager.domain.targets.catalogue import load_targets, require_target
 from acme_manager.domain.targets.model import TargetGroup
 from acme_manager.domain.times import parse_setting_duration

@@ -25,7 +25,7 @@ from acme_manager.agent.verification.probe import (
 from acme_manager.agent.verification.results import convert_probe_result_for_report
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.hosts import host_report
-from acme_manager.domain.hosts.host_report import sanitize_report_text
+from acme_manager.domain.hosts.report_limits import sanitize_report_text
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import format_unix_seconds
 

@@ -23,7 +23,7 @@ from acme_manager.agent.web_config.client_folders import is_acme_client_folder, 
 from acme_manager.common.tls_probe.leaf import LeafCertificate
 from acme_manager.common.util.files import get_file_fingerprints
 from acme_manager.domain.discovery.pem_files import find_leaf_certificates
-from acme_manager.domain.hosts.host_report import MAX_UNMANAGED_CERTIFICATES
+from acme_manager.domain.hosts.report_limits import MAX_UNMANAGED_CERTIFICATES
 
 _CONFIG_ROOT = Path("/etc")
 SEARCH_TIMED_OUT = f"the search in {_CONFIG_ROOT} for services that use its files timed out"

@@ -25,7 +25,14 @@ from acme_manager.domain.clock_skew import should_wait_until
 from acme_manager.domain.discovery.discovered import AGENT_SOURCE_TEMPLATE
 from acme_manager.domain.hosts import host_report
 from acme_manager.domain.hosts.facts import ManualStep
-from acme_manager.domain.hosts.host_report import sanitize_report_text
+from acme_manager.domain.hosts.report_limits import (
+    MAX_NAMES_CHARACTERS,
+    MAX_REASON_CHARACTERS,
+    MAX_REPORTED_CERTIFICATES,
+    MAX_UNDONE_ITEMS,
+    MAX_VERIFIED_SITES,
+    sanitize_report_text,
+)
 from acme_manager.domain.limits.sizes import MAX_BODY_OBJECTS
 from acme_manager.domain.times import format_unix_seconds
 
@@ -75,7 +82,7 @@ def build_host_report(
         holds_keys=True,
         host=host,
         version=__version__,
-        certificates=tuple(certificates[: host_report.MAX_REPORTED_CERTIFICATES]),
+        certificates=tuple(certificates[:MAX_REPORTED_CERTIFICATES]),
     )
 
 
@@ -118,9 +125,9 @@ def add_manual_steps(report: host_report.AgentHostReport, steps: Sequence[Manual
             certificate=sanitize_report_text(step.certificate),
             topic=sanitize_report_text(step.topic),
             message=sanitize_report_text(step.message),
-            has_fix=step.has_fix and len(step.message) <= host_report.MAX_REASON_CHARACTERS,
+            has_fix=step.has_fix and len(step.message) <= MAX_REASON_CHARACTERS,
         )
-        for step in steps[: host_report.MAX_UNDONE_ITEMS]
+        for step in steps[:MAX_UNDONE_ITEMS]
     )
     return attrs.evolve(report, undone=tuple(step.message for step in reported), manual_steps=reported)
 
@@ -231,7 +238,7 @@ def _build_certificate_report_entry(
         unseen=sanitize_report_text(probe_result.message)
         if probe_result is not None and probe_result.unverified
         else "",
-        verified_sites=probe_result.verified_sites[: host_report.MAX_VERIFIED_SITES] if probe_result else (),
+        verified_sites=probe_result.verified_sites[:MAX_VERIFIED_SITES] if probe_result else (),
         old_clients=tuple(old_clients),
         listed=request is not None,
         only_installs=only_installs,
@@ -243,4 +250,4 @@ def _build_certificate_report_entry(
 def _join_names_within_limit(names: Sequence[str]) -> str:
     """Return as many whole names as a report allows, separated by commas."""
     text = "".join(f"{name}," for name in names)
-    return text[: host_report.MAX_NAMES_CHARACTERS].rpartition(",")[0]
+    return text[:MAX_NAMES_CHARACTERS].rpartition(",")[0]

@@ -43,7 +43,7 @@ from acme_manager.domain.certificates.certificate import (
     stored_certificate_from_json,
 )
 from acme_manager.domain.certificates.names import quote_domain_for_api_path
-from acme_manager.domain.hosts.host_report import HostDeploymentStatus
+from acme_manager.domain.hosts.deployment_status import HostDeploymentStatus
 from acme_manager.domain.hosts.key_exchange import HOST_CSR_API_PATH, HostCsrParams
 from acme_manager.domain.hosts.migration import MigrationStatus
 from acme_manager.domain.hosts.service_snippets import UPGRADE_SCRIPT_PATH

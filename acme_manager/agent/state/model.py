@@ -31,7 +31,7 @@ from acme_manager.agent.state.local_deployments import (
 )
 from acme_manager.domain.certificates.version import VersionIdentity, is_same_version
 from acme_manager.domain.clock_skew import should_wait_until
-from acme_manager.domain.hosts.host_report import MAX_PENDING_TIME
+from acme_manager.domain.hosts.report_limits import MAX_PENDING_TIME
 from acme_manager.domain.times import format_utc_time
 
 T = TypeVar("T")

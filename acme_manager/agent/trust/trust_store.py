@@ -34,8 +34,8 @@ from acme_manager.common.util.concurrency import run_folder_io_in_thread
 from acme_manager.common.util.files import open_for_atomic_replace
 from acme_manager.domain.certificates.client_validation import TrustStore
 from acme_manager.domain.hosts.facts import ManualStep
-from acme_manager.domain.hosts.host_report import MAX_CRLS
 from acme_manager.domain.hosts.installed_crl import InstalledCrl, describe_expiry
+from acme_manager.domain.hosts.report_limits import MAX_CRLS
 from acme_manager.domain.private_ca.ca_hierarchy import certificate_to_pem
 from acme_manager.domain.private_ca.crl_bundle import BundledCrl, parse_crl_bundle
 from acme_manager.domain.private_ca.exported_trust import ExportedTrust, build_exported_trust

@@ -18,7 +18,8 @@ from acme_manager.agent.web_config.client_folders import (
     list_usual_client_folders,
 )
 from acme_manager.common.tls_probe.leaf import LeafCertificate
-from acme_manager.domain.hosts.host_report import MAX_OLD_CLIENT_CERTIFICATES, OldClientCertificate
+from acme_manager.domain.hosts.host_report import OldClientCertificate
+from acme_manager.domain.hosts.report_limits import MAX_OLD_CLIENT_CERTIFICATES
 
 _ROOT = Path("/")
 

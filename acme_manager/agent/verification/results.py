@@ -16,7 +16,13 @@ from acme_manager.agent.verification.probe import (
 )
 from acme_manager.domain.hosts import host_report
 from acme_manager.domain.hosts.facts import ManualStep, ServiceFault
-from acme_manager.domain.hosts.host_report import OldClientCertificate, sanitize_report_text
+from acme_manager.domain.hosts.host_report import OldClientCertificate
+from acme_manager.domain.hosts.report_limits import (
+    MAX_FAULTS,
+    MAX_REASON_CHARACTERS,
+    MAX_SITES_OR_PORTS,
+    sanitize_report_text,
+)
 from acme_manager.domain.hosts.verification import ServedNameStatus
 from acme_manager.domain.times import format_rfc3339, format_unix_seconds, format_utc_time
 
@@ -184,10 +190,10 @@ def _limit_faults(faults: Sequence[ServiceFault]) -> tuple[ServiceFault, ...]:
         attrs.evolve(
             fault,
             service=sanitize_report_text(fault.service),
-            ports=fault.ports[: host_report.MAX_SITES_OR_PORTS],
-            sites=tuple(map(sanitize_report_text, fault.sites[: host_report.MAX_SITES_OR_PORTS])),
+            ports=fault.ports[:MAX_SITES_OR_PORTS],
+            sites=tuple(map(sanitize_report_text, fault.sites[:MAX_SITES_OR_PORTS])),
             message=sanitize_report_text(fault.message),
-            has_fix=fault.has_fix and len(fault.message) <= host_report.MAX_REASON_CHARACTERS,
+            has_fix=fault.has_fix and len(fault.message) <= MAX_REASON_CHARACTERS,
         )
-        for fault in ordered[: host_report.MAX_FAULTS]
+        for fault in ordered[:MAX_FAULTS]
     )

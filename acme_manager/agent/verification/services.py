@@ -56,7 +56,8 @@ from acme_manager.domain.certificates.client_validation import UNKNOWN_ROOTS
 from acme_manager.domain.certificates.wildcards import is_name_covered
 from acme_manager.domain.dane import parse_check_ports
 from acme_manager.domain.hosts.facts import ManualStep
-from acme_manager.domain.hosts.host_report import MAX_NAMES_CHARACTERS, MAX_UNMANAGED_CERTIFICATES, UnmanagedCertificate
+from acme_manager.domain.hosts.host_report import UnmanagedCertificate
+from acme_manager.domain.hosts.report_limits import MAX_NAMES_CHARACTERS, MAX_UNMANAGED_CERTIFICATES
 from acme_manager.domain.times import format_rfc3339
 
 _HTTPS_PORT = 443  # also 8443 and the like: such a service may have many certificates, for different names

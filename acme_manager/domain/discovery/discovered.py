@@ -25,8 +25,8 @@ from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.keys import compute_leaf_fingerprints, describe_public_key
 from acme_manager.domain.certificates.names import collect_certificate_names
 from acme_manager.domain.discovery.pem_files import find_leaf_certificates, iter_certificates_in_text
-from acme_manager.domain.hosts.host_report import MAX_NAMES_CHARACTERS
 from acme_manager.domain.hosts.placeholders import PLACEHOLDER_FILE_NAMES
+from acme_manager.domain.hosts.report_limits import MAX_NAMES_CHARACTERS
 from acme_manager.domain.hosts.verification import (
     CertificateProperties,
     find_closest_managed_certificate,

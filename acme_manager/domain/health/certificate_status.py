@@ -29,7 +29,7 @@ from acme_manager.domain.health.status_labels import (
     REVOCATION_UNKNOWN_LABEL,
     REVOKED_ON_HOST_LABEL,
 )
-from acme_manager.domain.hosts.host_report import HostDeploymentStatus
+from acme_manager.domain.hosts.deployment_status import HostDeploymentStatus
 
 
 class CertificateStatus(msgspec.Struct, frozen=True, gc=False):

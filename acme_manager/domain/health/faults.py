@@ -11,7 +11,7 @@ import msgspec
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.health.places import CertificatePlaces, FaultCode
 from acme_manager.domain.health.rollout import Rollout
-from acme_manager.domain.hosts.host_report import HostDeploymentStatus
+from acme_manager.domain.hosts.deployment_status import HostDeploymentStatus
 from acme_manager.domain.renewal.plan import RenewalPlan, ValidityPeriod
 from acme_manager.domain.text.name_lists import MAX_LISTED_NAMES, format_truncated_name_list
 

@@ -15,7 +15,7 @@ from acme_manager.domain.endpoints.state import EndpointEvidence
 from acme_manager.domain.health.condition import CertificateCondition, ConditionCode, ConditionRemedy
 from acme_manager.domain.health.faults import FaultTotal, JudgedPlaces
 from acme_manager.domain.health.places import CertificatePlaces, FaultCode
-from acme_manager.domain.hosts.host_report import HostDeploymentStatus
+from acme_manager.domain.hosts.deployment_status import HostDeploymentStatus
 from acme_manager.domain.hosts.sites import SYNC_COMMAND
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.times import format_utc_time

@@ -10,7 +10,7 @@ import msgspec
 
 from acme_manager.domain.deployments.assumed import DownloadStatus
 from acme_manager.domain.endpoints.state import EndpointEvidence
-from acme_manager.domain.hosts.host_report import HostDeploymentStatus
+from acme_manager.domain.hosts.deployment_status import HostDeploymentStatus
 
 _EVIDENCE_WITHOUT_DEPLOYMENT = frozenset({EndpointEvidence.NONE, EndpointEvidence.SERVED_ELSEWHERE})
 

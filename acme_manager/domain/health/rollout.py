@@ -8,7 +8,7 @@ import msgspec
 
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.health.condition import compute_grace_period
-from acme_manager.domain.hosts.host_report import HostDeploymentStatus
+from acme_manager.domain.hosts.deployment_status import HostDeploymentStatus
 from acme_manager.domain.renewal.plan import RenewalPlan, ValidityPeriod
 
 

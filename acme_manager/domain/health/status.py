@@ -17,7 +17,7 @@ from acme_manager.domain.health.health import Health, HealthLevel, HealthReason
 from acme_manager.domain.health.places import CertificatePlaces
 from acme_manager.domain.health.reasons import REASON_LABELS, ReasonCode
 from acme_manager.domain.health.status_labels import DEPLOYING_LABEL, ISSUED_TO_CLIENT_LABEL, NOT_VERIFIED_LABEL
-from acme_manager.domain.hosts.host_report import HostDeploymentStatus
+from acme_manager.domain.hosts.deployment_status import HostDeploymentStatus
 
 
 class Status(msgspec.Struct, frozen=True, gc=False):

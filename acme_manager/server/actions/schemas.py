@@ -13,7 +13,7 @@ from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.domain.health.health import Health, HealthLevel
 from acme_manager.domain.health.status import Status
-from acme_manager.domain.hosts.host_report import HostDeploymentStatus
+from acme_manager.domain.hosts.deployment_status import HostDeploymentStatus
 from acme_manager.domain.times import format_rfc3339, parse_timestamp
 from acme_manager.server.services.hosts.status.evaluator import HostDeployment
 

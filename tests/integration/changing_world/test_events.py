@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from acme_manager.domain.hosts.host_report import HostDeploymentStatus
+from acme_manager.domain.hosts.deployment_status import HostDeploymentStatus
 from tests.integration.changing_world import expectations
 from tests.integration.changing_world.administrator import follow_notifications
 from tests.integration.changing_world.inbox import Inbox, open_inbox

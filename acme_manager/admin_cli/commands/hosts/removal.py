@@ -1,13 +1,30 @@
-"""Says what `host remove` and `host prune` do to the hosts' tokens and certificates."""
+"""`acme-manager host remove` and `host prune`, and what they do to the hosts' tokens and certificates."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from acme_manager.admin_cli.api.client import JsonObject
-from acme_manager.admin_cli.local_io.output import print_note
-from acme_manager.admin_cli.messages.text import format_command
+import click
+
+from acme_manager.admin_cli.api.client import ApiClient, JsonObject, build_path, encode_choice
+from acme_manager.admin_cli.api.session import Session
+from acme_manager.admin_cli.commands.hosts.lookup import find_host, host_argument
+from acme_manager.admin_cli.local_io.output import (
+    print_note,
+)
+from acme_manager.admin_cli.messages.errors import ApiError, InvalidInput
+from acme_manager.admin_cli.messages.text import (
+    format_command,
+    format_count,
+)
+from acme_manager.admin_cli.parsing.command import Command
+from acme_manager.admin_cli.parsing.object_names import format_with_owner
+from acme_manager.admin_cli.prompts.confirmation import (
+    confirm_action,
+    confirmation_options,
+    request_impacts,
+)
 
 
 class RemovalOutcome(NamedTuple):
@@ -59,3 +76,100 @@ class RemovalOutcome(NamedTuple):
                 f"No host has the certificate {key}. It stays valid, and raises an alert if it can't be renewed. If "
                 f"nothing needs the certificate, run: {format_command('certificate', 'delete', key)}"
             )
+
+
+def _describe_checked_endpoints(client: ApiClient, hosts: Iterable[JsonObject]) -> list[str]:
+    """Return a line for each monitored endpoint that the agent on one of the hosts checks."""
+    agents = {(host["owner"], host["name"]) for host in hosts}
+    endpoints = client.get_all("/endpoints")
+    return [
+        f"The endpoint {endpoint['title']} will not be checked: assign another agent, or remove the endpoint"
+        for endpoint in endpoints
+        if (endpoint["owner"], endpoint["agent"]) in agents
+    ]
+
+
+@click.command("remove", cls=Command, examples="acme-manager host remove web-3")
+@host_argument
+@click.option(
+    "--revoke-tokens/--keep-tokens",
+    default=None,
+    help="Fail unless the token from the host's enrollment can be revoked, or keep that token.",
+)
+@click.option(
+    "--revoke-shared-tokens", is_flag=True, help="Revoke that token even if other hosts still report with it."
+)
+@confirmation_options
+@click.pass_obj
+def remove_host(
+    session: Session, name: str, owner: str | None, *, revoke_tokens: bool | None, revoke_shared_tokens: bool, yes: bool
+) -> None:
+    """Remove a host, and revoke the token that it got from an install command. Its certificates stay.
+
+    A token with which another host still reports, as after renaming or cloning a machine, stays valid unless you add
+    --revoke-shared-tokens. A token that a person has created stays valid too.
+
+    An administrator can remove a host at any time. With --keep-tokens, a host whose agent still runs reappears within
+    an hour. Without an admin API key, you can only remove a host that no longer reports, and its token stays valid.
+    """
+    if revoke_shared_tokens:
+        if revoke_tokens is False:
+            raise InvalidInput("--revoke-shared-tokens contradicts --keep-tokens", "Omit one of them.")
+        revoke_tokens = True
+    client = session.admin_client if revoke_tokens else session.client
+    listed_host = find_host(client, name, owner)
+    path = build_path("hosts", listed_host["owner"], listed_host["name"])
+    host = client.get(path)
+    other_hosts = ", ".join(host.get("shares_token_with", ()))
+    if other_hosts and revoke_tokens and not revoke_shared_tokens:
+        raise InvalidInput(
+            f"{name} shares its token with {other_hosts}, which would get no more renewals",
+            f"Nothing was changed. To remove only {name}, omit --revoke-tokens. To revoke the token anyway, add "
+            "--revoke-shared-tokens.",
+        )
+    removal = RemovalOutcome.predict(host, revoke_tokens=revoke_tokens)
+    objects = [*_describe_checked_endpoints(client, [host]), *removal.describe()]
+    if other_hosts and revoke_tokens:
+        objects.append(f"{other_hosts} will get no more renewals")
+    elif other_hosts:
+        objects.append(f"The shared token stays valid, because it is still in use on {other_hosts}")
+    action = f"Remove the host {format_with_owner(host['name'], host['owner'])}"
+    impacts = []
+    if removal.revoked_token_ids:
+        action += ", and revoke its tokens"
+        impacts = request_impacts(session, client, "revoke", tokens=removal.revoked_token_ids)
+    confirm_action(session, action, yes=yes, objects=objects, impacts=impacts)
+    if revoke_tokens is None and not (other_hosts and removal.revoked_token_ids):
+        revoke_tokens = bool(removal.revoked_token_ids)  # as confirmed, whatever the leader's release and default
+    client.delete(path, {"revoke_tokens": encode_choice(revoke_tokens), "revoke_shared_tokens": revoke_shared_tokens})
+    result = {"owner": host["owner"], "name": host["name"], "removal": removal._asdict()}
+    revocation = ", and revoked its tokens" if removal.revoked_token_ids else ""
+    session.print_result(result, f"Removed the host {name}{revocation}.")
+    removal.print_next_steps()
+
+
+@click.command("prune", cls=Command, examples="acme-manager host prune")
+@click.option("--keep-tokens", is_flag=True, help="Keep the hosts' tokens. A host reappears with its next report.")
+@confirmation_options
+@click.pass_obj
+def prune_hosts(session: Session, keep_tokens: bool, yes: bool) -> None:
+    """Remove all offline hosts, and revoke their tokens as 'host remove' does. Their certificates stay."""
+    offline_hosts = session.client.get_all("/hosts", {"status": "offline"})
+    objects = [format_with_owner(host["name"], host["owner"]) for host in offline_hosts]
+    objects += _describe_checked_endpoints(session.client, offline_hosts)
+    action = f"Remove {format_count(len(offline_hosts), 'offline host')}"
+    if session.client.is_admin and not keep_tokens:
+        action += ", and revoke their tokens from install commands"
+    confirm_action(session, action, yes=yes, objects=objects)
+    query = {"revoke_tokens": "false" if keep_tokens else None}
+    try:
+        result = session.client.request("POST", "/hosts/dismiss-offline", query=query).json()
+    except ApiError as error:
+        if error.problem_type != "not-found":
+            raise
+        session.print_result({"hosts": 0}, "There are no offline hosts that you may remove.")
+        return
+    removal = RemovalOutcome.from_response(result, offline_hosts)
+    revoked_count = format_count(len(removal.revoked_token_ids), "token")
+    session.print_result(result, f"Removed {format_count(result['hosts'], 'host')}, and revoked {revoked_count}.")
+    removal.print_next_steps()

@@ -24,10 +24,8 @@ from acme_manager.domain.access.token_versions import get_token_audit_fields
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.audit.changes import describe_field_changes
 from acme_manager.domain.certificates.certificate import SERVER_OWNER, Certificate, CertificateId
-from acme_manager.domain.hosts.host_report import (
-    HostDeploymentStatus,
-    InstalledCertificate,
-)
+from acme_manager.domain.hosts.deployment_status import HostDeploymentStatus
+from acme_manager.domain.hosts.host_report import InstalledCertificate
 from acme_manager.domain.targets.catalogue import DEFAULT_TARGET_ID, TARGET_FLAG
 from acme_manager.domain.targets.instructions import explain_key_mismatch
 from acme_manager.domain.targets.model import Target

@@ -26,16 +26,16 @@ from acme_manager.domain.certificates.certificate import Certificate, Certificat
 from acme_manager.domain.certificates.keys import encryption_to_key_type
 from acme_manager.domain.certificates.version import is_same_version
 from acme_manager.domain.discovery.discovered import DiscoveryReport
+from acme_manager.domain.hosts.deployment_status import HostDeploymentStatus
 from acme_manager.domain.hosts.event_stream import MAX_STREAM_SECONDS
 from acme_manager.domain.hosts.host_report import (
     AgentHostReport,
-    HostDeploymentStatus,
     InstalledCertificate,
     ServedCertificateProbe,
     validate_host_name,
-    validate_host_report,
 )
 from acme_manager.domain.hosts.machine_id import validate_machine_id
+from acme_manager.domain.hosts.report_validation import validate_host_report
 from acme_manager.domain.hosts.service_snippets import build_agent_config_entry
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.request_bodies import HostParams

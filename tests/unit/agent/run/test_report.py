@@ -20,7 +20,8 @@ from acme_manager.agent.state.model import CertificateStateEntry
 from acme_manager.agent.verification.probe import TlsProbeResult
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.hosts import host_report as told
-from acme_manager.domain.hosts.host_report import sanitize_report_text
+from acme_manager.domain.hosts.report_limits import MAX_REASON_CHARACTERS, MAX_SERVICES, sanitize_report_text
+from acme_manager.domain.hosts.report_validation import validate_host_report
 
 HERE = InstalledFilesState(
     certificate=FileState.PRESENT, key=FileState.PRESENT, chain=FileState.PRESENT, fingerprint="new", serial="0a"
@@ -59,7 +60,7 @@ class Server(ServerClient):
 def test_report_has_installed_and_served_certificates() -> None:
     probe_result = TlsProbeResult(ok=False, message="shows\n" + "x" * 600, serial="09")
     report = build_host_report("web1", situation(), {WWW.identity: probe_result}, 1795521602.0)
-    told.validate_host_report(report)
+    validate_host_report(report)
     assert (report.host, report.version) == ("web1", __version__)
     (installed,) = report.certificates
     assert installed.served is not None
@@ -94,12 +95,12 @@ def test_report_omits_missing_and_includes_pulled_certificates() -> None:
         "web1", situation(disk={WWW.identity: FILES_MISSING, "b": HERE}, server={"b": pulled}, record={}), {}, 0.0
     )
     assert [(certificate.name, certificate.domain) for certificate in report.certificates] == [("b", "b.example.com")]
-    told.validate_host_report(report)
+    validate_host_report(report)
 
 
 def test_report_is_truncated_to_the_server_limit() -> None:
     report = build_host_report("web1", situation(disk={f"n{number:04}": HERE for number in range(1001)}), {}, 0.0)
-    told.validate_host_report(report)
+    validate_host_report(report)
     assert len(report.certificates) == 1000
 
 
@@ -107,7 +108,7 @@ def test_reported_host_name_is_valid(monkeypatch: pytest.MonkeyPatch) -> None:
     for name, expected in (("web1.example.com", "web1.example.com"), ("büro 1", "b-ro-1"), ("", "localhost")):
         monkeypatch.setattr("socket.gethostname", lambda name=name: name)
         assert get_reported_host_name() == expected
-        told.validate_host_report(told.AgentHostReport(host=get_reported_host_name()))
+        validate_host_report(told.AgentHostReport(host=get_reported_host_name()))
 
 
 async def test_report_is_sent_on_change_and_hourly(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -148,7 +149,7 @@ async def test_rejected_report_is_harmless(error: Exception, sent: int, lines: i
 
 async def test_oversized_report_is_sent_without_services() -> None:
     for count, name_length, has_services in ((1, 250, True), (110, 250, False), (1000, 1, False)):
-        services = [told.ReportedService(name="x" * name_length)] * told.MAX_SERVICES
+        services = [told.ReportedService(name="x" * name_length)] * MAX_SERVICES
         installed = told.InstalledCertificate(name="b").with_services(services)
         server = Server()
         report = told.AgentHostReport(host="a", certificates=(installed,) * count)
@@ -157,6 +158,6 @@ async def test_oversized_report_is_sent_without_services() -> None:
 
 
 def test_long_reason_is_not_cut_within_a_command() -> None:
-    reason = "x" * (told.MAX_REASON_CHARACTERS - 30)
+    reason = "x" * (MAX_REASON_CHARACTERS - 30)
     assert sanitize_report_text(f"{reason}; run: acme-manager-client delete www") == f"{reason} [truncated]"
-    assert len(sanitize_report_text(f"Failed. {reason * 2}")) == told.MAX_REASON_CHARACTERS
+    assert len(sanitize_report_text(f"Failed. {reason * 2}")) == MAX_REASON_CHARACTERS

@@ -18,7 +18,7 @@ from acme_manager.domain.alerts.runbook import (
     load_runbook_sections,
     select_steps,
 )
-from acme_manager.domain.hosts.host_report import HostDeploymentStatus
+from acme_manager.domain.hosts.deployment_status import HostDeploymentStatus
 from acme_manager.domain.orders import causes
 from acme_manager.server.http_server.responses.problem_kinds import get_problem_kind
 from scripts.generators.runbook import GENERATED

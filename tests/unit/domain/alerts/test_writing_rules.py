@@ -25,7 +25,7 @@ from acme_manager.domain.health.condition import (
     SettingsBlocker,
 )
 from acme_manager.domain.health.condition_rules import evaluate_failed_request
-from acme_manager.domain.hosts.host_report import HostDeploymentStatus
+from acme_manager.domain.hosts.deployment_status import HostDeploymentStatus
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.renewal.plan import AriRenewalWindow, RenewalPlan, RenewalState, ValidityPeriod
 from acme_manager.domain.text.sentences import split_off_error

@@ -22,7 +22,7 @@ from acme_manager.domain.health.condition import (
 )
 from acme_manager.domain.health.condition_rules import evaluate_failed_request
 from acme_manager.domain.health.places import FaultCode
-from acme_manager.domain.hosts.host_report import HostDeploymentStatus
+from acme_manager.domain.hosts.deployment_status import HostDeploymentStatus
 from acme_manager.domain.renewal.plan import RenewalPlan, RenewalState, ValidityPeriod, compute_acme_client_overdue_time
 from acme_manager.server.services.monitoring.catalogue.views import build_timeline
 from tests.unit.domain.health.assessments import summarize

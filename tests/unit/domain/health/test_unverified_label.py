@@ -10,7 +10,7 @@ from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.endpoints.state import EndpointEvidence
 from acme_manager.domain.health.condition import CertificateCondition, ConditionCode
 from acme_manager.domain.health.status import choose_unverified_label
-from acme_manager.domain.hosts.host_report import HostDeploymentStatus
+from acme_manager.domain.hosts.deployment_status import HostDeploymentStatus
 from tests.unit.domain.health.assessments import assess
 
 

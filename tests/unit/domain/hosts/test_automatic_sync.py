@@ -17,7 +17,8 @@ from acme_manager.domain.hosts.automatic_sync import (
     PendingNameState,
     PendingReload,
 )
-from acme_manager.domain.hosts.host_report import AgentHostReport, host_report_to_json, validate_host_report
+from acme_manager.domain.hosts.host_report import AgentHostReport, host_report_to_json
+from acme_manager.domain.hosts.report_validation import validate_host_report
 from acme_manager.server.http_server.requests.bodies import decode_json_body
 
 TIME = "2027-01-08T12:00:00Z"

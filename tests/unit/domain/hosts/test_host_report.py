@@ -20,8 +20,8 @@ from acme_manager.domain.hosts.host_report import (
     UnmanagedCertificate,
     host_report_to_json,
     validate_host_name,
-    validate_host_report,
 )
+from acme_manager.domain.hosts.report_validation import validate_host_report
 from tests.property.strategies import examples
 
 SERVED = ServedCertificateProbe(

@@ -8,14 +8,14 @@ import pytest
 
 from acme_manager.common.errors import InvalidRequest
 from acme_manager.domain.hosts.host_report import (
-    MAX_SERVICES,
     AgentHostReport,
     InstalledCertificate,
     ReportedService,
     ServedCertificateProbe,
     host_report_to_json,
-    validate_host_report,
 )
+from acme_manager.domain.hosts.report_limits import MAX_SERVICES
+from acme_manager.domain.hosts.report_validation import validate_host_report
 
 INSTALLED = InstalledCertificate(name="shop")
 WEB = ReportedService(name="nginx", check="localhost:443", served=ServedCertificateProbe(ok=True))

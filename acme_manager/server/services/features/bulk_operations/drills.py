@@ -22,7 +22,7 @@ from acme_manager.domain.bulk_operations.operation import (
 )
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.domain.certificates.custody import Renewer
-from acme_manager.domain.hosts.host_report import HostDeploymentStatus
+from acme_manager.domain.hosts.deployment_status import HostDeploymentStatus
 from acme_manager.domain.renewal.plan import compute_jitter_fraction
 from acme_manager.domain.times import MILLISECONDS_PER_DAY, from_unix_milliseconds, to_unix_milliseconds
 from acme_manager.server.services.features.bulk_operations.directives import BulkDirectives

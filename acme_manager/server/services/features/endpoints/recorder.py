@@ -52,7 +52,7 @@ from acme_manager.domain.endpoints.state import (
     ServedCertificate,
     record_check,
 )
-from acme_manager.domain.hosts.host_report import HostDeploymentStatus
+from acme_manager.domain.hosts.deployment_status import HostDeploymentStatus
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.server.services.activity.download_places import DownloadPlaces
 from acme_manager.server.services.certificate_store.store import CertificateStore

@@ -10,8 +10,9 @@ from msgspec.structs import replace
 from acme_manager.common.errors import Conflict, InvalidRequest, StaleVersion, StorageDenied
 from acme_manager.common.util.concurrency import map_concurrently
 from acme_manager.domain.access.token import Token
-from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, validate_host_report
+from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
 from acme_manager.domain.hosts.machine_id import is_same_machine
+from acme_manager.domain.hosts.report_validation import validate_host_report
 from acme_manager.server.services.hosts.reports.destination_names import (
     choose_name,
     qualify_name,

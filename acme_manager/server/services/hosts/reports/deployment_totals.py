@@ -9,7 +9,7 @@ import msgspec
 
 from acme_manager.common.util.sorted_groups import SortedGroups
 from acme_manager.domain.health.places import CertificatePlaces, FaultCode
-from acme_manager.domain.hosts.host_report import HostDeploymentStatus
+from acme_manager.domain.hosts.deployment_status import HostDeploymentStatus
 
 
 class CountedDeployment(msgspec.Struct, frozen=True, kw_only=True, gc=False):

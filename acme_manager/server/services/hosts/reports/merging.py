@@ -11,7 +11,8 @@ import attrs
 from msgspec.structs import replace
 
 from acme_manager.domain.hosts.automatic_sync import MAX_PENDING_NAMES
-from acme_manager.domain.hosts.host_report import MAX_CRLS, AgentHostReport, InstalledCertificate
+from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
+from acme_manager.domain.hosts.report_limits import MAX_CRLS
 from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.server.services.hosts.reports.record import OFFLINE_AFTER, HostReport
 

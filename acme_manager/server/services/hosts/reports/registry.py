@@ -38,15 +38,12 @@ from acme_manager.domain.certificates.version import is_same_version
 from acme_manager.domain.certificates.wildcards import is_name_covered
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.health.places import FaultCode
+from acme_manager.domain.hosts.deployment_status import HostDeploymentStatus
 from acme_manager.domain.hosts.facts import ManualStepCode
-from acme_manager.domain.hosts.host_report import (
-    MAX_PENDING_TIME,
-    AgentHostReport,
-    HostDeploymentStatus,
-    InstalledCertificate,
-    validate_host_report,
-)
+from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
 from acme_manager.domain.hosts.plain_names import remove_markup_from_names
+from acme_manager.domain.hosts.report_limits import MAX_PENDING_TIME
+from acme_manager.domain.hosts.report_validation import validate_host_report
 from acme_manager.domain.hosts.sites import ReportedSite, SiteStatus
 from acme_manager.domain.relations import Relation
 from acme_manager.domain.times import MILLISECONDS_PER_DAY, from_unix_milliseconds, to_unix_milliseconds

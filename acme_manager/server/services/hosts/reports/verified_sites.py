@@ -8,7 +8,8 @@ from contextlib import suppress
 from acme_manager.common.errors import InvalidRequest
 from acme_manager.common.tls_probe.target import ProbeTarget, parse_probe_target
 from acme_manager.domain.certificates.names import is_single_dns_name
-from acme_manager.domain.hosts.host_report import MAX_VERIFIED_SITES, InstalledCertificate
+from acme_manager.domain.hosts.host_report import InstalledCertificate
+from acme_manager.domain.hosts.report_limits import MAX_VERIFIED_SITES
 
 _MAX_NAMES_IN_COMMAND = 10
 

@@ -12,7 +12,8 @@ from acme_manager.common.util.concurrency import PeriodicYielder
 from acme_manager.common.util.paging import PageRequest, SortKey, select_page
 from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAccessFilter
 from acme_manager.domain.certificates.certificate import CertificateId
-from acme_manager.domain.hosts.host_report import HostDeploymentStatus, InstalledCertificate
+from acme_manager.domain.hosts.deployment_status import HostDeploymentStatus
+from acme_manager.domain.hosts.host_report import InstalledCertificate
 from acme_manager.domain.text.search import parse_search_terms
 from acme_manager.server.services.hosts.reports.record import HostReport
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry

@@ -30,13 +30,9 @@ from acme_manager.domain.health.status_labels import (
     UNTRUSTED_ON_HOST_LABEL,
 )
 from acme_manager.domain.hosts.automatic_sync import AUTOMATIC_SYNC_COMMAND
+from acme_manager.domain.hosts.deployment_status import HostDeploymentStatus
 from acme_manager.domain.hosts.facts import ManualStep, ManualStepCode, ServiceFault
-from acme_manager.domain.hosts.host_report import (
-    HostDeploymentStatus,
-    InstalledCertificate,
-    UnmanagedCertificate,
-    parse_delivering_host,
-)
+from acme_manager.domain.hosts.host_report import InstalledCertificate, UnmanagedCertificate, parse_delivering_host
 from acme_manager.domain.hosts.migration import STOP_OLD_CLIENT_COMMAND
 from acme_manager.domain.hosts.sites import SYNC_COMMAND, SiteStatus, sort_sites_by_urgency
 from acme_manager.domain.renewal.plan import ValidityPeriod, get_validity_period

@@ -13,8 +13,8 @@ from acme_manager.domain.alerts.facts import ProblemFacts
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.health.status_labels import CHAIN_NOT_SERVED_LABEL, NAME_NOT_COVERED_LABEL
 from acme_manager.domain.hosts.automatic_sync import PendingNameState
+from acme_manager.domain.hosts.deployment_status import HostDeploymentStatus
 from acme_manager.domain.hosts.facts import ServiceFault, ServiceFaultCode
-from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 from acme_manager.domain.hosts.legacy_reports import identify_step
 from acme_manager.server.services.hosts.status.automatic_sync import OUTDATED_COPY_LABEL, AutomaticName
 from acme_manager.server.services.hosts.status.evaluator import HostDeployment, HostStatus

@@ -13,7 +13,7 @@ from acme_manager.common.util.sorted_groups import SortedGroups
 from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.alerts.forecast import FORECAST_HORIZON_SECONDS, NEVER, PredictedOutage
 from acme_manager.domain.health.health import HealthLevel, HealthReason
-from acme_manager.domain.hosts.host_report import HostDeploymentStatus
+from acme_manager.domain.hosts.deployment_status import HostDeploymentStatus
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.server.services.hosts.status.evaluator import HostEvaluator, HostState, parse_host_alert_key
 from acme_manager.server.services.hosts.status.faults import HostFaultKind

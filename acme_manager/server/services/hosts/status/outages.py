@@ -14,7 +14,8 @@ from acme_manager.domain.alerts.forecast import NEVER, PredictedOutage
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.issued import iter_previous_certificates
 from acme_manager.domain.health.rollout import Rollout
-from acme_manager.domain.hosts.host_report import HostDeploymentStatus, InstalledCertificate
+from acme_manager.domain.hosts.deployment_status import HostDeploymentStatus
+from acme_manager.domain.hosts.host_report import InstalledCertificate
 from acme_manager.domain.times import from_unix_milliseconds, to_unix_milliseconds
 from acme_manager.server.services.hosts.reports.record import UNVERIFIED_AFTER, HostReport
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry

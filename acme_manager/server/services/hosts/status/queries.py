@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 import msgspec
 
 from acme_manager.common.util.paging import PagePosition, SortKey
-from acme_manager.domain.hosts.host_report import HostDeploymentStatus
+from acme_manager.domain.hosts.deployment_status import HostDeploymentStatus
 from acme_manager.server.services.hosts.reports.record import HostReport
 from acme_manager.server.services.hosts.status.evaluator import HostDeployment, HostState, HostStatus
 

@@ -10,7 +10,7 @@ from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.health.health import HEALTHY, NOT_VERIFIED
 from acme_manager.domain.health.status import Status, describe_health
 from acme_manager.domain.health.status_labels import DEPLOYING_LABEL
-from acme_manager.domain.hosts.host_report import HostDeploymentStatus
+from acme_manager.domain.hosts.deployment_status import HostDeploymentStatus
 from acme_manager.server.services.hosts.status.evaluator import HostState, HostStatus
 from acme_manager.server.services.hosts.status.faults import (
     HostFault,

@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterable, Sequence
 from operator import attrgetter
 from typing import NamedTuple
 
+from acme_manager.domain.hosts.deployment_status import HostDeploymentStatus
 from acme_manager.domain.hosts.facts import ServiceFault
-from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 from acme_manager.domain.hosts.legacy_reports import shorten_failed_reload
 from acme_manager.domain.text.name_lists import format_names_for_title, format_truncated_name_list
 from acme_manager.domain.text.sentences import append_error, punctuate

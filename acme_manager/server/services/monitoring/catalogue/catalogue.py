@@ -43,7 +43,7 @@ from acme_manager.domain.health.health import HealthLevel
 from acme_manager.domain.health.places import CertificatePlaces
 from acme_manager.domain.health.reasons import FAILED_RENEWAL_CODES
 from acme_manager.domain.health.status import choose_unverified_label
-from acme_manager.domain.hosts.host_report import HostDeploymentStatus
+from acme_manager.domain.hosts.deployment_status import HostDeploymentStatus
 from acme_manager.domain.orders.validation_advice import ValidationDiagnosis, find_names_in_error
 from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.domain.request_bodies import RevocationReason

@@ -64,8 +64,8 @@ async def test_advice_for_a_target_that_needs_rsa_works() -> None:
 
 async def test_terminal_asks_until_one_target_matches(monkeypatch: pytest.MonkeyPatch) -> None:
     answers = iter(["no such thing", "nas", "Podman"])
-    monkeypatch.setattr("acme_manager.admin_cli.commands.hosts.host.can_prompt", lambda: True)
-    monkeypatch.setattr("acme_manager.admin_cli.commands.hosts.host.is_terminal", lambda _stream: True)
+    monkeypatch.setattr("acme_manager.admin_cli.commands.hosts.install_commands.can_prompt", lambda: True)
+    monkeypatch.setattr("acme_manager.admin_cli.commands.hosts.install_commands.is_terminal", lambda _stream: True)
     monkeypatch.setattr("click.prompt", lambda *_, **__: next(answers))
     async with open_site() as site:
         assert "--target=container\n" in await site.run(ADD)

@@ -11,7 +11,7 @@ import trio
 from msgspec.structs import replace
 
 from acme_manager.domain.alerts.runbook import get_runbook_entry
-from acme_manager.domain.hosts.host_report import HostDeploymentStatus
+from acme_manager.domain.hosts.deployment_status import HostDeploymentStatus
 from acme_manager.domain.hosts.machine_id import derive_machine_id
 from acme_manager.domain.times import format_rfc3339
 from tests.unit.server.api.audit.helpers import audited

@@ -16,8 +16,8 @@ from acme_manager.domain.endpoints.state import EndpointProblemCode
 from acme_manager.domain.endpoints.status import EndpointStatus, build_endpoint_alert_key
 from acme_manager.domain.health.condition import ConditionCode
 from acme_manager.domain.health.condition_rules import URGENT_REPLACEMENT_CODES
+from acme_manager.domain.hosts.deployment_status import HostDeploymentStatus
 from acme_manager.domain.hosts.facts import ManualStep, ManualStepCode, ServiceFaultCode
-from acme_manager.domain.hosts.host_report import HostDeploymentStatus
 from acme_manager.domain.orders.validation_advice import Http01Fault
 from acme_manager.server.services.hosts.status.evaluator import HostDeployment, HostStatus
 from acme_manager.server.services.hosts.status.faults import (

@@ -22,7 +22,7 @@ from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.alerts.text import AlertText, build_runbook_text
 from acme_manager.domain.alerts.visibility import Reader, Subject, Visibility
 from acme_manager.domain.certificates.titles import build_host_page_url, build_page_url
-from acme_manager.domain.hosts.host_report import HostDeploymentStatus
+from acme_manager.domain.hosts.deployment_status import HostDeploymentStatus
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.text.name_lists import MAX_LISTED_NAMES, format_names_for_title, format_truncated_name_list
 from acme_manager.domain.times import format_utc_time

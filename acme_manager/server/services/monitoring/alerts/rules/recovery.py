@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import timedelta
 
 from acme_manager.domain.alerts.severity import Severity
-from acme_manager.domain.hosts.host_report import HostDeploymentStatus
+from acme_manager.domain.hosts.deployment_status import HostDeploymentStatus
 from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.server.services.hosts.status.evaluator import HostStatus
 from acme_manager.server.services.monitoring.alerts.node_state import NodeState

@@ -11,12 +11,8 @@ from msgspec.structs import replace
 
 from acme_manager.common.errors import InvalidRequest
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
-from acme_manager.domain.hosts.host_report import (
-    AgentHostReport,
-    HostDeploymentStatus,
-    InstalledCertificate,
-    ServedCertificateProbe,
-)
+from acme_manager.domain.hosts.deployment_status import HostDeploymentStatus
+from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.server.services.hosts.reports import capacity
 from acme_manager.server.services.hosts.reports.deployment_totals import HostDeploymentCounts

@@ -15,8 +15,8 @@ from acme_manager.domain.hosts.host_report import (
     InstalledCertificate,
     ReportedService,
     host_report_to_json,
-    validate_host_report,
 )
+from acme_manager.domain.hosts.report_validation import validate_host_report
 from acme_manager.domain.hosts.sites import MAX_REPORTED_SITES, MAX_SITE_NAMES, ReportedSite, SiteStatus
 from acme_manager.server.http_server.requests.bodies import decode_json_body
 from acme_manager.server.services.hosts.reports import capacity

@@ -10,12 +10,8 @@ from msgspec.structs import replace
 from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.alerts.runbook import get_runbook_entry
 from acme_manager.domain.alerts.severity import Severity
-from acme_manager.domain.hosts.host_report import (
-    AgentHostReport,
-    HostDeploymentStatus,
-    InstalledCertificate,
-    ServedCertificateProbe,
-)
+from acme_manager.domain.hosts.deployment_status import HostDeploymentStatus
+from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
 from acme_manager.domain.hosts.legacy_reports import REMOVED_NAME_ERROR
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.server.services.hosts.status.summary import summarize_host
