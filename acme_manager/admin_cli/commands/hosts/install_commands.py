@@ -149,8 +149,7 @@ def add_host(
         request = {"owner": selection["owner"], "issuer": selection["issuer"], "names": names}
         if decide_sync_permission(session, allow_sync, unattended=unattended, **request):
             request["allow_sync"] = True
-        options = {"automatic_sync": automatic_sync, "server_keys": server_keys}
-        request |= {name: True for name, is_set in options.items() if is_set}  # a server of 0.6.0 refuses these fields
+        request |= {"automatic_sync": automatic_sync, "server_keys": server_keys}
         migration.start_migration(session, request, unattended=unattended, wait=wait)
         return
     if names or wait is not None:
@@ -185,9 +184,7 @@ def _add_trust_target(
             f"the target '{target_id}' needs the issuer of the client certificates",
             "Add --issuer with a private CA from 'acme-manager issuer list'.",
         )
-    body: dict[str, Any] = {"issuer": issuers[0], "target": target_id}
-    if len(issuers) > 1:  # a server of 0.6.0 refuses this field
-        body["other_issuers"] = issuers[1:]
+    body = {"issuer": issuers[0], "other_issuers": issuers[1:], "target": target_id}
     enrollment = client.request("POST", "/enrollments", query={"owner": owner}, body=body).json()
     print_target_notes(targets[target_id])
     if not owner:

@@ -67,7 +67,7 @@ def update_host(
     For granted names and zones, the host needs no proof, and may use DNS-01. A zone covers no name that another host
     has, and at a public CA no name without a public address. The owner's limits and approvals always apply.
     """
-    grants = {field: values for field, values in grants.items() if values}  # an older server knows no such field
+    grants = {field: values for field, values in grants.items() if values}
     if allow_sync is None and not grants:
         raise InvalidInput("no change was given", "Add --allow-sync, --no-allow-sync, --grant-name or --grant-zone.")
     if allow_sync is False and grants:
