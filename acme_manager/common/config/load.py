@@ -168,6 +168,13 @@ def _read_storage_section(
 ) -> tuple[VaultConfig | None, EmbeddedConfig | None]:
     """Read `storage`. Embedded storage also gets a VaultConfig, because it is accessed like an external Vault."""
     storage = context.expect_keys(("storage",), raw, ("vault", "embedded"))
+    if storage.get("embedded") is None and storage.get("vault") is None:
+        context.add_error(
+            ("storage",),
+            "needs the section 'embedded', with a secret_file, or 'vault' for your own Vault or OpenBao. "
+            "`acme-manager-server init` creates a complete configuration",
+        )
+        return None, None
     if storage.get("embedded") is None:
         raw_vault = with_vault_address(storage.get("vault"), environ)
         vault = context.read_section(

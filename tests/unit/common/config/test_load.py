@@ -443,7 +443,7 @@ def test_a_server_starts_although_files_with_cas_are_gone(file: File) -> None:
 def test_an_empty_file_lacks_storage(file: File, text: str) -> None:
     errors = file.validation_errors(text)
     assert "issuer" not in errors
-    assert "storage.vault.url" in errors
+    assert "storage" in errors
 
 
 def test_an_installation_that_is_restricted_to_the_file_needs_an_issuer(file: File) -> None:

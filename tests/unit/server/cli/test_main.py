@@ -297,6 +297,13 @@ def test_config_check_prints_one_error_per_line(config: Path, capsys: pytest.Cap
     ]
 
 
+def test_config_check_without_storage_names_both_kinds(config: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    config.write_text(CONFIG.partition("storage:")[0])
+    assert server.main(["--config-check"]) == 1
+    (error,) = capsys.readouterr().out.splitlines()
+    assert error.startswith("storage: needs the section 'embedded', with a secret_file, or 'vault'")
+
+
 def test_start_with_an_invalid_config_logs_every_error_and_exits_with_1(
     config: Path, served: Served, capsys: pytest.CaptureFixture[str]
 ) -> None:
