@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import secrets
 import shlex
@@ -10,10 +9,12 @@ import shutil
 import signal
 import ssl
 import sys
+import sysconfig
 import time
 from collections.abc import AsyncIterator, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
+from pathlib import Path
 from typing import Any, Self, TextIO
 from urllib.parse import urlsplit
 
@@ -24,6 +25,7 @@ import msgspec
 import structlog
 import trio
 import yaml
+from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 from prometheus_client import CollectorRegistry
 
@@ -40,6 +42,7 @@ from acme_manager.common.util.pki_files import PkiFile, sort_chain_leaf_first
 from acme_manager.domain.access.token import hash_secret
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.certificates.chain import describe_chain
+from acme_manager.domain.certificates.keys import compute_public_key_pin, encode_public_key_info
 from acme_manager.domain.times import format_utc_time
 from acme_manager.server.app import RunningServer, run_server_until_signal
 from acme_manager.server.dev.folder import (
@@ -139,14 +142,24 @@ async def _run_single_node_server(
         await run_server_until_signal(config, flags, sources=sources, on_started=send.send_nowait)
 
 
+def _read_server_certificate(flags: Flags) -> x509.Certificate | None:
+    """Return this server's TLS certificate, or None if the server uses plain HTTP."""
+    if not flags.tls_cert_file:
+        return None
+    return sort_chain_leaf_first(PkiFile.read(flags.tls_cert_file).certificates)[0]
+
+
 def _build_self_trusting_tls_context(flags: Flags) -> ssl.SSLContext:
     """Return the TLS context for requests to this server, whose certificate may be self-signed."""
-    server_certificate_der = b""
-    if flags.tls_cert_file:
-        server_certificate_der = sort_chain_leaf_first(PkiFile.read(flags.tls_cert_file).certificates)[0].public_bytes(
-            Encoding.DER
-        )
-    return create_peer_ssl_context(build_tls_credentials(flags, TlsConfig()), server_certificate_der)
+    certificate = _read_server_certificate(flags)
+    certificate_der = certificate.public_bytes(Encoding.DER) if certificate else b""
+    return create_peer_ssl_context(build_tls_credentials(flags, TlsConfig()), certificate_der)
+
+
+def _compute_server_pin(flags: Flags) -> str:
+    """Return the pin of this server's public key, or an empty string if the server uses plain HTTP."""
+    certificate = _read_server_certificate(flags)
+    return compute_public_key_pin(encode_public_key_info(certificate)) if certificate else ""
 
 
 async def _create_tokens_and_print_welcome(
@@ -166,9 +179,9 @@ async def _create_tokens_and_print_welcome(
         )
         state = attrs.evolve(state, bearer=bearer, acme_bearer=acme_bearer, api_port=urlsplit(url).port or 0)
         folder.save_state(state)
-        print_and_flush(
-            format_welcome_banner(url, state, openbao, await api.fetch_eab_credentials(acme_bearer), folder)
-        )
+        eab_credentials = await api.fetch_eab_credentials(acme_bearer)
+        pin = _compute_server_pin(flags)
+        print_and_flush(format_welcome_banner(url, state, openbao, eab_credentials, folder, pin=pin))
         domain = flags.dev_first_certificate
         if domain:
             print_and_flush(f"First certificate (--dev.first-certificate={domain}):")
@@ -264,24 +277,43 @@ def print_and_flush(text: str) -> None:
     print(text, flush=True)
 
 
+def _format_quick_start_commands(url: str, state: PersistedDevState, pin: str) -> list[str]:
+    """Return the commands of the manual's quick start, with this server's address and credentials."""
+    commands = []
+    program = Path(sysconfig.get_path("scripts"), "acme-manager")
+    found = shutil.which(program.name)
+    if program.exists() and not (found and program.samefile(found)):  # as in a checkout's virtual environment
+        commands.append(f"export PATH={shlex.quote(str(program.parent))}:$PATH")
+    login = shlex.join(["acme-manager", "login", url, *(["--pinned-key", pin] if pin else [])])
+    return [
+        *commands,
+        'cd "$(mktemp -d)"',
+        f"echo {shlex.quote(state.api_key)} | {login}",
+        f"echo {shlex.quote(state.bearer)} | {login}",
+        f"acme-manager certificate request {_SAMPLE_DOMAIN} --issuer {DEV_ISSUER}",
+        f"acme-manager certificate download {_SAMPLE_DOMAIN}",
+    ]
+
+
 def format_welcome_banner(
     url: str,
     state: PersistedDevState,
     openbao: RunningOpenBao,
     eab_credentials: Mapping[str, str],
     folder: DevDataFolder,
+    *,
+    pin: str,
 ) -> str:
-    """Return the text to print once the server is ready; its curl commands work as printed.
+    """Return the text to print once the server is ready; its commands work as printed.
 
     `eab_credentials` belong to a token for example.test, and include the URL of the ACME directory.
+    `pin` is the pin of the server's public key, and is empty without TLS.
     """
     retention_note = (
         "kept for the next run" if folder.is_persistent else "deleted at the end; use --dev.data=DIR to keep it"
     )
-    auth_option = f"-H 'Authorization: Bearer {state.bearer}'"
-    body = json.dumps({"domain": _SAMPLE_DOMAIN, "issuer": DEV_ISSUER})
+    commands = "\n".join(f"  {command}" for command in _format_quick_start_commands(url, state, pin))
     certbot_dir = folder.path / "certbot"
-    curl = "curl -sSk" if url.startswith("https:") else "curl -sS"  # the certificate may be self-signed
     certbot_dir_options = " ".join(
         f"--{name}-dir {shlex.quote(str(certbot_dir))}" for name in ("config", "work", "logs")
     )
@@ -289,8 +321,8 @@ def format_welcome_banner(
 ACME Manager is running in development mode, with OpenBao as storage and CA. For trying things out, not for production.
 
   Web UI         {url}/ui/    (log in with the API key or the token)
-  API            {url}/api/v1
-  Documentation  {url}/swagger
+  Manual         {url}/ui/manual/getting-started/quickstart.html
+  API            {url}/api/v1    (reference: {url}/swagger)
   Metrics        {url}/metrics
   API token      {state.bearer}
   Admin API key  {state.api_key}
@@ -299,10 +331,9 @@ ACME Manager is running in development mode, with OpenBao as storage and CA. For
   CA root        {folder.root_certificate}
   Data           {folder.path} ({retention_note})
 
-Issue a certificate, then read it (any name works; the private key is in the response):
+In a second terminal, log in, request a certificate (any name works), and download it with its private key:
 
-  {curl} {url}/api/v1/certificate {auth_option} -H 'Content-Type: application/json' -d '{body}'
-  {curl} {url}/api/v1/certificate/{DEV_ISSUER}/{_SAMPLE_DOMAIN} {auth_option}
+{commands}
 
 Or use any ACME client, such as certbot (for names under example.test; no challenge is required):
 

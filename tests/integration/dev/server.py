@@ -45,9 +45,10 @@ class DevServer:
         return pid
 
     @property
-    def curl_lines(self) -> list[str]:
-        """The curl commands that the server has printed."""
-        return re.findall(r"^ +(curl .+)$", self.output_text, re.MULTILINE)
+    def printed_commands(self) -> str:
+        """The commands that the server has printed for a second terminal."""
+        (commands,) = re.findall(r"^In a second terminal.*\n\n((?:  .+\n)+)", self.output_text, re.MULTILINE)
+        return commands
 
     @property
     def variables(self) -> dict[str, str]:

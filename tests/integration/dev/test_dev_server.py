@@ -17,7 +17,7 @@ import trio
 from acme_manager.common.ports.issuance import IssuanceStep
 from scripts.support.markdown_pages import pages
 from tests.integration.dev.processes import until_gone
-from tests.integration.dev.server import READY, SERVER, TIMEOUT_SECONDS, dev_server
+from tests.integration.dev.server import READY, SERVER, TIMEOUT_SECONDS, DevServer, dev_server
 from tests.integration.site import case
 from tests.support.manual import run_for_dev
 from tests.support.program import free_port
@@ -27,10 +27,27 @@ FORMER_DATA = Path(__file__).parents[2] / "data" / "dev-data-1.zip"
 ONE_OWNER_PAGE = "docs/certificates/dns-01.md"  # needs a server on which no other page has added an owner
 
 
-async def paste(line: str) -> dict[str, object]:
-    done = await trio.run_process(["bash", "-c", line], capture_stdout=True, env={"PATH": os.environ["PATH"]})
-    answer: dict[str, object] = json.loads(done.stdout)
-    return answer
+async def paste_printed_commands(server: DevServer, home: Path) -> str:
+    """Run the banner's commands in a new shell, and return the certificate that they have downloaded."""
+    script = server.printed_commands + "test -s www.example.test.key\ncp www.example.test.crt ~/downloaded.crt"
+    environ = {"PATH": os.environ["PATH"], "HOME": str(home), "TMPDIR": str(home)}
+    await trio.run_process(["bash", "-ec", script], env=environ)
+    return await trio.Path(home, "downloaded.crt").read_text()
+
+
+async def call_api(server: DevServer, method: str, path: str, body: object = None) -> dict[str, str]:
+    headers = {"Authorization": f"Bearer {server.variables['TOKEN']}"}
+    async with httpx.AsyncClient(headers=headers, trust_env=False, timeout=TIMEOUT_SECONDS) as client:
+        response = await client.request(method, f"{server.variables['URL']}/api/v1/{path}", json=body)
+    return response.raise_for_status().json()
+
+
+async def issue(server: DevServer) -> dict[str, str]:
+    return await call_api(server, "POST", "certificate", {"domain": "www.example.test", "issuer": "dev"})
+
+
+async def read(server: DevServer, domain: str) -> dict[str, str]:
+    return await call_api(server, "GET", f"certificate/dev/{domain}")
 
 
 def left_in(folder: Path) -> list[str]:
@@ -46,10 +63,8 @@ async def test_first_certificate_is_issued_and_printed_and_documented_commands_w
         assert steps == [step.value for step in IssuanceStep if step is not IssuanceStep.REVOKED]
         assert "names    demo.example.test" in server.output_text
         assert "issuer   ACME Manager development root" in server.output_text
-        issue, read = server.curl_lines
-        issued = await paste(issue)
-        assert issued["domain"] == "www.example.test"
-        assert (await paste(read))["cert"] == issued["cert"]
+        downloaded = await paste_printed_commands(server, tmp_path)
+        assert downloaded.startswith((await read(server, "www.example.test"))["cert"])
         (certbot,) = re.findall(r"^ +(REQUESTS_CA_BUNDLE=(?:.+\\\n)+.+)$", server.output_text, re.MULTILINE)
         path = f"{SERVER.parent}:{os.environ['PATH']}"  # where the tests have their certbot
         done = await trio.run_process(
@@ -69,13 +84,13 @@ async def test_data_folder_preserves_state_and_survives_taken_ports(
     options = ["--dev.data", str(tmp_path / "data")]
     async with dev_server(tmp_path / "tmp", *options) as first:
         await first.listen(until=READY)
-        issued = await paste(first.curl_lines[0])
+        issued = await issue(first)
         assert await run_for_dev(tmp_path, first.variables, [ONE_OWNER_PAGE])
         assert await first.stop() == 0
     async with dev_server(tmp_path / "tmp", *options, "--dev.first-certificate=") as second:
         await second.listen(until=READY)
-        assert (await paste(first.curl_lines[1]))["cert"] == issued["cert"]
-        assert second.curl_lines == first.curl_lines
+        assert (await read(second, "www.example.test"))["cert"] == issued["cert"]
+        assert second.printed_commands == first.printed_commands
         assert "demo.example.test" not in second.output_text
         assert await second.stop(signal.SIGINT) == 0
     assert left_in(tmp_path / "tmp") == []
@@ -86,7 +101,7 @@ async def test_data_folder_preserves_state_and_survives_taken_ports(
         async with dev_server(tmp_path / "tmp", *options, "--dev.first-certificate=late.example.test") as third:
             await third.listen(until=READY)
             assert "names    late.example.test" in third.output_text
-            assert (await paste(third.curl_lines[1].replace("www.", "demo.")))["domain"] == "demo.example.test"
+            assert (await read(third, "demo.example.test"))["domain"] == "demo.example.test"
             with case("a killed server leaves no OpenBao running"):
                 openbao = third.openbao
                 os.kill(third.process.pid, signal.SIGKILL)
@@ -100,8 +115,8 @@ async def test_data_folder_of_an_early_release_is_converted(tmp_path: Path) -> N
         former.extractall(tmp_path / "data")
     async with dev_server(tmp_path / "tmp", "--dev.data", str(tmp_path / "data"), "--dev.first-certificate=") as server:
         await server.listen(until=READY)
-        assert (await paste(server.curl_lines[1].replace("www.", "demo.")))["domain"] == "demo.example.test"
-        assert (await paste(server.curl_lines[0]))["domain"] == "www.example.test"
+        assert (await read(server, "demo.example.test"))["domain"] == "demo.example.test"
+        assert (await issue(server))["domain"] == "www.example.test"
         assert await server.stop() == 0
 
 
@@ -147,5 +162,5 @@ async def test_starts_with_self_signed_tls_and_invalid_first_certificate(
     async with dev_server(tmp_path / "tmp", *flags, "--dev.first-certificate=*.*.example.test") as server:
         await server.listen(until=READY)
         assert "The first certificate was not issued: POST /api/v1/certificate returned 400" in server.output_text
-        assert (await paste(server.curl_lines[0]))["domain"] == "www.example.test"
+        assert "BEGIN CERTIFICATE" in await paste_printed_commands(server, tmp_path)
         assert await server.stop() == 0

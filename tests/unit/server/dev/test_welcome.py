@@ -1,7 +1,6 @@
 from __future__ import annotations
 
 import io
-import shlex
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -23,6 +22,8 @@ from acme_manager.server.dev.run import (
     format_certificate_summary,
     format_welcome_banner,
 )
+from scripts.support.markdown_pages import blocks
+from tests.support.manual import steps
 
 OURS = CertificateId("dev", "dev", "demo.example.test")
 OTHER = CertificateId("dev", "dev", "other.example.test")
@@ -42,6 +43,7 @@ def render_banner(*, persistent: bool) -> str:
         RunningOpenBao("http://127.0.0.1:2", 2),
         acme,
         DevDataFolder(Path("/data"), is_persistent=persistent),
+        pin="",
     )
 
 
@@ -89,13 +91,16 @@ def test_banner_states_whether_data_persists() -> None:
     assert "kept for the next run" in render_banner(persistent=True)
 
 
-def test_the_curl_lines_are_whole_shell_commands() -> None:
-    lines = [line.strip() for line in render_banner(persistent=True).splitlines() if line.strip().startswith("curl ")]
-    issue, read = map(shlex.split, lines)
-    assert "http://127.0.0.1:1/api/v1/certificate" in issue
-    assert '{"domain": "www.example.test", "issuer": "dev"}' in issue
-    assert "Authorization: Bearer TOKEN==" in issue
-    assert "http://127.0.0.1:1/api/v1/certificate/dev/www.example.test" in read
+def test_banner_teaches_the_commands_of_the_quick_start() -> None:
+    consoles = [block for block in blocks("docs/getting-started/quickstart.md") if block.language == "console"]
+    commands = [step.command.strip() for block in consoles for step in steps(block)]
+    documented = [command for command in commands if "acme-manager " in command]
+    values = {"$API_KEY": "KEY", "$TOKEN": "TOKEN==", "$URL": "http://127.0.0.1:1", "hello.": "www."}
+    for placeholder, value in values.items():
+        documented = [command.replace(placeholder, value) for command in documented]
+    banner = render_banner(persistent=True)
+    assert [line.strip() for line in banner.splitlines() if "acme-manager " in line] == documented
+    assert "http://127.0.0.1:1/ui/manual/getting-started/quickstart.html" in banner
 
 
 def test_a_certificate_is_described_by_names_issuer_and_expiry() -> None:
