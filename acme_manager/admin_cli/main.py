@@ -19,17 +19,15 @@ PROGRAM_NAME = "acme-manager"
 # Each top-level command as `module:attribute` below this package, in the order of the help.
 _COMMAND_LOCATIONS = {
     "login": "commands.local.login:login",
-    "logout": "commands.local.login:logout",
-    "whoami": "commands.local.login:whoami",
-    "context": "commands.local.context:group",
-    "status": "commands.monitoring.status:status",
     "get-started": "commands.get_started:get_started",
+    "status": "commands.monitoring.status:status",
+    "host": "commands.hosts.host:group",
+    "certificate": "commands.certificates.certificate:group",
+    "receiver": "commands.monitoring.receiver:group",
     "health": "commands.monitoring.health:health",
     "search": "commands.search:search",
     "alert": "commands.monitoring.alert:group",
-    "certificate": "commands.certificates.certificate:group",
     "operation": "commands.bulk_operations.operation:group",
-    "host": "commands.hosts.host:group",
     "discovery": "commands.monitoring.discovery:group",
     "endpoint": "commands.monitoring.endpoint:group",
     "issuer": "commands.issuers.issuer:group",
@@ -39,7 +37,6 @@ _COMMAND_LOCATIONS = {
     "user": "commands.access.user:group",
     "approval": "commands.access.approval:group",
     "acme-client": "commands.access.acme_client:group",
-    "receiver": "commands.monitoring.receiver:group",
     "backup": "commands.backup:group",
     "audit": "commands.audit:group",
     "report": "commands.report:group",
@@ -49,6 +46,9 @@ _COMMAND_LOCATIONS = {
     "diff": "declarative.commands:diff",
     "apply": "declarative.commands:apply",
     "schema": "declarative.commands:schema",
+    "whoami": "commands.local.login:whoami",
+    "context": "commands.local.context:group",
+    "logout": "commands.local.login:logout",
     "completion": "commands.local.shell:completion",
     "version": "commands.local.shell:show_version",
     "help": "commands.local.shell:show_help",
@@ -86,9 +86,13 @@ root = Group(
         """,
     examples="""
         acme-manager login https://acme.example.com:8989
-        acme-manager status
-        acme-manager certificate list
+        # Print the install command for a web server, and confirm its certificates.
+        acme-manager host add
+        acme-manager host confirm web-1
+        # Get a certificate without a host.
         acme-manager certificate request www.example.com
+        # See what needs attention.
+        acme-manager status
         """,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 120},
 )

@@ -130,7 +130,7 @@ def _build_global_options() -> list[click.Parameter]:
 
 
 class Command(click.Command):
-    """A command whose help ends with examples: shell commands, and comments that start with `#`."""
+    """A command whose help starts with examples: shell commands, and comments that start with `#`."""
 
     def __init__(self, *arguments: Any, examples: str, **settings: Any) -> None:
         super().__init__(*arguments, **settings)
@@ -217,12 +217,12 @@ class Command(click.Command):
                 raise click.UsageError(f"{max(option.opts, key=len)} can be given only once", ctx)
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """List the options and commands, with whole summaries. What only several owners need comes last."""
+        """List the commands and options, with whole summaries. What only several owners need comes last."""
         parameters = (parameter for parameter in self.get_params(ctx) if isinstance(parameter, click.Option))
         options = filter(None, (parameter.get_help_record(ctx) for parameter in parameters))
         commands = self.commands if isinstance(self, click.Group) else {}
         summaries = [(name, get_summary(command)) for name, command in commands.items()]
-        sections: dict[str, list[tuple[str, str]]] = {"Options": [], "Commands": [], _LARGE_INSTALLATION_HEADING: []}
+        sections: dict[str, list[tuple[str, str]]] = {"Commands": [], "Options": [], _LARGE_INSTALLATION_HEADING: []}
         for heading, rows in (("Options", list(options)), ("Commands", summaries)):
             for term, description in rows:
                 is_last = not _LARGE_INSTALLATION_NAMES.isdisjoint({term, term.split()[0]})
@@ -232,12 +232,12 @@ class Command(click.Command):
                 with formatter.section(heading):
                     formatter.write_dl(rows)
 
-    def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """Write the examples without wrapping them, so that they can be copied."""
+    def format_help_text(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """Write the description, and then the examples without wrapping them, so that they can be copied."""
+        super().format_help_text(ctx, formatter)
         with formatter.section("Examples"):
             for line in self.examples.splitlines():
                 formatter.write(f"  {line}".rstrip() + "\n")
-        super().format_epilog(ctx, formatter)
 
 
 class Group(Command, click.Group):

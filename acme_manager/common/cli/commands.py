@@ -32,7 +32,8 @@ class CliCommand(msgspec.Struct, frozen=True, kw_only=True):
     """A program, or one of its commands, with everything that its help shows.
 
     `flags_class` is a `module:Class` reference, so that only the command in use is imported. Without it, a command
-    accepts the flags of its parent. If `shown_flags` is set, the help shows only those flags.
+    accepts the flags of its parent. If `shown_flags` is set, the help shows only those flags. `main_flags` are the
+    few flags that a newcomer needs, and that the help lists before the others. An example may end with a comment.
     """
 
     name: str
@@ -44,6 +45,7 @@ class CliCommand(msgspec.Struct, frozen=True, kw_only=True):
     examples: Sequence[str] = ()
     flags_class: str = ""
     shown_flags: Sequence[str] = ()
+    main_flags: Sequence[str] = ()
     commands: Sequence[CliCommand] = ()
     manual_page: str = ""
 
@@ -190,7 +192,7 @@ def _validate_flags_and_argument_count(invocation: ParsedCommandLine) -> None:
 
 
 def format_help_text(invocation: ParsedCommandLine, *, all_flags: bool) -> str:
-    """Return the help of a program or command: purpose, subcommands, flags and examples."""
+    """Return the help of a program or command: purpose, examples, subcommands and flags."""
     command = invocation.path[-1]
     declared = invocation.declared_flags
     if all_flags:
@@ -200,16 +202,15 @@ def format_help_text(invocation: ParsedCommandLine, *, all_flags: bool) -> str:
     else:
         listed_flags = [flag for flag in declared if flag.name in command.shown_flags]
     description = " ".join(filter(None, (command.summary, command.details)))
+    examples = [f"  {invocation.title} {example}".rstrip() for example in command.examples]
     sections = [
         f"Usage: {invocation.synopsis}",
         textwrap.fill(description, _HELP_WIDTH_COLUMNS, break_on_hyphens=False),
+        "\n".join(("Examples:", *examples)),
     ]
     if command.commands:
         sections.append(_format_command_list({subcommand.name: subcommand.summary for subcommand in command.commands}))
-    if listed_flags:
-        sections.append("Flags (before or after the command):\n" + format_flags_help(listed_flags).rstrip())
-    examples = [f"  {invocation.title} {example}".rstrip() for example in command.examples]
-    sections.append("\n".join(("Examples:", *examples)))
+    sections += _format_flag_sections(listed_flags, command.main_flags)
     notes = []
     if command.commands:
         notes.append(f"Run '{invocation.title} COMMAND --help' for the flags and examples of a command.")
@@ -220,6 +221,18 @@ def format_help_text(invocation: ParsedCommandLine, *, all_flags: bool) -> str:
     if notes:
         sections.append("\n".join(notes))
     return "\n\n".join(sections) + "\n"
+
+
+def _format_flag_sections(flags: Sequence[Flag], main_names: Sequence[str]) -> list[str]:
+    flags_by_heading = {
+        "Main flags": [flag for flag in flags if flag.name in main_names],
+        "Other flags" if main_names else "Flags": [flag for flag in flags if flag.name not in main_names],
+    }
+    return [
+        f"{heading} (before or after the command):\n{format_flags_help(listed).rstrip()}"
+        for heading, listed in flags_by_heading.items()
+        if listed
+    ]
 
 
 def _format_command_list(summaries: Mapping[str, str]) -> str:

@@ -108,7 +108,14 @@ SERVER = CliCommand(
     summary="Run an ACME Manager server, which issues, stores and renews certificates.",
     details="With a command, the program runs that command and exits.",
     arguments="[COMMAND]",
-    examples=("--dev", "init", "--config-check", "--config-path=/etc/acme-manager/config.yml"),
+    examples=(
+        "--dev                              # try it, with a test CA",
+        "init                               # set up a production server",
+        "backup-schedule --folder=/mnt/nas  # copy the daily backups to a mount",
+        "--config-check                     # validate an edited configuration",
+        "--config-path=config.yml           # run the server without systemd",
+    ),
+    main_flags=("config-check", "config-path", "dev", "dev.data", "log.level", "server.listen-address"),
     flags_class="acme_manager.common.config.flags:Flags",
     manual_page="index.md",
     commands=(

@@ -101,7 +101,7 @@ async def test_search_omits_the_default_owner():
 )
 async def test_help_has_owners_and_teams_only_under_their_heading(command):
     text = (await run_cli(*shlex.split(command), "--help")).stdout
-    text = re.sub(r"(?s)For larger installations:.*Examples:|Microsoft\s+Teams|\|teams\|", "", text)
+    text = re.sub(r"(?s)For larger installations:.*|Microsoft\s+Teams|\|teams\|", "", text)
     assert not re.findall("(?i)owner|team", text)
 
 

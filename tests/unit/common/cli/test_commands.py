@@ -46,14 +46,14 @@ def test_every_command_has_its_own_help_with_valid_examples(program, capsys):
         assert command.summary in " ".join(text.split())
         assert run_until_exit(program, ["help", *names], capsys) == (0, text, "")
         assert run_until_exit(program, ["--h", *names], capsys) == (0, text, "")
-        for name in command.shown_flags:
+        for name in (*command.shown_flags, *command.main_flags):
             assert re.search(rf"^  --{name}\s", text, re.MULTILINE), name
         for subcommand in command.commands:
             assert f"\n  {subcommand.name} " in text  # the install script looks for `setup` in this way
         assert command.examples
         if command.name != "help":
             for example in command.examples:
-                parse_command_line(program, [*names, *shlex.split(example.partition(">")[0])])
+                parse_command_line(program, [*names, *shlex.split(example.partition(">")[0], comments=True)])
 
 
 @pytest.mark.parametrize("program", [SERVER, AGENT], ids=["server", "agent"])
@@ -62,10 +62,25 @@ def test_examples_mean_the_same_with_a_single_dash(program):
         if command.name == "help":
             continue
         for example in command.examples:
-            words = [*names, *shlex.split(example.partition(">")[0])]
+            words = [*names, *shlex.split(example.partition(">")[0], comments=True)]
             expected = parse_command_line(program, words)
             parsed = parse_command_line(program, [re.sub("^--", "-", word) for word in words])
             assert (parsed.path, parsed.arguments) == (expected.path, expected.arguments)
+
+
+@pytest.mark.parametrize(
+    ("program", "words", "example", "main_flag", "other_flag"),
+    [
+        (SERVER, [], "init", "--dev", "--check-config-interval"),
+        (AGENT, [], "sync", "--dry-run", "--client.cleanup-enabled"),
+        (AGENT, ["setup"], "setup --stop-old-client", "--undo", "--copy-tls-options"),
+    ],
+)
+def test_help_starts_with_examples_and_the_main_flags(program, words, example, main_flag, other_flag, capsys):
+    text = run_until_exit(program, [*words, "--help"], capsys)[1]
+    _usage, _description, examples, *_ = text.split("\n\n")
+    assert f"\n  {program.name} {example} " in examples
+    assert text.index(f"\n  {main_flag}\n") < text.index("\nOther flags") < text.index(f"\n  {other_flag}")
 
 
 def test_install_script_finds_setup_in_the_help(capsys):
