@@ -67,6 +67,7 @@ async def open_web_network() -> AsyncIterator[WebNetwork]:
         network = WebNetwork(nursery)
         with (
             mock.patch.object(trio, "open_tcp_stream", network.connect),
+            mock.patch("acme_manager.server.http01.single_request.open_connection", network.connect),
             mock.patch("acme_manager.server.http01.ca_request._find_route_error", return_value=None),
         ):
             yield network

@@ -83,7 +83,7 @@ class ProxyAwareHttpTransport(httpx.AsyncBaseTransport):
         try:
             return await transport.handle_async_request(request)
         except httpx.LocalProtocolError as error:
-            explained_error = _explain_error(error)
+            explained_error = explain_transport_error(error)
         raise explained_error  # outside the handler, so that the original error is not chained: it may quote a token
 
     async def aclose(self) -> None:
@@ -144,7 +144,7 @@ class DirectHttpTransport(httpx.AsyncBaseTransport):
             await connection.aclose()
             if not isinstance(error, httpx.NetworkError | httpx.ProtocolError):
                 raise
-            explained_error = _explain_error(error)
+            explained_error = explain_transport_error(error)
         else:
             assert isinstance(response.stream, httpx.AsyncByteStream)
             response.stream = _ResponseBody(response.stream, functools.partial(self._release, connection))
@@ -267,7 +267,7 @@ class _ResponseBody(httpx.AsyncByteStream):
         try:
             return await anext(self._chunks)
         except (httpx.NetworkError, httpx.ProtocolError) as error:
-            explained_error = _explain_error(error, in_body=True)
+            explained_error = explain_transport_error(error, in_body=True)
         raise explained_error  # outside the handler, so that the original error is not chained: it quotes the response
 
     async def aclose(self) -> None:
@@ -311,7 +311,7 @@ def _strip_header_values(request: httpx.Request) -> None:
         request.headers = httpx.Headers(stripped_headers)
 
 
-def _explain_error(error: httpx.TransportError, *, in_body: bool = False) -> httpx.TransportError:
+def explain_transport_error(error: httpx.TransportError, *, in_body: bool = False) -> httpx.TransportError:
     """Return an error of the same type that states the cause, and quotes neither the request nor the response."""
     if isinstance(error, httpx.LocalProtocolError):
         is_about_header = "Illegal header" in str(error)

@@ -10,9 +10,7 @@ from __future__ import annotations
 import enum
 import errno
 import socket
-import ssl
 from collections.abc import Awaitable, Callable, Sequence
-from functools import cache
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from urllib.parse import quote
 
@@ -24,10 +22,9 @@ from acme_manager import __version__
 from acme_manager.common.config.model import CommonConfig
 from acme_manager.common.errors import DnsFailed, InvalidRequest
 from acme_manager.common.net.http01 import ACME_CHALLENGE_PATH
-from acme_manager.common.net.tls import create_unverified_tls_context
-from acme_manager.common.net.transport import DirectHttpTransport, read_response_body
 from acme_manager.domain.certificates.names import IdentifierType, parse_identifier
 from acme_manager.domain.endpoints.address_policy import AddressPolicy, is_forbidden_address
+from acme_manager.server.http01.single_request import DEFAULT_PORTS, send_single_request
 
 _TIMEOUT_SECONDS = 5.0  # for a request with its redirects; a relay gives up on the server after 4 s
 _CONNECT_TIMEOUT_SECONDS = 3.5  # tells a port that drops packets from a slow web server
@@ -35,7 +32,7 @@ _MAX_REDIRECTS = 10
 _MAX_RESPONSE_BYTES = 64 * 1024
 _MAX_DISPLAYED_URL_CHARACTERS = 360
 _REDIRECT_STATUSES = frozenset({301, 302, 307, 308})
-_DEFAULT_PORTS = {"http": 80, "https": 443}
+_STATUSES_WITH_LOCATION = _REDIRECT_STATUSES | {303}
 _NO_IPV6_ERRORS = frozenset({errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL, errno.ENETUNREACH})
 # The default rules of common CDNs and web application firewalls refuse a request without these headers.
 _HEADERS = {"User-Agent": f"Mozilla/5.0 (compatible; acme-manager/{__version__}; HTTP-01 check)", "Accept": "*/*"}
@@ -136,26 +133,24 @@ class ChallengeRequest:
             return self._describe_error(error)
 
     async def _follow_redirects(self) -> RequestOutcome:
-        connections = DirectHttpTransport(_get_shared_tls_context(), max_connections=1, idle_timeout=0)
         while True:
             url = self._urls[-1]
-            request = httpx.Request(
-                "GET",
-                url.copy_with(host=self._current_address),
-                headers={"Host": url.netloc.decode("ascii"), **_HEADERS},
-                extensions={"sni_hostname": _get_host(url), "timeout": {"connect": _CONNECT_TIMEOUT_SECONDS}},
+            response = await send_single_request(
+                url,
+                self._current_address,
+                _HEADERS,
+                connect_timeout=_CONNECT_TIMEOUT_SECONDS,
+                max_body_bytes=_MAX_RESPONSE_BYTES,
             )
-            response = await connections.handle_async_request(request)
-            body = await read_response_body(response, _MAX_RESPONSE_BYTES)
-            if not response.has_redirect_location:
+            if not (response.status in _STATUSES_WITH_LOCATION and "location" in response.headers):
                 outcome = self._build_outcome(RequestEnd.ANSWERED, "")
-                return attrs.evolve(outcome, status=response.status_code, body=body or b"")
+                return attrs.evolve(outcome, status=response.status, body=response.body)
             try:
                 self._urls.append(url.join(response.headers["location"]))
             except (httpx.InvalidURL, ValueError):
                 problem = f"{self._current_address} redirects the challenge request to an invalid URL"
                 return self._build_outcome(RequestEnd.BAD_REDIRECT, problem)
-            self._check_redirect(response.status_code)
+            self._check_redirect(response.status)
             self._current_address = await self._select_address(self._urls[-1])
 
     def _check_redirect(self, status: int) -> None:
@@ -165,9 +160,9 @@ class ChallengeRequest:
             raise _RedirectNotFollowed(RequestEnd.TOKEN_LOST, " without the challenge token")
         if status not in _REDIRECT_STATUSES:
             raise _RedirectNotFollowed(RequestEnd.BAD_REDIRECT, f" with status {status}, which CAs don't follow")
-        if target.scheme not in _DEFAULT_PORTS:
+        if target.scheme not in DEFAULT_PORTS:
             raise _RedirectNotFollowed(RequestEnd.BAD_REDIRECT, ", but CAs follow only HTTP and HTTPS URLs")
-        if target.port not in {None, *_DEFAULT_PORTS.values()}:
+        if target.port not in {None, *DEFAULT_PORTS.values()}:
             raise _RedirectNotFollowed(RequestEnd.OTHER_PORT, ", but public CAs connect only to ports 80 and 443")
         if target in earlier_urls:
             raise _RedirectNotFollowed(RequestEnd.BAD_REDIRECT, " in a loop")
@@ -204,7 +199,7 @@ class ChallengeRequest:
         end = RequestEnd.CLOSED if is_connect_error else RequestEnd.NO_ANSWER
         if len(self._urls) > 1:
             url = self._urls[-1]
-            problem = f"after a redirect to port {url.port or _DEFAULT_PORTS[url.scheme]}, {problem}"
+            problem = f"after a redirect to port {url.port or DEFAULT_PORTS[url.scheme]}, {problem}"
             end = RequestEnd.NO_ANSWER
         return attrs.evolve(self._build_outcome(end, problem), is_timeout=is_timeout)
 
@@ -216,12 +211,6 @@ class ChallengeRequest:
             is_redirected=len(self._urls) > 1,
             problem=problem,
         )
-
-
-@cache
-def _get_shared_tls_context() -> ssl.SSLContext:
-    """Return the context for redirects to HTTPS. A context for each request would add a third to its CPU time."""
-    return create_unverified_tls_context()
 
 
 async def _resolve_redirect_target(host: str, resolve: AddressResolver) -> Sequence[str]:

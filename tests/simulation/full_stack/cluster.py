@@ -336,6 +336,7 @@ def _replace_boundary(cluster: Cluster) -> Iterator[None]:
         "os.urandom": entropy.randbytes,
         "random._urandom": entropy.randbytes,
         "trio.open_tcp_stream": _fail_to_resolve,
+        "acme_manager.server.http01.single_request.open_connection": _fail_to_resolve,
         "trio.socket.getaddrinfo": _fail_to_resolve,
         "trio.to_thread.run_sync": _run_without_thread,
     }
