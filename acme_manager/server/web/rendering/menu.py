@@ -37,7 +37,7 @@ HELP_PAGES: Mapping[str, str] = {
     "operations": "manual/certificates/revocation.html#bulk-operations",
     "notifications": "manual/operations/notifications.html",
     "teams": "manual/access/teams.html",
-    "approvals": "manual/access/approvals.html",
+    "approvals": "manual/access/teams.html#protect-names-with-approvals",
     "tokens": "manual/access/tokens.html",
     "users": "manual/access/users.html",
     "offboarding": "manual/access/users.html#offboard-a-user",
