@@ -37,10 +37,10 @@ def predict_results(plan: SyncPlan, host_plans: Iterable[HostPlan]) -> list[Task
     return results
 
 
-def describe_sync_plan(plan: SyncPlan, host_plans: Sequence[HostPlan]) -> Iterator[str]:
+def describe_sync_plan(plan: SyncPlan, host_plans: Sequence[HostPlan], *, is_for_log: bool) -> Iterator[str]:
     """Yield the edits of files, and then a summary, so that the summary is next to the question."""
     for host_plan in host_plans:
-        yield from describe_plan(host_plan)
+        yield from describe_plan(host_plan, is_for_log=is_for_log)
     if not plan.tasks:
         return
     yield "\nPlan:"

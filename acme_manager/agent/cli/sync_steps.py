@@ -26,17 +26,19 @@ from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.left_out import list_left_out_names
 from acme_manager.agent.setup.site_observation import compare_host_sites, record_site_history
 from acme_manager.agent.setup.sync.configuration_tests import require_accepted_configurations
+from acme_manager.agent.setup.sync.copies import CopyStep
 from acme_manager.agent.setup.sync.links import (
     describe_template_lines,
     list_linked_sites,
     plan_site_links,
     write_site_links,
 )
-from acme_manager.agent.setup.sync.model import SyncOptions, TaskState
+from acme_manager.agent.setup.sync.model import CopyResult, SyncOptions, TaskState
 from acme_manager.agent.setup.sync.open_requests import close_interrupted_requests
 from acme_manager.agent.setup.sync.runner import HostSync, SyncResult
 from acme_manager.common.cli.prompts import SettingPrompter
 from acme_manager.common.errors import Conflict
+from acme_manager.domain.text.name_lists import format_truncated_name_list
 
 
 def sync_host(
@@ -44,13 +46,15 @@ def sync_host(
 ) -> SyncResult:
     """Finish earlier commands, and then plan, ask, apply and print. Raises AcmeManagerError and OSError."""
     had_pending_changes = require_finished_changes(host.places, is_dry_run=flags.dry_run)
+    copies = _update_copies(host.places, flags, options)
     if not flags.dry_run:
         close_interrupted_requests(host)
     sync = plan_sync()
+    sync.add_notices(copies.notices)
     plan = sync.plan
     print_lines(sync.redirects.describe())
     host_plans = list(sync.list_host_plans())
-    print_lines(describe_sync_plan(plan, host_plans))
+    print_lines(describe_sync_plan(plan, host_plans, is_for_log=flags.automatic_run and not flags.dry_run))
     print_lines(describe_notices(plan.notices, has_advice=not options.is_automatic))
     result = SyncResult(notices=list(plan.notices))
     if sync.has_work and flags.dry_run:
@@ -60,15 +64,32 @@ def sync_host(
         prompter = SettingPrompter()
         is_confirmed_elsewhere = prompter.is_interactive and sync.is_only_proposal
         if not confirm(prompter, "Make these changes?", assume_yes=flags.yes or is_confirmed_elsewhere):
-            raise Conflict(NOTHING_CHANGED)
+            raise Conflict("Nothing else was changed." if copies.names else NOTHING_CHANGED)
         result = sync.run(print_lines, partial(waiting_for_person, host.places, unlock))
         print_agent_problems(result.agent_problems)
         print_lines(describe_results(result.results))
         print_lines(describe_notices(result.notices[len(plan.notices) :], has_advice=not options.is_automatic))
-    result.has_changed |= had_pending_changes
+    result.has_changed |= had_pending_changes or bool(copies.names)
     if options.keeps_site_files:
         _update_site_links(host.places, options, result, is_dry_run=flags.dry_run)
     _print_conclusion(result, has_work=sync.has_work, is_dry_run=flags.dry_run)
+    return result
+
+
+def _update_copies(places: AgentInstallation, flags: SyncFlags, options: SyncOptions) -> CopyResult:
+    """Have Apache's HTTPS blocks follow the edits of their sites, so that the plan sees both blocks alike."""
+    step = CopyStep(places, options)
+    print_lines(step.describe())
+    result = step.planned_result
+    if flags.dry_run:
+        return result
+    if result.names:
+        if not confirm(SettingPrompter(), "Make these changes?", assume_yes=flags.yes):
+            raise Conflict(NOTHING_CHANGED)
+        result = step.run()
+    if result.names:
+        print(f"\nThe HTTPS block of {format_truncated_name_list(result.names)} is up to date.")
+    options.after_copy_step(result)
     return result
 
 

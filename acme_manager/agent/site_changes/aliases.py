@@ -50,8 +50,14 @@ def is_redirect_without_pages(block: Directive, names: Collection[str], *, redir
     directives = _list_content_directives(block)
     if redirects_to_https and _CONDITIONS.isdisjoint(directive.name for directive in directives):
         return True
+    return bool(directives) and has_no_pages(block, names)
+
+
+def has_no_pages(block: Directive, names: Collection[str]) -> bool:
+    """Return True if a block has nothing but names, settings of logs and headers, and rules that redirect to HTTPS."""
+    directives = _list_content_directives(block)
     has_only_rules = all(_REDIRECT_RULE.fullmatch(directive.name) for directive in directives)
-    return has_only_rules and has_redirect_to_https(walk_directives(directives), names)
+    return has_only_rules and (not directives or has_redirect_to_https(walk_directives(directives), names))
 
 
 def _can_take_name(block: SiteBlock) -> bool:

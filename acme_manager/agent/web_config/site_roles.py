@@ -94,20 +94,35 @@ def _is_public_location(directive: Directive) -> bool:
 
 def is_apache_https_redirect(block: Directive, names: Collection[str]) -> bool:
     """Return True if a virtual host redirects to its own names over HTTPS, whatever the request's scheme is."""
-    conditions = ""
+    return any(list_apache_https_redirects(block, names))
+
+
+def list_apache_https_redirects(block: Directive, names: Collection[str]) -> Iterator[Directive]:
+    """Yield the rules that `is_apache_https_redirect` finds in a virtual host, each after its conditions."""
+    conditions = list[Directive]()
     for directive in block.children:
         match [directive.name, *directive.words[1:]]:
-            case ["rewritecond", variable, *_]:
-                conditions += variable
+            case ["rewritecond", _, *_]:
+                conditions.append(directive)
             case ["rewriterule", path, target, *_]:
-                applies_with_tls = _ANY_PATH.fullmatch(path) and not _SCHEME_CONDITION.search(conditions)
+                applies_with_tls = _ANY_PATH.fullmatch(path) and not any(map(_is_scheme_condition, conditions))
                 if applies_with_tls and _leads_to_own_name(target, () if conditions else names):
-                    return True
-                conditions = ""
+                    yield from (*conditions, directive)
+                conditions = []
             case ["redirect" | "redirectmatch" | "redirectpermanent", *_, path, target]:
                 if _ANY_PATH.fullmatch(path) and _leads_to_own_name(target, names):
-                    return True
-    return False
+                    yield directive
+
+
+def has_apache_scheme_redirect(block: Directive, names: Collection[str]) -> bool:
+    """Return True if a virtual host checks the request's scheme, and has a rule that redirects to HTTPS."""
+    directives = [directive for directive in block.children if directive.path == block.path]
+    conditions = (directive for directive in directives if directive.name == "rewritecond")
+    return any(map(_is_scheme_condition, conditions)) and has_redirect_to_https(directives, names)
+
+
+def _is_scheme_condition(condition: Directive) -> bool:
+    return _SCHEME_CONDITION.search(condition.words[1]) is not None
 
 
 def has_redirect_to_own_name(directives: Iterable[Directive], names: Collection[str]) -> bool:

@@ -357,8 +357,8 @@ def test_site_with_its_own_rewrite_to_https_does_not_give_its_certificate_to_a_w
     host = RedirectingHost("apache2", tmp_path, monkeypatch, "Listen ADDRESS:443", f"{welcome_site}Listen ADDRESS:443")
     rule = "RewriteRule ^ https://%{SERVER_NAME}%{REQUEST_URI} [END,R=permanent]"
     host.edit("RewriteRule ^ /disabled [R]", rule)
-    change = host.plan(NEW)
-    assert (change.edits, "remove that redirect" in change.left_out[NEW]) == ([], True)
+    [edit] = host.plan(NEW).edits
+    assert ("placeholder.pem" in edit.after, edit.after.count(":443>"), edit.after.count(rule)) == (True, 2, 1)
     host.edit(rule, "")
     assert host.file in host.plan(NEW).served_files
 

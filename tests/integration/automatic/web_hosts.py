@@ -35,17 +35,13 @@ class WebHost(ABC):
             link.symlink_to(f"../sites-available/{file.name}")
 
     def add_name(self, site: str, name: str) -> None:
-        """Add a name to each block in the site's own file. Apache has its block for HTTPS in a file of the agent."""
+        """Add a name to the block that the staff has written."""
         pattern = rf"{self._NAMES_DIRECTIVE} {re.escape(site)}\b"
         _replace_in_file(self.get_site_file(site), pattern, self._format_added_name(name))
 
     def change_page(self, site: str, page: str) -> None:
-        """Give all blocks of the site another document root."""
-        old_root = f"/var/www/{site}"
-        enabled_files = self.machine.file(f"/etc/{self.service}/sites-enabled").glob("*.conf")
-        for file in enabled_files:
-            if old_root in file.read_text():
-                _replace_in_file(file, re.escape(old_root), self._create_root(page))
+        """Give another document root to the block that the staff has written, and not to Apache's block for HTTPS."""
+        _replace_in_file(self.get_site_file(site), re.escape(f"/var/www/{site}"), self._create_root(page))
 
     async def reload(self) -> None:
         await run_on(self.machine, f"systemctl reload-or-restart {self.service}")
@@ -103,7 +99,7 @@ class ApacheHost(WebHost):
 
 
 def _replace_in_file(file: Path, pattern: str, replacement: str) -> None:
-    text, count = re.subn(pattern, replacement, file.read_text())
+    text, count = re.subn(pattern, replacement, file.read_text(), count=1)
     assert count, f"{file} has no '{pattern}'"
     file.write_text(text)
 

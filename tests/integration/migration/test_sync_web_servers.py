@@ -78,6 +78,7 @@ systemctl reload apache2
         redirect = machine.run(f"curl -s -o /dev/null -w '%{{redirect_url}}' http://{NEW_APACHE_NAME}/page?query")
         assert redirect.strip() == f"https://{NEW_APACHE_NAME}/page?query"
         await renew_and_wait(lab, machine, [alias, NEW_APACHE_NAME])
+        await deny_access_in_block_for_port_80(machine)
 
         await run_on(
             machine,
@@ -100,6 +101,15 @@ systemctl reload apache2
     expect_current_certificates(lab, machine, RENAMED_APACHE_NAME)
     assert frozenset([APACHE_NAME]) not in list_certificates(lab)
     await add_site_behind_firewall(lab, machine)
+
+
+async def deny_access_in_block_for_port_80(machine: Machine) -> None:
+    """The error that the edit causes on port 443 is no reason for a rollback."""
+    section = r"<Location />\nRequire all denied\n</Location>"
+    edit = f"sed -i '0,/DocumentRoot.*/s##&\\n{section}#' /etc/apache2/sites-available/docs.conf"
+    await run_on(machine, f"{edit}; systemctl reload apache2")
+    assert (await sync_as_script(machine))["changed"]
+    assert machine.run(f"curl -sk -o /dev/null -w '%{{http_code}}' https://{NEW_APACHE_NAME}/").strip() == "403"
 
 
 async def add_site_behind_firewall(lab: Lab, machine: Machine) -> None:

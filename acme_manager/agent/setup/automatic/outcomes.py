@@ -5,13 +5,14 @@ from __future__ import annotations
 import re
 import secrets
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from functools import partial
 
 import attrs
 from msgspec.structs import replace
 
 from acme_manager.agent.automatic_sync.state import MAX_RETRY_DELAY_SECONDS, AutomaticSyncState, PendingNameRecord
 from acme_manager.agent.setup.automatic.holds import OtherClientHold, select_recent_repairs
-from acme_manager.agent.setup.sync.model import SyncAction, SyncNotice, TaskResult, TaskState
+from acme_manager.agent.setup.sync.model import CopyResult, SyncAction, SyncNotice, TaskResult, TaskState
 from acme_manager.agent.setup.sync.runner import SyncResult
 from acme_manager.common.util.backoff import Backoff
 from acme_manager.domain.hosts.automatic_sync import (
@@ -44,6 +45,7 @@ class RunFindings:
     - `rerouted_names`: the names whose sites have got a lost route back.
     - `verified`: the server's verification of the names that are still missing.
     - `names_without_visitors`: the unverifiable names whose DNS records lead to another machine.
+    - `copy_notices`: the notices of the `result` that are about Apache's outdated HTTPS blocks.
     """
 
     result: SyncResult
@@ -57,6 +59,7 @@ class RunFindings:
     verified: Mapping[str, NameResult] = attrs.field(factory=dict)
     names_without_visitors: Collection[str] = ()
     has_waiting_redirect: bool = False
+    copy_notices: Sequence[SyncNotice] = ()
 
     @property
     def held_names(self) -> set[str]:
@@ -88,6 +91,14 @@ def record_run(state: AutomaticSyncState, findings: RunFindings) -> AutomaticSyn
     return replace(state, error="", error_since=0, error_count=0)
 
 
+def record_copies(state: AutomaticSyncState, copies: CopyResult, unix_now: float) -> AutomaticSyncState:
+    """Return the state after the first step, whose change counts even if the run does not reach its end."""
+    if not copies.names:
+        return state
+    changes = [*state.changes, _build_change(AutomaticChangeKind.COPY, copies.names, unix_now)]
+    return replace(state, changes=changes[-MAX_REPORTED_CHANGES:])
+
+
 def record_error(state: AutomaticSyncState, error: str, unix_now: float) -> AutomaticSyncState:
     """Return the state after an error that concerns all sites. The retry also finds a proposal's decision."""
     return replace(
@@ -112,14 +123,15 @@ class _NameRecorder:
         self._notices = {
             name: notice
             for notice in result.notices
-            if notice.is_failure or notice.waits_for_dns
+            if (notice.is_failure or notice.waits_for_dns) and notice not in findings.copy_notices
             for name in notice.subjects
         }
+        self._copy_notices = {name: notice for notice in findings.copy_notices for name in notice.subjects[:1]}
 
     def list_records(self) -> Iterator[tuple[str, PendingNameRecord]]:
         findings = self._findings
-        for name in sorted({*findings.missing_names, *self._results, *findings.held_names}):
-            record = self._describe(name)
+        for name in sorted({*findings.missing_names, *self._results, *findings.held_names, *self._copy_notices}):
+            record = self._describe(name) or self._describe_outdated_copy(name)
             if record:
                 yield name, record
 
@@ -166,6 +178,15 @@ class _NameRecorder:
             return replace(record, last_status=verified.status)  # the agent's service notices a change without a run
         return self._plan_recheck(name, record)
 
+    def _describe_outdated_copy(self, name: str) -> PendingNameRecord | None:
+        """Return a record with a late retry, because the usual remedy is an edit, whose reload starts a run."""
+        notice = self._copy_notices.get(name)
+        if notice is None:
+            return None
+        record = self._enter(name, PendingNameState.OUTDATED_COPY, f"{name} {notice.message}")
+        delay_seconds = _ATTEMPT_BACKOFF.get_delay(record.failure_count)
+        return replace(record, failure_count=record.failure_count + 1, retry_at=self._unix_now + delay_seconds)
+
     def _plan_recheck(self, name: str, record: PendingNameRecord) -> PendingNameRecord:
         delay_seconds = max((self._unix_now - record.since) * _RECHECK_SHARE_OF_WAIT, _MIN_RECHECK_DELAY_SECONDS)
         retry_at = self._unix_now + min(delay_seconds, _MAX_RECHECK_DELAY_SECONDS)
@@ -193,11 +214,13 @@ def _count_repairs(state: AutomaticSyncState, findings: RunFindings) -> Mapping[
     return {name: recent for name, recent in times.items() if recent}
 
 
-def _list_changes(findings: RunFindings) -> Iterator[AutomaticChange]:
-    def describe(kind: AutomaticChangeKind, names: Collection[str]) -> AutomaticChange:
-        at = format_unix_seconds(findings.unix_now)
-        return AutomaticChange(id=secrets.token_hex(8), at=at, kind=kind.value, names=tuple(names)[:MAX_SITE_NAMES])
+def _build_change(kind: AutomaticChangeKind, names: Collection[str], unix_now: float) -> AutomaticChange:
+    at = format_unix_seconds(unix_now)
+    return AutomaticChange(id=secrets.token_hex(8), at=at, kind=kind.value, names=tuple(names)[:MAX_SITE_NAMES])
 
+
+def _list_changes(findings: RunFindings) -> Iterator[AutomaticChange]:
+    describe = partial(_build_change, unix_now=findings.unix_now)
     result = findings.result
     for item in result.results:
         if item.state is TaskState.DONE and item.task.action is not SyncAction.KEEP:

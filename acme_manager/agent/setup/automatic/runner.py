@@ -24,6 +24,7 @@ from acme_manager.agent.setup.automatic.holds import (
 )
 from acme_manager.agent.setup.automatic.outcomes import (
     RunFindings,
+    record_copies,
     record_error,
     record_run,
 )
@@ -33,7 +34,7 @@ from acme_manager.agent.setup.journal.store import Journal
 from acme_manager.agent.setup.left_out import forget_undone_names, list_left_out_names
 from acme_manager.agent.setup.name_verification import verify_names
 from acme_manager.agent.setup.site_observation import compare_host_sites
-from acme_manager.agent.setup.sync.model import SyncNotice, SyncOptions, TaskState
+from acme_manager.agent.setup.sync.model import CopyResult, SyncNotice, SyncOptions, TaskState
 from acme_manager.agent.setup.sync.runner import HostSync, SyncResult
 from acme_manager.agent.site_changes.model import SiteComparison
 from acme_manager.agent.verification.name_lookup import find_names_without_visitors
@@ -70,6 +71,7 @@ class AutomaticRun:
             waits_for_confirmation=False,
             is_automatic=True,
             before_reload=self._observe_loaded_files,
+            after_copy_step=self._record_copies,
         )
         self._findings = RunFindings(result=SyncResult(), unix_now=_read_clock())
         self._comparison = SiteComparison(sites=(), changes=())
@@ -106,6 +108,10 @@ class AutomaticRun:
         if unloaded:
             raise UnloadedEdits(f"Automatic sync waits until you reload {unloaded}, whose files have unloaded edits.")
         return web_servers
+
+    def _record_copies(self, copies: CopyResult) -> None:
+        self._state = record_copies(self._state, copies, _read_clock())
+        self._findings = attrs.evolve(self._findings, copy_notices=copies.notices)
 
     def _compare_sites(self) -> SiteComparison:
         facts = HostFacts(self._host.places)

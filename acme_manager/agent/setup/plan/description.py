@@ -22,10 +22,13 @@ from acme_manager.agent.setup.web_servers.routing import format_outcome_notes, m
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 
 
-def describe_plan(plan: HostPlan) -> Iterator[str]:
-    """Yield the changes, the manual steps and the warnings of a plan."""
+def describe_plan(plan: HostPlan, *, is_for_log: bool = False) -> Iterator[str]:
+    """Yield the changes, the manual steps and the warnings of a plan.
+
+    A log gets only the paths of the sites' files, because the copy of a site may have the site's passwords.
+    """
     yield from plan.desired.summary
-    yield from _describe_bindings(plan.bindings)
+    yield from _describe_bindings(plan.bindings, is_for_log=is_for_log)
     if plan.desired.service:
         yield from plan.desired.service.summary
     yield from _describe_restoration(plan.restoration)
@@ -55,13 +58,14 @@ def describe_edits(edits: Sequence[ConfigFileEdit]) -> Sequence[str]:
     return [f"\n{edit.path}\n{edit.diff}" for edit in edits]
 
 
-def _describe_bindings(plan: BindingsPlan) -> Iterator[str]:
+def _describe_bindings(plan: BindingsPlan, *, is_for_log: bool) -> Iterator[str]:
     for server in WEB_SERVERS.values():
         switches = [switch for switch in plan.switches if switch.server is server and switch.change.edits]
         if switches:
             names = format_truncated_name_list([switch.certificate.names[0] for switch in switches])
             yield f"\n{server.kind.name} needs these changes to serve {names}:"
-            yield from describe_edits(merge_edits(edit for switch in switches for edit in switch.change.edits))
+            edits = merge_edits(edit for switch in switches for edit in switch.change.edits)
+            yield from (f"  {edit.path}" for edit in edits) if is_for_log else describe_edits(edits)
     notes = [note for switch in plan.switches for note in switch.notes]
     for note in dict.fromkeys([*_describe_other_names(plan.switches), *notes]):
         yield f"\n{note}"

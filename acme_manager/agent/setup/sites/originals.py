@@ -10,6 +10,7 @@ from pathlib import Path
 import attrs
 
 from acme_manager.agent.setup.sites.blocks import Endpoint, SiteBlock, get_setting, parse_sites
+from acme_manager.agent.setup.web_servers.apache_copies import has_copy_marker
 from acme_manager.agent.web_config.model import Directive
 
 
@@ -85,11 +86,14 @@ class SiteOriginals:
 
 
 def derive_originals(web_server: str, saved: SavedFiles) -> SiteOriginals:
-    """Compare the sites in the saved copies. A file that the command has created or deleted has no changed sites."""
+    """Compare the sites in the saved copies.
+
+    A file that the command has deleted has no changed sites. Nor has a new file, unless later edits are expected there.
+    """
     changed: list[ChangedSite] = []
     deleted: list[DeletedSite] = []
     for path, text in (saved.after or {}).items():
-        if not (text and saved.before[path]):
+        if not (text and (saved.before[path] or has_copy_marker(text))):
             continue
         originals = parse_sites(web_server, path, saved.before[path])
         results = parse_sites(web_server, path, text)

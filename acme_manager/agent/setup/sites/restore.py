@@ -176,6 +176,7 @@ class _Reversal:
         self._apply_replacements()
         created_files = [path for path, text in restored_texts.items() if not (text or is_redirect_file(path))]
         if self._facts.web_server == "apache":  # a copy in its own file gives its names back to its source
+            created_files += self._list_emptied_files()
             self._delete_unused_files(created_files)
         try:
             self._restore_other_sites(restored_texts.keys())
@@ -284,6 +285,12 @@ class _Reversal:
         for path, replacements in self._replacements.items():
             self._configuration.update({path: apply_replacements(self._configuration.texts[path], replacements)})
         self._replacements.clear()
+
+    def _list_emptied_files(self) -> Sequence[Path]:
+        """Return the files that the command has created for a site, and that have just lost their last site."""
+        created_files = {path for path, text in self._command.saved.before.items() if not text}
+        remaining_files = {site.block.path for site in self._configuration.list_sites()}
+        return sorted({site.block.path for site in self._sites}.intersection(created_files) - remaining_files)
 
     def _delete_unused_files(self, created_files: Iterable[Path]) -> None:
         for path in created_files:

@@ -24,6 +24,7 @@ class SyncOptions:
     is_automatic: bool = False  # no person has started the command
     held_names: Collection[str] = frozenset()  # whose sites and certificates stay as they are, without a notice
     before_reload: Callable[[], object] = lambda: None  # raises AcmeManagerError to stop the command
+    after_copy_step: Callable[[CopyResult], object] = lambda _result: None  # before any step that needs the server
 
 
 class SyncAction(enum.StrEnum):
@@ -132,6 +133,14 @@ class SyncNotice:
     cause: str = ""  # the start of the message, if the rest is advice for the person who runs the command
     is_failure: bool = False  # a site that may reach this host stays without its certificate
     waits_for_dns: bool = False  # the subjects get their certificate once they point to this host
+
+
+@attrs.frozen(kw_only=True)
+class CopyResult:
+    """The names whose HTTPS blocks of Apache have followed an edit, and a notice about each outdated block."""
+
+    names: Sequence[str] = ()
+    notices: Sequence[SyncNotice] = ()
 
 
 @attrs.frozen(kw_only=True)

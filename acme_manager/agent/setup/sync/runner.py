@@ -84,7 +84,7 @@ class HostSync:
         self._result = SyncResult(notices=list(self.plan.notices))
 
     def add_notices(self, notices: Iterable[SyncNotice]) -> None:
-        """Add to the plan why it leaves the options' held names alone."""
+        """Add to the plan what the caller has left alone, such as the options' held names."""
         self.plan = attrs.evolve(self.plan, notices=[*self.plan.notices, *notices])
         self._result.notices = list(self.plan.notices)
 

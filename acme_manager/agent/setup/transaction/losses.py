@@ -46,6 +46,8 @@ class VisitComparer:
             return self._describe_loop(outcome)
         if outcome.changes_redirect and after.status:  # the redirect may have hidden an error of the site
             return ""
+        if outcome.changes_pages and after.status:
+            return ""
         if outcome.gains_site and not outcome.was_covered:  # another name's site has answered before, or none
             plain = self._pages_before.get(plain_url, Visit())
             is_comparable = plain.status < _MIN_REDIRECT_STATUS and after.status != before.status
@@ -99,7 +101,7 @@ class VisitComparer:
         stays_at_own_site = outcome.has_own_site and not (outcome.gains_site or outcome.is_new_address)
         if not (stays_at_own_site and 0 < before.status < _MIN_ERROR_STATUS and after.is_redirect):
             return ""
-        if before.is_redirect and before.location == after.location:
+        if outcome.changes_pages or (before.is_redirect and before.location == after.location):
             return ""
         gains_https = any(other.name == outcome.name and other.before != other.after for other in self._after)
         is_planned = outcome.changes_redirect or (gains_https and not outcome.has_tls)  # Caddy adds this redirect

@@ -14,7 +14,14 @@ from typing import TypeVar
 import msgspec
 
 from acme_manager.agent.setup.web_servers.aliases import AliasPlanner
-from acme_manager.agent.setup.web_servers.apache_placement import CopyPlacer, list_replaced_defaults
+from acme_manager.agent.setup.web_servers.apache_copies import (
+    FILE_DIRECTIVES,
+    NAME_DIRECTIVES,
+    format_copy_comment,
+    is_written_in,
+    read_copied_body,
+)
+from acme_manager.agent.setup.web_servers.apache_placement import CopyPlacer, inherit_mode, list_replaced_defaults
 from acme_manager.agent.setup.web_servers.change import (
     Replacement,
     WebServerConfigChange,
@@ -60,7 +67,12 @@ from acme_manager.agent.web_config.model import (
     split_host_and_port,
     walk_directives,
 )
-from acme_manager.agent.web_config.site_roles import find_redirect_to_http, is_apache_https_redirect, is_catch_all
+from acme_manager.agent.web_config.site_roles import (
+    find_redirect_to_http,
+    is_catch_all,
+    list_apache_https_redirects,
+    list_content_sources,
+)
 from acme_manager.common.installation.host_commands import find_executable, run_host_command
 from acme_manager.common.net.http01 import ACME_CHALLENGE_PATH
 from acme_manager.domain.hosts.service_snippets import APACHE
@@ -73,8 +85,6 @@ _MAIN_FILES = ("apache2.conf", "httpd.conf", "conf/httpd.conf")
 _SYSCONFIG_FILES = (Path("/etc/sysconfig/apache2"), Path("/etc/sysconfig/httpd"))  # apachectl runs them as scripts
 _EXPORTED_VARIABLE = re.compile(r"""^export (\w+)=["']?([^\s"']*)""", re.MULTILINE)
 _ASSUME_SSL_MODULE = "LoadModule ssl_module"  # the change enables the module, and with it the sites that depend on it
-_NAME_DIRECTIVES = frozenset({"servername", "serveralias"})
-_FILE_DIRECTIVES = frozenset({"sslcertificatefile", "sslcertificatekeyfile", "sslcertificatechainfile"})
 REWRITE_MODULE_WARNING = (
     "Warning: {purpose} needs Apache's module `rewrite`. Enabling that module also activates the rules "
     "inside `<IfModule mod_rewrite.c>` in all sites and `.htaccess` files. Check your sites if they have such rules."
@@ -143,6 +153,8 @@ def list_editable_sites(
         obstacle = explain_generated_file(block.path, text)
         if any(block.start in span for span in _find_macro_spans(text, block.path)):
             obstacle = f"the virtual host in {block.path} is part of a macro, which other sites may use"
+        redirect_rules = list(list_apache_https_redirects(block, names))
+        has_pages = bool(redirect_rules and not tls_site and list_content_sources(block))
         site = EditableSite(
             block=block,
             names=names,
@@ -152,7 +164,8 @@ def list_editable_sites(
             proxy_addresses=addresses if uses_proxy_protocol(block, proxy_settings) else [],
             inherited_name=inherited_name() if inherits_name else "",
             is_catch_all=is_catch_all(block),
-            redirects_to_https=is_apache_https_redirect(block, names),
+            redirects_to_https=bool(redirect_rules),
+            has_pages_behind_redirect=has_pages and all(is_written_in(block, rule) for rule in redirect_rules),
             redirect=redirect_files.read_redirect(block, names),
             obstacle=obstacle,
         )
@@ -247,7 +260,7 @@ def _plan_edits(files: ConfigFiles, new: NewCertificate) -> WebServerConfigChang
         warnings.append(REWRITE_MODULE_WARNING.format(purpose="the redirect to HTTPS"))
     return msgspec.structs.replace(
         change,
-        edits=[*build_file_edits(files, replacements), *redirect_edits],
+        edits=[*map(inherit_mode, build_file_edits(files, replacements)), *redirect_edits],
         modules=modules,
         redirected_names=planner.list_redirected_names() if redirects else (),
         warnings=warnings,
@@ -257,7 +270,7 @@ def _plan_edits(files: ConfigFiles, new: NewCertificate) -> WebServerConfigChang
 def _insert_names(text: str, block: Directive, names: Sequence[str]) -> Replacement:
     """Return the insertion of aliases below a virtual host's last name, or at its top if the names are included."""
     (virtual_host,) = parse_apache_config(text[block.start : block.end], block.path)  # without includes and macros
-    ends = [block.start + directive.end for directive in virtual_host.children if directive.name in _NAME_DIRECTIVES]
+    ends = [block.start + directive.end for directive in virtual_host.children if directive.name in NAME_DIRECTIVES]
     offset = max(ends, default=block.body_start)
     indentation = get_body_indentation(text, block)
     return Replacement(offset, offset, "".join(f"{indentation}ServerAlias {name}\n" for name in names))
@@ -378,7 +391,7 @@ class _VirtualHostEditor(msgspec.Struct, frozen=True):
             _locate_main_file(self.files),
             edits,
             self.new,
-            file_directives=_FILE_DIRECTIVES,
+            file_directives=FILE_DIRECTIVES,
             list_references=self._list_references,
         )
         finished_sites = set[EditableSite]()
@@ -396,7 +409,7 @@ class _VirtualHostEditor(msgspec.Struct, frozen=True):
     def _edit_snippet(self, snippet: Path, edit: SiteEdit) -> Sequence[Replacement]:
         """Return the changes in the included file that has a site's certificate; none if the file is a template."""
         text = self.files.read_text(snippet)
-        first, *others = (directive for directive in edit.site.block.children if directive.name in _FILE_DIRECTIVES)
+        first, *others = (directive for directive in edit.site.block.children if directive.name in FILE_DIRECTIVES)
         if any("$" in text[directive.start : directive.end] for directive in (first, *others)):
             return []
         line = text[first.start : first.end]
@@ -412,8 +425,8 @@ class _VirtualHostEditor(msgspec.Struct, frozen=True):
         start_tag = text[block.start : block.body_start]
         tag_indentation = start_tag[: start_tag.index("<")]
         body_end = text.rindex("\n", 0, block.end - 1) + 1
-        body = text[block.body_start : body_end]
-        new_body = self._format_file_lines(edit) + self._remove_directives(body, block.path, _FILE_DIRECTIVES)
+        body = read_copied_body(text, site)
+        new_body = self._format_file_lines(edit) + self._remove_directives(body, block.path, FILE_DIRECTIVES)
         names = edit.copy_names
         if not site.tls_addresses:
             hosts = (f"[{host}]" if ":" in host else host for host in edit.https_hosts)
@@ -427,6 +440,8 @@ class _VirtualHostEditor(msgspec.Struct, frozen=True):
         elif edit.site_names != site.names:
             yield block.path, Replacement(block.body_start, body_end, self._set_names(body, block, edit.site_names))
         new_body = self._set_names(new_body, block, names)  # also drops a port, which Apache would use in redirects
+        if not site.tls_addresses:
+            new_body = self._indent(format_copy_comment(text, site), block) + new_body
         placer = CopyPlacer(self.files, self.global_directives, self.sites, self._list_references, self.new)
         yield placer.place(f"{start_tag}{new_body}{tag_indentation}</VirtualHost>\n", edit, names)
 
@@ -459,7 +474,7 @@ class _VirtualHostEditor(msgspec.Struct, frozen=True):
         # Only an alias can be a pattern, and without a ServerName, the virtual host would take the machine's name.
         server_name = next((name for name in names if not is_name_pattern(name)), re.sub(r"[*?]", "wildcard", names[0]))
         lines = [f"ServerName {server_name}", *(f"ServerAlias {name}" for name in names if name != server_name)]
-        directives = [directive for directive in block.children if directive.name in _NAME_DIRECTIVES]
+        directives = [directive for directive in block.children if directive.name in NAME_DIRECTIVES]
         listed_names = list_server_names(block)
         if set(listed_names) <= set(names) and any(directive.path != block.path for directive in directives):
             # The include stays, so that its later edits apply to both ports. The last ServerName wins.
@@ -467,7 +482,7 @@ class _VirtualHostEditor(msgspec.Struct, frozen=True):
             lines = [f"ServerName {server_name}"] if has_port else []
             lines += [f"ServerAlias {name}" for name in names if name not in listed_names]
             return body + self._indent(lines, block)
-        return self._indent(lines, block) + self._remove_directives(body, block.path, _NAME_DIRECTIVES)
+        return self._indent(lines, block) + self._remove_directives(body, block.path, NAME_DIRECTIVES)
 
     def _remove_directives(self, text: str, path: Path, names: Collection[str]) -> str:
         """Return the text without these directives. An include that has any is replaced by the rest of its text."""

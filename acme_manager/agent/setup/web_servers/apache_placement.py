@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import re
+import stat
 from collections.abc import Callable, Iterable, Sequence
 from fnmatch import fnmatchcase
 from pathlib import Path
 
 import attrs
+from msgspec.structs import replace
 
-from acme_manager.agent.setup.web_servers.change import Replacement, WebServerRefused
+from acme_manager.agent.setup.web_servers.change import ConfigFileEdit, Replacement, WebServerRefused
 from acme_manager.agent.setup.web_servers.key_types import NewCertificate
 from acme_manager.agent.setup.web_servers.sites import EditableSite, SiteEdit, group_by_address
 from acme_manager.agent.web_config.apache import is_name_pattern, parse_apache_config
@@ -27,10 +29,25 @@ _SEPARATE_FILE = """\
 
 def is_copy_of_disabled_site(files: ConfigFiles, path: Path) -> bool:
     """Return True for a copy's own file that has no effect, although Apache reads it. Raises WebConfigUnreadable."""
-    return _SEPARATE_FILE_INFIX in path.name and all(
-        section.name == "iffile" and section.words[-1].startswith("/") and not files.exists(Path(section.words[-1]))
-        for section in parse_apache_config(files.read_text(path), path)
-    )
+    source_file = find_source_file(files.read_text(path), path) if _SEPARATE_FILE_INFIX in path.name else None
+    return source_file is not None and not files.exists(source_file)
+
+
+def find_source_file(text: str, path: Path) -> Path | None:
+    """Return the source's file for a copy's own file; None for any other file. Raises WebConfigUnreadable."""
+    if _SEPARATE_FILE_INFIX not in path.name:
+        return None
+    match parse_apache_config(text, path):
+        case [section] if section.name == "iffile" and section.words[-1].startswith("/"):
+            return Path(section.words[-1])
+    return None
+
+
+def inherit_mode(edit: ConfigFileEdit) -> ConfigFileEdit:
+    """Return an edit whose new file only root can read, if the file is a copy of such a file. Raises OSError."""
+    source_file = None if edit.before else find_source_file(edit.after, edit.path)
+    is_private = source_file is not None and not source_file.stat().st_mode & stat.S_IROTH
+    return replace(edit, mode=0o600) if is_private else edit
 
 
 def list_replaced_defaults(

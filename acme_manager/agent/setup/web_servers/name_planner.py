@@ -158,6 +158,8 @@ class NamePlanner:
         ]
         if catch_alls or any(site.certificate_files and self._may_cover(site, name) for site in defaults):
             return catch_alls  # a name that works through another name's site keeps that content
+        if redirects and all(site.has_pages_behind_redirect for site in redirects):
+            return redirects
         if redirects:
             raise WebServerRefused(
                 f"the site in {redirects[0].block.path} redirects to HTTPS, where the name has no site: remove "

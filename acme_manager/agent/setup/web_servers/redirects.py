@@ -101,6 +101,8 @@ class RedirectPlanner:
             site = edit.site
             if not (edit.https_hosts and self._new.redirects_to_https) or site.redirect.names:
                 continue
+            if site.redirects_to_https:
+                continue
             names = self._select_covered_names(edit.site_names) or self._select_covered_names(self._new.names)
             obstacle = self._explain_obstacle(site, names)
             if obstacle:

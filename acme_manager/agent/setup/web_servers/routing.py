@@ -58,6 +58,7 @@ class NameOutcome(msgspec.Struct, frozen=True, kw_only=True):
     loses_site: bool = False
     loses_certificate: bool = False  # the name's site stays without a certificate for the name
     changes_redirect: bool = False  # the name gains or loses the agent's redirect to HTTPS
+    changes_pages: bool = False  # the name's site gets a person's edit, which may deny or redirect any request
 
     @property
     def was_covered(self) -> bool:

@@ -28,6 +28,7 @@ class EditableSite(msgspec.Struct, frozen=True, kw_only=True, eq=False):
     inherited_name: str = ""
     is_catch_all: bool = False  # has content for names that the site does not list
     redirects_to_https: bool = False  # with TLS, the site would redirect to itself
+    has_pages_behind_redirect: bool = False  # a copy without that redirect can serve the site's pages with TLS
     redirect: SiteRedirect = SiteRedirect()  # that the agent has added, from port 80 to HTTPS
     rejected_names: Sequence[str] = ()  # that get status 404, because certbot's redirect lists only the other names
     obstacle: str = ""  # why the site can't be edited

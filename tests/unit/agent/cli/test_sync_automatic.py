@@ -7,13 +7,14 @@ import random
 from contextlib import redirect_stdout
 from datetime import timedelta
 from io import StringIO
+from unittest.mock import Mock
 
 import pytest
 
 from acme_manager.agent.automatic_sync.reloads import RunningWebServers, WebServerReload
 from acme_manager.agent.automatic_sync.settings import AutomaticSyncSettings, load_settings
 from acme_manager.agent.automatic_sync.state import load_state
-from acme_manager.agent.cli import setup_host, sync
+from acme_manager.agent.cli import setup_host, sync, sync_steps
 from acme_manager.agent.cli.commands import AGENT
 from acme_manager.agent.server.client import ServerClient
 from acme_manager.agent.server.errors import ServerUnavailable
@@ -21,6 +22,7 @@ from acme_manager.agent.setup.automatic import runner
 from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.host_request_client import HostRequestClient
 from acme_manager.agent.setup.journal.store import Journal
+from acme_manager.agent.setup.sync.model import CopyResult, SyncNotice
 from acme_manager.common.cli.commands import parse_command_line
 from acme_manager.common.util.clock import SystemClock
 from acme_manager.domain.hosts.migration import MigrationState, OrderState
@@ -96,6 +98,26 @@ def test_run_adds_a_site_and_drops_nothing(host):
     assert "ssl_certificate" in host.read_site("new.test")
     assert set(host.places.load_config(pull_only=True).certificates_by_identity) == {"le/a.test", "le/new.test"}
     assert [(change.kind, change.names) for change in host.state.changes] == [("order", ("new.test",))]
+
+
+def test_log_of_a_run_has_no_lines_of_a_site(host):
+    host.add_site("new.test")
+    host.run()
+    assert (str(host.sites) in host.output, "ssl_certificate" in host.output) == (True, False)
+
+
+def test_apache_copies_follow_while_the_server_is_down_and_report_their_conflicts(host, monkeypatch):
+    conflict = SyncNotice(subjects=["a.test"], message="has an outdated HTTPS block.", is_failure=True)
+    step = Mock(describe=list, planned_result=CopyResult(names=["b.test"]), run=lambda: CopyResult(names=["b.test"]))
+    monkeypatch.setattr(sync_steps, "CopyStep", lambda *_: step)
+    with monkeypatch.context() as outage:
+        outage.setattr(runner, "HostSync", Mock(side_effect=ServerUnavailable("the server is down")))
+        host.run()
+    assert [(change.kind, change.names) for change in host.state.changes] == [("copy", ("b.test",))]
+    step.planned_result = CopyResult(notices=[conflict])
+    assert (host.run(), host.exit_code) == ({"a.test": "outdated_copy"}, 3)
+    step.planned_result = CopyResult()
+    assert host.run() == {}
 
 
 def test_switch_remembers_its_flags_and_reports_only_real_changes(host):

@@ -96,7 +96,7 @@ def test_copy_keeps_the_include_that_has_its_names(host: ApacheHost, port: str, 
     snippet.write_text(f"ServerName wiki.test{port}\n")
     host.write(wiki=f"<VirtualHost *:80>\n    Include {snippet}\n</VirtualHost>\n")
     host.install("wiki.test")
-    assert "<VirtualHost *:443>\n    SSLEngine on\n    SSLCertificateFile " in host.read()["wiki"]
+    assert "\n    SSLEngine on\n    SSLCertificateFile " in host.read()["wiki"]
     assert host.read()["wiki"].endswith(f".key\n    Include {snippet}\n{last_line}</VirtualHost>\n")
     assert host.list_https_files() == ["ssl", "wiki"]
 

@@ -192,7 +192,7 @@ def test_apache_gets_a_tls_copy_of_the_site_and_later_new_files(
     assert (first.check, first.modules) == ("127.0.0.1:443", [])
     applied(first)
     assert site.read_text().startswith(before)
-    assert f":443>\n\tServerName www.example.com\n\tSSLEngine on\n\tSSLCertificateFile {files[0]}\n" in site.read_text()
+    assert f"\n\tServerName www.example.com\n\tSSLEngine on\n\tSSLCertificateFile {files[0]}\n" in site.read_text()
     run([control_program, "-t"])
     assert not plan(apache, ["www.example.com"], files).edits
     applied(plan(apache, ["www.example.com"], others))

@@ -1,0 +1,188 @@
+"""The HTTPS block of an Apache site follows the site's edits. tests/integration/agent has a real Apache's answers."""
+
+from __future__ import annotations
+
+import stat
+
+import pytest
+
+from acme_manager.agent.setup.sync import copies
+from acme_manager.agent.setup.sync.model import SyncOptions
+from acme_manager.agent.setup.web_servers import apache
+from tests.integration.agent.routed_host import write_edits
+from tests.unit.agent.setup.apache_host import ApacheHost, plain_site
+
+ROOT = "DocumentRoot /srv/old"
+PASSWORD_SECTION = "<Location />\nRequire valid-user\n</Location>"
+DENIAL = "<Location /admin>\nRequire all denied\n</Location>"
+HSTS = "Header set Strict-Transport-Security max-age=1"
+SAME_FILE = "wiki"  # sorts after the file of the default site
+OWN_FILE = "blog"
+each_placement = pytest.mark.parametrize("site", [SAME_FILE, OWN_FILE])
+
+
+class CopyHost(ApacheHost):
+    def add_site(self, site, *lines):
+        self.write(**{site: plain_site(f"{site}.test", *lines)})
+        return self.install(f"{site}.test")
+
+    def edit_source(self, site, old, new):
+        assert old in self.read()[site].partition(":443>")[0]
+        self.write(**{site: self.read()[site].replace(old, new, 1)})
+
+    def edit_copy(self, site, old, new):
+        file = self._get_copy_file(site)
+        before, found, after = self.read()[file].rpartition(old)
+        assert found
+        self.write(**{file: before + new + after})
+
+    def read_copy(self, site):
+        return self.read().get(self._get_copy_file(site), "").partition(":443>")[2]
+
+    def follow(self):
+        """Update the copies, and return the messages about the others."""
+        plan = copies._plan_copies(())
+        write_edits(plan.build_change().edits)
+        assert not copies._plan_copies(()).updates
+        return [notice.message for notice in plan.notices]
+
+    def _get_copy_file(self, site):
+        return site if site == SAME_FILE else f"ssl_then_{site}.test"
+
+
+@pytest.fixture
+def host(tmp_path, monkeypatch):
+    host = CopyHost(tmp_path, monkeypatch)
+    lines = "\n".join(host.tls_lines("placeholder"))
+    host.write(ssl=f"Listen 443 https\n<VirtualHost _default_:443>\n{lines}\n</VirtualHost>\n")
+    monkeypatch.setattr(apache, "list_modules_to_enable", lambda _names: [])
+    monkeypatch.setattr(apache.WebServerDriver, "is_running", True)
+    return host
+
+
+@each_placement
+def test_copy_gets_the_edits_of_its_source_and_keeps_its_own(host, site):
+    host.add_site(site, ROOT)
+    host.edit_copy(site, ROOT, f"{ROOT}\n{HSTS}")
+    assert not copies._plan_copies(()).updates
+    host.edit_source(site, ROOT, f"DocumentRoot /srv/new\n{DENIAL}")
+    assert host.follow() == []
+    assert host.read_copy(site).endswith(
+        f"DocumentRoot /srv/new\n{DENIAL}\n{HSTS}\n</VirtualHost>\n" + "</IfFile>\n" * (site == OWN_FILE)
+    )
+    assert ROOT not in host.read_copy(site)
+
+
+def test_edit_in_both_blocks_is_not_repeated(host):
+    host.add_site(SAME_FILE, ROOT)
+    host.write(wiki=host.read()["wiki"].replace(ROOT, f"DocumentRoot /srv/new\n{DENIAL}"))
+    assert (host.follow(), host.read_copy(SAME_FILE).count(DENIAL)) == ([], 1)
+    host.edit_source(SAME_FILE, DENIAL, "")
+    assert (host.follow(), host.read_copy(SAME_FILE).count(DENIAL)) == ([], 0)
+
+
+@pytest.mark.parametrize("remedy", [("/srv/other", "/srv/new"), ("# acme-manager: copy of", "#")])
+def test_different_edits_of_one_directive_need_a_person(host, remedy):
+    host.add_site(SAME_FILE, ROOT)
+    host.edit_copy(SAME_FILE, "/srv/old", "/srv/other")
+    host.edit_source(SAME_FILE, "/srv/old", "/srv/new")
+    before = host.read()
+    [message] = host.follow()
+    assert "wiki.conf:6 that can't follow the block for port 80, because `DocumentRoot` has changed" in message
+    assert host.read() == before
+    host.edit_copy(SAME_FILE, *remedy)
+    assert host.follow() == []
+
+
+@pytest.mark.parametrize(
+    "remaining",
+    [
+        "",
+        "Redirect / https://wiki.test/",
+        f"{ROOT}\nRedirect / https://wiki.test/",
+        f"{ROOT}\nRewriteCond %{{HTTPS}} off\nRewriteRule ^ https://%{{HTTP_HOST}}%{{REQUEST_URI}}",
+    ],
+)
+def test_copy_keeps_its_pages_and_password_when_the_source_is_reduced_to_a_redirect(host, remaining):
+    host.add_site(SAME_FILE, f"{ROOT}\n{PASSWORD_SECTION}")
+    host.edit_source(SAME_FILE, f"{ROOT}\n{PASSWORD_SECTION}", remaining)
+    assert host.follow() == []
+    copy = host.read_copy(SAME_FILE)
+    assert (ROOT in copy, PASSWORD_SECTION in copy, "Redirect /" in copy) == (True, True, False)
+
+
+def test_copy_follows_a_move_to_another_domain(host):
+    host.add_site(SAME_FILE, ROOT)
+    host.edit_source(SAME_FILE, ROOT, "Redirect / https://other.test/")
+    host.follow()
+    assert host.read_copy(SAME_FILE).endswith(".key\n    Redirect / https://other.test/\n</VirtualHost>\n")
+
+
+def test_deleted_source_takes_only_an_unedited_file_of_the_agent_with_it(host):
+    default_site = "<VirtualHost *:80>\nDocumentRoot /srv/default\n</VirtualHost>\n"
+    for site in ("alpha", OWN_FILE, SAME_FILE):
+        host.add_site(site, ROOT)
+        host.edit_source(site, plain_site(f"{site}.test", ROOT), default_site)
+    host.edit_copy("alpha", ROOT, f"{ROOT}\n{HSTS}")
+    assert ["Delete the HTTPS block too" in message for message in host.follow()] == [True, True]
+    assert [ROOT in host.read_copy(site) for site in ("alpha", OWN_FILE, SAME_FILE)] == [True, False, True]
+
+
+def test_copy_of_a_site_without_a_name_follows_that_site(host):
+    (host.sites / "ssl.conf").unlink()
+    host.write(wiki=f"<VirtualHost *:80>\n{ROOT}\n</VirtualHost>\n")
+    host.install("wiki.test")
+    host.edit_source(SAME_FILE, ROOT, "DocumentRoot /srv/new")
+    assert (host.follow(), "/srv/new" in host.read_copy(SAME_FILE)) == ([], True)
+
+
+def test_variable_that_another_site_defines_again_is_not_copied(host):
+    host.add_site(OWN_FILE, ROOT)
+    host.write(blog="Define dir /srv/blog\n" + host.read()["blog"].replace("/srv/old", "${dir}"))
+    host.write(shop="Define dir /srv/shop\n")
+    [message] = host.follow()
+    assert ("the variable dir may have another value" in message, ROOT in host.read_copy(OWN_FILE)) == (True, True)
+
+
+def test_excluded_site_other_names_and_files_only_stay_as_they_are(host):
+    host.add_site(OWN_FILE, ROOT)
+    host.edit_source(OWN_FILE, ROOT, "DocumentRoot /srv/new")
+    assert copies.CopyStep(None, SyncOptions()).planned_result.names == ["blog.test"]
+    for options in (SyncOptions(keeps_site_files=True), SyncOptions(site_names=["wiki.test"])):
+        assert not copies.CopyStep(None, options).planned_result.names
+    host.edit_source(OWN_FILE, "DocumentRoot", "# acme-manager: ignore\nDocumentRoot")
+    assert not copies.CopyStep(None, SyncOptions()).planned_result.names
+
+
+def test_copy_that_apache_rejects_does_not_hold_back_the_others(host, monkeypatch):
+    def apply(_step, plan):
+        if "blog.test" in plan.names:
+            return "rejected"
+        write_edits(plan.build_change().edits)
+        return ""
+
+    for site in (OWN_FILE, SAME_FILE):
+        host.add_site(site, ROOT)
+        host.edit_source(site, ROOT, f"{ROOT}\n{DENIAL}")
+    monkeypatch.setattr(copies.CopyStep, "_apply", apply)
+    result = copies.CopyStep(None, SyncOptions()).run()
+    assert (result.names, [notice.subjects for notice in result.notices]) == (["wiki.test"], [["blog.test"]])
+    assert DENIAL in host.read_copy(SAME_FILE)
+
+
+@each_placement
+def test_undo_deletes_a_copy_that_has_followed(host, site):
+    saved = host.add_site(site, ROOT)
+    host.edit_source(site, ROOT, DENIAL)
+    host.follow()
+    host.undo(saved)
+    assert {name: text for name, text in host.read().items() if name != "ssl"} == {
+        site: plain_site(f"{site}.test", DENIAL)
+    }
+
+
+def test_copy_of_a_private_file_is_private(host):
+    host.write(blog=plain_site("blog.test", "SetEnv PASSWORD secret"))
+    (host.sites / "blog.conf").chmod(0o640)
+    write_edits(host.plan("blog.test").edits)
+    assert stat.S_IMODE((host.sites / "ssl_then_blog.test.conf").stat().st_mode) == 0o600
