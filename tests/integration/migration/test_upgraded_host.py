@@ -37,8 +37,8 @@ from tests.support.source_tree import THIS_CHECKOUT, SourceTree
 pytestmark = pytest.mark.starts_first
 
 RELEASE_0_5_0 = "879bad2886429fb78bb7f0f133d389c105eb83b6"
-PAGE = THIS_CHECKOUT.folder / "CHANGELOG.md"
-SECTION = "### Upgrade from 0.5.0\n"
+PAGE = THIS_CHECKOUT.folder / "docs/operations/upgrade.md"
+SECTION = "## Upgrade an older installation\n"
 BLOG, SHOP, OUTLET = (f"{label}.{ZONE}" for label in ("blog", "shop", "outlet"))
 AGENT_PROGRAM = "/usr/bin/acme-manager-client"
 OLD_AGENT_FOLDER = Path("/usr/lib/acme-manager-client")
@@ -113,7 +113,7 @@ systemctl try-restart acme-manager-client-relay.service
 
 
 def find_documented_command(flag: str) -> str:
-    """Return the command with this flag from the changelog's steps for 0.5.0, without `sudo`."""
+    """Return the command with this flag from the checklist for older installations, without `sudo`."""
     section = PAGE.read_text().split(SECTION)[1].partition("\n## ")[0]
     command, *_ = re.findall(rf"`(?:sudo )?(acme-manager[^`]* {flag}\b[^`]*)`", section)
     return command

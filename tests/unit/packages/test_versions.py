@@ -58,7 +58,7 @@ def test_stamped_code_has_the_version_and_the_revision():
 
 def test_checkout_with_unreleased_changes_has_a_development_version():
     changelog = (ROOT / "CHANGELOG.md").read_text()
-    releases = re.findall(r"(?m)^## (\S+) - \d{4}-\d\d-\d\d$", changelog)
+    releases = re.findall(r"(?m)^(?:##|\|) (\S+) [-|] \d{4}-\d\d-\d\d\b", changelog)  # a heading or a table row
     suffix = DEVELOPMENT_SUFFIX if "\n## Unreleased\n" in changelog else ""
     assert __version__ == releases[0] + suffix
 

@@ -19,11 +19,12 @@ PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")])
 CODE_READMES = [*ROOT.glob("acme_manager/**/README.md"), *ROOT.glob("tests/**/README.md")]
 INTERNALS = sorted(ROOT.glob("docs/internals/*.md"))
 REPOSITORY_PAGES = sorted([*ROOT.glob("*.md"), *CODE_READMES, *INTERNALS, *ROOT.glob("config/README.md")])
+CODE_BLOCK = re.compile(r"(?ms)^ *```.*?^ *```")
 
 
 def anchors(page: Path) -> set[str]:
     """The anchors that GitHub gives to a page's headings."""
-    headings = re.findall(r"^#+ (.+)$", re.sub(r"(?ms)^```.*?^```", "", page.read_text()), re.MULTILINE)
+    headings = re.findall(r"^#+ (.+)$", CODE_BLOCK.sub("", page.read_text()), re.MULTILINE)
     return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
 
@@ -92,6 +93,15 @@ def test_commands_in_console_blocks_continue_only_after_a_backslash() -> None:
     for command in (step.command for block in consoles for step in steps(block)):
         assert not re.search(r"(\||&&|(?<!<)<< ?'?\w+'?)$", command), command
         assert shlex.split(command, comments=True), command  # raises ValueError on an open quote
+
+
+def test_only_the_upgrade_page_names_a_release() -> None:
+    """The manual describes today's product. Example output may show a version."""
+    versions = re.findall(r"(?m)^(?:##|\|) (\d+\.\d+\.\d+) ", (ROOT / "CHANGELOG.md").read_text())
+    release = re.compile(rf"(?<![\d.])(?:{'|'.join(map(re.escape, versions))})(?!\.?\d)")
+    operator_pages = {name: path for name, path in pages().items() if not name.startswith("docs/internals/")}
+    naming = {name for name, path in operator_pages.items() if release.search(CODE_BLOCK.sub("", path.read_text()))}
+    assert naming == {"docs/operations/upgrade.md"}, "state the condition that the operator finds instead"
 
 
 def test_ca_page_lists_every_ca_that_init_offers() -> None:

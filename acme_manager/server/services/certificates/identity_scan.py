@@ -1,6 +1,6 @@
 """Finds stored certificates of private CAs that certify more than their record says.
 
-Earlier releases let a CSR add identities (see the Security section of CHANGELOG.md). The leader reads each candidate
+Earlier releases let a CSR add identities (see SECURITY.md). The leader reads each candidate
 once, one after the other, and publishes a short report. A report without findings is final once no node of such a
 release is left, so later leaders read nothing.
 """

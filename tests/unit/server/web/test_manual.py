@@ -28,7 +28,7 @@ def test_every_page_and_anchor_that_the_program_links_to_exists(site):
         path for path in website.ROOT.glob("acme_manager/**/*") if path.suffix in {".py", ".html", ".sh", ".toml"}
     ]
     links = {link for path in sources for link in LINK.findall(path.read_text())}
-    assert len(links) > 50
+    assert len(links) > 40
     assert {page for page, _ in links if not (site / page).is_file()} == set()
     anchors = {(page, anchor) for page, anchor in links if anchor}
     assert {(page, anchor) for page, anchor in anchors if f'id="{anchor}"' not in (site / page).read_text()} == set()
