@@ -10,6 +10,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
 
+import attrs
 from msgspec.structs import replace
 
 from acme_manager.agent.setup.apply.agent_files import write_agent_files
@@ -40,6 +41,7 @@ from acme_manager.agent.setup.left_out import list_left_out_names
 from acme_manager.agent.setup.plan.description import summarize_routes
 from acme_manager.agent.setup.plan.planner import HostPlan, plan_host
 from acme_manager.agent.setup.plan.renewals import RenewalsPlan
+from acme_manager.agent.setup.plan.routes import RoutesPlan
 from acme_manager.agent.setup.site_observation import record_site_history
 from acme_manager.agent.setup.transaction.interruption import Interruption, defer_interruption
 from acme_manager.common.errors import AcmeManagerError, Conflict
@@ -164,10 +166,17 @@ class HostCommand:
         if plan.is_empty:
             return
         self._change_renewals(plan.renewals)
-        announced = set(summarize_routes(self._confirmed_plan.routes))
-        self._output(line for line in summarize_routes(plan.routes) if line not in announced)
+        self._announce_further_route_changes(plan.routes)
         self._output(remove_routes(facts, plan.routes, interruption))
         self._output(add_missing_routes(self._places, plan.routes, interruption))
+
+    def _announce_further_route_changes(self, routes: RoutesPlan) -> None:
+        """Print what the confirmed plan lacks. A name whose order has failed had no certificate, and loses nothing."""
+        bindings = self._confirmed_plan.desired.bindings
+        ordered_names = {name for binding in bindings for name in binding.enrollment.names}
+        routes = attrs.evolve(routes, released_names=set(routes.released_names) - ordered_names)
+        announced = set(summarize_routes(self._confirmed_plan.routes))
+        self._output(line for line in summarize_routes(routes) if line not in announced)
 
     def _list_migrated_renewals(self) -> Sequence[ClientCertificate]:
         candidates = (result.binding.candidate for result in self._result.bindings if result.is_complete)

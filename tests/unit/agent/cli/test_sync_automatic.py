@@ -242,6 +242,14 @@ def test_confirmed_proposal_is_deployed_by_the_next_run(host):
     assert (host.run(), host.state.proposal, host.list_ordered_names()) == ({}, None, ["pair.test"])
 
 
+def test_failed_additions_announce_no_removal_of_a_route(host):
+    host.sites.write_text(host.sites.read_text().replace("server_name a.test", "server_name a.test www.a.test"))
+    host.add_site("bad.test")
+    host.fail_orders("a.test", "bad.test")
+    assert host.run() == {"www.a.test": "failed", "bad.test": "failed"}
+    assert ("challenge-route" in host.read_site("a.test"), "is removed" in host.output) == (True, False)
+
+
 def add_site_of_another_host(host):
     host.add_site("moved.test")
     host.names_of_other_hosts.add("moved.test")
