@@ -6,7 +6,7 @@
 
 common:
   # SHA-256 of a single admin API key in hex: printf %s "$API_KEY" | sha256sum
-  # For one key per administrator, use api_keys instead (docs/access/tokens.md). Default: none.
+  # For one key per administrator, use api_keys instead (docs/access/roles.md). Default: none.
   api_key_hash: "2c70e12b7a0646f92279f427c7b38e7334d8e5389cff167a1dc30e73f826b683"
 
   # Separate API keys for several administrators. The audit log shows a key's purpose with every action that uses the

@@ -159,7 +159,7 @@ SERVER = CliCommand(
             max_arguments=1,
             examples=("", "anna@example.com --new", "--end-old"),
             flags_class="acme_manager.server.cli.installation.api_key:ApiKeyFlags",
-            manual_page="access/tokens.md",
+            manual_page="access/roles.md",
         ),
         CliCommand(
             name="kubernetes-secret",

@@ -38,7 +38,7 @@ HELP_PAGES: Mapping[str, str] = {
     "notifications": "manual/operations/notifications.html",
     "teams": "manual/access/teams.html",
     "approvals": "manual/access/teams.html#protect-names-with-approvals",
-    "tokens": "manual/access/tokens.html",
+    "tokens": "manual/access/roles.html",
     "users": "manual/access/users.html",
     "offboarding": "manual/access/users.html#offboard-a-user",
     "restore-review": "manual/operations/backup.html#review-the-restore",

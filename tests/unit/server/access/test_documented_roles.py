@@ -153,7 +153,7 @@ RULES_BY_ACTION = {
 
 def read_permission_matrix() -> dict[str, dict[str, str]]:
     """Return the cells of the manual's table, by action and column heading."""
-    section = PAGE.read_text().partition("## Permission matrix")[2].partition("\n## ")[0]
+    section = PAGE.read_text().partition("## Permission matrix")[2].partition("\n#")[0]
     section = re.sub(r"\[(.*?)\]\(.*?\)", r"\1", section)
     head, *rows = (line.strip("| ").split(" | ") for line in section.splitlines() if line.startswith("| "))
     return {action: dict(zip(head[1:], cells, strict=True)) for action, *cells in rows}

@@ -63,8 +63,8 @@ async def test_help_opens_the_matching_page_without_a_login(site):
         admin = await administrator(api)
         for browser, name, target in (
             (admin, "", HELP_PAGES["./"]),
-            (admin, "tokens", "manual/access/tokens.html"),
-            (admin, "token-create", "manual/access/tokens.html"),
+            (admin, "tokens", "manual/access/roles.html"),
+            (admin, "token-create", "manual/access/roles.html"),
             (Browser(api), "login", "manual/index.html"),
         ):
             (link,) = (link for link in (await browser.get(name)).root.all("a") if link.text == "Help")
