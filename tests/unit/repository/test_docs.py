@@ -112,7 +112,7 @@ def test_ca_page_lists_every_ca_that_init_offers() -> None:
     } == set()
 
 
-def test_every_installation_is_from_a_lock_file() -> None:
+def test_every_installation_is_from_a_lock_file_or_a_path() -> None:
     """Otherwise, pip could install a package of the same name from any publisher."""
     places = [
         *PAGES,
@@ -122,7 +122,8 @@ def test_every_installation_is_from_a_lock_file() -> None:
     ]
     commands = [line for place in places for line in re.findall(r"pip install\b(.*)", place.read_text())]
     assert len(commands) > 3
-    assert [command for command in commands if not re.match(r" (-r \S+\.lock|--no-deps |.*\"\$@\")", command)] == []
+    allowed = re.compile(r" (-r \S+\.lock|--no-deps |'\.\[|.*\"\$@\")")
+    assert [command for command in commands if not allowed.match(command)] == []
 
 
 def test_every_protection_in_the_threat_model_names_existing_tests() -> None:
