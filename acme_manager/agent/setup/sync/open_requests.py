@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from http import HTTPStatus
-from itertools import filterfalse
+from itertools import filterfalse, takewhile
 
 import attrs
 import trio
@@ -15,6 +15,7 @@ from acme_manager.agent.setup.host_request_client import HostRequestClient
 from acme_manager.agent.setup.journal.requests import HostRequest
 from acme_manager.agent.setup.journal.store import Journal
 from acme_manager.agent.setup.sync.model import SyncTask
+from acme_manager.domain.certificates.wildcards import is_name_covered
 from acme_manager.domain.hosts.migration import MigrationState, MigrationStatus, SwitchOutcome, SwitchResult
 
 _INTERRUPTED_DETAIL = "the command was interrupted"
@@ -116,6 +117,24 @@ def match_tasks(request: HostRequest, tasks: Sequence[SyncTask]) -> Mapping[str,
             if task:
                 matched[key] = task
     return matched
+
+
+def has_served_certificate(proposal: OpenProposal, requests: Mapping[str, HostRequest]) -> bool:
+    """Return True if later requests have deployed all names of a proposed certificate that no task asks for any more.
+
+    `requests` starts with the newest request.
+    """
+    later_requests = takewhile(lambda request: request.id != proposal.request.id, requests.values())
+    served_names = {
+        name
+        for request in later_requests
+        for key in filter(request.is_migrated, request.selections)
+        for name in request.selections[key].names
+    }
+    return any(
+        key not in proposal.tasks and all(is_name_covered(served_names, name) for name in candidate.names)
+        for key, candidate in proposal.request.candidates.items()
+    )
 
 
 def list_requested_names(requests: Mapping[str, HostRequest]) -> Collection[str]:

@@ -34,7 +34,12 @@ from acme_manager.agent.setup.site_observation import record_site_history
 from acme_manager.agent.setup.sync.candidates import CandidateBuilder
 from acme_manager.agent.setup.sync.links import LinkedSite
 from acme_manager.agent.setup.sync.model import SyncNotice, SyncOptions, SyncPlan, SyncTask, TaskResult, TaskState
-from acme_manager.agent.setup.sync.open_requests import OpenProposal, list_open_proposals, match_tasks
+from acme_manager.agent.setup.sync.open_requests import (
+    OpenProposal,
+    has_served_certificate,
+    list_open_proposals,
+    match_tasks,
+)
 from acme_manager.agent.setup.sync.planning import plan_sync
 from acme_manager.agent.setup.sync.redirects import RedirectStep, apply_redirect_step, plan_redirect_step
 from acme_manager.agent.setup.sync.session import SyncSession, create_sync_request, number_tasks
@@ -305,11 +310,16 @@ class HostSync:
         self._result.results += [TaskResult(task=task, state=TaskState.WAITING, detail=detail) for task in tasks]
 
     def _submit(self, tasks: Sequence[SyncTask], undecided: Sequence[OpenProposal]) -> OpenProposal:
-        """Return the undecided proposal that has all these tasks, or else submit one that replaces the others."""
+        """Return the undecided proposal that has all these tasks, or else submit one that replaces the others.
+
+        A proposal with names that are served by now is replaced too, unless the command sees only some sites' tasks.
+        """
         journal = Journal(self._host.places)
         for proposal in undecided:
             matched = match_tasks(proposal.request, tasks)
-            if len(matched) == len(tasks) and not proposal.request.is_replaced:
+            if len(matched) < len(tasks) or proposal.request.is_replaced:
+                continue
+            if self._options.site_names or not has_served_certificate(proposal, journal.index_host_requests()):
                 return attrs.evolve(proposal, tasks=matched)
         for proposal in undecided:  # a person may still confirm before the server gets the new proposal
             proposal.request.is_replaced = True

@@ -242,6 +242,20 @@ def test_confirmed_proposal_is_deployed_by_the_next_run(host):
     assert (host.run(), host.state.proposal, host.list_ordered_names()) == ({}, None, ["pair.test"])
 
 
+def test_proposal_is_replaced_once_one_of_its_sites_is_served(host):
+    for name in ("granted.test", "pair.test"):
+        host.add_site(name)
+        host.unpermitted_names.add(name)
+    host.run()
+    host.unpermitted_names.remove("granted.test")
+    for _ in range(2):
+        assert host.run() == {"pair.test": "waits_for_confirmation"}
+        (proposal,) = (proposal for proposal in host.proposals if proposal.decision is MigrationState.PROPOSED)
+        request = Journal(host.places).index_host_requests()[proposal.status.id]
+        assert [list(candidate.names) for candidate in request.candidates.values()] == [["pair.test"]]
+    assert len(host.proposals) == 2
+
+
 def test_failed_additions_announce_no_removal_of_a_route(host):
     host.sites.write_text(host.sites.read_text().replace("server_name a.test", "server_name a.test www.a.test"))
     host.add_site("bad.test")
