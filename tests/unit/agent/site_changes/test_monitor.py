@@ -121,6 +121,21 @@ async def test_leftover_file_is_discovered_while_a_site_serves_it(
     assert len(web.runner.verifier.prober.discovered) == 1
 
 
+@pytest.mark.exhaustive
+async def test_name_that_an_own_certificate_lacks_is_reported_and_shown(
+    web: WebHost, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    file = tmp_path / "paid.pem"
+    write_certificate(file, "ECDSA", ["paid.test"])
+    paid_site = f"server {{ listen 127.0.0.1:443 ssl; server_name paid.test www.paid.test; ssl_certificate {file}; }}"
+    web.file.write_text(f"{web.file.read_text().removesuffix('}')} {paid_site} }}")
+    assert (await web.report())[0] == site(
+        "paid.test www.paid.test", "own_certificate", uncovered_names=["www.paid.test"]
+    )
+    assert await show_status(web.runner, ()) == INCOMPLETE
+    assert f"{SYNC_COMMAND} www.paid.test" in " ".join(capsys.readouterr().out.split())
+
+
 async def test_left_out_name_is_reported_as_a_left_out_site(web: WebHost) -> None:
     web.write_sites(f"{BOTH} shop.test")
     update_history(web.host.certificates, (), ["web"], left_out_names=["shop.test", "www.a.test"])
