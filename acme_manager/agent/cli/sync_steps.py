@@ -88,7 +88,7 @@ def _update_copies(places: AgentInstallation, flags: SyncFlags, options: SyncOpt
             raise Conflict(NOTHING_CHANGED)
         result = step.run()
     if result.names:
-        print(f"\nThe HTTPS block of {format_truncated_name_list(result.names)} is up to date.")
+        print(f"\nApache has loaded the change for {format_truncated_name_list(result.names)}.")
     options.after_copy_step(result)
     return result
 

@@ -183,7 +183,7 @@ class _NameRecorder:
         notice = self._copy_notices.get(name)
         if notice is None:
             return None
-        record = self._enter(name, PendingNameState.OUTDATED_COPY, f"{name} {notice.message}")
+        record = self._enter(name, PendingNameState.OUTDATED_COPY, f"The site {notice.message}")
         delay_seconds = _ATTEMPT_BACKOFF.get_delay(record.failure_count)
         return replace(record, failure_count=record.failure_count + 1, retry_at=self._unix_now + delay_seconds)
 

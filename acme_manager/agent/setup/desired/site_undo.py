@@ -93,6 +93,9 @@ class SiteUndo:
         own_files = {site.result.block.path for site in changed if self._is_own(site)}
         if not own_files:
             return None
+        names_in_files = {name for site in changed if site.result.block.path in own_files for name in site.result.names}
+        copies = [site for site in changed if site.original is None and site.result.names & names_in_files]
+        own_files.update(site.result.block.path for site in copies)  # Apache's copies may have files of their own
         own_sites = [site for site in changed if site.result.block.path in own_files]
         self.names.update(name for site in own_sites if site.is_switched for name in _list_names(site))
         other_files = {site.result.block.path for site in changed} - own_files

@@ -65,11 +65,12 @@ class ApacheHost:
             r"(?:port 443 namevhost|^\*:443) +\S+ \(\S+/(?:\S+_then_)?(\w+)[\w.]*\.conf:", report, re.MULTILINE
         )
 
-    def plan(self, *names: str) -> WebServerConfigChange:
+    def plan(self, *names: str, redirects: bool = False) -> WebServerConfigChange:
         agent_folder = self.folder / "agent"
         agent_folder.mkdir(exist_ok=True)
         paths = list(map(str, pem(agent_folder, names[0])))
-        return apache.WEB_SERVER.plan_change(NewCertificate(names=names, paths=paths, managed_folder=agent_folder))
+        new = NewCertificate(names=names, paths=paths, managed_folder=agent_folder, redirects_to_https=redirects)
+        return apache.WEB_SERVER.plan_change(new)
 
     def install(self, *names: str) -> SavedFiles:
         change = self.plan(*names)

@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import stat
+from unittest.mock import Mock
 
 import pytest
 
+from acme_manager.agent.setup.desired.site_undo import SiteUndo
+from acme_manager.agent.setup.installation.agent_files import AgentInstallation
+from acme_manager.agent.setup.journal.store import Journal
 from acme_manager.agent.setup.sync import copies
 from acme_manager.agent.setup.sync.model import SyncOptions
 from acme_manager.agent.setup.web_servers import apache
 from tests.integration.agent.routed_host import write_edits
 from tests.unit.agent.setup.apache_host import ApacheHost, plain_site
+from tests.unit.agent.setup.recorded_changes import apply_recorded_edits
 
 ROOT = "DocumentRoot /srv/old"
 PASSWORD_SECTION = "<Location />\nRequire valid-user\n</Location>"
@@ -179,6 +184,18 @@ def test_undo_deletes_a_copy_that_has_followed(host, site):
     assert {name: text for name, text in host.read().items() if name != "ssl"} == {
         site: plain_site(f"{site}.test", DENIAL)
     }
+
+
+@pytest.mark.parametrize(("second_file", "reverted"), [("blog", {"a.test", "b.test"}), ("docs", {"a.test"})])
+def test_undo_of_one_site_takes_only_the_copies_of_its_own_file(host, second_file, reverted):
+    host.write(blog=plain_site("a.test", ROOT))
+    host.write(**{second_file: host.read().get(second_file, "") + plain_site("b.test", ROOT)})
+    places = AgentInstallation(host.folder)
+    files = [str(host.folder / "agent" / f"a.test.{suffix}") for suffix in ("pem", "key")]
+    apply_recorded_edits(places, "apache", host.plan("a.test", "b.test", redirects=True).edits, files)
+    undo = SiteUndo(Mock(changes=Journal(places).list_changes()), "a.test", [Mock(names=["a.test"], identity="")])
+    copy_files = [file for record in undo._restored for file in record.metadata.edited if "_then_" in file]
+    assert undo.names == {file.partition("_then_")[2].removesuffix(".conf") for file in copy_files} == reverted
 
 
 def test_copy_of_a_private_file_is_private(host):
