@@ -7,10 +7,11 @@ from pathlib import Path
 
 import msgspec
 
+from acme_manager.agent.relay.activation import RELAY_FOLDER
 from acme_manager.agent.server.pinning import build_pinned_tls_context, parse_pinned_keys
 from acme_manager.common.net.tls import create_client_tls_context, create_unverified_tls_context, normalize_verify_flags
 
-SETTINGS_FILE = Path("/var/lib/acme-manager-client-relay/settings.json")
+SETTINGS_FILE = RELAY_FOLDER / "settings.json"
 
 
 class RelaySettings(msgspec.Struct, frozen=True, kw_only=True):

@@ -26,6 +26,7 @@ def client() -> int:
     if sys.argv[1:] == ["relay"]:  # a CA is waiting, so the rest of the agent is not imported
         return _import_and_run_program("client", "acme_manager.agent.relay.main")
     if sys.argv[1:2] == ["sync"]:  # usually changes nothing, and then needs none of the service's code
+        import_module("acme_manager.agent.relay.activation").start_relay_early()
         return _import_and_run_program("client", "acme_manager.agent.cli.sync", "acme_manager.agent.cli.sync_start")
     return _import_and_run_program("client", "acme_manager.agent.cli.main")
 

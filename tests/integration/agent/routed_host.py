@@ -9,10 +9,10 @@ import httpx
 import pytest
 import trio
 
+from acme_manager.agent.relay.activation import RELAY_ADDRESS
 from acme_manager.agent.relay.listener import RelayListener
 from acme_manager.agent.relay.upstream import RelayResponse
 from acme_manager.agent.setup.challenges import apache, routes
-from acme_manager.agent.setup.challenges.model import RELAY_ADDRESS
 from acme_manager.agent.setup.transaction.apply import _write_or_remove_file
 from acme_manager.common.errors import ChallengeNotFound
 from acme_manager.common.net.http01 import ACME_CHALLENGE_PATH

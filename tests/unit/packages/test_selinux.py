@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from acme_manager.agent.relay.activation import RELAY_ADDRESS
 from acme_manager.agent.setup.challenges import route_check
-from acme_manager.agent.setup.challenges.model import RELAY_ADDRESS
 from acme_manager.domain.hosts.service_snippets import AGENT_CERTIFICATE_FOLDER
 from scripts.packages.builder import AGENT, PROGRAMS, Program, render_template_folder
 from tests.support.program import WAIT_TIMEOUT_SECONDS, find_program

@@ -13,9 +13,9 @@ from pathlib import Path
 
 import attrs
 
+from acme_manager.agent.relay.activation import RELAY_ADDRESS
 from acme_manager.agent.setup.web_servers.change import ConfigFileEdit, Replacement, get_newline
 
-RELAY_ADDRESS = ("127.0.0.1", 402)  # as in acme-manager-client-relay.socket
 RELAY_UPSTREAM = "{}:{}".format(*RELAY_ADDRESS)
 CHALLENGE_PATTERN = "/[.]well-known/acme-challenge/([A-Za-z0-9_-]+)"
 ROUTE_FILE_NAME = "challenge-route.conf"

@@ -10,9 +10,9 @@ from pathlib import Path
 import attrs
 
 from acme_manager.agent.flags import AgentFlags
+from acme_manager.agent.relay.activation import RELAY_ADDRESS
 from acme_manager.agent.relay.publishing import derive_relay_settings, write_relay_settings
 from acme_manager.agent.relay.settings import SETTINGS_FILE
-from acme_manager.agent.setup.challenges.model import RELAY_ADDRESS
 from acme_manager.agent.setup.enrollment.enroller import HostEnroller
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.installation.agent_service import (
