@@ -34,7 +34,7 @@ from acme_manager.agent.setup.installation.agent_service import is_agent_service
 from acme_manager.agent.setup.installation.service_permissions import read_service_permissions
 from acme_manager.agent.setup.inventory.model import ClientCertificate
 from acme_manager.agent.setup.inventory.renewals import list_renewal_files, resume_renewals
-from acme_manager.agent.setup.journal.changes import ChangeMetadata
+from acme_manager.agent.setup.journal.changes import ChangeMetadata, CommandKind
 from acme_manager.agent.setup.journal.recording import CommandRecorder
 from acme_manager.agent.setup.journal.store import Journal
 from acme_manager.agent.setup.left_out import list_left_out_names
@@ -132,12 +132,13 @@ class HostCommand:
     def _complete_metadata(self, command: ChangeMetadata) -> ChangeMetadata:
         """Add the files that the plan may change, and their state before the change."""
         config = self._facts.config
-        deploys = self._desired.bindings or self._desired.service
+        # A sync changes no owner, and its records would each grow with the number of the host's certificates.
+        may_change_owners = (self._desired.bindings or self._desired.service) and command.kind is not CommandKind.SYNC
         return replace(
             command,
             own=[str(path) for path in list_recorded_files(self._places, self._desired)],
             was_enabled=is_agent_service_enabled(self._places),
-            permissions=read_service_permissions(config) if config and deploys else {},
+            permissions=read_service_permissions(config) if config and may_change_owners else {},
             renewal_files=list_renewal_files(self._desired.replaced_certificates),
         )
 
