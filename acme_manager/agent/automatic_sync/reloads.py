@@ -36,6 +36,7 @@ from acme_manager.common.util.clock import SystemClock
 
 _CLOCK_SAMPLES = 3
 _PROCESS_CLOCK_TICK_SECONDS = 0.01  # the kernel rounds a process's start time down
+_NGINX_FILES: dict[Path, ConfigFiles] = {}  # by main file
 
 
 class WebServerReload(msgspec.Struct, frozen=True, kw_only=True):
@@ -121,9 +122,7 @@ class _RunningServer:
         self._pid_file = config.server_sites.pid_file if config.server_sites else None
         files = config.files
         if self._name == NGINX:  # the reading of sites skips the includes in `location` and `stream`
-            files = ConfigFiles()
-            with suppress(WebConfigUnreadable):
-                list(walk_configuration(files, config.files.accessed_paths[0]))
+            files = _read_all_nginx_files(config.files.accessed_paths[0])
         certificate_files = {file for site in config.sites for file in site.certificate_files}
         self._texts = {path: text for path, text in files.texts.items() if path not in certificate_files}
         self._folders = [path for path in files.accessed_paths if path not in self._texts and path.is_dir()]
@@ -171,6 +170,18 @@ class _RunningServer:
         """Return the oldest worker's start as a Unix time. A pause between the two clocks makes the result too late."""
         age_seconds = measure_seconds_since_reload(self._listener)
         return SystemClock().now().timestamp() - age_seconds
+
+
+def _read_all_nginx_files(main_file: Path) -> ConfigFiles:
+    """Return the files of an nginx configuration, which are read again only after a change."""
+    files = _NGINX_FILES.get(main_file)
+    if files is None or files.have_changed():
+        files = ConfigFiles()
+        _NGINX_FILES.pop(main_file, None)
+        with suppress(WebConfigUnreadable):  # the next observation tries again
+            list(walk_configuration(files, main_file))
+            _NGINX_FILES[main_file] = files
+    return files
 
 
 def _get_web_server_name(program: str) -> str:

@@ -14,6 +14,7 @@ import json
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from datetime import UTC, datetime
+from functools import lru_cache
 from typing import Annotated, Any, TypeVar
 
 import attrs
@@ -220,6 +221,7 @@ _LAST_RUN_FIELDS = ("problems", "warnings", "command_failed", "ran_at", "next_by
 _PER_HOST_FIELDS = ("commands", "deliveries", "exports", *_LAST_RUN_FIELDS)
 
 
+@lru_cache(maxsize=1)  # each step of a setup command opens the file
 def parse_state_file(text: str, host: str = "") -> AgentState:
     """Parse the state file as `host` sees it. Raises ValueError if the file is incomplete or invalid.
 

@@ -212,4 +212,4 @@ def _is_literal(path: Path) -> bool:
 
 
 def _has_wildcard(text: str) -> bool:
-    return any(character in text for character in "*?[")
+    return "*" in text or "?" in text or "[" in text

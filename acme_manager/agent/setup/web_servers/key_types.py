@@ -186,10 +186,12 @@ class _LeafSummary(msgspec.Struct, frozen=True, kw_only=True):
 @lru_cache(_MAX_CACHED_FILES)
 def _summarize_certificate_file(file: Path, _fingerprint: object) -> _LeafSummary | None:
     """Parse each version of a file once, because all plans of a command read all certificates."""
-    leaf = read_leaf_certificate(file)
-    if leaf is None:
+    try:
+        pem = file.read_bytes().decode(errors="replace")
+        leaf = parse_leaf_certificate(pem)
+    except (OSError, ValueError):
         return None
-    parsed = x509.load_pem_x509_certificate(file.read_bytes())
+    parsed = x509.load_pem_x509_certificate(pem.encode())
     return _LeafSummary(
         algorithm=leaf.encryption.partition("-")[0],
         names=tuple(map(str, leaf.names)),
