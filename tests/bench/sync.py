@@ -17,6 +17,8 @@ from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+import trio
+
 from scripts.packages.system import Failed
 from tests.bench.figures import ratio, say, spread
 from tests.bench.servers import BenchFailed
@@ -26,7 +28,9 @@ from tests.integration.migration.site_owner import EXIT_INCOMPLETE, SYNC, enroll
 from tests.support.namespace_hosts import why_no_hosts
 from tests.support.program import WAIT_TIMEOUT_SECONDS
 
-_TARGET_RATIOS = {"one new site": 0.5, "nothing to do": 1.0}
+_AT_REST = "nothing to do, at rest"  # directly after a new site, the agent's service loads its new configuration
+_REST_SECONDS = 5
+_TARGET_RATIOS = {"one new site": 0.5, "nothing to do": 1.0, _AT_REST: 1.0}
 _TARGET_MEGABYTES = 100
 _TARGET_CPU_RATIO = 12
 _MEASURE_SCRIPT = f"""
@@ -166,13 +170,15 @@ async def _compare(lab: Lab, server: _WebServer, site_count: int, rounds: int) -
             name = _build_name(machine, f"new{number}")
             await _add_plain_sites(lab, machine, server, [name])
             commands = {
-                "agent": [f"{SYNC} --yes"] * 2,
-                "certbot": [f"certbot --{server.plugin} -d {name}", "certbot renew"],
+                "agent": [f"{SYNC} --yes"] * 3,
+                "certbot": [f"certbot --{server.plugin} -d {name}", "certbot renew", "certbot renew"],
             }
             for task, command in zip(_TARGET_RATIOS, commands[contender], strict=True):
+                if task == _AT_REST:
+                    await trio.sleep(_REST_SECONDS)
                 measurement = await _measure(machine, command)
                 measurements[task, contender].append(measurement)
-                say(f"  round {number + 1}  {contender:<8} {task:<14} {measurement}")
+                say(f"  round {number + 1}  {contender:<8} {task:<22} {measurement}")
             observe(lab, machine, name).read_serials()
     say(f"\nmedian (minimum - maximum), at a load average of {os.getloadavg()[0]:.1f}")
     for task, target in _TARGET_RATIOS.items():
