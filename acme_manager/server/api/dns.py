@@ -69,13 +69,17 @@ class DnsPluginResponse(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class DnsProviderResponse(msgspec.Struct, frozen=True, kw_only=True):
-    """A built-in DNS provider. It is `ready` if the server has a variable with credentials for it."""
+    """A built-in DNS provider. It is `ready` if the server has a variable with credentials for it.
+
+    `installed` is false if the node lacks the library in `source`.
+    """
 
     name: str
     summary: str
     support_level: str
     source: str
     alias_of: str
+    installed: bool
     ready: bool
     variables: list[str] = []
     set_variables: list[str]
@@ -202,6 +206,7 @@ def _convert_provider(provider: JsonObject) -> DnsProviderResponse:
         support_level=provider["level"],
         source=provider["source"],
         alias_of=provider["same_as"],
+        installed=not provider["extra"],
         ready=provider["ready"],
         variables=list(provider.get("variables", ())),
         set_variables=list(provider.get("set", ())),

@@ -150,10 +150,21 @@ def _fetch_provider(session: Session, name: str, *, is_new: bool = False) -> Jso
     if name not in providers:
         raise InvalidInput(
             f"the server can't store credentials for the DNS provider '{name}'",
-            f"Choose one of: {', '.join(providers)}. Other providers need the package acme-manager-lego on every node, "
-            "or an entry in config.yml. A CNAME record can also delegate _acme-challenge to a listed provider.",
+            f"Choose one of: {', '.join(providers)}. {_explain_other_providers(session)}",
         )
     return providers[name]
+
+
+def _explain_other_providers(session: Session) -> str:
+    """Return the steps for a provider without a form. The steps mention lego only if the server lacks lego."""
+    advice = (
+        "For another provider, put its variables into /etc/acme-manager/.env on every node: see 'Credentials in files' "
+        "on the manual's page about DNS-01. A CNAME record can also delegate _acme-challenge to a listed provider."
+    )
+    providers = session.admin_client.get("/dns")["providers"]
+    if any(provider["source"] == "lego" and provider.get("installed") is False for provider in providers):
+        return f"To get more providers, install the package acme-manager-lego on every node. {advice}"
+    return advice
 
 
 @command(

@@ -11,6 +11,7 @@ import pytest
 from tests.fakes.offline_ca import CA_BUNDLE
 from tests.unit.admin_cli.cli import open_cli, work_in_empty_folder  # noqa: F401 a fixture
 from tests.unit.server.access.harness import given_stored_dns_credentials
+from tests.unit.server.dns.sources.helpers import build_registry
 
 SECRET = "c2VjcmV0LXRoYXQtaXMtbmV2ZXItc2hvd24tYWdhaW4h"
 SECRET_FIELD = "RFC2136_TSIG_SECRET"
@@ -54,6 +55,17 @@ async def test_default_profile_stays_until_it_is_cleared():
         await cli.run("issuer create lab --ca https://ca.test/lab --default-profile tlsserver --no-test")
         assert (await cli.json("issuer update lab --description Lab --no-test"))["default_profile"] == "tlsserver"
         assert (await cli.json("issuer update lab --clear default-profile"))["default_profile"] == ""
+
+
+@pytest.mark.exhaustive
+async def test_refusal_of_a_provider_mentions_lego_only_if_lego_is_missing():
+    async with open_cli() as cli:
+        for has_lego in (True, False):
+            providers = list(build_registry(lego=has_lego, lexicon=True).list_providers())
+            with mock.patch.object(type(cli.scene.services.dns_solvers), "list_providers", return_value=providers):
+                output = await cli.text("dns create lab --provider duckdns --zone lab.example", expect=2)
+            assert "Credentials in files" in output
+            assert ("acme-manager-lego" in output) is not has_lego
 
 
 @pytest.mark.exhaustive
