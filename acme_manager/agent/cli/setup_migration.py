@@ -78,7 +78,7 @@ def migrate_host(
         print_lines(address_change.describe())
         address_change.apply(session.host)
     try:
-        outcomes = _migrate(session, status)
+        outcomes = _migrate(session, status) if session.request.candidates else _enroll(session, status)
     except (AcmeManagerError, OSError) as error:
         raise Conflict(f"{error}\n{_CONTINUE_ADVICE}\n{_UNDO_ADVICE}") from None
     except KeyboardInterrupt:
@@ -95,7 +95,13 @@ def _propose(
     """Print the proposal. Unless this is a dry run, submit the proposal."""
     draft = session.prepare_draft(enrollment_token)
     status = draft.status
-    print(f"\nThis host proposes these certificates from the issuer {status.issuer}, with the owner {status.owner}:")
+    if draft.candidates:
+        source = f"from the issuer {status.issuer}, with the owner {status.owner}"
+        print(f"\nThis host proposes these certificates {source}:")
+    else:
+        print(
+            f"\nThis host has no site that needs a certificate, and proposes to enroll with the owner {status.owner}."
+        )
     print_lines(describe_proposal(draft.proposal, draft.candidates, status))
     if flags.dry_run:
         return status
@@ -128,13 +134,23 @@ def _wait_for_confirmation(session: MigrationSession, status: MigrationStatus, u
         raise Conflict(f"nobody has confirmed the proposal yet, so nothing was changed. {_CONTINUE_ADVICE}")
     print_lines(f"Warning: {warning}" for warning in status.warnings)
     print_lines(describe_overridden_reasons(status))
-    if not status.certificates:
+    only_enrolls = not session.request.candidates and status.state is not MigrationState.DECLINED
+    if not (status.certificates or only_enrolls):
         session.forget()
         reason = (
             "the proposal was declined" if status.state is MigrationState.DECLINED else "no certificate is selected"
         )
         raise Conflict(f"{reason}, so nothing was changed. To start again, run a new install command")
     return status
+
+
+def _enroll(session: MigrationSession, status: MigrationStatus) -> Sequence[CertificateOutcome]:
+    if not session.request.is_finished:
+        print_agent_problems(session.enroll_without_certificate(status, print_lines))
+    print("\nThis host is enrolled.")
+    if not session.host.places.has_systemd_service:
+        print(NO_SERVICE_NOTICE)
+    return ()
 
 
 def _migrate(session: MigrationSession, status: MigrationStatus) -> Sequence[CertificateOutcome]:
@@ -183,8 +199,9 @@ def _offer_automatic_sync(session: MigrationSession, prompter: SettingPrompter, 
         if is_wanted:
             print("\nAutomatic sync stays off, because the agent is not set up.")
         return
-    has_sites = any(candidate.web_servers for candidate in session.request.candidates.values())
-    if has_sites and prompter.is_interactive and not (is_wanted or flags.yes or places.has_automatic_sync):
+    candidates = session.request.candidates.values()
+    has_web_server = not candidates or any(candidate.web_servers for candidate in candidates)
+    if has_web_server and prompter.is_interactive and not (is_wanted or flags.yes or places.has_automatic_sync):
         print()
         is_wanted = confirm(prompter, _AUTOMATIC_SYNC_QUESTION, assume_yes=False)
     if is_wanted and not places.has_automatic_sync:

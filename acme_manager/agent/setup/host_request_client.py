@@ -186,6 +186,10 @@ class HostRequestClient:
         if errors:
             raise errors[0]
 
+    def undo_enrollment(self) -> None:
+        """Have the server remove a host that has enrolled without a certificate, unless the host now has any."""
+        self._send_results(self.request.id, ())
+
     def _send_results(self, part_id: str, results: Iterable[SwitchResult]) -> MigrationStatus:
         params = MigrationResultParams(
             id=part_id,

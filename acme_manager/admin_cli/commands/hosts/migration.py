@@ -201,7 +201,7 @@ def _decide_and_follow(session: Session, migration: JsonObject, choices: _Choice
     issued_ids = [entry["certificate_id"] for entry in migration["certificates"] if entry["certificate_id"]]
     offer_lan_checks(client, issued_ids, may_ask=not (yes or session.json))
     outcomes = {certificate["outcome"] for certificate in migration["certificates"] if certificate["selected"]}
-    if wait and outcomes != {"migrated"}:
+    if wait and outcomes - {"migrated"}:
         print_note(f"Fix the causes, and then run on the host: {retry_command}")
         raise click.exceptions.Exit(ExitCode.FAILED)
 
@@ -230,6 +230,9 @@ def _ask_for_decision(session: Session, migration: JsonObject, choices: _Choices
     if unknown_names:
         raise InvalidInput(f"{min(unknown_names)} can't be dropped", "Drop only proposed names.")
     print_note("\n".join(_describe_proposal(migration, keys)))
+    if not certificates:
+        confirm_action(session, f"Enroll {migration['host']} without a certificate", yes=yes)
+        return {"issuer": choices.issuer, "always_allow": choices.always_allow}
     if choices.issuer not in {"", migration["issuer"]}:
         print_note(f"New certificates will come from '{choices.issuer}' instead, and no certificate is reused.")
     has_choices = any(choices._replace(always_allow=False))
@@ -296,7 +299,8 @@ def _find_keys(certificates: Sequence[JsonObject], names: Sequence[str]) -> set[
 
 def _describe_proposal(migration: JsonObject, selected_keys: Collection[str]) -> list[str]:
     host = format_with_owner(migration["host"], migration["owner"])
-    lines = [f"{host} at {migration['source']} proposes these certificates from '{migration['issuer']}':"]
+    wish = f"proposes these certificates from '{migration['issuer']}':"
+    lines = [f"{host} at {migration['source']} {wish if migration['certificates'] else 'has no sites yet.'}"]
     for certificate in migration["certificates"]:
         mark = "x" if certificate["key"] in selected_keys else " "
         lines.append(f"[{mark}] {', '.join(certificate['names'])}")
@@ -334,6 +338,8 @@ def _print_migration(migration: JsonObject) -> None:
         return
     subject = "migration" if migration.get("is_migration") else "proposal"
     print_line(migration.get("decline_message") or f"The {subject} is {migration['state'].replace('_', ' ')}.")
+    if migration["state"] == "finished" and not certificates:
+        print_line(f"{migration['host']} is enrolled, and has no certificate yet.")
     if migration["end_reason"]:
         print_line(f"Reason: {migration['end_reason']}")
     for certificate in certificates:

@@ -89,19 +89,27 @@ def confirm_undo(places: AgentInstallation, undone: UndoneRequest, connection: S
     try:
         _revert_changed_names(client, [key for key in changed_keys if key in installed_keys])
         client.report(map(_build_undone_result, released_keys))
+        if not (request.is_sync or request.candidates):
+            client.undo_enrollment()
     except AcmeManagerError as error:
         if not has_request_ended(error):
             raise
-        names = ", ".join(request.selections[key].names[0] for key in undone_keys)
-        lines = [
-            f"\nWarning: the server keeps the certificates for {names} as they are, because the command has expired "
-            "there, this host was removed, or another machine may use the same token. Edit or delete the certificates "
-            "on the server, unless another host uses them."
-        ]
+        lines = [_describe_ended_request(request, undone_keys)]
     else:
         lines = _describe_kept_certificates(request, ordered_keys, released_keys)
     _close_request(places, request, undone, undone_keys)
     return lines
+
+
+def _describe_ended_request(request: HostRequest, undone_keys: Sequence[str]) -> str:
+    if not request.candidates:
+        return "\nWarning: the server may still list this host. To remove it, run `acme-manager host remove HOST`."
+    names = ", ".join(request.selections[key].names[0] for key in undone_keys)
+    return (
+        f"\nWarning: the server keeps the certificates for {names} as they are, because the command has expired "
+        "there, this host was removed, or another machine may use the same token. Edit or delete the certificates "
+        "on the server, unless another host uses them."
+    )
 
 
 def abandon_undo(places: AgentInstallation, undone: UndoneRequest) -> None:

@@ -55,6 +55,7 @@ class HostRequest(msgspec.Struct, kw_only=True):
     is_automatic: bool = False  # automatic sync has made the request
     turns_on_automatic_sync: bool = False  # after a migration, also in `setup --retry`
     needs_confirmation: bool = False  # of a sync that the host's permission does not cover
+    has_only_enrolled: bool = False  # the host had no site to propose, and has got its token
     is_declined: bool = False
     is_replaced: bool = False  # by a newer proposal, for which the server declines this one unless it is confirmed
     requested_names: tuple[str, ...] = ()  # for which a person has chosen a proposal over the host's permission
@@ -67,7 +68,7 @@ class HostRequest(msgspec.Struct, kw_only=True):
     @property
     def is_finished(self) -> bool:
         """Whether the server knows that all selected certificates are migrated."""
-        return bool(self.selections) and all(map(self.is_migrated, self.selections))
+        return self.has_only_enrolled or (bool(self.selections) and all(map(self.is_migrated, self.selections)))
 
     def is_migrated(self, key: str) -> bool:
         """Return True if the host has reported that a certificate needs no further work."""

@@ -82,7 +82,8 @@ def build_proposal(
     candidates: Mapping[str, Candidate], inventory: HostInventory, *, uses_port_80: bool
 ) -> HostProposal:
     """Return the proposal for these candidates."""
-    notes = [PORT_80_NOTE if uses_port_80 else _ROUTE_NOTE, *(f"Warning: {problem}" for problem in inventory.problems)]
+    notes = [PORT_80_NOTE if uses_port_80 else _ROUTE_NOTE] if candidates else []
+    notes += [f"Warning: {problem}" for problem in inventory.problems]
     services = sorted({user.service for candidate in candidates.values() for user in candidate.users if user.target})
     if services:
         notes.append(
@@ -191,6 +192,8 @@ def describe_proposal(
             yield "\n      ".join(["    If selected:", *certificate.stops])
     yield f"Searched for users of the current files: {', '.join(proposal.searched)}."
     yield from proposal.notes
+    if not proposal.certificates:
+        return
     server_names = [
         certificate.names[0] for certificate in proposal.certificates if certificate.key in status.server_keys
     ]

@@ -10,10 +10,14 @@ from msgspec.structs import replace
 
 from acme_manager.agent.flags import AgentFlags
 from acme_manager.agent.server.client import HostEnrollment
+from acme_manager.agent.setup.apply.model import Output
+from acme_manager.agent.setup.apply.runner import HostCommand
 from acme_manager.agent.setup.desired.model import DesiredState
 from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.host_request_client import HostRequestClient
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
+from acme_manager.agent.setup.installation.agent_service import start_agent_service
+from acme_manager.agent.setup.installation.config_editor import ConfigEditor
 from acme_manager.agent.setup.inventory.host import take_inventory
 from acme_manager.agent.setup.inventory.model import Candidate
 from acme_manager.agent.setup.journal.changes import ChangeMetadata, CommandKind
@@ -28,9 +32,12 @@ from acme_manager.agent.setup.migration.proposal import (
 from acme_manager.agent.setup.migration.stranded_entries import add_stranded_entries
 from acme_manager.agent.setup.obtain.model import RequestSession, WantedCertificate
 from acme_manager.agent.setup.plan.planner import HostPlan, plan_host
+from acme_manager.agent.setup.transaction.interruption import defer_interruption
 from acme_manager.common.errors import Conflict
 from acme_manager.domain.access.invitation_code import InvitationCode
 from acme_manager.domain.hosts.migration import HostProposal, MigrationStatus, SelectedCertificate
+
+_SUBJECT_WITHOUT_CERTIFICATE = "future sites"  # of the change in the journal
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
@@ -66,7 +73,8 @@ class MigrationSession(RequestSession):
 
     def find_status(self, *, is_retry: bool) -> MigrationStatus | None:
         """Return the state of the submitted proposal; None if the host has yet to submit one."""
-        status = self.client.find_status() if self.request.candidates else None
+        is_submitted = self.request.id in Journal(self.host.places).index_host_requests()
+        status = self.client.find_status() if is_submitted else None
         if status is None and (is_retry or self.request.selections):
             raise Conflict("the server has no proposal from this host, or it has expired: run a new install command")
         return status
@@ -78,11 +86,13 @@ class MigrationSession(RequestSession):
         preview = self.client.preview(enrollment_token)
         inventory = add_stranded_entries(take_inventory(places), HostFacts(places), preview.held_uids)
         request.candidates = choose_candidates(inventory, preview.given_names)
-        if not request.candidates:
+        web_servers = HostFacts(places).web_servers
+        may_get_sites = bool(web_servers.installed) and not inventory.problems
+        if not (request.candidates or may_get_sites):
             # The Ansible module `host_migration` recognizes these words.
             message = "this host has no site or certificate to migrate: add a site, and run the same command again"
             raise Conflict("\n".join([message, *describe_unproposed_certificates(inventory), *inventory.problems]))
-        request.may_use_port_80 = HostFacts(places).web_servers.on_port_80 is None
+        request.may_use_port_80 = bool(request.candidates) and web_servers.on_port_80 is None
         proposed = request.candidates
         if preview.given_names:
             proposed = {key: accept_given_names(proposed[key]) for key in self._list_expected_keys(preview)}
@@ -157,6 +167,26 @@ class MigrationSession(RequestSession):
     def fetch_access(self) -> None:
         """Get the API token, and have the agent connect as this command does."""
         self.host.save_connection_settings(self.client.fetch_token())
+
+    def enroll_without_certificate(self, status: MigrationStatus, output: Output) -> Sequence[str]:
+        """Get the API token, and start the agent, as one change that can be undone. Return the agent's problems."""
+        places = self.host.places
+        self.request.update(status)
+        facts = HostFacts(places, self.host.tls)
+        desired = DesiredState(
+            command=ChangeMetadata(kind=CommandKind.MIGRATION, name=_SUBJECT_WITHOUT_CERTIFICATE, request_id=self.request.id),
+            agent_files={places.config: ConfigEditor.load(places).text},
+        )
+        plan = plan_host(facts, desired)
+        command = HostCommand(facts, plan, output)
+        with command.running():
+            with defer_interruption():
+                self.fetch_access()
+            result = command.apply(facts, plan, None)
+            start_agent_service(places)
+        self.request.has_only_enrolled = True
+        self.save()
+        return result.agent_problems
 
     def _list_expected_keys(self, status: MigrationStatus) -> Sequence[str]:
         """Return the candidates for the names that were given in advance, or else the default selection."""

@@ -39,6 +39,8 @@ async def grant_selected_names(viewer: Viewer, migration: Migration) -> Migratio
 
 def _build_permission(viewer: Viewer, migration: Migration) -> SyncPermission:
     services = current_services()
+    if not migration.selections:
+        raise InvalidRequest("the proposal has no names to grant: confirm without 'always allow'", _FIELD)
     issuers = set()
     for selection in migration.selections:
         changed = services.features.migrations.rights.find_issued(migration, selection)

@@ -205,7 +205,7 @@ def _describe_decline(migration: Migration) -> str:
     if migration.is_replaced:
         return "The host has replaced this proposal with a newer request. Nothing has to be decided here."
     restart = f"To start again, {migration.restart_advice}."
-    if migration.selections:
+    if migration.confirmer_fields:
         return f"The confirmation was withdrawn. The host keeps the certificates that it already has. {restart}"
     if migration.sync:
         restart = f"To propose a site again, run `{SYNC_COMMAND} NAME` on the host."

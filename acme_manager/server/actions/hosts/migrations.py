@@ -13,6 +13,7 @@ from acme_manager.common.util.concurrency import map_concurrently
 from acme_manager.domain.access.invitation_code import InvitationCode
 from acme_manager.domain.access.token import Scope, Token, hash_secret, secret_matches_hash
 from acme_manager.domain.certificates.certificate import SERVER_OWNER
+from acme_manager.domain.cluster import formats
 from acme_manager.domain.hosts.automatic_sync import AUTOMATIC_SYNC_SETUP_FLAG
 from acme_manager.domain.hosts.machine_id import is_same_machine
 from acme_manager.domain.hosts.migration import (
@@ -212,7 +213,10 @@ async def submit_proposal(migration_id: str, host: EnrollingHost, secret: str, p
         )
         request.audit_detail = describe_for_audit(migration, [proposed.names for proposed in proposal.certificates])
         invitation = await services.access.invitations.get_invitation(migration_id)
-        _require_extensible_token(migration, host)
+        if migration.only_enrolls:
+            _require_enrollable_without_certificate(migration, host)
+        else:
+            _require_extensible_token(migration, host)
         migration = await services.features.migrations.planner.examine_proposal(migration)
         if migration.given_names:
             migration = services.features.migrations.planner.select_given_names(migration)
@@ -247,6 +251,20 @@ def _remove_reasons(proposal: HostProposal) -> HostProposal:
     """Return a proposal without the fields that the server's examination changes."""
     certificates = (attrs.evolve(proposed, unselected_reason="", current_ca=None) for proposed in proposal.certificates)
     return attrs.evolve(proposal, certificates=tuple(certificates))
+
+
+def _require_enrollable_without_certificate(migration: Migration, host: EnrollingHost) -> None:
+    """Raise Conflict during an upgrade, and if the host's existing token has another owner."""
+    if current_services().cluster.get_data_format() < formats.RELEASE_0_7:
+        raise Conflict(
+            "a host without sites can't enroll while some nodes run an older release: upgrade all nodes, or configure "
+            "a site on the host first"
+        )
+    if host.token is not None and host.token.username != migration.owner:
+        raise Conflict(
+            f"this host's agent is enrolled for '{host.token.username}', and an agent can have only one owner: first "
+            "run 'acme-manager host remove HOST --revoke-tokens'"
+        )
 
 
 def _require_extensible_token(migration: Migration, host: EnrollingHost) -> None:
@@ -369,7 +387,7 @@ async def list_open_migrations(viewer: Viewer) -> list[Migration]:
         for migration in await migrations.store.read_listed(candidates)
         if migrations.rights.determine_state(migration) in {MigrationState.PROPOSED, MigrationState.CONFIRMED}
     ]
-    return sorted(open_migrations, key=lambda migration: (bool(migration.selections), migration.sort_key))
+    return sorted(open_migrations, key=lambda migration: (bool(migration.confirmer_fields), migration.sort_key))
 
 
 async def _authorize_decision(viewer: Viewer, migration_id: str) -> None:

@@ -69,7 +69,8 @@ async def propose_host_certificates() -> Response:
     """Propose the certificates of a host.
 
     A proposal uses up the enrollment token, and can't be changed. It has at most 100 certificates, 1,000 names and
-    128 KiB. A host that already has an API token sends that token in `Authorization`.
+    128 KiB. A host without sites proposes no certificate, and gets only its token. A host that already has an API token
+    sends that token in `Authorization`.
     """
     params = await read_json_body(ProposalParams)
     token = require_agent_token() if has_bearer_authorization() else None
@@ -175,7 +176,8 @@ async def report_host_migration() -> Response:
     """Report what became of the confirmed certificates.
 
     The host loses its access to a certificate that is `not_migrated` or `undone`. If the migration has ordered that
-    certificate, and nothing else uses it, the certificate is deleted without a revocation.
+    certificate, and nothing else uses it, the certificate is deleted without a revocation. A request without results
+    undoes the enrollment of a host that has proposed no certificate, and still has none.
 
     After a sync, `undone` gives a changed certificate its previous names, and the selection is `ordering` meanwhile.
     With the key `removed:UID`, `undone` restores a removed certificate. `warnings` has what could not be undone.

@@ -8,7 +8,7 @@ from ansible_collections.acme_manager.deploy.plugins.module_utils.service import
 DOCUMENTATION = """
 module: host_migration
 short_description: Propose or migrate a host's certificates (internal)
-description: Submits the host's proposal, or migrates the confirmed certificates. A host without sites proposes nothing.
+description: Submits the host's proposal, or migrates the confirmed certificates. A host may propose none.
 author: The developers of ACME Manager
 options:
   state: {description: The step to reach., type: str, choices: [proposed, migrated], required: true}

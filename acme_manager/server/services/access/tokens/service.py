@@ -267,6 +267,8 @@ class Tokens:
             is_requesting = not token.certificates and not {Scope.CREATE, Scope.UPDATE}.isdisjoint(token.scope)
             if is_requesting:
                 token = attrs.evolve(token, has_read_only_bindings=True, domains=token.domains or ("*",))
+            elif _awaits_first_certificate(token):
+                token = attrs.evolve(token, has_read_only_bindings=False, limits_reading=True)
             if token.has_read_only_bindings:
                 token = token.with_added_bindings(map(CertificateBinding.for_certificate, certificates))
             else:
@@ -523,6 +525,12 @@ def build_token_patterns(*certificates: Certificate) -> tuple[tuple[str, ...], t
     names = (str(name).replace("*", "[*]") for certificate in certificates for name in certificate.identifiers)
     issuers = (certificate.issuer for certificate in certificates)
     return tuple(dict.fromkeys(names)), tuple(dict.fromkeys(issuers))
+
+
+def _awaits_first_certificate(token: Token) -> bool:
+    """Return True for a host that was enrolled without a certificate. Its token then becomes like any other host's."""
+    reads_nothing = token.only_installs and not (token.bindings or token.issuers)
+    return reads_nothing and token.rules.is_enrolled and set(token.scope) == {Scope.READ}
 
 
 def _merge_unique(existing: tuple[str, ...], added: tuple[str, ...]) -> tuple[str, ...]:

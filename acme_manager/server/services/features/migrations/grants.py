@@ -64,7 +64,7 @@ class MigrationGrants:
                 token = await self._grant_to_syncing_host(migration, host)
                 return await self._redirect_entries(migration, token), ""
             issued = self._find_authorized_certificates(migration)
-            if not issued:  # a token without certificates and patterns could read everything
+            if not (issued or migration.only_enrolls):
                 raise Conflict("the host gets no token, because none of its certificates is issued: repeat the orders")
             token, bearer = await self._grant_to_enrolling_host(migration, host, issued)
             if migration.uses_server_keys and not token.uses_server_keys:
@@ -221,7 +221,8 @@ class MigrationGrants:
             is_in_use = not all(selection.is_abandoned for selection in migration.selections)
             if is_in_use or token is None or not _is_created_by(migration, token) or self._has_certificates(token):
                 return await self.store.save(migration), None
-            return await self.store.save(replace(migration, token_id="")), token
+            is_declined = migration.is_declined or migration.only_enrolls  # an undone enrollment can't be repeated
+            return await self.store.save(replace(migration, token_id="", is_declined=is_declined)), token
 
     async def _undo_and_save_sync(self, migration: Migration, results: Sequence[SwitchResult]) -> Migration:
         """Undo removals, store the migration, and start undoing changes.
@@ -258,7 +259,7 @@ class MigrationGrants:
         return selection
 
     def _has_certificates(self, token: Token) -> bool:
-        return not token.has_copied_patterns or any(map(self.deps.state.certificates.get, token.certificates))
+        return not token.is_limited_to_bindings or any(map(self.deps.state.certificates.get, token.certificates))
 
     async def _withdraw_grants(self, migration: Migration, abandoned: Sequence[Selection]) -> None:
         """Withdraw the grants of abandoned selections, which removes the bindings that no other command needs."""

@@ -318,7 +318,7 @@ class MigrationPlanner:
 
     def select(self, migration: Migration, keys: Sequence[str], dropped_names: Collection[str]) -> Migration:
         """Return the migration with a person's selection. Raises InvalidRequest."""
-        if not keys:
+        if not (keys or migration.only_enrolls):
             raise InvalidRequest("select at least one certificate, or decline the proposal", "keys")
         proposed_names = {name for proposed in migration.proposal.certificates for name in proposed.names}
         for name in dropped_names:

@@ -248,8 +248,15 @@ class Migration(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         return bool(self.sync and self.sync.stays_open) and self.state is MigrationState.PROPOSED
 
     @property
+    def only_enrolls(self) -> bool:
+        """Whether a host without sites has run the install command, and asks only for its token."""
+        return bool(self.host) and not (self.sync or self.proposal.certificates)
+
+    @property
     def is_complete(self) -> bool:
         """Whether the host has migrated or undone every selected certificate, and can order nothing more."""
+        if self.only_enrolls:
+            return bool(self.confirmer_fields and self.token_id)
         return bool(self.selections or self.removals) and all(selection.is_used_up for selection in self.selections)
 
     @property
@@ -259,6 +266,8 @@ class Migration(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
             return MigrationState.DECLINED
         if not self.host:
             return MigrationState.WAITING_FOR_HOST
+        if self.only_enrolls and self.confirmer_fields:
+            return MigrationState.FINISHED if self.is_complete else MigrationState.CONFIRMED
         if not (self.selections or self.removals):
             return MigrationState.PROPOSED
         if all(selection.outcome for selection in self.selections):

@@ -216,7 +216,8 @@ class MigrationStore:
         deployed = [set(selection.names) for selection in later.selections if selection.is_deployed]
         with suppress(NotFound):  # the migration has just expired
             async with self.lock(migration_id) as migration:
-                is_fulfilled = all(set(proposed.names) in deployed for proposed in migration.proposal.certificates)
+                wanted = [set(proposed.names) for proposed in migration.proposal.certificates]
+                is_fulfilled = bool(wanted) and all(names in deployed for names in wanted)
                 if is_fulfilled and migration.state is MigrationState.PROPOSED and migration.token_id == later.token_id:
                     await self.save(migration.as_replaced())
 

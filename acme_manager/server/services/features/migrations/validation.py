@@ -41,9 +41,7 @@ def clean_host_lines(text: str) -> str:
 
 
 def normalize_proposal(proposal: HostProposal) -> HostProposal:
-    """Return a proposal as it is stored and shown. Raises InvalidRequest."""
-    if not proposal.certificates:
-        raise InvalidRequest("the proposal has no certificate: configure a site on the host first", "proposal")
+    """Return a proposal as it is stored and shown. A host without sites proposes nothing. Raises InvalidRequest."""
     _check_size(proposal, [proposed.names for proposed in proposal.certificates], "proposal")
     keys = [proposed.key for proposed in proposal.certificates]
     if len(set(keys)) < len(keys) or not all(key and key == clean_host_text(key).strip() for key in keys):

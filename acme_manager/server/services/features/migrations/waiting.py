@@ -64,8 +64,8 @@ class WaitingProposal(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def site_names(self) -> str:
-        """The names as a short list."""
-        return format_truncated_name_list(self.names, self.name_count)
+        """The names as a short list. A host without sites asks only for its enrollment."""
+        return format_truncated_name_list(self.names, self.name_count) if self.names else "the enrollment"
 
     @property
     def proposed_at(self) -> datetime:
