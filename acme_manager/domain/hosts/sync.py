@@ -134,6 +134,8 @@ class ExaminedCertificate(msgspec.Struct, frozen=True, kw_only=True):
       host's permission covers the request.
     - `refusal`: why nobody can get the request fulfilled, with the fix.
     - `needs_route`: true if the built-in HTTP-01 responder would validate the names.
+    - `may_switch_to_http`: true if the permission covers an added name despite `confirmation_reason`, once all names
+      reach the host. The certificate then uses the built-in HTTP-01 responder instead of DNS-01.
     - `existing_key`: the ID of a certificate with these names that a confirmation would give to the host.
     - `sibling_key`: the ID of a certificate with these names whose key stays with the token of `sibling_host`. The
       host gets its own certificate, with the same settings.
@@ -149,6 +151,7 @@ class ExaminedCertificate(msgspec.Struct, frozen=True, kw_only=True):
     confirmation_reason: str = ""
     refusal: str = ""
     needs_route: bool = False
+    may_switch_to_http: bool = False
     existing_key: str = ""
     sibling_key: str = ""
     sibling_host: str = ""

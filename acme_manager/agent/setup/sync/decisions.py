@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
 import attrs
+from msgspec.structs import replace
 
 from acme_manager.agent.setup.sync.model import SyncAction, SyncNotice, SyncOptions, SyncTask
 from acme_manager.common.net.http01 import ACME_CHALLENGE_PATH
@@ -138,6 +139,29 @@ class TaskReview:
         """Whether the task would drop a name, unless something else uses the certificate."""
         task = self.task
         return self._options.may_drop and bool(task.dropped_names or self._checks.list_departed(task.kept_names))
+
+    def may_switch_to_http(self, examined: ExaminedCertificate) -> bool:
+        """Return True if the host tries to prove the names of a certificate with DNS-01, instead of asking a person."""
+        awaits_person = self._options.always_proposes or self._is_proposed
+        return examined.may_switch_to_http and not (awaits_person or self._has_unprovable_kept_name())
+
+    def switch_to_http(self, examined: ExaminedCertificate) -> ExaminedCertificate:
+        """Remember why DNS-01 needs a person, and return the examination for HTTP-01."""
+        note = "If all names reach this host, the certificate uses HTTP-01 instead of DNS-01 from now on."
+        self.task = attrs.evolve(
+            self.task, dns_confirmation_reason=examined.confirmation_reason, notes=[*self.task.notes, note]
+        )
+        return replace(examined, confirmation_reason="", needs_route=True)
+
+    def keep_dns_if_unprovable(self) -> None:
+        """Give up a switch to HTTP-01 if a name of the certificate does not reach this host through its new route."""
+        reason = self.task.dns_confirmation_reason
+        if reason and self._has_unprovable_kept_name():
+            self.task = attrs.evolve(self.task, confirmation_reason=reason, needs_route=False, unrouted_names=())
+
+    def _has_unprovable_kept_name(self) -> bool:
+        statuses = (NameStatus.MISSING, NameStatus.ELSEWHERE, NameStatus.SHARED, NameStatus.UNREACHABLE)
+        return bool(self._checks.select_unready(self.task.kept_names, *statuses))
 
     def apply_examination(self, examined: ExaminedCertificate) -> None:
         """Decide an order or an update, and who has to confirm it."""

@@ -60,6 +60,7 @@ class SyncTask:
     expects_deletion: bool = False  # of an unused certificate, on the server
     needs_route: bool = False  # the built-in HTTP-01 responder validates the names
     confirmation_reason: str = ""  # why a person has to confirm the order or the update
+    dns_confirmation_reason: str = ""  # of an update that switches to HTTP-01: why DNS-01 would need a person
     reuses_certificate: bool = False  # the confirmation gives the host an existing certificate with its key
     taken_over_id: str = ""  # of the certificate that the confirmation reissues for a key of this host
     has_sibling: bool = False  # another host has a certificate with the same names

@@ -291,9 +291,20 @@ def _apply_examination(
     if review.may_drop_names:
         other_holders = (*examined.other_holders, *_list_other_local_users(facts, review.task.identity))
         examined = replace(examined, other_holders=other_holders)
+    if review.may_switch_to_http(examined) and _can_route(facts, review.task.names, options):
+        examined = review.switch_to_http(examined)
     review.apply_examination(examined)
     if options.keeps_site_files:
         _require_route_in_site_files(facts, review)
+
+
+def _can_route(facts: HostFacts, names: Sequence[str], options: SyncOptions) -> bool:
+    """Return True if each name has a site on port 80 that has the challenge route, or may get it."""
+    server = facts.web_servers.on_port_80
+    if server is None:
+        return False
+    change = facts.web_servers.predict_route_change(server, (), add=names)
+    return not (change.left_out or (options.keeps_site_files and edits_site_files(change)))
 
 
 def _examine(

@@ -148,9 +148,10 @@ class SyncSession(RequestSession):
         verified_keys = []
         for key in keys:
             review = TaskReview(self.tasks[key], checks, options)
+            review.keep_dns_if_unprovable()
             review.remove_absent_names()
             self.notices += review.notices
-            reason = review.explain_unverified_names()
+            reason = review.task.confirmation_reason or review.explain_unverified_names()
             if review.task.needs_order and not reason:
                 self.tasks[key] = review.task
                 verified_keys.append(key)

@@ -156,12 +156,18 @@ async def _examine_change(
     requested = with_further_names(current, proposed.names)
     is_unchanged = set(list_certificate_names(current)) == set(proposed.names)
     reason = await rules.explain_uncovered_change(host, current, proposed.names, coverages)
-    reason = reason or _predict_denial(host, requested)
+    denial = _predict_denial(host, requested)
+    may_switch_to_http = False
+    if reason and not denial and requested.identifiers != current.identifiers:
+        obstacle = await rules.explain_uncovered_change(host, current, proposed.names, coverages, switches_to_http=True)
+        may_switch_to_http = not obstacle
+    reason = reason or denial
     situation = current_services().orders.omitted_names.build_situation(current)
     examined = ExaminedCertificate(
         confirmation_reason=reason,
         refusal=_predict_refusal(requested),
         needs_route=_uses_route(requested),
+        may_switch_to_http=may_switch_to_http,
         missing_names=tuple(sorted(situation.missing_names)),
         departed_names=tuple(sorted(situation.departed_names)),
         other_holders=tuple(await rules.list_other_holders(host, current, proposed.names)),

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import timedelta
+from functools import partial
 from http import HTTPStatus
 
 import attrs
@@ -66,12 +67,16 @@ class NameChanges:
         current = self._get_certificate(migration, selection)
         if not _has_names(current, selection.names):  # or else a former leader or a person has made the change
             params = migration.build_update(selection, current)
-            await self._change(migration, current, changed.names, params, selection.names)
+            uses_dns = bool(params.dns_challenge)
+            await self._change(migration, current, changed.names, params, selection.names, uses_dns=uses_dns)
             selection = replace(selection, has_changed_names=True)
         return replace(selection, order=OrderState.ISSUED, issued_uid=changed.uid)
 
     async def undo(self, migration: Migration, selection: Selection) -> None:
-        """Give a certificate its previous names back. Raises AcmeManagerError."""
+        """Give a certificate its previous names and challenge back. Raises AcmeManagerError.
+
+        The undo of a switch to HTTP-01 needs no grant: the host gets only what it had, and removes its route.
+        """
         changed = migration.get_changed(selection.changed_uid)
         current = self._get_certificate(migration, selection)
         names_to_verify = []
@@ -85,6 +90,7 @@ class NameChanges:
                 selection.names,
                 params,
                 names_to_verify,
+                uses_dns=bool(params.dns_challenge and selection.dns_challenge),
                 original_name=CertificateId.from_key(changed.key).name,
             )
 
@@ -99,30 +105,37 @@ class NameChanges:
         params: CertificateParams,
         names_to_verify: Sequence[str],
         *,
+        uses_dns: bool,
         original_name: str = "",
     ) -> None:
         if not _has_names(current, expected_names):
             raise Conflict(f"{shorten_id(current.key)} has got other names in the meantime: {migration.restart_advice}")
         dispensable_names = self.omitted_names.list_dispensable_names(current, _list_names(params))
         names_to_verify = [name for name in names_to_verify if name not in dispensable_names]
-        caller = await self._authorize(migration, current, params, names_to_verify)
+        authorize = partial(self._authorize, migration, current, params, names_to_verify, uses_dns=uses_dns)
+        caller = await authorize()
         with suppress(ApprovalRequired):  # the edit requests the approval
             self.authorization.authorize_certificate(caller, with_further_names(current, _list_names(params)))
             ordered = attrs.evolve(params, move_to=current.moved_to)
             await require_no_dns_fault(self.preflight, caller, ordered, dispensable_names)
-        caller = await self._authorize(migration, current, params, names_to_verify)  # the DNS checks take a while
+        caller = await authorize()  # the DNS checks take a while
         name = self._choose_name(migration, caller, current, params.domain, original_name)
         await self._order(migration, caller, current, attrs.evolve(params, name=name))
 
     async def _authorize(
-        self, migration: Migration, current: Certificate, params: CertificateParams, names_to_verify: Sequence[str]
+        self,
+        migration: Migration,
+        current: Certificate,
+        params: CertificateParams,
+        names_to_verify: Sequence[str],
+        *,
+        uses_dns: bool,
     ) -> Token:
         """Return the rights with which the change is made. Raises AccessDenied, Conflict."""
         host = self.rights.get_host(migration)
         names = _list_names(params)
         await self.rules.require_droppable(host, current, names)
         if migration.uses_permission:
-            uses_dns = bool(params.dns_challenge)
             await self.rules.require_covered_change(host, current, names, names_to_verify, uses_dns=uses_dns)
         caller = self.rights.get_caller(migration)
         if not Scope.UPDATE.is_granted_by(caller.scope):

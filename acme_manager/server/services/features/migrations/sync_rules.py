@@ -123,15 +123,19 @@ class SyncRules:
         certificate: Certificate,
         names: Sequence[str],
         coverages: Mapping[str, Coverage] = MappingProxyType({}),
+        *,
+        switches_to_http: bool = False,
     ) -> str:
         """Return why the host's permission can't give a certificate these names, or (none) delete it; else empty.
 
-        `coverages` has the result of `decide_grants` for the names.
+        `coverages` has the result of `decide_grants` for the names. A certificate with DNS-01 needs a grant for each
+        name, unless the change `switches_to_http`.
         """
         permission = host.token.sync_permission
         all_names = tuple(dict.fromkeys((*list_certificate_names(certificate), *names)))
         coverages = {name: coverages.get(name) or decide_dropped_name(permission, name) for name in all_names}
-        reason = self.explain_uncovered_names(host, all_names, coverages, uses_dns=bool(certificate.dns_challenge))
+        uses_dns = bool(certificate.dns_challenge) and not switches_to_http
+        reason = self.explain_uncovered_names(host, all_names, coverages, uses_dns=uses_dns)
         if reason:
             return reason
         assert permission is not None
@@ -182,7 +186,7 @@ class SyncRules:
     ) -> None:
         """Raise AccessDenied unless the host's permission covers giving a certificate these names."""
         coverages = await self.decide_grants(host, names, list_certificate_names(certificate))
-        reason = await self.explain_uncovered_change(host, certificate, names, coverages)
+        reason = await self.explain_uncovered_change(host, certificate, names, coverages, switches_to_http=not uses_dns)
         reason = reason or self.explain_uncovered_names(host, names, coverages, uses_dns=uses_dns)
         if reason:
             raise AccessDenied(f"a person has to confirm the change, because {reason}")
