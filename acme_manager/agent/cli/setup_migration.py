@@ -27,7 +27,7 @@ from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.inventory.renewals import advise_stopping
 from acme_manager.agent.setup.journal.requests import HostRequest
-from acme_manager.agent.setup.left_out import list_left_out_names
+from acme_manager.agent.setup.left_out import list_left_out_names, list_names_awaiting_automatic_sync
 from acme_manager.agent.setup.migration.proposal import describe_overridden_reasons, describe_proposal
 from acme_manager.agent.setup.migration.results import CertificateOutcome, list_outcomes, report_outcomes
 from acme_manager.agent.setup.migration.session import MigrationSession
@@ -36,8 +36,10 @@ from acme_manager.agent.setup.obtain.runner import obtain_and_deploy
 from acme_manager.agent.setup.renewal_check import describe_renewal_failures, fetch_renewal_failures
 from acme_manager.agent.setup.server_address import plan_server_address_change
 from acme_manager.agent.setup.sites.switching import describe_displaced_files
+from acme_manager.agent.site_changes.exclusions import EXCLUSION_COMMENT
 from acme_manager.common.cli.prompts import SettingPrompter
 from acme_manager.common.errors import AcmeManagerError, Conflict
+from acme_manager.domain.hosts.automatic_sync import AUTOMATIC_SYNC_COMMAND
 from acme_manager.domain.hosts.migration import MigrationState, MigrationStatus, SwitchOutcome
 from acme_manager.domain.hosts.sites import SYNC_COMMAND
 from acme_manager.domain.text.name_lists import format_truncated_name_list
@@ -201,6 +203,12 @@ def _offer_automatic_sync(session: MigrationSession, prompter: SettingPrompter, 
         return
     candidates = session.request.candidates.values()
     has_web_server = not candidates or any(candidate.web_servers for candidate in candidates)
+    plain_names = sorted(list_names_awaiting_automatic_sync(HostFacts(places)))
+    if plain_names:
+        print(
+            f"\nThese names still have no HTTPS: {format_truncated_name_list(plain_names)}. Automatic sync gives them "
+            f"certificates too, if they point to this host. To exclude a site, add the comment `{EXCLUSION_COMMENT}`."
+        )
     if has_web_server and prompter.is_interactive and not (is_wanted or flags.yes or places.has_automatic_sync):
         print()
         is_wanted = confirm(prompter, _AUTOMATIC_SYNC_QUESTION, assume_yes=False)
@@ -216,6 +224,8 @@ def _offer_automatic_sync(session: MigrationSession, prompter: SettingPrompter, 
             )
     else:
         print(f"After you add or remove a site or a name, run `{SYNC_COMMAND}`.")
+        if plain_names:
+            print(f"To turn automatic sync on, run `{AUTOMATIC_SYNC_COMMAND}`.")
 
 
 def _test_renewals(host: HostEnroller, outcomes: Sequence[CertificateOutcome]) -> Sequence[CertificateOutcome]:

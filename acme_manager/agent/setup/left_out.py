@@ -12,22 +12,30 @@ from acme_manager.agent.setup.journal.store import Journal
 from acme_manager.common.errors import AcmeManagerError
 
 
-def list_left_out_names(facts: HostFacts) -> Collection[str]:
+def list_left_out_names(facts: HostFacts, *, is_automatic: bool = False) -> Collection[str]:
     """Return the names that were proposed but not confirmed, and those whose certificate `service remove` has removed.
 
     The most recent decision about a name counts. The undo of one site is such a decision, and so is any undo while
-    automatic sync is on.
+    automatic sync is on. A migration's default is no decision: the plain HTTP sites that it has not selected are left
+    out only until automatic sync is on. `is_automatic` assumes that it is, as for a dry run.
     """
+    follows_sites = is_automatic or facts.places.has_automatic_sync
     names = set[str]()
     for request in reversed(list(facts.host_requests.values())):
         if request.selections or request.is_declined:
-            names.update(name for candidate in request.candidates.values() for name in candidate.names)
+            proposed_names = {name for candidate in request.candidates.values() for name in candidate.names}
+            names.update(proposed_names.difference(request.undecided_names if follows_sites else ()))
             names.difference_update(name for selection in request.selections.values() for name in selection.names)
     removed_identities = {record.metadata.removed_identity for record in facts.changes} - {""}
     for binding in list_bindings(facts.changes):
         if binding.identity in removed_identities:
             names.update(binding.names)
     return names | Journal(facts.places).read_undone_names()
+
+
+def list_names_awaiting_automatic_sync(facts: HostFacts) -> Collection[str]:
+    """Return the names that are left out only because automatic sync is off."""
+    return set(list_left_out_names(facts)).difference(list_left_out_names(facts, is_automatic=True))
 
 
 @contextmanager

@@ -235,6 +235,7 @@ class MigrationStatus(msgspec.Struct, frozen=True, kw_only=True):
     - `given_names`: the names of each certificate that was confirmed in advance.
     - `confirmation_url`: the page on which a person confirms the proposal.
     - `certificates`: the selected certificates; empty before the confirmation.
+    - `dropped_names`: the names that the confirming person has left out by name, also of unselected certificates.
     - `warnings`: why names that were given in advance get no certificate.
     - `unselected_reasons`: by key, why certificates of the proposal or draft are not selected by default.
     - `key_types`: by key, the type of key that the host has to generate, if an existing certificate decides that.
@@ -253,6 +254,7 @@ class MigrationStatus(msgspec.Struct, frozen=True, kw_only=True):
     given_names: tuple[tuple[str, ...], ...] = ()
     confirmation_url: str = ""
     certificates: tuple[SelectedCertificate, ...] = ()
+    dropped_names: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
     unselected_reasons: dict[str, str] = {}
     key_types: dict[str, str] = {}

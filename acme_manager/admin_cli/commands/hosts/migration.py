@@ -261,12 +261,23 @@ def _ask_for_decision(session: Session, migration: JsonObject, choices: _Choices
         yes=yes,
         objects=[", ".join(name for name in certificate["names"] if name not in dropped) for certificate in selected],
     )
+    dropped |= _list_skipped_plain_names(certificates, choices.skip, selected)
     body: JsonObject = {"keys": [certificate["key"] for certificate in selected], "drop_names": sorted(dropped)}
     if choices.issuer:
         body["issuer"] = choices.issuer
     if choices.always_allow:
         body["always_allow"] = True
     return body
+
+
+def _list_skipped_plain_names(
+    certificates: Sequence[JsonObject], skip: Sequence[str], selected: Sequence[JsonObject]
+) -> set[str]:
+    """Return the names of the skipped plain HTTP sites. Automatic sync leaves such a site alone if they are dropped."""
+    keys = _find_keys(certificates, skip)
+    skipped = (entry for entry in certificates if entry["key"] in keys and entry.get("is_plain_site"))
+    selected_names = {name for certificate in selected for name in certificate["names"]}
+    return {name for certificate in skipped for name in certificate["names"]} - selected_names
 
 
 def _ask_about_exceptions(certificates: Sequence[JsonObject]) -> tuple[set[str], set[str]]:

@@ -115,7 +115,7 @@ class AutomaticRun:
 
     def _compare_sites(self) -> SiteComparison:
         facts = HostFacts(self._host.places)
-        return compare_host_sites(facts, left_out_names=list_left_out_names(facts))
+        return compare_host_sites(facts, left_out_names=list_left_out_names(facts, is_automatic=True))
 
     def _plan(self) -> HostSync:
         """Return the plan without the held names. Only a plan shows which sites have lost their route."""

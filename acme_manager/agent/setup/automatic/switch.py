@@ -14,12 +14,15 @@ from acme_manager.agent.automatic_sync.settings import AUTOMATIC_SYNC_UNIT, Auto
 from acme_manager.agent.automatic_sync.state import AutomaticSyncState, get_state_path, load_state, save_state
 from acme_manager.agent.host.identity import get_reported_host_name
 from acme_manager.agent.setup.enrollment.enroller import HostEnroller
+from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.installation.agent_service import (
     locate_agent_program,
     read_unit_properties,
     start_agent_service,
 )
+from acme_manager.agent.setup.left_out import list_left_out_names
+from acme_manager.agent.setup.site_observation import record_site_history
 from acme_manager.common.errors import AcmeManagerError, Conflict
 from acme_manager.common.util.files import write_text_atomically
 from acme_manager.domain.hosts.sync import SyncExamination, SyncExaminationParams
@@ -44,6 +47,7 @@ def turn_on(places: AgentInstallation, settings: AutomaticSyncSettings) -> bool:
     is_new = not path.exists() or path.read_bytes() != text.encode()
     if is_new:
         write_text_atomically(path, text)
+        _record_left_out_names(places)
     start_agent_service(places, restart=False)
     return is_new
 
@@ -56,7 +60,14 @@ def turn_off(places: AgentInstallation, folder: Path) -> bool:
     _get_cron_file(places).unlink(missing_ok=True)
     get_state_path(folder).unlink(missing_ok=True)
     forget_reloads(folder)
+    _record_left_out_names(places)
     return True
+
+
+def _record_left_out_names(places: AgentInstallation) -> None:
+    """Tell the agent's reports which sites are left out, which depends on whether automatic sync is on."""
+    facts = HostFacts(places)
+    record_site_history(facts, list_left_out_names(facts))
 
 
 def describe_automatic_sync(host: HostEnroller) -> Iterator[str]:

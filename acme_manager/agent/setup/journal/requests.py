@@ -51,6 +51,7 @@ class HostRequest(msgspec.Struct, kw_only=True):
     candidates: dict[str, Candidate] = {}
     selections: dict[str, SelectedCertificate] = {}  # also for an undo that can't reach the server
     results: dict[str, SwitchResult] = {}
+    undecided_names: tuple[str, ...] = ()  # of the plain HTTP sites that only a migration's default has left out
     is_sync: bool = False  # `sync` has made the request, and only `sync` continues it
     is_automatic: bool = False  # automatic sync has made the request
     turns_on_automatic_sync: bool = False  # after a migration, also in `setup --retry`
@@ -90,6 +91,8 @@ class HostRequest(msgspec.Struct, kw_only=True):
         """Take over the selection and the state of the orders. A name that has needed a route keeps that need."""
         self.owner = status.owner
         self.issuer = status.issuer
+        dropped_names = set(status.dropped_names)
+        self.undecided_names = tuple(name for name in self.undecided_names if name not in dropped_names)
         for selection in status.certificates:
             earlier = self.selections.get(selection.key, selection)
             route_names = tuple(dict.fromkeys([*earlier.route_names, *selection.route_names]))

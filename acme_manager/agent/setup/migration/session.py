@@ -19,7 +19,7 @@ from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.installation.agent_service import start_agent_service
 from acme_manager.agent.setup.installation.config_editor import ConfigEditor
 from acme_manager.agent.setup.inventory.host import take_inventory
-from acme_manager.agent.setup.inventory.model import Candidate
+from acme_manager.agent.setup.inventory.model import Candidate, SkipReason
 from acme_manager.agent.setup.journal.changes import ChangeMetadata, CommandKind
 from acme_manager.agent.setup.journal.requests import HostRequest
 from acme_manager.agent.setup.journal.store import Journal
@@ -100,6 +100,7 @@ class MigrationSession(RequestSession):
         status = self.client.preview(enrollment_token, proposal)
         for key, key_type in status.key_types.items():  # the proposal announces a key of the type that is ordered
             request.candidates[key] = replace(request.candidates[key], key_type=key_type)
+        request.undecided_names = self._list_unselected_plain_names(status)
         certificates = (
             attrs.evolve(certificate, key_type=request.candidates[certificate.key].key_type)
             for certificate in proposal.certificates
@@ -174,7 +175,9 @@ class MigrationSession(RequestSession):
         self.request.update(status)
         facts = HostFacts(places, self.host.tls)
         desired = DesiredState(
-            command=ChangeMetadata(kind=CommandKind.MIGRATION, name=_SUBJECT_WITHOUT_CERTIFICATE, request_id=self.request.id),
+            command=ChangeMetadata(
+                kind=CommandKind.MIGRATION, name=_SUBJECT_WITHOUT_CERTIFICATE, request_id=self.request.id
+            ),
             agent_files={places.config: ConfigEditor.load(places).text},
         )
         plan = plan_host(facts, desired)
@@ -194,6 +197,14 @@ class MigrationSession(RequestSession):
         if not status.given_names:
             return [key for key, _ in candidates if key not in status.unselected_reasons]
         return [key for key, candidate in candidates if any(map(set(candidate.names).issuperset, status.given_names))]
+
+    def _list_unselected_plain_names(self, status: MigrationStatus) -> tuple[str, ...]:
+        """Return the names of the plain HTTP sites that get no certificate unless a person selects them."""
+        expected_keys = self._list_expected_keys(status)
+        unselected = (candidate for key, candidate in self.request.candidates.items() if key not in expected_keys)
+        return tuple(
+            name for candidate in unselected if candidate.reason is SkipReason.NO_TLS for name in candidate.names
+        )
 
     def _expect_enrollment(self, selection: SelectedCertificate) -> HostEnrollment:
         request = self.request

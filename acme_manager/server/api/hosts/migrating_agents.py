@@ -83,7 +83,7 @@ async def propose_host_certificates() -> Response:
     if params.proposal is None:
         current_request().skip_audit_as_unchanged()
         examined = await examine_draft(migration, params.draft)
-        status = replace(build_migration_status(examined), certificates=(), warnings=())
+        status = replace(build_migration_status(examined), certificates=(), dropped_names=(), warnings=())
         return json_response(replace(status, held_uids=await _list_held_uids(migration, params, token)))
     validate_host_name(params.host)
     validate_machine_id(params.machine_id)
@@ -245,6 +245,7 @@ def build_migration_status(migration: Migration) -> MigrationStatus:
         given_names=migration.given_names,
         confirmation_url=f"{get_shareable_server_url()}/ui/host-migration?id={migration.id}",
         certificates=tuple(_convert_selection(migration, selection) for selection in migration.selections),
+        dropped_names=migration.dropped_names,
         warnings=migration.warnings,
         unselected_reasons=find_unselected_reasons(migration),
         key_types={key: key_type for key, key_type in key_types.items() if key_type},

@@ -38,7 +38,8 @@ routes = Blueprint("migrations", __name__, url_prefix="/api/v1/migrations")
 class MigrationConfirmationParams:
     """The `keys` of the certificates to migrate, and the names to leave out, such as those missing from DNS.
 
-    `keys` is empty for a host without sites, which only gets its token.
+    `keys` is empty for a host without sites, which only gets its token. Automatic sync gives HTTPS to a plain HTTP
+    site that is not selected by default, unless `drop_names` has the site's names.
     `issuer` replaces the issuer of the new certificates that a host has proposed with `sync`. `always_allow` also
     grants the confirmed names to the host, which then needs no proof and no confirmation for them.
     """

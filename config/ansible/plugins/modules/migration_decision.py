@@ -72,10 +72,12 @@ def main() -> None:
     site_names = module.params["site_names"]
     require_no_endangered_site(module, list_unselected(migration["certificates"], site_names))
     selected = [certificate for certificate in migration["certificates"] if certificate["selected"]]
-    options = [f"--skip={certificate['names'][0]}" for certificate in selected if is_left_out(certificate, site_names)]
-    if len(options) == len(selected):
+    if all(is_left_out(certificate, site_names) for certificate in selected):
         run_cli(module, "host", "decline", migration_id)
         module.exit_json(changed=True, confirmed=False)
+    # Automatic sync would give an unselected plain site its certificate, unless that site is skipped too.
+    skippable = [entry for entry in migration["certificates"] if entry["selected"] or entry["is_plain_site"]]
+    options = [f"--skip={certificate['names'][0]}" for certificate in skippable if is_left_out(certificate, site_names)]
     run_cli(module, "host", "confirm", migration_id, "--yes", "--no-wait", "--drop-missing", *options)
     module.exit_json(changed=True, confirmed=True)
 

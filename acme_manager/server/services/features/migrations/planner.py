@@ -339,7 +339,9 @@ class MigrationPlanner:
                 )
             # The person has seen the existing keys only for the proposed names.
             migration = self._add_selection(migration, proposed, names, may_reuse=names == proposed.names)
-        return migration
+        if self.deps.ring.get_data_format() < formats.RELEASE_0_7:
+            return migration
+        return replace(migration, dropped_names=tuple(sorted(set(dropped_names))))
 
     async def require_missing_names_dropped(self, migration: Migration) -> None:
         """Raise InvalidRequest if a name that could be dropped would fail an order. A confirmation is final."""

@@ -180,6 +180,7 @@ class Migration(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     confirmer_fields: dict[str, str] = {}
     is_declined: bool = False
     selections: tuple[Selection, ...] = ()
+    dropped_names: tuple[str, ...] = ()  # that the confirming person has left out by name
     warnings: tuple[str, ...] = ()
     token_id: str = ""  # of the host; the token's revocation ends the migration
     sync_permission: SyncPermission | None = None  # which the install command grants together with the token
