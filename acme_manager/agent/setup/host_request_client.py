@@ -141,9 +141,16 @@ class HostRequestClient:
         """Return the status once a person has decided, or after DECISION_TIMEOUT_SECONDS."""
         return trio.run(self._poll, self.request.id, _is_decided, DECISION_TIMEOUT_SECONDS)
 
-    def order(self, keys: Sequence[str]) -> MigrationStatus:
+    def order(self, keys: Sequence[str], *, probes_names: bool) -> MigrationStatus:
         """Order certificates of one part. Return its status once all have ended, or after ORDER_TIMEOUT_SECONDS."""
-        return trio.run(self._order, self.request.get_part_id(keys[0]), tuple(keys), self.keys.build_csrs(keys))
+        params = MigrationOrderParams(
+            id=self.request.get_part_id(keys[0]),
+            secret=self.request.secret,
+            keys=tuple(keys),
+            csrs=self.keys.build_csrs(keys),
+            probes_names=probes_names,
+        )
+        return trio.run(self._order, params)
 
     def wait_for_orders(self, keys: Iterable[str]) -> MigrationStatus:
         """Return the status once the parts with these keys have no running order, or after ORDER_TIMEOUT_SECONDS."""
@@ -200,15 +207,15 @@ class HostRequestClient:
         )
         return trio.run(self._send, "/results", params)
 
-    async def _order(self, part_id: str, keys: tuple[str, ...], csrs: dict[str, str]) -> MigrationStatus:
+    async def _order(self, params: MigrationOrderParams) -> MigrationStatus:
         deadline = trio.current_time() + ORDER_TIMEOUT_SECONDS
         while True:
-            params = MigrationOrderParams(id=part_id, secret=self.request.secret, keys=keys, csrs=csrs)
             await self._send_with_retries("/orders", params)
-            status = await self._poll(part_id, _have_orders_ended, deadline - trio.current_time())
-            keys = tuple(_list_keys(status, OrderState.NOT_ORDERED).intersection(keys))  # lost in a server's restart
-            if not keys or trio.current_time() >= deadline:
+            status = await self._poll(params.id, _have_orders_ended, deadline - trio.current_time())
+            lost_keys = _list_keys(status, OrderState.NOT_ORDERED).intersection(params.keys)  # in a server's restart
+            if not lost_keys or trio.current_time() >= deadline:
                 return status
+            params = attrs.evolve(params, keys=tuple(lost_keys))
             await trio.sleep(_MIN_POLL_INTERVAL_SECONDS)
 
     async def _poll(

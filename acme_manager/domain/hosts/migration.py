@@ -169,11 +169,13 @@ class MigrationStatusParams(MigrationCredentials):
 class MigrationOrderParams(MigrationCredentials):
     """The `id` and `secret` of a migration, and the `keys` of the selected certificates to order.
 
-    `csrs` has the answer to each certificate's `csr_request`, as PEM in base64, by key.
+    `csrs` has the answer to each certificate's `csr_request`, as PEM in base64, by key. With `probes_names`, a
+    confirmed order with HTTP-01 fails before it reaches the CA if the server finds that a name points elsewhere.
     """
 
     keys: tuple[str, ...] = ()
     csrs: dict[str, str] = attrs.field(factory=dict)
+    probes_names: bool = False
 
 
 @attrs.frozen(kw_only=True)

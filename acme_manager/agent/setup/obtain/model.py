@@ -70,6 +70,7 @@ class RequestSession:
         self.client = client
         self.host = client.host
         self.request = client.request
+        self.probes_names = False  # the server checks where the confirmed names point, before it orders
 
     def prepare_orders(self, wanted: Sequence[WantedCertificate]) -> Sequence[WantedCertificate]:
         """Return what is still wanted once the names have their routes. The server knows each order afterwards."""

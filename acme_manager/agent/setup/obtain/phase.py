@@ -149,7 +149,7 @@ class _Phase:
         if not attempts:
             return
         keys = [attempt.wanted.key for attempt in attempts]
-        self._request.update(self._session.client.order(keys))
+        self._request.update(self._session.client.order(keys, probes_names=self._session.probes_names))
         self._session.client.keys.settle_first_keys(keys)
         self._session.save()
         for attempt in attempts:

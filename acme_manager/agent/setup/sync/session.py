@@ -63,6 +63,8 @@ class SyncSession(RequestSession):
         super().__init__(HostRequestClient(host, request))
         request.may_use_port_80 = plan.uses_port_80
         request.is_automatic = options.is_automatic
+        # A confirmation may be days old. With --propose, a person has overruled what the server sees.
+        self.probes_names = options.is_automatic and not request.requested_names
         self.tasks = dict(tasks)
         self.notices = list[SyncNotice]()
         self.deferred_tasks = list[SyncTask]()  # that turn out to need a person's confirmation

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Sequence
 
 import attrs
 import msgspec
@@ -18,6 +18,7 @@ from acme_manager.domain.hosts.automatic_sync import AUTOMATIC_SYNC_SETUP_FLAG
 from acme_manager.domain.hosts.machine_id import is_same_machine
 from acme_manager.domain.hosts.migration import (
     HostProposal,
+    MigrationOrderParams,
     MigrationResultParams,
     MigrationState,
     SwitchOutcome,
@@ -285,14 +286,15 @@ async def _complete_confirmation(migration: Migration, confirmer: InstallCommand
     return await _choose_challenges(migration, migration.selections)
 
 
-async def start_orders(migration_id: str, keys: Collection[str], csrs: Mapping[str, str]) -> Migration:
+async def start_orders(params: MigrationOrderParams) -> Migration:
     """As the leader, start a host's orders. A failed order can use DNS credentials that were added since."""
     migrations = current_services().features.migrations
-    async with migrations.store.lock(migration_id) as stored:
-        failed = [selection for selection in stored.selections if selection.key in keys and selection.error]
+    async with migrations.store.lock(params.id) as stored:
+        failed = [selection for selection in stored.selections if selection.key in params.keys and selection.error]
         if failed and not stored.uses_permission:
             await migrations.store.save(await _choose_challenges(stored, failed))
-    return await migrations.orders.start(migration_id, keys, csrs)
+    probes_names = params.probes_names and not stored.uses_permission  # a permission has its own verification
+    return await migrations.orders.start(params.id, params.keys, params.csrs, probes_names=probes_names)
 
 
 async def _choose_challenges(migration: Migration, selections: Sequence[Selection]) -> Migration:

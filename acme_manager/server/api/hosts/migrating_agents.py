@@ -143,7 +143,7 @@ async def order_host_certificates() -> Response:
     params = await read_json_body(MigrationOrderParams)
     migration = await _authenticate_host(params)
     current_request().audit_detail = ", ".join(migration.get_selection(key).names[0] for key in params.keys)
-    return json_response(build_migration_status(await start_orders(params.id, params.keys, params.csrs)))
+    return json_response(build_migration_status(await start_orders(params)))
 
 
 @routes.post("/token")

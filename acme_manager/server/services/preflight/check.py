@@ -30,6 +30,7 @@ from acme_manager.domain.certificates.certificate import (
 )
 from acme_manager.domain.certificates.names import Identifier, IdentifierType
 from acme_manager.domain.limits.sizes import validate_field_sizes
+from acme_manager.domain.orders.validation_advice import CLOSED_PORT_FAULTS
 from acme_manager.domain.request_bodies import PreflightResult, merge_results_by_name
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.server.dns.challenge import DNS_01_TYPE, DNS_PERSIST_01_TYPE, build_txt_record_name
@@ -193,6 +194,22 @@ class PreflightChecker:
             blockers=[result for result in results if result.ok is False],
             risks=[result for result in results if result.check == DNS_01_TYPE and result.ok is None and result.remedy],
         )
+
+    async def find_names_elsewhere(self, caller: Token, params: CertificateParams) -> list[PreflightResult]:
+        """Return the findings for the names of an authorized request whose HTTP-01 challenges go astray.
+
+        The CA takes another network path, so a closed port counts only if another name reaches this server.
+        """
+        request = PreflightRequest.from_params(caller, params).at_ordering_issuer()
+        if not self.deps.issuers.uses_builtin_http01(request.certificate):
+            return []
+        results = await self._run_order_checks(request, {"challenge"}, probe=self.probe_http01)
+        has_network_path = any(result.reached_addresses for result in results)
+        return [
+            result
+            for result in results
+            if result.names and (result.ok is False or (has_network_path and result.runbook_key in CLOSED_PORT_FAULTS))
+        ]
 
     async def prefers_dns_challenge(self, caller: Token, params: CertificateParams) -> bool:
         """Return True if DNS credentials can validate an authorized request whose HTTP challenge is unreachable."""

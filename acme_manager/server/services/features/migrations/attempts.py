@@ -10,6 +10,7 @@ from acme_manager.common.util.concurrency import raise_on_timeout
 from acme_manager.domain.access.token import Token
 from acme_manager.domain.certificates.certificate import CertificateId, CertificateParams
 from acme_manager.domain.health.condition import MAX_ATTEMPT_DURATION
+from acme_manager.domain.hosts.sites import SYNC_COMMAND
 from acme_manager.server.services.certificates.deletion import DeletionService
 from acme_manager.server.services.preflight.check import PreflightChecker
 from acme_manager.server.services.runtime.jobs import JobRunner
@@ -26,6 +27,19 @@ async def require_no_dns_fault(
     for blocker in faults.blockers:
         if not (blocker.names and set(blocker.names) <= dispensable_names):
             raise InvalidRequest(f"{blocker.detail}. Fix: {blocker.remedy}" if blocker.remedy else blocker.detail)
+
+
+async def require_names_present(
+    preflight: PreflightChecker, caller: Token, params: CertificateParams, dispensable_names: Set[str] = frozenset()
+) -> None:
+    """Raise InvalidRequest with the names of an authorized request that reach no challenge route, if there are any."""
+    findings = await preflight.find_names_elsewhere(caller, params)
+    details = [finding.detail for finding in findings if not dispensable_names.issuperset(finding.names)]
+    if details:
+        raise InvalidRequest(
+            f"nothing was ordered, because a name does not point to this host: {'; '.join(details)}. Correct the DNS "
+            f"records, or remove the name from its site. If the CA can validate the name anyway, run '{SYNC_COMMAND}'"
+        )
 
 
 async def finish_or_dismiss(jobs: JobRunner, deletion: DeletionService, certificate_id: CertificateId) -> None:

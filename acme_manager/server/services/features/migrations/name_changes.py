@@ -28,7 +28,11 @@ from acme_manager.server.services.access.issuance_policy import CertificateAutho
 from acme_manager.server.services.audit.log import AuditLog
 from acme_manager.server.services.certificates.actions import CertificateService, certificate_id_from_params
 from acme_manager.server.services.certificates.deletion import DeletionService
-from acme_manager.server.services.features.migrations.attempts import finish_or_dismiss, require_no_dns_fault
+from acme_manager.server.services.features.migrations.attempts import (
+    finish_or_dismiss,
+    require_names_present,
+    require_no_dns_fault,
+)
 from acme_manager.server.services.features.migrations.planner import MigrationPlanner
 from acme_manager.server.services.features.migrations.record import (
     Migration,
@@ -61,14 +65,16 @@ class NameChanges:
     audit: AuditLog
     omitted_names: OmittedNames
 
-    async def apply(self, migration: Migration, selection: Selection) -> Selection:
+    async def apply(self, migration: Migration, selection: Selection, *, probes_names: bool) -> Selection:
         """Give a certificate the selection's names, and return the issued selection. Raises AcmeManagerError."""
         changed = migration.get_changed(selection.changed_uid)
         current = self._get_certificate(migration, selection)
         if not _has_names(current, selection.names):  # or else a former leader or a person has made the change
             params = migration.build_update(selection, current)
             uses_dns = bool(params.dns_challenge)
-            await self._change(migration, current, changed.names, params, selection.names, uses_dns=uses_dns)
+            await self._change(
+                migration, current, changed.names, params, selection.names, uses_dns=uses_dns, probes_names=probes_names
+            )
             selection = replace(selection, has_changed_names=True)
         return replace(selection, order=OrderState.ISSUED, issued_uid=changed.uid)
 
@@ -106,6 +112,7 @@ class NameChanges:
         names_to_verify: Sequence[str],
         *,
         uses_dns: bool,
+        probes_names: bool = False,
         original_name: str = "",
     ) -> None:
         if not _has_names(current, expected_names):
@@ -118,6 +125,8 @@ class NameChanges:
             self.authorization.authorize_certificate(caller, with_further_names(current, _list_names(params)))
             ordered = attrs.evolve(params, move_to=current.moved_to)
             await require_no_dns_fault(self.preflight, caller, ordered, dispensable_names)
+            if probes_names:
+                await require_names_present(self.preflight, caller, ordered, dispensable_names)
         caller = await authorize()  # the DNS checks take a while
         name = self._choose_name(migration, caller, current, params.domain, original_name)
         await self._order(migration, caller, current, attrs.evolve(params, name=name))

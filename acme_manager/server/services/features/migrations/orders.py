@@ -42,7 +42,11 @@ from acme_manager.server.services.audit.log import AuditLog
 from acme_manager.server.services.certificates.actions import CertificateService
 from acme_manager.server.services.certificates.deletion import DeletionService
 from acme_manager.server.services.certificates.host_keys import HostKeyActions
-from acme_manager.server.services.features.migrations.attempts import finish_or_dismiss, require_no_dns_fault
+from acme_manager.server.services.features.migrations.attempts import (
+    finish_or_dismiss,
+    require_names_present,
+    require_no_dns_fault,
+)
 from acme_manager.server.services.features.migrations.changes import MigrationChangeFinder
 from acme_manager.server.services.features.migrations.name_changes import NameChanges
 from acme_manager.server.services.features.migrations.planner import MigrationPlanner
@@ -97,10 +101,12 @@ class MigrationOrders:
     preflight: PreflightChecker
     audit: AuditLog
 
-    async def start(self, migration_id: str, keys: Collection[str], csrs: Mapping[str, str]) -> Migration:
+    async def start(
+        self, migration_id: str, keys: Collection[str], csrs: Mapping[str, str], *, probes_names: bool
+    ) -> Migration:
         """Start the orders that neither run nor have succeeded. Raises AccessDenied, Conflict, InvalidRequest.
 
-        `csrs` has the CSR of each selection with a host key.
+        `csrs` has the CSR of each selection with a host key. `MigrationOrderParams` describes `probes_names`.
         """
         await self.certificates.wait_until_all_current()
         async with self.store.lock(migration_id) as stored:
@@ -113,7 +119,7 @@ class MigrationOrders:
                 if selection.order not in {OrderState.ORDERING, OrderState.ISSUED}
             ]
             migration = await self.store.save(migration.with_selections(started))
-            self._start_jobs(migration, started, partial(self._order_and_save, csrs))
+            self._start_jobs(migration, started, partial(self._order_and_save, csrs, probes_names=probes_names))
             return migration
 
     def start_undoing(self, migration: Migration, selections: Sequence[Selection]) -> None:
@@ -176,10 +182,16 @@ class MigrationOrders:
             raise Conflict(f"the order for {selection.names[0]} is still running: wait for its result, and try again")
 
     async def _order_and_save(
-        self, csrs: Mapping[str, str], migration: Migration, selection: Selection, _job: Job[None]
+        self,
+        csrs: Mapping[str, str],
+        migration: Migration,
+        selection: Selection,
+        _job: Job[None],
+        *,
+        probes_names: bool,
     ) -> None:
         try:
-            result = await self._order(migration, selection, csrs.get(selection.key, ""))
+            result = await self._order(migration, selection, csrs.get(selection.key, ""), probes_names=probes_names)
         except OutcomeUnknown:  # the host repeats the order
             raise
         except AcmeManagerError as error:
@@ -209,14 +221,14 @@ class MigrationOrders:
             current = stored.with_selections([result])
             await self.store.save(current.with_warning(result.error) if result.error else current)
 
-    async def _order(self, migration: Migration, selection: Selection, csr: str) -> Selection:
+    async def _order(self, migration: Migration, selection: Selection, csr: str, *, probes_names: bool) -> Selection:
         if selection.is_used_up:
             raise Conflict(
                 f"the confirmation for {selection.names[0]} is used up, because the certificate was already deployed "
                 f"or its deployment was undone: {migration.restart_advice}"
             )
         if selection.changed_uid:
-            return await self.name_changes.apply(migration, selection)
+            return await self.name_changes.apply(migration, selection, probes_names=probes_names)
         if selection.has_host_key:
             if not csr:
                 raise InvalidRequest(f"the key of {selection.names[0]} stays on the host: send its CSR", "csrs")
@@ -226,10 +238,13 @@ class MigrationOrders:
                     f"the CSR for {selection.names[0]} is not for the key whose TLSA record was confirmed: "
                     f"{migration.restart_advice}"
                 )
-        certificate = await self._obtain_certificate(migration, selection, csr if selection.has_host_key else "")
+        host_csr = csr if selection.has_host_key else ""
+        certificate = await self._obtain_certificate(migration, selection, host_csr, probes_names=probes_names)
         return replace(selection, order=OrderState.ISSUED, issued_uid=certificate.ref.uid)
 
-    async def _obtain_certificate(self, migration: Migration, selection: Selection, csr: str) -> Certificate:
+    async def _obtain_certificate(
+        self, migration: Migration, selection: Selection, csr: str, *, probes_names: bool
+    ) -> Certificate:
         obstacle = self.planner.describe_obstacle(migration, migration.get_proposed(selection.key))
         if obstacle:  # the issuer may have been edited
             raise Conflict(obstacle)
@@ -252,7 +267,8 @@ class MigrationOrders:
         params = attrs.evolve(params, profile=profile or params.profile, csr=csr)
         # An order of a former leader, or of an identical selection, can finish at any time.
         if not self.rights.find_certificate(migration, selection):
-            await self._check_request(await self._authorize_order(migration, selection), params)
+            caller = await self._authorize_order(migration, selection)
+            await self._check_request(caller, params, probes_names=probes_names)
         caller = await self._authorize_order(migration, selection)  # the DNS checks take a while
         if not self.rights.find_certificate(migration, selection):
             if selection.has_host_key:
@@ -299,13 +315,15 @@ class MigrationOrders:
             await self.sync_rules.require_covered_order(host, selection.names, uses_dns=bool(selection.dns_challenge))
         return self.rights.get_caller(migration)
 
-    async def _check_request(self, caller: Token, params: CertificateParams) -> None:
+    async def _check_request(self, caller: Token, params: CertificateParams, *, probes_names: bool) -> None:
         """Raise the errors of a request that the server or the CA would refuse. Approvals are requested later."""
         if not Scope.CREATE.is_granted_by(caller.scope):
             raise MissingScope(Scope.CREATE)
         with suppress(ApprovalRequired):
             self.authorization.authorize_certificate(caller, self.certificates.validate_request_params(caller, params))
             await require_no_dns_fault(self.preflight, caller, params)
+            if probes_names:
+                await require_names_present(self.preflight, caller, params)
 
     def _audit_failure(self, migration: Migration, selection: Selection) -> None:
         confirmer = require_confirmer(migration)
