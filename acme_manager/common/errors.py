@@ -682,7 +682,8 @@ class DnsFailed(ChallengeFailed):
     The other causes are `dnssec` (a resolver rejects a zone's signatures), `signature` (the TSIG signature of a
     response is missing or wrong), `clock` (TSIG times differ) and `propagation` (a written record is not visible).
 
-    `outcome_unknown` means that the record may have been changed, even if the cause is a refusal.
+    `outcome_unknown` means that the record may have been changed, even if the cause is a refusal. `moved_names` are the
+    names of an order whose zones have left the DNS provider, although the credentials work.
     """
 
     def __init__(
@@ -693,8 +694,10 @@ class DnsFailed(ChallengeFailed):
         retry_after: float | None = None,
         *,
         outcome_unknown: bool = False,
+        moved_names: tuple[str, ...] = (),
     ) -> None:
         super().__init__(message)
+        self.moved_names = moved_names
         self.server = server
         self.cause = cause
         self.retry_after = retry_after

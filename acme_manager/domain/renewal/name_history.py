@@ -12,7 +12,13 @@ from datetime import datetime, timedelta
 import msgspec
 from msgspec.structs import replace
 
-from acme_manager.common.errors import AcmeManagerError, DomainValidationFailed, IssuanceFailed, IssuerRateLimited
+from acme_manager.common.errors import (
+    AcmeManagerError,
+    DnsFailed,
+    DomainValidationFailed,
+    IssuanceFailed,
+    IssuerRateLimited,
+)
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.names import Identifier
 from acme_manager.domain.orders.causes import FailureRecovery, classify_issuance_error, iter_leaf_problems
@@ -22,6 +28,8 @@ _REJECTION_CODES = frozenset(
     {"caa", "connection", "dns", "dnssec", "incorrectResponse", "rejectedIdentifier", "tls", "unauthorized"}
 )
 _CA_FAULT_CODES = frozenset({"rateLimited", "serverInternal"})
+MOVED_ZONE_PROBLEM = "movedZone"
+"""Stands for an ACME error code if a name's zone has left the DNS provider, so that no CA can validate the name."""
 # By the number of failed returns. The last delay repeats.
 _RETURN_DELAYS = (
     timedelta(minutes=15),
@@ -51,7 +59,7 @@ class NameRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The evidence about one wanted name.
 
     - `rejections`: in how many orders the CA has rejected the name since the name was last issued.
-    - `problem`: the ACME error code of the last rejection.
+    - `problem`: the ACME error code of the last rejection, or `MOVED_ZONE_PROBLEM`.
     - `failed_returns`, `attempted_at`: the number and the last time of the failed orders with a missing name.
     """
 
@@ -94,7 +102,8 @@ EMPTY_NAME_HISTORY = NameHistory()
 class OrderFailure(msgspec.Struct, frozen=True, kw_only=True):
     """What the failure of an order says about its names.
 
-    - `rejected`: the names that a CA itself has rejected, each with the ACME error code.
+    - `rejected`: the names that a CA itself has rejected, each with the ACME error code. A name whose zone has moved
+      counts too, although its order ends before the CA validates.
     - `is_temporary`: the CA or this cluster was unavailable, or a rate limit was reached.
     """
 
@@ -123,6 +132,8 @@ def summarize_failure(errors: Sequence[AcmeManagerError], ordered: Sequence[Iden
 
 def _find_rejected_names(error: AcmeManagerError, ordered: Sequence[Identifier]) -> dict[str, str]:
     """Return the names that the CA's own problem document names. A failed authorization also fails its wildcard."""
+    if isinstance(error, DnsFailed):
+        return {str(identifier): MOVED_ZONE_PROBLEM for identifier in ordered if identifier.base in error.moved_names}
     if not isinstance(error, IssuanceFailed) or error.problem is None:
         return {}
     is_validation = isinstance(error, DomainValidationFailed)

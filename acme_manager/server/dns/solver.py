@@ -33,6 +33,7 @@ from acme_manager.server.dns.lookup import (
     PrimaryCnameQuery,
 )
 from acme_manager.server.dns.metrics import DnsMetrics
+from acme_manager.server.dns.moved_zones import detecting_moved_zones
 from acme_manager.server.dns.plugin import PluginDnsProvider
 from acme_manager.server.dns.propagation import (
     DnsPropagationChecker,
@@ -196,40 +197,18 @@ class Dns01Solver:
         # The first record of each name and value is required. The others are for additional providers.
         required = set({(record.name, record.value): record for record in reversed(txt_records)}.values())
         attempted: dict[TxtRecord, None] = {}
-        write_errors: dict[str, None] = {}
-
-        async def write_record(record: TxtRecord) -> TxtRecord | None:
-            try:
-                written = await self._writer.write_record(
-                    record, attempted, partial(self.observer.on_write_delayed, record)
-                )
-            except DnsFailed as error:
-                already_exists = await self._exists_despite_error(record, error)  # noqa: ASYNC120 a cancellation wins
-                self.on_record_result(record, None if already_exists else error)
-                if record in required and not already_exists:
-                    raise
-                skipped_event = "an additional DNS provider did not write the TXT record; continuing without it"
-                event = "TXT record exists already; using the existing record" if already_exists else skipped_event
-                _log.warning(event, name=record.name, reason=str(error))
-                write_errors[str(error)] = None
-                return record if already_exists else None
-            finally:
-                self.observer.on_write_ended(record)
-            self.observer.on_record_written(written)
-            return written
-
         async with AsyncExitStack() as stack:
             stack.enter_context(self._context.lookup.tcp_pool.keep_alive())
             batch = await self._reserve_batch(txt_records, required, stack)
             visible: Sequence[TxtRecord] = ()
             delay = 0.0
             try:
-                async with self._zone_diagnosis.extend_errors(batch):
-                    written = await map_concurrently(
-                        write_record, batch, max_concurrency=MAX_CONCURRENT_CHANGES_PER_ORDER
-                    )
-                    present = [record for record in written if record is not None]
-                    propagation = await self._wait_for_propagation(present, write_errors)
+                async with (
+                    detecting_moved_zones(self._context.lookup, self._context.propagation, batch),
+                    self._zone_diagnosis.extend_errors(batch),
+                ):
+                    written, propagation = await self._write_and_wait(batch, required, attempted)
+                present = [record for record in written if record is not None]
                 visible = present if propagation.was_seen else ()
                 delay = self._record_state.validation_delays.get_seconds(
                     present, self._context.lookup, only_after_miss=self.waits_only_after_miss
@@ -251,6 +230,45 @@ class Dns01Solver:
                 raise
             finally:
                 await self._release_and_remove_records(list(attempted))  # noqa: ASYNC102 the removal shields itself
+
+    async def _write_and_wait(
+        self, batch: Sequence[TxtRecord], required: Collection[TxtRecord], attempted: dict[TxtRecord, None]
+    ) -> tuple[Sequence[TxtRecord | None], PropagationResult]:
+        """Return each record as it was written, or None, once the written records have propagated. Raises DnsFailed."""
+        write_errors: dict[str, None] = {}
+        zone_errors: list[DnsFailed] = []
+
+        async def write_record(record: TxtRecord) -> TxtRecord | None:
+            try:
+                written = await self._writer.write_record(
+                    record, attempted, partial(self.observer.on_write_delayed, record)
+                )
+            except DnsFailed as error:
+                already_exists = await self._exists_despite_error(record, error)  # noqa: ASYNC120 a cancellation wins
+                self.on_record_result(record, None if already_exists else error)
+                if record in required and not already_exists:
+                    if error.cause != "zone":
+                        raise
+                    zone_errors.append(error)  # the other records show whether the credentials work
+                    return None
+                skipped_event = "an additional DNS provider did not write the TXT record; continuing without it"
+                event = "TXT record exists already; using the existing record" if already_exists else skipped_event
+                _log.warning(event, name=record.name, reason=str(error))
+                write_errors[str(error)] = None
+                return record if already_exists else None
+            finally:
+                self.observer.on_write_ended(record)
+            self.observer.on_record_written(written)
+            return written
+
+        written = await map_concurrently(write_record, batch, max_concurrency=MAX_CONCURRENT_CHANGES_PER_ORDER)
+        present = [record for record in written if record is not None]
+        if not zone_errors:
+            return written, await self._wait_for_propagation(present, write_errors)
+        if present:
+            with suppress(DnsFailed):
+                await self._wait_for_propagation(present, write_errors)
+        raise zone_errors[0]
 
     async def _reserve_batch(
         self, records: Sequence[TxtRecord], required: Collection[TxtRecord], stack: AsyncExitStack

@@ -49,7 +49,7 @@ from acme_manager.server.services.runtime.dependencies import NodeDeps
 _RUNBOOK_KEY = "renewal test"
 _UNSPECIFIC_VALIDATION_KEYS = frozenset({CHALLENGE, "CA lookup"})  # the CA's error doesn't say what to fix
 
-_CHECKS_BEFORE_VALIDATION = frozenset({"dns-01"})  # such a fault ends an order before the CA can reject a name
+_CHECKS_BEFORE_VALIDATION = frozenset({"dns-01"})  # such a fault leaves out only a name whose zone has moved
 
 
 class PredictedFailure(msgspec.Struct, ProblemFacts, frozen=True):
@@ -155,8 +155,7 @@ class FailedRenewalTests:
             if is_specific or _get_cause(failure) == runbook_key:
                 return self._diagnose(certificate, failure)
         names = [str(identifier) for identifier in certificate.issued_identifiers]
-        situation = self.omitted_names.find_situation(certificate)
-        announced_names = situation.announced_names if situation else frozenset[str]()
+        announced_names = self._list_announced_names(certificate)
         if not announced_names.isdisjoint(find_names_in_error(error)):
             rejected_names = [name for name in names if name in announced_names]
             return self._build_diagnosis(certificate, runbook_key, rejected_names, hosts=())
@@ -168,6 +167,10 @@ class FailedRenewalTests:
             return None
         return self._build_diagnosis(certificate, runbook_key, names, hosts=())
 
+    def _list_announced_names(self, certificate: Certificate) -> frozenset[str]:
+        situation = self.omitted_names.find_situation(certificate)
+        return situation.announced_names if situation else frozenset()
+
     def _diagnose(self, certificate: Certificate, failure: FailedCheck) -> ValidationDiagnosis:
         names = [
             str(identifier)
@@ -175,7 +178,8 @@ class FailedRenewalTests:
             if str(identifier) in failure.names or (failure.check != HTTP01_CHECK and identifier.base in failure.names)
         ]
         diagnosis = self._build_diagnosis(certificate, failure.runbook_key, names or failure.names, failure.hosts)
-        if failure.check in _CHECKS_BEFORE_VALIDATION:
+        is_announced = self._list_announced_names(certificate).issuperset(diagnosis.names)
+        if failure.check in _CHECKS_BEFORE_VALIDATION and not is_announced:
             diagnosis = replace(diagnosis, omission=None)
         return (
             diagnosis

@@ -16,7 +16,7 @@ from acme_manager.domain.alerts.visibility import Subject, Visibility
 from acme_manager.domain.certificates.titles import build_certificate_page_url
 from acme_manager.domain.orders.validation_advice import Http01Fault, build_validation_steps
 from acme_manager.domain.refs import ObjectKind, Ref
-from acme_manager.domain.renewal.name_history import NameReadiness, NameRecord
+from acme_manager.domain.renewal.name_history import MOVED_ZONE_PROBLEM, NameReadiness, NameRecord
 from acme_manager.domain.renewal.omitted_names import NameSituation
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.server.services.hosts.name_lookup import collect_sites_by_host
@@ -55,8 +55,13 @@ def _build_problem(situation: NameSituation, state: NodeState) -> Problem:
     names = tuple(records)
     entry = get_runbook_entry(_CODE)
     other_names = format_truncated_name_list(map(str, certificate.issued_identifiers))
-    if all(record.readiness is NameReadiness.ELSEWHERE for record in records.values()):
+    failure = f"The CA has rejected {format_truncated_name_list(names)}"
+    have_zones_moved = all(record.problem == MOVED_ZONE_PROBLEM for record in records.values())
+    if have_zones_moved or all(record.readiness is NameReadiness.ELSEWHERE for record in records.values()):
         cause = "The server finds no address, or another machine."
+        if have_zones_moved:
+            failure = f"DNS-01 can't validate {format_truncated_name_list(names)}"
+            cause = "The zone has moved to other name servers."
         sites_by_host = collect_sites_by_host(state.sources.reports, certificate)
         steps = build_validation_steps(Http01Fault.NAME_MOVED, certificate, names, (), sites_by_host)
     else:
@@ -70,10 +75,7 @@ def _build_problem(situation: NameSituation, state: NodeState) -> Problem:
         subject=Subject(ref=ref, visibility=Visibility.PUBLIC, resource=certificate),
         severity=Severity.BAD if any(map(_affects_visitors, records.values())) else Severity.WARN,
         names=(format_truncated_name_list(names),),
-        reason=(
-            f"The CA has rejected {format_truncated_name_list(names)}, so the certificate is valid only for "
-            f"{other_names}. {cause}"
-        ).strip(),
+        reason=f"{failure}, so the certificate is valid only for {other_names}. {cause}".strip(),
         steps=steps + build_text_steps(entry.clears),
         fix=Fix(build_certificate_page_url(certificate.id)),
         facts=MissingNames(certificate.key, names),
@@ -82,6 +84,8 @@ def _build_problem(situation: NameSituation, state: NodeState) -> Problem:
 
 def _affects_visitors(record: NameRecord) -> bool:
     """Return True if a missing name has not left, and is not about to return."""
+    if record.problem == MOVED_ZONE_PROBLEM:
+        return False
     if record.readiness is NameReadiness.READY:
         return record.failed_returns > 0
     return record.readiness is NameReadiness.FAULTY
