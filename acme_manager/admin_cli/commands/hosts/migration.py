@@ -338,7 +338,8 @@ def _describe_proposal(migration: JsonObject, selected_keys: Collection[str]) ->
     if migration["searched"]:
         lines.append(f"Searched for other users of the files: {', '.join(migration['searched'])}")
     lines += [f"Note from the host: {note}" for note in migration["notes"]]
-    return [*lines, *migration["warnings"], migration.get("key_note", _KEY_NOTE)]
+    lines += migration["warnings"]
+    return [*lines, migration.get("key_note", _KEY_NOTE)] if migration["certificates"] else lines
 
 
 def _print_migration(migration: JsonObject) -> None:

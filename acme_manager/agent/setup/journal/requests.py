@@ -91,8 +91,10 @@ class HostRequest(msgspec.Struct, kw_only=True):
         """Take over the selection and the state of the orders. A name that has needed a route keeps that need."""
         self.owner = status.owner
         self.issuer = status.issuer
-        dropped_names = set(status.dropped_names)
-        self.undecided_names = tuple(name for name in self.undecided_names if name not in dropped_names)
+        if self.undecided_names:
+            selected = (self.candidates[selection.key] for selection in status.certificates)
+            decided_names = set(status.dropped_names).union(*(candidate.names for candidate in selected))
+            self.undecided_names = tuple(name for name in self.undecided_names if name not in decided_names)
         for selection in status.certificates:
             earlier = self.selections.get(selection.key, selection)
             route_names = tuple(dict.fromkeys([*earlier.route_names, *selection.route_names]))

@@ -10,6 +10,7 @@ from io import StringIO
 from unittest.mock import Mock
 
 import pytest
+from msgspec.structs import replace
 
 from acme_manager.agent.automatic_sync.reloads import RunningWebServers, WebServerReload
 from acme_manager.agent.automatic_sync.settings import AutomaticSyncSettings, load_settings
@@ -26,9 +27,9 @@ from acme_manager.agent.setup.sync.model import CopyResult, SyncNotice
 from acme_manager.common.cli.commands import parse_command_line
 from acme_manager.common.util.clock import SystemClock
 from acme_manager.domain.hosts.migration import MigrationState, OrderState
-from acme_manager.domain.hosts.sync import NameStatus
+from acme_manager.domain.hosts.sync import ExaminedCertificate, NameStatus
 from tests.support.seeds import split_seeds
-from tests.unit.agent.cli.migrating_host import DEAD_NAME, MigratingHost
+from tests.unit.agent.cli.migrating_host import DEAD_NAME, FakeServer, MigratingHost
 from tests.unit.agent.cli.syncing_host import SyncingHost
 
 pytestmark = pytest.mark.exhaustive
@@ -436,3 +437,99 @@ def test_install_command_turns_automatic_sync_on_by_its_flag_or_by_the_default_a
     monkeypatch.setattr("builtins.input", lambda _prompt="": answer)
     assert (host.migrate(*flags), host.places.has_automatic_sync) == (0, is_on), host.output
     assert (f"were left out: {DEAD_NAME}." in host.output) is is_on
+
+
+def test_host_without_sites_enrolls_with_automatic_sync_and_can_undo_that(tmp_path, monkeypatch, capsys):
+    async def refuse(*_):
+        raise ServerUnavailable("no answer")
+
+    def answer(path, params):
+        paths.append(path)
+        state = MigrationState.PROPOSED if path == "" else MigrationState.CONFIRMED
+        return replace(host.server.status, state=state, token="dG9rZW46cw==" if path == "/token" else "")
+
+    host = MigratingHost(tmp_path / "root", monkeypatch, capsys)
+    paths = []
+    monkeypatch.setattr(host.server, "answer", answer)
+    monkeypatch.setattr(ServerClient, "send_sync_request", refuse)
+    assert host.migrate("--automatic-sync") == 0, host.output
+    assert (host.places.token.exists(), host.places.has_automatic_sync, "agent" in host.events) == (True, True, True)
+    assert Journal(host.places).find_open_request() is None
+
+    assert host.setup("--undo", "--yes") == 0, host.output
+    assert (host.places.token.exists(), host.places.config.exists(), paths[-1]) == (False, False, "/results")
+
+
+def test_plain_sites_of_a_migration_get_https_unless_a_person_has_left_them_out(tmp_path, monkeypatch, capsys):
+    def migrate(host, *flags):
+        for name in ("plain.test", "skipped.test", "deselected.test"):
+            host.add_site(name)
+        exit_code = MigratingHost.migrate(host, *flags)
+        assert "still have no HTTPS: plain.test." in host.output
+        return exit_code
+
+    def answer(server, path, params, answer=FakeServer.answer):
+        """Select deselected.test by default, like the only plain site of a host, and then confirm only a.test."""
+        status = answer(server, path, params)
+        if server.status.id != "id":  # a sync
+            return status
+        drafted = params.draft.certificates if path == "" and params.draft else ()
+        return replace(
+            status,
+            unselected_reasons={
+                item.key: "plain" for item in drafted if item.names[0] in {"plain.test", "skipped.test"}
+            },
+            certificates=status.certificates[:1],
+            dropped_names=("skipped.test",),
+        )
+
+    monkeypatch.setattr(FakeServer, "answer", answer)
+    monkeypatch.setattr(SyncingHost, "migrate", migrate)
+    host = AutomaticHost(tmp_path / "root", monkeypatch, capsys)
+    assert host.list_ordered_names() == ["plain.test"]
+
+
+def test_plain_site_of_a_migration_stays_left_out_while_automatic_sync_is_off(host):
+    host.run_sync("--no-automatic")
+    host.add_site("plain.test")
+    journal = Journal(host.places)
+    (request,) = journal.index_host_requests().values()
+    request.candidates["2"] = replace(request.candidates["1"], names=["plain.test"])
+    request.undecided_names = ("plain.test",)
+    with journal.lock():
+        journal.save_host_request(request)
+    assert not host.run_sync("--yes")["changed"]
+    host.run_sync("--automatic", "--dry-run")
+    assert "+ plain.test" in host.output
+
+
+@pytest.mark.parametrize("is_provable", [True, False])
+def test_certificate_with_dns_01_gets_a_name_without_a_person_if_its_names_are_provable(host, monkeypatch, is_provable):
+    def examine(params, examine=host._examine):
+        examined = ExaminedCertificate(confirmation_reason="DNS-01 needs a grant", may_switch_to_http=True)
+        keys = [proposed.key for proposed in params.proposal.certificates]
+        return replace(examine(params), certificates=dict.fromkeys(keys, examined))
+
+    monkeypatch.setattr(host, "_examine", examine)
+    host.remove_site("a.test")
+    host.add_site("a.test", "www.a.test")
+    if not is_provable:
+        host.statuses["a.test"] = NameStatus.ELSEWHERE
+    states = host.run()
+    assert (bool(host.proposals), host.list_ordered_names()) == ((False, ["a.test"]) if is_provable else (True, []))
+    assert states.get("www.a.test") == (None if is_provable else "waits_for_confirmation")
+
+
+def test_run_has_the_confirmed_names_probed(host, monkeypatch):
+    def answer(server, path, params, answer=FakeServer.answer):
+        if path == "/orders":
+            probes.append(params.probes_names)
+        return answer(server, path, params)
+
+    probes = []
+    monkeypatch.setattr(FakeServer, "answer", answer)
+    host.unpermitted_names.add("new.test")
+    host.add_site("new.test")
+    host.run()
+    host.proposals[0].decision = MigrationState.CONFIRMED
+    assert (host.run(), probes) == ({}, [True])

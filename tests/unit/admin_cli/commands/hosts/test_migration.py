@@ -15,6 +15,7 @@ from acme_manager.admin_cli.commands.hosts import migration
 from acme_manager.admin_cli.local_io import output
 from acme_manager.admin_cli.prompts import lan_names
 from acme_manager.domain.access.invitation_code import InvitationCode
+from acme_manager.domain.hosts.migration import NO_CERTIFICATE_REASON
 from tests.fakes.ca import MemoryCa
 from tests.unit.admin_cli.small_site import Site
 from tests.unit.server.api.harness import open_api
@@ -65,6 +66,22 @@ async def test_confirmation_of_a_sync_shows_changed_names_and_takes_another_issu
             assert (await sync.send("status"))["issuer"] == "second"
             await site.run("host decline web")
             assert "acme-manager-client sync" in await site.run(f"host confirm {sync.id}", expect=1)
+
+
+@pytest.mark.exhaustive
+async def test_host_without_sites_is_confirmed_without_a_selection():
+    async with add_host(proposal=()) as (site, host):
+        assert "has no sites yet" in await site.run("host confirm web-7 --yes --no-wait")
+        await host.fetch_token()
+        assert "web-7 is enrolled" in await site.run("host confirm web-7")
+
+
+@pytest.mark.exhaustive
+async def test_host_learns_which_plain_site_was_skipped_by_name():
+    plain_sites = [propose(name, unselected_reason=NO_CERTIFICATE_REASON) for name in (BLOG, UNFORWARDED)]
+    async with add_host(proposal=(propose(SHOP), *plain_sites)) as (site, host):
+        await site.run(f"host confirm web-7 --skip {BLOG} --yes --no-wait")
+        assert (await host.send("status"))["dropped_names"] == [BLOG]
 
 
 @pytest.mark.exhaustive

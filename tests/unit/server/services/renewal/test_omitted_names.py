@@ -127,6 +127,23 @@ async def test_failure_of_the_ca_or_the_credentials_leaves_nothing_out(hosting, 
     assert await hosting.read_names() == set(NAMES)
 
 
+async def test_name_whose_zone_has_moved_is_announced_and_left_out(hosting, monkeypatch):
+    async def answer_challenges(order, challenges, deadline, answer=hosting.ca.answer_challenges):
+        if any(str(challenge.identifier) == SECOND for challenge in challenges):
+            raise DnsFailed(f"the zone of {SECOND} has other name servers", cause="zone", moved_names=(SECOND,))
+        return await answer(order, challenges, deadline)
+
+    monkeypatch.setattr(hosting.ca, "answer_challenges", answer_challenges)
+    await hosting.run_until(hosting.expires_at - 32 * DAY, longest=10 * DAY)
+    await hosting.run_until(hosting.expires_at - 4 * DAY)
+    (alert,) = await hosting.list_alerts()
+    assert f"and then renews without {SECOND}." in alert.detail
+    await hosting.run_until(hosting.now + DAY + MINUTE)
+    assert await hosting.read_names() == {PRIMARY, THIRD}
+    (alert,) = await hosting.list_alerts()
+    assert "The zone has moved to other name servers" in alert.detail
+
+
 @pytest.mark.parametrize("reports_only_first", [False, True])
 async def test_failure_of_all_names_leaves_nothing_out(hosting, reports_only_first):
     hosting.ca.reports_only_first = reports_only_first
