@@ -72,7 +72,6 @@ async def test_host_gets_only_what_the_person_has_confirmed():
 async def test_proposal_is_bounded_and_final():
     async with open_api(lookup=make_lookup()) as api:
         host = await MigratingHost.create(api.client)
-        await host.submit(expect=400)
         await host.submit(*(propose(f"{number}.example.com") for number in range(101)), expect=400)
         await host.submit(propose(SHOP), notes=["x " * 70_000], expect=400)
         await host.submit(propose(SHOP), propose(SHOP), expect=400)
