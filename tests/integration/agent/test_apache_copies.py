@@ -7,8 +7,8 @@ import random
 import pytest
 
 from acme_manager.agent.setup.sync import copies
+from tests.integration.agent.redirecting_host import NEW, RedirectingHost, get_location
 from tests.integration.agent.routed_host import get, write_edits
-from tests.integration.agent.test_https_redirects import NEW, RedirectingHost, get_location
 from tests.support.seeds import split_seeds
 
 PATHS = ["/page", "/private", *(f"/{letter}" for letter in "abc")]

@@ -4,79 +4,28 @@ from __future__ import annotations
 
 import os
 import re
-from unittest.mock import Mock, patch
+from unittest.mock import Mock
 
-import attrs
-import httpx
 import pytest
 
 from acme_manager.agent.server.client import HostEnrollment
-from acme_manager.agent.setup.installation.agent_files import AgentInstallation
-from acme_manager.agent.setup.journal.store import Journal
 from acme_manager.agent.setup.sites import switching
-from acme_manager.agent.setup.sites.records import read_originals, read_site_facts
-from acme_manager.agent.setup.sites.restore import plan_site_restoration
 from acme_manager.agent.setup.sync import redirects as sync_redirects
-from acme_manager.agent.setup.sync.model import SyncOptions
 from acme_manager.agent.setup.transaction import comparison
 from acme_manager.agent.setup.transaction.interruption import defer_interruption
-from acme_manager.agent.setup.web_server_facts import WebServerFacts
 from acme_manager.agent.setup.web_servers import ipv6_clients
 from acme_manager.agent.setup.web_servers.change import ConfigFileEdit
-from acme_manager.agent.setup.web_servers.detection import get_web_server_name
 from acme_manager.domain.certificates.client_validation import TrustStore
 from acme_manager.domain.hosts.sync import HttpsResult
-from tests.integration.agent.routed_host import APACHE_MODULES, CHALLENGE, OTHER_CHALLENGE, Host, get, write_edits
+from tests.integration.agent.redirecting_host import CONFIGS, NEW, RedirectingHost, get_location
+from tests.integration.agent.routed_host import CHALLENGE, OTHER_CHALLENGE, get, write_edits
 from tests.support.loopback_address import ADDRESS
-from tests.support.program import WAIT_TIMEOUT_SECONDS
 from tests.support.self_signed import write_certificate
 from tests.unit.agent.setup.recorded_changes import apply_recorded_edits
 
-NEW = "new.example.test"
 WWW = "www.new.example.test"
 DEFAULT = "default.example.test"
 INCLUDE_LINE = re.compile(r"acme-manager/\S*redirect")
-NGINX = """user root;
-pid FOLDER/pid;
-events {}
-http {
-access_log off;
-client_body_temp_path FOLDER/client_body;
-proxy_temp_path FOLDER/proxy;
-fastcgi_temp_path FOLDER/fastcgi;
-uwsgi_temp_path FOLDER/uwsgi;
-scgi_temp_path FOLDER/scgi;
-server { listen 127.0.0.1:PORT; }
-server { listen ADDRESS:80; server_name default.example.test; root FOLDER; }
-server {
-    listen ADDRESS:80;
-    server_name new.example.test;
-    root FOLDER;
-    location /private { auth_basic private; auth_basic_user_file /dev/null; }
-}
-}
-"""
-APACHE = """ServerName a
-PidFile FOLDER/pid
-ErrorLog /dev/stderr
-Listen 127.0.0.1:PORT
-Listen ADDRESS:80
-<VirtualHost ADDRESS:80>
-    ServerName default.example.test
-    DocumentRoot FOLDER
-</VirtualHost>
-<VirtualHost ADDRESS:80>
-    ServerName new.example.test
-    DocumentRoot FOLDER
-    RewriteRule ^ /disabled [R]
-    <Location /private>
-        AuthType Basic
-        AuthName private
-        Require valid-user
-    </Location>
-</VirtualHost>
-Listen ADDRESS:443
-"""
 CERTBOT_BLOCKS = """server {
     if ($host = new.example.test) {
         return 301 https://$host$request_uri;
@@ -91,64 +40,7 @@ server {
     ssl_certificate_key FOLDER/agent/new.pem;
 """
 REMOTE_IP_LINES = "LoadModule remoteip_module /usr/lib/apache2/modules/mod_remoteip.so\nRemoteIPHeader X-Real-IP"
-CONFIGS = {"nginx": NGINX, "apache2": APACHE_MODULES + APACHE}
 each_web_server = pytest.mark.parametrize("kind", CONFIGS)
-
-
-class RedirectingHost(Host):
-    def __init__(self, kind, folder, monkeypatch, old="", new=""):
-        super().__init__(kind, folder, monkeypatch, CONFIGS[kind].replace(old, new))
-        self.file = folder / "agent/new.pem"
-        self.places = AgentInstallation(folder)
-        (folder / "page").write_text("content")
-
-    def plan(self, *names, redirects=True, closed=()):
-        write_certificate(self.file, "ECDSA", names)
-        new = attrs.evolve(
-            self.server.describe(self.file, "ECDSA", names),
-            redirects_to_https=redirects,
-            names_with_closed_https_port=closed,
-        )
-        return self.driver.plan_change(new)
-
-    def apply(self, change):
-        apply_recorded_edits(self.places, get_web_server_name(self.driver), change.edits, [str(self.file)])
-
-    def edit(self, old, new):
-        text = self.server.config.read_text()
-        assert old in text
-        self.server.config.write_text(text.replace(old, new))
-
-    def add_name(self, site_name, name):
-        if self.server.kind == "nginx":
-            self.edit(f"server_name {site_name}", f"server_name {site_name} {name}")
-        else:
-            self.edit(f"ServerName {site_name}\n", f"ServerName {site_name}\nServerAlias {name}\n")
-
-    def plan_later_step(self, https=None, **options):
-        """Plan the last step of `sync`. `https` is the server's result for port 443 of each name."""
-        places = Mock(get_certificate_dir=lambda: self.file.parent)
-        facts = Mock(
-            places=places, web_servers=Mock(on_port_80=self.driver, get_files=WebServerFacts(places).get_files)
-        )
-        with patch.object(
-            sync_redirects, "check_https_port", lambda _, names: dict.fromkeys(names if https else (), https)
-        ):
-            return sync_redirects.plan_redirect_step(facts, Mock(), SyncOptions(**options))
-
-    def plan_undo(self):
-        commands = [read_originals(record) for record in Journal(self.places).list_changes()]
-        restoration = plan_site_restoration(read_site_facts(get_web_server_name(self.driver), commands, ()), commands)
-        assert not restoration.refusals
-        return WebServerFacts(self.places).predict_restoration(self.driver, restoration.edits)
-
-
-async def get_location(name, path="/page", **headers):
-    """Return the target of the redirect on port 80, or else the status."""
-    transport = httpx.AsyncHTTPTransport(retries=5)
-    async with httpx.AsyncClient(transport=transport, trust_env=False, timeout=WAIT_TIMEOUT_SECONDS) as client:
-        response = await client.get(f"http://{ADDRESS}{path}", headers={"Host": name, **headers})
-    return response.headers["Location"] if response.status_code == 301 else response.status_code
 
 
 @each_web_server

@@ -191,7 +191,8 @@ class CopyPlanner:
 
     def _find_redefined_variable(self, text: str) -> str:
         """Return a variable of a text whose value depends on the place in the configuration; otherwise nothing."""
-        for name in _VARIABLE.findall(text):
+        for reference in _VARIABLE.finditer(text):
+            name = reference[1]
             definitions = (
                 directive
                 for directive in walk_directives(self._directives)
