@@ -197,4 +197,5 @@ def _find_start_folder(process: Path, environ: Mapping[str, str]) -> Path:
 def _read_compiled_defaults(process: Path, pattern: re.Pattern[bytes]) -> Mapping[str, str]:
     """Return the build options that the program would print for -V."""
     with (process / "exe").open("rb") as program:
-        return {name.decode(): os.fsdecode(value) for name, value in pattern.findall(program.read(_MAX_PROGRAM_BYTES))}
+        content = program.read(min(os.fstat(program.fileno()).st_size, _MAX_PROGRAM_BYTES))
+    return {name.decode(): os.fsdecode(value) for name, value in pattern.findall(content)}

@@ -82,6 +82,9 @@ async def _complete_handshake(tls: TlsStream, use_session: Callable[[TlsStream],
             raise
     else:
         await use_session(tls)
+    finally:
+        # Trio's reference cycle would keep OpenSSL's buffers, about 100 kB, until a garbage collection.
+        tls._handshook = None  # type: ignore[assignment]  # noqa: SLF001 there is no public API
     return _parse_sent_chain([certificate.public_bytes(ENCODING_DER) for certificate in get_chain()])
 
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import gc
 import ssl
+import weakref
 from contextlib import suppress
 from functools import partial
 
@@ -44,3 +46,21 @@ async def test_request_for_a_client_certificate_counts_only_for_its_own_connecti
 
     assert await map_concurrently(is_requested, [other, asking, other, asking]) == [False, True, False, True]
     assert not await is_requested(other)
+
+
+async def test_connection_is_freed_without_a_garbage_collection(nursery):
+    target = await start_server(nursery, ssl.CERT_NONE)
+    connections = weakref.WeakSet()
+
+    async def remember(connection):
+        connections.add(connection)
+        await trio.lowlevel.checkpoint()
+
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        await inspect_handshake(target, NAME, ssl.TLSVersion.TLSv1_3, remember)
+        assert not connections
+    finally:
+        if was_enabled:
+            gc.enable()
