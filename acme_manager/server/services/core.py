@@ -21,9 +21,9 @@ from acme_manager.server.services.audit.certificates import CertificateAudit
 from acme_manager.server.services.audit.log import AuditLog
 from acme_manager.server.services.audit.subjects import AuditSubjects
 from acme_manager.server.services.audit.wiring import build_audit_log
-from acme_manager.server.services.certificates.actions import ManualOrderBuilder
 from acme_manager.server.services.certificates.edit_renames import EditRenames
 from acme_manager.server.services.certificates.moves import CertificateMoves
+from acme_manager.server.services.certificates.order_jobs import ManualOrderBuilder
 from acme_manager.server.services.certificates.wiring import CertificateServices, build_certificate_services
 from acme_manager.server.services.deployments.collector import MonitoredEndpoints
 from acme_manager.server.services.deployments.downloads import DownloadedCopies

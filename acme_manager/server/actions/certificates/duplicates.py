@@ -18,7 +18,7 @@ from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.server.actions.access.permissions import Viewer
 from acme_manager.server.actions.certificates.details import find_visible_certificate
 from acme_manager.server.http_server.requests.request import current_services
-from acme_manager.server.services.certificates.actions import certificate_id_from_params
+from acme_manager.server.services.certificates.new_certificates import certificate_id_from_params
 
 
 def find_same_certificate(viewer: Viewer, caller: Token, params: CertificateParams) -> Certificate | None:

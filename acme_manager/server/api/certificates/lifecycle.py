@@ -100,7 +100,7 @@ from acme_manager.server.http_server.responses.json import (
     stream_encoded_json_list,
 )
 from acme_manager.server.services.certificate_store.versions import CertificateVersion
-from acme_manager.server.services.certificates.actions import certificate_id_from_params
+from acme_manager.server.services.certificates.new_certificates import certificate_id_from_params
 from acme_manager.server.services.features.imports.orders import CsrStillPending
 from acme_manager.server.services.impact.model import Impact
 

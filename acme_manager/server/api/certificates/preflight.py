@@ -50,7 +50,7 @@ from acme_manager.server.http_server.responses.json import (
     build_struct_from_attributes,
     json_response,
 )
-from acme_manager.server.services.certificates.actions import certificate_id_from_params
+from acme_manager.server.services.certificates.new_certificates import certificate_id_from_params
 from acme_manager.server.services.preflight.validation import reject_move_outside_update
 
 routes = Blueprint("check", __name__, url_prefix="/api/v1/certificate")

@@ -25,7 +25,8 @@ from acme_manager.domain.certificates.certificate import (
 from acme_manager.domain.certificates.keys import csrs_have_same_key
 from acme_manager.domain.certificates.names import parse_identifier, parse_san
 from acme_manager.domain.orders.causes import compute_renewal_retry_delay
-from acme_manager.server.services.certificates.actions import SERVER_CALLER, CertificateService
+from acme_manager.server.services.certificates.actions import CertificateService
+from acme_manager.server.services.certificates.new_certificates import SERVER_CALLER
 from acme_manager.server.services.issuers.issuers import NO_ISSUER_MESSAGE
 from acme_manager.server.services.preflight.check import PreflightChecker
 from acme_manager.server.services.runtime.readiness import HealthResults

@@ -12,7 +12,7 @@ from acme_manager.server.services.audit.log import AuditLog
 from acme_manager.server.services.certificate_store.shared_names import SharedNameMonitor
 from acme_manager.server.services.certificate_store.versions import RevokedSerials
 from acme_manager.server.services.certificates.abandoned_attempts import AbandonedAttemptResolver
-from acme_manager.server.services.certificates.actions import CertificateService, ManualOrderBuilder
+from acme_manager.server.services.certificates.actions import CertificateService
 from acme_manager.server.services.certificates.choices import RequestChoiceService
 from acme_manager.server.services.certificates.cleanup import CleanupScanner, StorageCleanup, cleanup_rules_from_flags
 from acme_manager.server.services.certificates.deleted_clients import DeletedClientCertificates
@@ -25,6 +25,7 @@ from acme_manager.server.services.certificates.host_keys import HostKeyActions
 from acme_manager.server.services.certificates.identity_scan import schedule_identity_scan
 from acme_manager.server.services.certificates.leaked_keys import LeakedKeyTracker
 from acme_manager.server.services.certificates.leaked_versions import LeakedVersionFinder
+from acme_manager.server.services.certificates.order_jobs import ManualOrderBuilder
 from acme_manager.server.services.certificates.pending_moves import PendingMoves
 from acme_manager.server.services.certificates.restoration import RestorationService
 from acme_manager.server.services.hosts.access.enrollment import HostTokenBinder

@@ -62,8 +62,8 @@ from acme_manager.server.http_server.requests.request import current_request, cu
 from acme_manager.server.services.certificate_store.archive import (
     compute_deletion_id,
 )
-from acme_manager.server.services.certificates.actions import certificate_id_from_params
 from acme_manager.server.services.certificates.choices import RequestFormChoices
+from acme_manager.server.services.certificates.new_certificates import certificate_id_from_params
 from acme_manager.server.services.features.private_ca.purposes import CertificatePurpose
 from acme_manager.server.services.hosts.access.inspector import HostToken
 from acme_manager.server.services.hosts.status.queries import DeploymentPage

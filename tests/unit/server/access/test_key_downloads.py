@@ -13,7 +13,7 @@ from acme_manager.domain.access.token import hash_secret
 from acme_manager.domain.certificates.certificate import SERVER_OWNER
 from acme_manager.server.services.access.offboarding.access_history import read_access_history
 from acme_manager.server.services.certificate_store.versions import CertificateVersionStore
-from acme_manager.server.services.certificates.actions import SERVER_CALLER
+from acme_manager.server.services.certificates.new_certificates import SERVER_CALLER
 from tests.fakes.offline_ca import CA_BUNDLE, sign_csr
 from tests.unit.server.api.audit.helpers import entries, open_audited
 from tests.unit.server.api.harness import ADMIN

@@ -20,7 +20,8 @@ from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.server.services.access.issuance_policy import CertificateAuthorizer
 from acme_manager.server.services.certificate_store.store import CertificateStore
-from acme_manager.server.services.certificates.actions import CertificateService, certificate_id_from_params
+from acme_manager.server.services.certificates.actions import CertificateService
+from acme_manager.server.services.certificates.new_certificates import certificate_id_from_params
 from acme_manager.server.services.limits.order_limits import OrderRateLimiter
 from acme_manager.server.services.orders import changes
 from acme_manager.server.services.orders.open_orders import OpenOrders

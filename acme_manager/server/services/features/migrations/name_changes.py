@@ -26,8 +26,9 @@ from acme_manager.domain.hosts.migration import OrderState
 from acme_manager.domain.text.comma_lists import split_comma_list
 from acme_manager.server.services.access.issuance_policy import CertificateAuthorizer
 from acme_manager.server.services.audit.log import AuditLog
-from acme_manager.server.services.certificates.actions import CertificateService, certificate_id_from_params
+from acme_manager.server.services.certificates.actions import CertificateService
 from acme_manager.server.services.certificates.deletion import DeletionService
+from acme_manager.server.services.certificates.new_certificates import certificate_id_from_params
 from acme_manager.server.services.features.migrations.attempts import (
     finish_or_dismiss,
     require_names_present,

@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from acme_manager.domain.certificates.certificate import SERVER_OWNER
-from acme_manager.server.services.certificates.actions import SERVER_CALLER
+from acme_manager.server.services.certificates.new_certificates import SERVER_CALLER
 from tests.unit.server.api.harness import ADMIN, Api, open_api
 from tests.unit.server.services.harness import certificate_params
 from tests.unit.server.web.browser import administrator

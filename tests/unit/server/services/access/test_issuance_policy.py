@@ -16,7 +16,7 @@ from acme_manager.domain.access.team import Team
 from acme_manager.domain.access.token import append_creator_to_purpose
 from acme_manager.domain.bulk_operations.operation import BulkOperationKind
 from acme_manager.domain.request_bodies import OperationParams, RenewParams
-from acme_manager.server.services.certificates.actions import SERVER_CALLER
+from acme_manager.server.services.certificates.new_certificates import SERVER_CALLER
 from tests.fakes.ca import MemoryCa
 from tests.support.tokens import with_inferred_provenance
 from tests.unit.server.acme_server.harness import open_acme_test_server

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from acme_manager.domain.alerts.alert import Alert
-from acme_manager.server.services.certificates.actions import SERVER_CALLER
+from acme_manager.server.services.certificates.new_certificates import SERVER_CALLER
 from tests.unit.server.api.audit.helpers import audited, entries
 from tests.unit.server.api.harness import Api, open_api
 from tests.unit.server.services.harness import MovableClock, certificate_params

@@ -23,7 +23,7 @@ from acme_manager.domain.targets.instructions import GuideContext, build_guides,
 from acme_manager.domain.targets.model import Guide, TargetGroup
 from acme_manager.server.http_server.endpoint import ServerEndpoint
 from acme_manager.server.services.access.install_commands import InstallCommandCreator
-from acme_manager.server.services.certificates.actions import SERVER_CALLER
+from acme_manager.server.services.certificates.new_certificates import SERVER_CALLER
 from tests.unit.server.api.harness import open_api
 from tests.unit.server.services.certificates.helpers import csr_for
 from tests.unit.server.services.harness import ALICE, certificate_params

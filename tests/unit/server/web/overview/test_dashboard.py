@@ -22,7 +22,7 @@ from acme_manager.domain.certificates.titles import build_certificate_page_url
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
 from acme_manager.domain.renewal.plan import RenewalState
 from acme_manager.domain.times import format_rfc3339
-from acme_manager.server.services.certificates.actions import SERVER_CALLER
+from acme_manager.server.services.certificates.new_certificates import SERVER_CALLER
 from acme_manager.server.services.runtime.readiness import HealthResults, NodeHealthChecker
 from tests.bench.ui_server import disturb, seed
 from tests.fakes.single_node import SingleNode

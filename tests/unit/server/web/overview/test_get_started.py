@@ -9,7 +9,7 @@ from acme_manager.common.config.model import DnsCredentials
 from acme_manager.common.errors import IssuerUnavailable
 from acme_manager.domain.certificates.certificate import API_CERTIFICATE_NAME
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
-from acme_manager.server.services.certificates.actions import SERVER_CALLER
+from acme_manager.server.services.certificates.new_certificates import SERVER_CALLER
 from tests.unit.server.api.harness import ADMIN, Api, open_api
 from tests.unit.server.services.harness import ALICE, certificate_params
 from tests.unit.server.web.browser import Browser, Form, administrator

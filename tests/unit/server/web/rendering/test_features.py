@@ -10,7 +10,7 @@ import trio
 import trio.testing
 
 from acme_manager.domain.certificates.certificate import API_CERTIFICATE_NAME
-from acme_manager.server.services.certificates.actions import SERVER_CALLER
+from acme_manager.server.services.certificates.new_certificates import SERVER_CALLER
 from tests.unit.server.api.audit.helpers import audited
 from tests.unit.server.api.harness import ADMIN, open_api
 from tests.unit.server.services.harness import certificate_params
