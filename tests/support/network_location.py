@@ -20,6 +20,8 @@ import attrs
 import httpx
 import trio
 
+from tests.support.key_exchange import use_fast_key_exchange
+
 _NEW_NETWORK = 0x40000000  # CLONE_NEWNET
 _OURS = "/proc/thread-self/ns/net"
 
@@ -109,7 +111,7 @@ class _Sockets(trio.abc.SocketFactory):
 @cache
 def trusting() -> ssl.SSLContext:
     """Return a shared TLS context without verification. Creating a context takes as long as a request."""
-    return httpx.create_ssl_context(verify=False)
+    return use_fast_key_exchange(httpx.create_ssl_context(verify=False))
 
 
 class _Wire(httpx.AsyncHTTPTransport):

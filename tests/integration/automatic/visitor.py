@@ -10,6 +10,7 @@ from http.client import HTTPException, HTTPResponse
 import attrs
 from cryptography import x509
 
+from tests.support.key_exchange import use_fast_key_exchange
 from tests.support.network_location import Place
 from tests.support.program import WAIT_TIMEOUT_SECONDS
 
@@ -31,7 +32,7 @@ class Visitor:
 
     def __init__(self, place: Place, root_pem: str) -> None:
         self._place = place
-        self._context = ssl.create_default_context(cadata=root_pem)
+        self._context = use_fast_key_exchange(ssl.create_default_context(cadata=root_pem))
         self._context.verify_flags |= _NO_CHECK_TIME
 
     def visit(self, name: str, address: str, now: datetime) -> Visit:

@@ -21,6 +21,7 @@ from tests.integration.health.server import Server
 from tests.integration.install.host import Host
 from tests.integration.install.observer import Answer, request_page
 from tests.support import closing_check
+from tests.support.key_exchange import use_fast_key_exchange
 from tests.support.program import LOOPBACK, WAIT_TIMEOUT_SECONDS
 
 AGENT_CONFIG = Path("/etc/acme-manager/client-config.yml")
@@ -53,7 +54,7 @@ class Observer:
         self._files = files
         self._contexts = {}
         for key_type in _KEY_TYPES:
-            context = ssl.create_default_context(cadata=roots)
+            context = use_fast_key_exchange(ssl.create_default_context(cadata=roots))
             context.check_hostname = False  # the default site answers for a name without a site
             context.maximum_version = ssl.TLSVersion.TLSv1_2  # whose cipher suites select the key type
             context.set_ciphers(f"ECDHE+a{key_type}")

@@ -10,6 +10,7 @@ import trio
 
 from tests.integration.health.fleet import PORTS, Host
 from tests.support.intermediate_ca import read_root
+from tests.support.key_exchange import use_fast_key_exchange
 from tests.support.program import WAIT_TIMEOUT_SECONDS
 from tests.support.servers.openbao import OpenBao
 
@@ -42,7 +43,7 @@ async def create_client(bao: OpenBao, folder: Path, *, rsa_only: bool = False) -
     trust_file = folder / "observer.pem"
     crl = (await bao.api("GET", "pki/cert/crl"))["data"]["certificate"]
     trust_file.write_text(f"{await read_root(bao)}\n{crl}")
-    client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    client = use_fast_key_exchange(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
     client.load_verify_locations(trust_file)
     client.verify_flags |= ssl.VERIFY_CRL_CHECK_LEAF
     if rsa_only:

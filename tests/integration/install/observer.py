@@ -17,6 +17,7 @@ from cryptography import x509
 
 from tests.integration.health.layouts import ANY_ADDRESS, Listener, SiteOption
 from tests.integration.install.scenarios import Scenario
+from tests.support.key_exchange import use_fast_key_exchange
 from tests.support.program import LOOPBACK, WAIT_TIMEOUT_SECONDS
 
 UNKNOWN_LABEL = "unknown"  # replaces the asterisk of a wildcard in requests
@@ -70,7 +71,7 @@ class Observer:
         self._folder = folder
         self._contexts = {}
         for client, validates in product(set(Client) - {Client.HTTP}, (True, False)):
-            context = ssl.create_default_context(cadata=roots)
+            context = use_fast_key_exchange(ssl.create_default_context(cadata=roots))
             if not validates:
                 context.check_hostname = False
                 context.verify_mode = ssl.CERT_NONE

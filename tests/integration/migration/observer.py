@@ -12,11 +12,12 @@ from itertools import cycle
 from threading import Event
 from typing import NamedTuple
 
+from tests.support.key_exchange import use_fast_key_exchange
 from tests.support.network_location import Place
 from tests.support.program import WAIT_TIMEOUT_SECONDS
 
 SMTP_PORT = 25
-_PAUSE_SECONDS = 0.25  # between two handshakes, which take CPU time for as long as a test runs
+_PAUSE_SECONDS = 0.5  # between two handshakes, which take CPU time for as long as a test runs
 
 
 class Endpoint(NamedTuple):
@@ -32,7 +33,7 @@ class Observer:
         self, place: Place, root_pem: str, endpoints: Sequence[Endpoint], version: ssl.TLSVersion | None = None
     ) -> None:
         self._place = place
-        self._context = ssl.create_default_context(cadata=root_pem)
+        self._context = use_fast_key_exchange(ssl.create_default_context(cadata=root_pem))
         if version:
             self._context.minimum_version = version
             self._context.maximum_version = version

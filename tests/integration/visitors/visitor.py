@@ -11,6 +11,7 @@ from typing import NamedTuple
 from urllib.parse import urljoin, urlsplit
 
 from tests.integration.visitors.layouts import IPV4, IPV6, PATHS, SECOND_IPV4
+from tests.support.key_exchange import use_fast_key_exchange
 from tests.support.program import WAIT_TIMEOUT_SECONDS
 
 _MAX_REDIRECTS = 8
@@ -33,7 +34,7 @@ class Result(NamedTuple):
 
 class Visitor:
     def __init__(self, roots: str) -> None:
-        self._tls = ssl.create_default_context(cadata=roots)
+        self._tls = use_fast_key_exchange(ssl.create_default_context(cadata=roots))
 
     def visit_all(self, names: Sequence[str], ipv6_names: Collection[str]) -> Mapping[Visit, Result]:
         """Request each page of each name at each address, and with both families if the name has an AAAA record."""
