@@ -9,9 +9,11 @@ import os
 import random
 import shutil
 import signal
+import sys
 import tempfile
 import time
 from collections.abc import Generator, Iterator
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -31,6 +33,7 @@ from tests.support.fork_server import forked_servers, hide_machine_from_agent
 from tests.support.private_network import enter_private_network
 from tests.support.program import GO_VARIABLES, PACKAGES, PATH, NotInstalled
 from tests.support.server_pool import pooled_servers
+from tests.support.template_cache import create_template_cache, use_template_cache
 
 _MAX_TEMP_DIR_LENGTH = 32  # a socket path can have at most 107 bytes
 _KILLED_PROCESS_EXIT_SECONDS = 10.0  # a killed process exits only when it gets the CPU
@@ -38,6 +41,7 @@ _CHARACTERS_THAT_NEED_QUOTES = frozenset(" \t\r\n=\"'")  # in a value of a log l
 _MAX_YOUNG_OBJECTS_BETWEEN_TESTS = 2000
 _CLOCK_FIXTURES = frozenset({"autojump_clock", "mock_clock", "forward_clock"})
 _DESELECTED_LONG_CASES = pytest.StashKey[int]()
+_TEMPLATE_CACHE = pytest.StashKey[str]()
 
 # By default, pytest explains failed assertions only in test modules, and not in their helper modules.
 pytest.register_assert_rewrite("tests.browser", "tests.contracts", "tests.integration", "tests.unit")
@@ -199,7 +203,10 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Draw more examples in a long run, including values that are literals in the source code."""
+    """Create the template cache. Draw more examples in a long run, including literals of the source code."""
+    stack = ExitStack()
+    config.add_cleanup(stack.close)
+    config.stash[_TEMPLATE_CACHE] = stack.enter_context(create_template_cache())
     if config.getoption("--long"):
         settings.load_profile("long")
     else:
@@ -256,8 +263,10 @@ def pytest_sessionstart(session: pytest.Session) -> None:
     signal.signal(signal.SIGTERM, interrupt)
 
 
-def pytest_collection_finish() -> None:
-    """Keep the garbage collector from going through all tests and libraries again and again."""
+def pytest_collection_finish(session: pytest.Session) -> None:
+    """Share compiled templates, and keep the garbage collector from going through all tests and libraries again."""
+    if "acme_manager.server.web.rendering.templates" in sys.modules:
+        use_template_cache(session.config.stash[_TEMPLATE_CACHE])
     gc.freeze()
 
 
@@ -269,9 +278,9 @@ def pytest_runtest_logfinish() -> None:
 
 
 @pytest.fixture(scope="session", autouse=True)
-def shared_server_processes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+def shared_server_processes(pytestconfig: pytest.Config, tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
     """Fork the product's programs from a preloaded process, and reuse test servers between tests."""
-    with forked_servers(), pooled_servers(tmp_path_factory.mktemp("kept")):
+    with forked_servers(pytestconfig.stash[_TEMPLATE_CACHE]), pooled_servers(tmp_path_factory.mktemp("kept")):
         yield
 
 

@@ -34,6 +34,7 @@ from acme_manager.common.errors import ConfigInvalid
 from acme_manager.common.sandbox.run import become_subreaper
 from tests.support.network_location import call_libc
 from tests.support.program import GO_VARIABLES, Process, Program, find_program
+from tests.support.template_cache import use_template_cache
 
 _ROOT = Path(__file__).parents[2]
 A_DAY_LATER = "TESTS_A_DAY_LATER"
@@ -165,16 +166,15 @@ _zygote: Zygote | None = None
 
 
 @contextmanager
-def forked_servers() -> Iterator[None]:
+def forked_servers(template_cache: str) -> Iterator[None]:
     """Start all our programs by forking for the duration of the block."""
     global _zygote  # noqa: PLW0603 one for a run of the tests, whoever starts a program
-    with tempfile.TemporaryDirectory(prefix="templates-") as template_cache:
-        _zygote = Zygote(template_cache)
-        try:
-            yield
-        finally:
-            _zygote.end()
-            _zygote = None
+    _zygote = Zygote(template_cache)
+    try:
+        yield
+    finally:
+        _zygote.end()
+        _zygote = None
 
 
 def current() -> Zygote | None:
@@ -264,19 +264,16 @@ def _preload_programs(template_cache: str) -> Mapping[str, Callable[[Sequence[st
     for module in _LAZILY_IMPORTED_MODULES:
         import_module(module)
     # The test run itself needs none of these modules.
-    from jinja2 import FileSystemBytecodeCache  # noqa: PLC0415
-
     from acme_manager.agent.cli import main as agent  # noqa: PLC0415
     from acme_manager.common.config.load import load_config  # noqa: PLC0415
     from acme_manager.domain.certificates.names import load_public_suffixes  # noqa: PLC0415
     from acme_manager.server.cli import main as server  # noqa: PLC0415
     from acme_manager.server.embedded_storage import snapshots  # noqa: PLC0415
-    from acme_manager.server.web.rendering import templates  # noqa: PLC0415
 
     hide_machine_from_agent()
     snapshots._SCHEDULE_CHECK_INTERVAL_SECONDS = 5
     if template_cache:
-        templates._environment.bytecode_cache = FileSystemBytecodeCache(template_cache)
+        use_template_cache(template_cache)
     _tune_embedded_openbao()
     load_public_suffixes()
     with suppress(ConfigInvalid):
