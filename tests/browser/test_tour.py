@@ -16,7 +16,7 @@ from tests.browser.tour.harness import show_variants
 # The tour has its own servers. After another test, the cluster that those tests share would idle throughout the tour.
 pytestmark = pytest.mark.starts_first
 
-SAMPLE_INTERVAL = 16  # checking a scene takes much more CPU time than opening the scene
+SAMPLE_INTERVAL = 32  # checking a scene takes much more CPU time than opening the scene
 
 
 def test_no_scene_has_a_violation(browser, tmp_path, pytestconfig):

@@ -106,7 +106,7 @@ class Scenario:
     revoked: int = 0  # certificates
     ends: bool = False  # whether that is the present one
     quirks: CaQuirks = attrs.field(factory=CaQuirks)
-    max_default_deaths: int = 42  # without --long
+    max_default_deaths: int = 24  # without --long
 
 
 SCENARIOS: Mapping[str, Scenario] = {

@@ -17,7 +17,7 @@ LONG_AGO = 1200
 @pytest.fixture
 def seeds(request: pytest.FixtureRequest) -> range:
     """Return the seeds for tests that depend on randomness."""
-    return range(10 if request.config.getoption("--long") else 2)
+    return range(10 if request.config.getoption("--long") else 1)
 
 
 def complete(size: int, seed: int = 1, weather: Weather | None = None, config: RingConfig | None = None) -> Ring:

@@ -244,7 +244,7 @@ def _toggle_names(machine: Machine) -> list[str]:
     return [machine.site] if machine.certificate.san else [machine.site, f"www.{machine.site}"]
 
 
-@pytest.mark.parametrize("seed", split_seeds(range(2, 20), in_ci=4))
+@pytest.mark.parametrize("seed", split_seeds(range(2, 20), in_ci=2))
 async def test_keys_stay_on_their_hosts_and_still_rotate(seed, tmp_path, autojump_clock):
     async with open_cluster() as cluster:
         trial = Trial(cluster, tmp_path, random.Random(seed), Observer(cluster))

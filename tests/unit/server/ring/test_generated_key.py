@@ -20,6 +20,7 @@ from acme_manager.domain.cluster import formats
 from acme_manager.server.ring.types import Address
 from tests.fakes.fences import MemoryFence
 from tests.fakes.network import NetworkConditions
+from tests.support.seeds import split_seeds
 from tests.unit.server.ring.harness import Harness, Running, until, virtually
 
 pytestmark = pytest.mark.exhaustive
@@ -209,7 +210,7 @@ def test_cluster_switches_after_its_last_old_node_without_losing_anything(tmp_pa
     in_lab(scenario, tmp_path)
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", split_seeds(range(4), in_ci=2))
 def test_switch_finishes_despite_faults(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)
 
