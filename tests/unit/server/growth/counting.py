@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import cProfile
+import functools
 import itertools
+import operator
 import re
 import sys
 from collections import Counter
@@ -21,6 +23,7 @@ _ITEMS_PER_TIME_SLICE = 10
 _MIN_RECORDED_CALLS = 20
 # Compilers and imports run only on first use, and the fakes make no effort to be fast.
 _IGNORED_FILE = re.compile(r"/jinja2/|/re/|importlib|/tests/|/(copy|enum|typing)\.py")
+_get_call_count = operator.attrgetter("callcount")
 
 
 def make_work_countable(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -55,6 +58,11 @@ def _describe_function(code: CodeType) -> str:
     return f"{code.co_filename.rpartition('acme_manager/')[2]}:{code.co_firstlineno} {code.co_qualname}"
 
 
+@functools.cache
+def _is_counted(file: str) -> bool:
+    return not _IGNORED_FILE.search(file)
+
+
 @contextmanager
 def count_calls() -> Iterator[Counter[str]]:
     """Count the calls of each function together with the calls that it makes. The result is set after the block."""
@@ -63,12 +71,8 @@ def count_calls() -> Iterator[Counter[str]]:
         yield calls
     entry: Any
     for entry in profile.getstats():
-        count = entry.callcount + sum(callee.callcount for callee in entry.calls or ())
-        if (
-            count > _MIN_RECORDED_CALLS
-            and isinstance(entry.code, CodeType)
-            and not _IGNORED_FILE.search(entry.code.co_filename)
-        ):
+        count = entry.callcount + sum(map(_get_call_count, entry.calls or ()))
+        if count > _MIN_RECORDED_CALLS and isinstance(entry.code, CodeType) and _is_counted(entry.code.co_filename):
             calls[_describe_function(entry.code)] += count
 
 

@@ -169,15 +169,21 @@ async def _compare_stored_data(small: FilledNode, large: FilledNode, action: Ope
     return _describe_superlinear_work(small_calls, large_calls, item_count)
 
 
-def _drop_repeated_single_values(operations: Sequence[Operation]) -> list[Operation]:
-    """Keep a parameter that takes a single value, such as `issuer`, only in the first query and the first body."""
-    seen = set[tuple[str, bool]]()
+def _drop_repeated_parameters(operations: Sequence[Operation]) -> list[Operation]:
+    """Keep a parameter that takes a single value, such as `issuer`, only in the first query and the first body.
+
+    All bulk operations select their certificates with the same code, so only the first keeps the selector's lists.
+    """
+    seen = set[tuple[str, bool, bool]]()
     reduced = []
     for operation in operations:
         parameters = []
+        is_bulk_operation = operation.path.startswith("/api/v1/operations/")
         for parameter in operation.parameters:
-            identity = (parameter.name, parameter.is_in_query)
-            if parameter.kinds != DEFAULT_KINDS or identity not in seen:
+            is_single_value = parameter.kinds == DEFAULT_KINDS
+            identity = (parameter.name, parameter.is_in_query, is_bulk_operation and not is_single_value)
+            is_shared = is_single_value or is_bulk_operation
+            if not is_shared or identity not in seen:
                 parameters.append(parameter)
             seen.add(identity)
         reduced.append(attrs.evolve(operation, parameters=parameters))
@@ -201,7 +207,7 @@ async def test_work_is_linear_in_stored_data_and_in_every_parameter(max_bytes: i
         if max_bytes == 0:
             operations = [attrs.evolve(operation, parameters=[]) for operation in operations[::_SAMPLE_STEP]]
         elif max_bytes < MAX_BODY_BYTES:
-            operations = _drop_repeated_single_values(operations)
+            operations = _drop_repeated_parameters(operations)
         checks: list[tuple[str, Callable[[], Awaitable[str]]]] = [
             (f"worker '{name}'", functools.partial(_compare_stored_data, small, large, name)) for name in small.workers
         ]
