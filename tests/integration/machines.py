@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import shlex
 import sys
-from collections.abc import AsyncIterator, Iterator, Mapping
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from pathlib import Path
 
@@ -84,19 +84,27 @@ def _format_assignments(variables: Mapping[str, str]) -> str:
 
 
 @asynccontextmanager
-async def open_machines(folder: Path, dns_names: Mapping[str, str]) -> AsyncIterator[dict[str, Machine]]:
-    """Boot one machine for each host name in `dns_names`, whose values are further names separated by spaces."""
+async def open_machines(
+    folder: Path, dns_names: Mapping[str, str], programs: Sequence[str] = ()
+) -> AsyncIterator[dict[str, Machine]]:
+    """Boot one machine for each host name in `dns_names`, whose values are further names separated by spaces.
+
+    See `booted_machine` for `programs`.
+    """
     if reason := why_no_hosts():
         pytest.skip(reason)
     async with open_hosts(folder, list(dns_names)) as network:
         addresses = "".join(f"{host.address} {host.name} {dns_names[host.name]}\n" for host in network.hosts)
         with ExitStack() as stack:
-            yield {host.name: stack.enter_context(boot_machine(folder, host, addresses)) for host in network.hosts}
+            yield {
+                host.name: stack.enter_context(boot_machine(folder, host, addresses, programs=programs))
+                for host in network.hosts
+            }
 
 
 @contextmanager
 def boot_machine(
-    folder: Path, place: Place, hosts_lines: str = "", *, preloads_agent: bool = False
+    folder: Path, place: Place, hosts_lines: str = "", *, programs: Sequence[str] = (), preloads_agent: bool = False
 ) -> Iterator[Machine]:
     """Boot a machine in the network namespace of a place. `hosts_lines` go into /etc/hosts.
 
@@ -107,7 +115,7 @@ def boot_machine(
         f"--network-namespace-path=/proc/{os.getpid()}/fd/{place.namespace}",
     ]
     boot = booted_machine_with_preloaded_agent if preloads_agent else booted_machine
-    with boot(new_folder(folder, place.name), "systemd-nspawn", nspawn_options=options) as container:
+    with boot(new_folder(folder, place.name), "systemd-nspawn", *programs, nspawn_options=options) as container:
         machine = Machine(place.name, place.address, container)
         machine.run(f"hostname {place.name}; systemctl stop '*.timer'")
         machine.run(f"rm -f /etc/hosts; echo '{hosts_lines}127.0.0.1 localhost' >/etc/hosts")

@@ -30,6 +30,15 @@ BindReadOnlyPaths={" ".join(_CHECKOUT_FOLDERS)}
 END
 done
 """
+# Each command of the agent reads all of /etc, most of which belongs to the programs of other tests.
+_UNUSED_SETTINGS = "/etc/X11 /etc/alternatives/*.gz /etc/fonts /etc/init.d/* /etc/rc?.d/* /etc/ssh /etc/xrdp"
+_SETTINGS_BY_PROGRAM = {
+    "freeradius": "/etc/freeradius",
+    "java": "/etc/java-* /etc/alternatives/j* /etc/alternatives/keytool",
+    "mariadbd": "/etc/mysql",
+    "pg_createcluster": "/etc/postgresql*",
+    "redis-server": "/etc/redis",
+}
 _AGENT_PROGRAM = Path(sys.executable).with_name("acme-manager-client")
 _AGENT_IMPORTS = """
 import cryptography.hazmat.backends.openssl, httpcore
@@ -52,7 +61,10 @@ class _CheckedContainer(DebianContainer):
 
 @contextmanager
 def booted_machine(tmp_path: Path, *programs: str, nspawn_options: Sequence[str] = ()) -> Iterator[DebianContainer]:
-    """Boot the files of this machine, unless it lacks programs: then the test is skipped."""
+    """Boot the files of this machine, unless it lacks programs: then the test is skipped.
+
+    The container has the settings of a program in `_SETTINGS_BY_PROGRAM` only if `programs` names that program.
+    """
     for program in programs:
         find_program(program)
     if reason := why_no_hosts():
@@ -64,7 +76,8 @@ def booted_machine(tmp_path: Path, *programs: str, nspawn_options: Sequence[str]
         "--system-call-filter=fanotify_init fanotify_mark",
         "--volatile=overlay",
         "--tmpfs=/var/lib/apt/lists",  # or each call of apt spends seconds on indexing the packages of the mirrors
-        f"--bind={tmp_path}:/srv",
+        # A recursive bind would repeat all mounts below `root`, which slows down the start of each sandboxed service.
+        f"--bind={tmp_path}:/srv:norbind",
         *(f"--bind-ro={folder}" for folder in _CHECKOUT_FOLDERS),
         *(f"--bind-ro={source}:{target}" for source, target in list_trust_store_mounts(tmp_path)),
         *nspawn_options,
@@ -72,6 +85,8 @@ def booted_machine(tmp_path: Path, *programs: str, nspawn_options: Sequence[str]
     with boot_container(
         root, *options, "systemd.unit=basic.target", via=("setpriv", "--pdeathsig=KILL", *mounted)
     ) as system:
+        other_settings = [paths for program, paths in _SETTINGS_BY_PROGRAM.items() if program not in programs]
+        system.run(f"rm -rf {_UNUSED_SETTINGS} {' '.join(other_settings)}")
         yield _CheckedContainer(system)
 
 
@@ -83,7 +98,8 @@ def booted_machine_with_preloaded_agent(
 
     These commands have no terminal. Services still start the real program.
     """
-    with booted_machine(tmp_path, *programs, nspawn_options=[f"--bind={tmp_path}", *nspawn_options]) as machine:
+    options = [f"--bind={tmp_path}:{tmp_path}:norbind", *nspawn_options]
+    with booted_machine(tmp_path, *programs, nspawn_options=options) as machine:
         # As an orphan in the container, the preloaded process exits with the container.
         via = (*machine.nsenter_command, "env", "-C", str(ROOT), "setsid", "--fork")
         with preloaded(tmp_path, _AGENT_PROGRAM, _AGENT_IMPORTS, via=via) as stand_in:

@@ -168,7 +168,7 @@ def test_each_local_target_serves_its_renewed_certificate(tmp_path: Path, alone_
     """All targets share one certificate and a sandboxed agent. Each target in `alone_first` also gets a new host."""
     java = f"{find_program('java')} {JVM_OPTIONS} @/opt/options -cp /opt Shop"
     with (
-        booted_machine_with_preloaded_agent(tmp_path, "systemd-nspawn", "postfix", "dovecot") as machine,
+        booted_machine_with_preloaded_agent(tmp_path, "systemd-nspawn", "java", "postfix", "dovecot") as machine,
         open_machine_server(machine, tmp_path) as server,
     ):
         host = Host(machine, server)

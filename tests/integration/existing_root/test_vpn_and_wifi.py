@@ -18,7 +18,7 @@ from tests.integration.existing_root import office
 from tests.integration.existing_root.office import ADMITTED, REVOKED
 from tests.integration.machines import SETTLE_TIMEOUT_SECONDS, Machine, open_machines
 from tests.support import closing_check
-from tests.support.program import WAIT_TIMEOUT_SECONDS, find_program
+from tests.support.program import WAIT_TIMEOUT_SECONDS
 
 pytestmark = pytest.mark.starts_first
 
@@ -131,9 +131,8 @@ def replace_intermediate(machine: Machine, expected: Mapping[str, str]) -> None:
 
 
 async def test_old_and_new_clients_connect_until_they_are_revoked(tmp_path: Path) -> None:
-    for program in ("make-cadir", "openvpn", "freeradius", "eapol_test"):
-        find_program(program)
-    async with open_machines(tmp_path, {"office": ""}) as machines:
+    programs = ("make-cadir", "openvpn", "freeradius", "eapol_test")
+    async with open_machines(tmp_path, {"office": ""}, programs) as machines:
         machine = machines["office"]
         if not machine.file("/dev/net/tun").exists():
             pytest.skip("OpenVPN needs /dev/net/tun")
