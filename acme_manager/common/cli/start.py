@@ -9,7 +9,7 @@ import sys
 import warnings
 from importlib import import_module
 
-_UNUSED_DEPENDENCIES_BY_LIBRARY = {"structlog": ("rich",), "httpx": ("click",), "httpcore": ("anyio", "h2")}
+_UNUSED_DEPENDENCIES_BY_LIBRARY = {"structlog": ("rich", "greenlet"), "httpx": ("click",), "httpcore": ("anyio", "h2")}
 _STDOUT_FD = 1
 _HEALTH_FLAGS = frozenset({"-health", "--health"})
 _HELP_WORDS = frozenset({"help", "h", "help-all"})
@@ -79,8 +79,8 @@ def discard_stdout_if_closed() -> bool:
 def import_plainly() -> None:
     """Import structlog and httpx without the optional dependencies that this program doesn't use.
 
-    If they are installed, structlog loads Rich to colour tracebacks, httpx loads Click for its own command line, and
-    httpx's transport loads AnyIO for asyncio and h2 for HTTP/2.
+    If they are installed, structlog loads Rich to colour tracebacks and greenlet for thread-local contexts, httpx loads
+    Click for its own command line, and httpx's transport loads AnyIO for asyncio and h2 for HTTP/2.
     """
     for library, unused_dependencies in _UNUSED_DEPENDENCIES_BY_LIBRARY.items():
         for dependency in unused_dependencies:
