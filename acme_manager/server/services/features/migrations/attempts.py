@@ -34,7 +34,7 @@ async def require_names_present(
 ) -> None:
     """Raise InvalidRequest with the names of an authorized request that reach no challenge route, if there are any."""
     findings = await preflight.find_names_elsewhere(caller, params)
-    details = [finding.detail for finding in findings if not dispensable_names.issuperset(finding.names)]
+    details = [finding.detail for finding in findings if not set(finding.names) <= dispensable_names]
     if details:
         raise InvalidRequest(
             f"nothing was ordered, because a name does not point to this host: {'; '.join(details)}. Correct the DNS "
