@@ -9,6 +9,7 @@ import httpx
 import pytest
 import trio
 
+from acme_manager.common.util.concurrency import unwrap_single_exception
 from acme_manager.server.http01.single_request import SingleResponse, send_single_request
 from tests.support.tls import server_context
 
@@ -28,13 +29,11 @@ async def request(response: bytes, scheme: str = "http", tls: ssl.SSLContext | N
                 await stream.receive_some()
                 await stream.send_all(response)
 
-    async with listener, trio.open_nursery() as nursery:
-        nursery.start_soon(respond)
-        try:
-            return await send_single_request(url, "127.0.0.1", {}, connect_timeout=60, max_body_bytes=4)
-        except httpx.TransportError as error:
-            failure = error
-    raise failure
+    with unwrap_single_exception():
+        async with listener, trio.open_nursery() as nursery:
+            nursery.start_soon(respond)
+            result = await send_single_request(url, "127.0.0.1", {}, connect_timeout=60, max_body_bytes=4)
+    return result
 
 
 @pytest.mark.parametrize(
