@@ -41,8 +41,9 @@ async def send_single_request(
     Only the caller's deadline limits the wait for the response.
     """
     connection = h11.Connection(h11.CLIENT, max_incomplete_event_size=_MAX_HEAD_BYTES)
+    all_headers = [("Host", url.netloc.decode("ascii")), *headers.items()]
     try:
-        request = h11.Request(method="GET", target=url.raw_path, headers=[("Host", url.netloc), *headers.items()])
+        request = h11.Request(method="GET", target=url.raw_path, headers=all_headers)
     except h11.LocalProtocolError:
         raise httpx.LocalProtocolError("the URL has characters that can't be sent") from None
     stream = await _connect(url, address, connect_timeout)
