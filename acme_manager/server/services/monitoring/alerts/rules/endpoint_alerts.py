@@ -120,24 +120,19 @@ def _list_addresses_without_deployment(code: str, status: EndpointStatus, state:
 def _find_enrolled_hosts(
     state: NodeState, addresses: Sequence[str], hosts_by_address: _HostsByAddress, statuses: Sequence[EndpointStatus]
 ) -> list[str]:
-    """Return the hosts that connect from these addresses, or else the hosts that have the version served there.
+    """Return the online hosts at these addresses that have none of the endpoints' certificates, as after a move.
 
-    The version identifies a host whose agent reaches the server over another network than visitors use.
+    Any other machine needs an install command, which also repairs an agent that has stopped or lost its token.
     """
-    hosts = [host for address in addresses for host in hosts_by_address.get(address, ())]
-    if hosts:
-        return sorted({host.report.host for host in hosts})
-    results = (result for status in statuses for result in status.state.addresses if result.address in addresses)
-    served = (result.certificate for result in results if result.certificate and result.certificate.managed)
     reports = state.sources.reports
-    return sorted(
-        {
-            host.report.host
-            for key, serial in {(version.managed, version.serial_number) for version in served}
-            for host, installed in reports.hosts_with_certificate(CertificateId.from_key(key))
-            if installed.has_version(serial) and not reports.is_leftover(host, installed)
-        }
-    )
+    endpoints = (status.endpoint for status in statuses)
+    keys = {endpoint.source_certificate for endpoint in endpoints if isinstance(endpoint, AutomaticEndpoint)}
+    holders = {
+        host.report.host for key in keys for host, _ in reports.hosts_with_certificate(CertificateId.from_key(key))
+    }
+    hosts = (host for address in addresses for host in hosts_by_address.get(address, ()))
+    names = {host.report.host for host in hosts if not reports.is_offline(host)}
+    return sorted(names) if names.isdisjoint(holders) else []
 
 
 def _describe(
@@ -158,8 +153,7 @@ def _describe(
         visible_hosts = hosts if reader.access.covers(OwnerData(statuses[0].endpoint.owner)) else []
         names = f": {format_truncated_name_list(visible_hosts)}" if visible_hosts else ""
         cause += f" That machine is probably an enrolled host{names}."
-        text = describe_endpoints(code, statuses, now, cause=cause, case=_ENROLLED_HOST_CASE)
-        return text.with_arguments({"HOST": visible_hosts[0]}) if len(visible_hosts) == 1 else text
+        return describe_endpoints(code, statuses, now, cause=cause, case=_ENROLLED_HOST_CASE)
     if not any(problem.caused_by for problem in problems):
         cause += " No agent reports this fault."
     text = describe_endpoints(code, statuses, now, cause=cause, case=_NO_AGENT_CASE)

@@ -85,7 +85,7 @@ async def test_each_machine_without_an_agent_has_its_own_step_in_one_notificatio
 
 
 @pytest.mark.parametrize("is_address_of_host", [True, False])
-async def test_unknown_expired_certificate_leads_to_the_enrolled_host_with_that_address(is_address_of_host):
+async def test_unknown_expired_certificate_needs_an_install_command_only_on_the_enrolled_host(is_address_of_host):
     async with open_shop() as shop:
         await shop.report(HTTPS)
         await shop.check()
@@ -96,7 +96,7 @@ async def test_unknown_expired_certificate_leads_to_the_enrolled_host_with_that_
         with mock.patch.object(HostNameLookup, "_iter_source_addresses", return_value=addresses):
             (alert,) = await shop.monitor.list_notified_alerts()
         assert alert.key == "endpoint_expiring alice"
-        assert alert.steps[0].command == ("acme-manager host show web1" if is_address_of_host else "")
+        assert alert.steps[0].command == ("acme-manager host add alice/shop" if is_address_of_host else "")
 
 
 @pytest.mark.exhaustive
@@ -115,7 +115,7 @@ async def test_site_that_has_moved_to_an_enrolled_host_needs_no_install_command(
         with mock.patch.object(HostNameLookup, "_iter_source_addresses", list_addresses):
             (alert,) = await shop.monitor.list_notified_alerts()
         assert "an enrolled host: web2." in alert.detail
-        assert [step.command for step in alert.steps[:2]] == ["acme-manager host show web2", SYNC_COMMAND]
+        assert [step.command for step in alert.steps if step.command] == [SYNC_COMMAND]
 
 
 @pytest.mark.exhaustive
@@ -126,7 +126,6 @@ async def test_old_version_on_an_offline_host_needs_no_install_command():
         await shop.report(HTTPS, served={"ok": False, "why": "nginx has stopped"})
         await shop.monitor.send("POST", "certificate/renew", {"name": "shop"}, headers=shop.token)
         await shop.check(days=2)
-        assert "host add" not in " ".join(alert.detail for alert in await shop.monitor.list_notified_alerts())
         await shop.check(days=6)
         assert await shop.list_alerts() == ["host"]
 
