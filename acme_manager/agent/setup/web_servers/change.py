@@ -28,7 +28,12 @@ from acme_manager.agent.web_config.files import ConfigFiles
 from acme_manager.agent.web_config.model import Directive, ServerSites
 from acme_manager.agent.web_config.site_roles import is_generated_file
 from acme_manager.common.errors import AcmeManagerError, Conflict
-from acme_manager.common.installation.host_commands import SYSTEMD_RUNTIME_DIR, find_executable, run_host_command
+from acme_manager.common.installation.host_commands import (
+    SYSTEMD_RUNTIME_DIR,
+    HostCommandFailed,
+    find_executable,
+    run_host_command,
+)
 from acme_manager.domain.certificates.wildcards import is_name_covered
 from acme_manager.domain.hosts.service_snippets import WebServerSnippet
 
@@ -251,6 +256,7 @@ class WebServerDriver(msgspec.Struct, frozen=True, kw_only=True):
     list_code_files: Callable[[ConfigFiles], Iterable[Path]]
     read_sites: Callable[[ConfigFiles], ServerSites] | None = None
     helper_programs: Sequence[str] = ()  # other programs that the commands run
+    validating_reload_arguments: str = ""  # with which the program sends its reload signal only for valid files
     shares_ports: bool = False  # a new site can use any port that the web server has already opened
 
     @property
@@ -389,8 +395,21 @@ class WebServerDriver(msgspec.Struct, frozen=True, kw_only=True):
 
     def test_and_reload(self, systemctl_verb: str = RELOAD_IF_RUNNING) -> None:
         """Validate the configuration, and reload the web server. Raises HostCommandFailed."""
-        self.test_configuration()
-        run_host_command(self.build_reload_command(systemctl_verb))
+        command = self.build_reload_command(systemctl_verb)
+        if not self._is_validated_by(command):
+            self.test_configuration()
+        try:
+            run_host_command(command)
+        except HostCommandFailed:
+            self.test_configuration()  # unlike systemctl, the test names the line that is wrong
+            raise
+
+    def _is_validated_by(self, command: Sequence[str]) -> bool:
+        """Return True if systemd reloads the running service with a command that first loads all files itself."""
+        if not (self.validating_reload_arguments and command[0] == "systemctl"):
+            return False
+        properties = run_host_command(["systemctl", "show", "--property=ActiveState,ExecReload", command[-1]])
+        return "ActiveState=active" in properties.splitlines() and self.validating_reload_arguments in properties
 
 
 def _read_process_name(pid: str) -> str:

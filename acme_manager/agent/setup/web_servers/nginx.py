@@ -536,6 +536,7 @@ WEB_SERVER = WebServerDriver(
     process_names=["nginx"],
     build_test_command=lambda: find_test_command("nginx"),
     reload_command=["nginx", "-s", "reload"],
+    validating_reload_arguments=" -s reload ; ignore_errors=no ",  # as `systemctl show` prints them
     locate_main_file=lambda: _locate_configuration()[1],
     plan_edits=AliasPlanner(
         read_sites=read_editable_sites, insert_names=_insert_names, plan_certificate=_plan_edits
