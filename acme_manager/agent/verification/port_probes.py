@@ -25,7 +25,7 @@ from acme_manager.domain.times import SECONDS_PER_DAY
 _PROBE_TIMEOUT_SECONDS = 10.0
 _SLOW_PROBE_SECONDS = 3.0  # after such a probe without an answer, the port's other names wait for the next update
 _ROUTINE_PROBES_PER_WEB_PORT = 100  # in each run; other services limit the rate of connections, and get one probe
-_SAMPLED_STORED_ANSWERS = 8  # that an update repeats; they show a fault of the whole port
+_SAMPLED_STORED_ANSWERS = 3  # that an update repeats; they show a fault of the whole port
 _QUICK_RETRIES = 6  # runs in a row that repeat a probe without a certificate; after that, once an hour
 _SLOW_RETRY_SECONDS = 3600.0
 

@@ -15,7 +15,7 @@ from acme_manager.agent.web_config.apache import is_name_pattern
 from acme_manager.agent.web_config.model import ServerSites
 from acme_manager.domain.hosts.service_snippets import APACHE, NGINX
 
-SAMPLED_NAMES_PER_ADDRESS = 8  # of the other sites; they show an effect on the whole address, as of a `listen` option
+SAMPLED_NAMES_PER_ADDRESS = 3  # of the other sites; they show an effect on the whole address, as of a `listen` option
 
 
 def select_outcomes_to_compare(
