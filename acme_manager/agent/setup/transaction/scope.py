@@ -7,6 +7,7 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Sequence
 from pathlib import Path
 
+from acme_manager.agent.setup.web_servers.apache_placement import find_source_file
 from acme_manager.agent.setup.web_servers.change import ConfigFileEdit, WebServerConfigChange, WebServerDriver
 from acme_manager.agent.setup.web_servers.processes import find_loaded_sites
 from acme_manager.agent.setup.web_servers.redirect_files import is_redirect_file
@@ -68,11 +69,16 @@ def _list_edited_names(sites: ServerSites, edits: Sequence[ConfigFileEdit]) -> C
     names_by_file = defaultdict[str, set[str]](set)
     for block, site_names in (*sites.plain, *((site.block, site.names) for site in sites.tls)):
         names_by_file[os.path.realpath(block.path)].update(site_names or [UNKNOWN_NAME])
-    edits = [edit for edit in edits if not is_redirect_file(edit.path)]  # the outcomes show the names of such an edit
+    edits = [edit for edit in edits if not _is_shown_by_outcomes(edit)]
     files = {os.path.realpath(edit.path) for edit in edits if not _changes_only_comments(edit)}
     if not files.issubset(names_by_file):
         return None
     return {name for file in files for name in names_by_file[file]}
+
+
+def _is_shown_by_outcomes(edit: ConfigFileEdit) -> bool:
+    """Return True for a redirect's file, and for the new file of an Apache site's copy: all their names change."""
+    return is_redirect_file(edit.path) or (not edit.before and find_source_file(edit.after, edit.path) is not None)
 
 
 def _changes_only_comments(edit: ConfigFileEdit) -> bool:
