@@ -27,7 +27,7 @@ PRIVATE_NAMES_BY_LIBRARY = {
     "quart": {"response.buffer_size"},
     "quart-trio": {"_create_request_from_scope"},
     "requests": {"requests.Session.get_redirect_target", "requests.Session.send"},
-    "trio": {"_ssl_object"},
+    "trio": {"_handshook", "_ssl_object"},
     "urllib3": {"urllib3.connection"},
     "werkzeug": {"_compile_builder", "_get_current_object"},
 }
