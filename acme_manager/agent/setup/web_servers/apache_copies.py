@@ -165,12 +165,16 @@ class CopyPlanner:
     def _plan_merge(
         self, copy: EditableSite, source: EditableSite, marker: re.Match[str], settings: Sequence[_Setting]
     ) -> CopyUpdate:
-        """Return the replacements for the source's edits. Raises MergeConflict."""
+        """Return the replacements for the source's edits. Raises MergeConflict.
+
+        People empty a block that only redirects, and still want its directives on port 443, such as its access rules.
+        """
         present = self._list_settings(copy)
         offset = copy.block.body_start
         starts = [offset + setting.directive.start for setting in present]
         starts.append(_find_body_end(self._read_text(copy), copy.block))
         replacements = [Replacement(*marker.span(), _format_marker(source, settings))]
+        is_emptied = has_no_pages(source.block, source.names)
         keeps_settings = False
         source_digests = [setting.digest for setting in settings]
         for edit in list_repeated_edits(marker["digests"].split(), source_digests, [item.digest for item in present]):
@@ -183,8 +187,14 @@ class CopyPlanner:
                 return CopyUpdate(copy=copy, source=source, problem=self._describe_problem(copy, problem))
             replacements.append(Replacement(starts[edit.position], starts[edit.position], text))
             for index in edit.removed:
-                if _outlives_source(present[index], source, settings):
+                if is_emptied:
                     keeps_settings = True
+                elif _may_outlive_source(present[index], source, settings):
+                    problem = (
+                        f"`{present[index].directive.words[0]}` is gone from that block, which redirects to HTTPS. "
+                        f"Delete the setting from the HTTPS block too. To keep the setting, {_DETACH_ADVICE}"
+                    )
+                    return CopyUpdate(copy=copy, source=source, problem=self._describe_problem(copy, problem))
                 else:
                     replacements.append(Replacement(starts[index], offset + present[index].directive.end, ""))
         return CopyUpdate(copy=copy, source=source, replacements=replacements, keeps_deleted_settings=keeps_settings)
@@ -222,13 +232,8 @@ class CopyPlanner:
         return self._files.read_text(site.block.path)
 
 
-def _outlives_source(setting: _Setting, source: EditableSite, source_settings: Sequence[_Setting]) -> bool:
-    """Return True if a copy keeps a setting that its source has lost.
-
-    People empty a block that only redirects, and still want its directives on port 443, such as its access rules.
-    """
-    if has_no_pages(source.block, source.names):
-        return True
+def _may_outlive_source(setting: _Setting, source: EditableSite, source_settings: Sequence[_Setting]) -> bool:
+    """Return True if a person may have deleted a setting only because the source redirects all visitors anyway."""
     is_replaced = any(other.subject == setting.subject for other in source_settings)
     return not is_replaced and (source.redirects_to_https or has_apache_scheme_redirect(source.block, source.names))
 

@@ -37,7 +37,7 @@ def list_repeated_edits(original: Sequence[str], source: Sequence[str], copy: Se
         added = range(source_start, source_end)
         if _contains_in_order(own_items, source[source_start:source_end]):  # the copy has got the same edit
             added = range(0)
-        elif len(removed) < end - start:
+        elif len(removed) < end - start and _has_own_item_between(positions, start, end, len(copy)):
             raise MergeConflict(source_start)
         later_positions = (positions[index] for index in range(start, len(original)) if index in positions)
         yield RepeatedEdit(removed=removed, added=added, position=next(later_positions, len(copy)))
@@ -51,6 +51,13 @@ def _match_items(original: Sequence[str], copy: Sequence[str]) -> Mapping[int, i
     """Return the copy's index for each index of an original item that the copy still has."""
     blocks = _compare(original, copy).get_matching_blocks()
     return {block.a + offset: block.b + offset for block in blocks for offset in range(block.size)}
+
+
+def _has_own_item_between(positions: Mapping[int, int], start: int, end: int, copy_length: int) -> bool:
+    """Return True if the copy has an item of its own in the place of some original items."""
+    first = max((position + 1 for index, position in positions.items() if index < start), default=0)
+    last = min((position for index, position in positions.items() if index >= end), default=copy_length)
+    return last - first > sum(index in positions for index in range(start, end))
 
 
 def _contains_in_order(items: Sequence[str], wanted: Sequence[str]) -> bool:

@@ -111,9 +111,12 @@ def test_different_edits_of_one_directive_need_a_person(host, remedy):
 def test_copy_keeps_its_pages_and_password_when_the_source_is_reduced_to_a_redirect(host, remaining):
     host.add_site(SAME_FILE, f"{ROOT}\n{PASSWORD_SECTION}")
     host.edit_source(SAME_FILE, f"{ROOT}\n{PASSWORD_SECTION}", remaining)
-    assert host.follow() == []
+    is_ambiguous = ROOT in remaining
+    assert ["`Location` is gone" in message for message in host.follow()] == [True] * is_ambiguous
     copy = host.read_copy(SAME_FILE)
     assert (ROOT in copy, PASSWORD_SECTION in copy, "Redirect /" in copy) == (True, True, False)
+    host.edit_copy(SAME_FILE, PASSWORD_SECTION, "")
+    assert host.follow() == []
 
 
 def test_copy_follows_a_move_to_another_domain(host):
