@@ -25,10 +25,15 @@ from acme_manager.agent.setup.left_out import list_left_out_names
 from acme_manager.agent.setup.site_observation import record_site_history
 from acme_manager.common.errors import AcmeManagerError, Conflict
 from acme_manager.common.util.files import write_text_atomically
+from acme_manager.domain.hosts.sites import SYNC_COMMAND
 from acme_manager.domain.hosts.sync import SyncExamination, SyncExaminationParams
 
 _CRON_FILE = "etc/cron.d/acme-manager-client-sync"
 _CRON_SCHEDULE = "*/15 * * * *"
+_NO_SYSTEMD_NOTE = (
+    "This host has no systemd service, and so no relay with which it could prove a name for HTTP-01. For such a name, "
+    f"forward the challenges to the server, and run `{SYNC_COMMAND} --propose NAME`."
+)
 
 
 def turn_on(places: AgentInstallation, settings: AutomaticSyncSettings) -> bool:
@@ -86,10 +91,8 @@ def _describe_trigger(places: AgentInstallation) -> str:
     if places.has_systemd_service:
         return "A new site or name gets its certificate after you reload the web server."
     if _get_cron_file(places).parent.is_dir():
-        return f"This host has no systemd service, so cron starts a run every 15 minutes: see {_get_cron_file(places)}."
-    return (
-        f"This host has no systemd service. Add this line to root's crontab:\n{_CRON_SCHEDULE} {_format_cron_command()}"
-    )
+        return f"{_NO_SYSTEMD_NOTE} cron starts a run every 15 minutes: see {_get_cron_file(places)}."
+    return f"{_NO_SYSTEMD_NOTE} Add this line to root's crontab:\n{_CRON_SCHEDULE} {_format_cron_command()}"
 
 
 def _get_cron_file(places: AgentInstallation) -> Path:

@@ -62,3 +62,4 @@ class DesiredState:
     wanted_names: Collection[str] | None = None  # that lack a certificate, and may keep their route; None: unknown
     skipped_names: Collection[str] = ()  # whose sites don't get a lost route back
     force: bool = False  # accept files that lose their renewals, and sites that can't be restored
+    may_skip_sites: bool = True  # with `force`; False if the command exists only for the restored sites

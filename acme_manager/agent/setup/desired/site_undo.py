@@ -83,6 +83,7 @@ class SiteUndo:
             summary=summary,
             restored=self._restored,
             force=force,
+            may_skip_sites=False,
         )
 
     def _limit_to_site(self, record: ChangeRecord) -> ChangeRecord | None:

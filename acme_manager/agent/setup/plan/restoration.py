@@ -65,11 +65,12 @@ def plan_restoration(facts: HostFacts, desired: DesiredState, retired_files: Col
         return Restoration()
     outcomes = [outcome for change in changes.values() for outcome in change.outcomes]
     restoration_plan = Restoration(changes=changes, rejections=sorted(set(_list_rejections(facts, outcomes))))
-    if refused_sites and not desired.force:
-        return attrs.evolve(restoration_plan, refusal=_refuse_sites(refused_sites, facts.places.journal))
+    if refused_sites and not (desired.force and desired.may_skip_sites):
+        refusal = _refuse_sites(refused_sites, facts.places.journal, may_skip=desired.may_skip_sites)
+        return attrs.evolve(restoration_plan, refusal=refusal)
     remaining = [record for record in facts.changes if record not in desired.undone] if desired.undone else []
-    refusal = _refuse_deleted_certificates(facts, restoration_plan.edits, remaining)
-    return attrs.evolve(restoration_plan, skipped_sites=refused_sites, refusal=refusal)
+    deletion_refusal = _refuse_deleted_certificates(facts, restoration_plan.edits, remaining)
+    return attrs.evolve(restoration_plan, skipped_sites=refused_sites, refusal=deletion_refusal)
 
 
 def _mark_lost_certificates(change: WebServerConfigChange, records: Sequence[ChangeRecord]) -> WebServerConfigChange:
@@ -88,12 +89,14 @@ def _mark_lost_certificates(change: WebServerConfigChange, records: Sequence[Cha
     return replace(change, outcomes=outcomes)
 
 
-def _refuse_sites(refused_sites: Sequence[str], journal: Path) -> Conflict:
+def _refuse_sites(refused_sites: Sequence[str], journal: Path, *, may_skip: bool) -> Conflict:
     heading = "nothing was changed, because these sites can't get their original settings back automatically:"
     advice = (
-        f"Give each site another certificate, or remove the site. {journal}/NUMBER/before has the original files. "
-        "Then run this command again. To leave these sites as they are, add --force"
+        "Revert your edit of each line, give the site another certificate, or remove the site. The folders `before` "
+        f"in {journal} have the original files. Then run this command again"
     )
+    if may_skip:
+        advice += ". To leave these sites as they are, add --force"
     return Conflict("\n".join([heading, *(f"  {site}" for site in refused_sites), advice]))
 
 

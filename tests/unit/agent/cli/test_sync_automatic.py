@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import random
+import re
 from contextlib import redirect_stdout
 from datetime import timedelta
 from io import StringIO
@@ -375,6 +376,15 @@ def test_undo_of_a_site_that_no_command_has_edited_is_refused(host):
     host.add_site("plain.test")
     for name, cause in (("plain.test", "nothing to undo"), ("typo.test", "no site")):
         assert (host.setup("--undo", name, "--yes"), cause in host.output) == (1, True)
+
+
+def test_undo_of_one_site_never_skips_that_site(host):
+    host.add_site("new.test")
+    host.run()
+    host.sites.write_text(re.sub(r"(ssl_certificate_key \S+new.test)\S+;", r"\1.other;", host.sites.read_text()))
+    before = host.sites.read_text()
+    assert (host.setup("--undo", "new.test", "--yes", "--force"), "--force" in host.output) == (1, False)
+    assert ("which has changed since" in host.output, host.sites.read_text()) == (True, before)
 
 
 def test_undo_of_all_setups_turns_automatic_sync_off(host):
