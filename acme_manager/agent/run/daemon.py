@@ -11,7 +11,6 @@ import random
 import signal
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
-from itertools import count
 from pathlib import Path
 
 import attrs
@@ -42,9 +41,6 @@ _log = structlog.get_logger(__name__)
 
 STOP_TIMEOUT_SECONDS = 25.0  # for a run to finish after SIGTERM
 _CONFIG_POLL_INTERVAL_SECONDS = 1.0
-_CONFIG_POLLS_PER_RELOAD_POLL = (
-    2  # a look at the web servers every second would add a tenth to an idle agent's CPU time
-)
 _FIRST_RETRY_DELAY_SECONDS = 5.0
 _SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGCHLD)
 
@@ -224,10 +220,9 @@ class AgentService:
         config_state = get_file_fingerprints(path)
         self._config_digest = await compute_file_sha256(path)
         digest = self._config_digest
-        for poll_number in count():
+        while True:
             await trio.sleep(_CONFIG_POLL_INTERVAL_SECONDS)
-            if poll_number % _CONFIG_POLLS_PER_RELOAD_POLL == 0:
-                self.sync_trigger.poll()
+            self.sync_trigger.poll()
             previous_states = referenced_states
             referenced_states = {
                 file: get_file_fingerprints(file) for file in self.runner.last_configuration.destination_secret_files

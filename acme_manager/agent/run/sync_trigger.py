@@ -71,7 +71,7 @@ class AutomaticSyncTrigger:
         self._stopped_delays = iter(_STOPPED_BACKOFF)
 
     def poll(self) -> None:
-        """Notice a reload, and a command's change of the settings or the state."""
+        """Notice a reload, and a command's change of the settings or the state. Takes microseconds."""
         signals = self._read_signals()
         if signals != self._signals:
             self._signals = signals
