@@ -17,6 +17,7 @@ from pathlib import Path
 
 import trio
 
+from acme_manager.agent.relay.listener import IDLE_TIMEOUT_SECONDS
 from acme_manager.common.util.concurrency import unwrap_single_exception
 from scripts.packages.system import Failed
 from tests.bench.figures import ratio, say, spread, table
@@ -141,6 +142,7 @@ async def _measure_new_site(lab: Lab, machine: Machine, label: str) -> float:
 
 async def _compare_idle_hosts(machines: Sequence[Machine], rounds: int, idle_seconds: int | None) -> None:
     """Print the CPU time of all of the agent's units, on both hosts at the same time."""
+    await trio.sleep(IDLE_TIMEOUT_SECONDS)  # the exit of the setup's relay is no cost of an idle host
     rows = {}
     if idle_seconds:
         totals = await _measure_rest(machines, idle_seconds)
