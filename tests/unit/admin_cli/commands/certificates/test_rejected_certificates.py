@@ -60,7 +60,7 @@ async def test_revocation_ends_the_grace_period_of_hosts(monkeypatch):
         await cli.run("certificate revoke shop/mx --earlier-versions --yes")
         assert await show(cli) == ("outage", {"mx1": "Revoked on host"})
         status = await cli.text("status", expect=4)
-        assert "CRITICAL: Expired or revoked certificates are still in use for mx on mx1" in status
+        assert "CRITICAL: Expired or revoked certificates are still in use for mx.shop.example on mx1" in status
         monkeypatch.setattr(recovery, "_MAX_DEPLOYMENT_TIME", timedelta(0))
         assert "mx1 serves a revoked certificate" in await cli.text("status", expect=4)
 
@@ -134,9 +134,9 @@ async def test_revoked_certificate_on_a_host_is_not_offered_for_restoring():
         await cli.run("certificate revoke shop/mx --yes")
         collector = cli.scene.services.monitoring.alerts.collector
         (alert,) = (await compute_notified_alerts(collector, "shop".__eq__)).values()
-        assert (alert.title, alert.deleted) == ("mx1 serves a revoked and deleted certificate for mx", "")
+        assert (alert.title, alert.deleted) == ("mx1 serves a revoked and deleted certificate for mx.shop.example", "")
         assert alert.runbook_key == "revoked_in_use"
-        assert alert.reason == "Clients of mx get errors if they check revocation."
+        assert alert.reason == "Clients of mx.shop.example get errors if they check revocation."
         assert alert.steps[0].command.startswith("acme-manager host add --domain ")
         assert alert.by <= cli.scene.acme_test_server.harness.base.clock.now()
         assert "restore" not in str(await cli.json("host show mx1"))
@@ -155,7 +155,7 @@ async def test_alert_lists_revoked_and_outdated_certificates_apart(monkeypatch):
         await cli.run("certificate renew shop/mx")
         await cli.run("certificate revoke shop/mx --earlier-versions --yes")
         status = " ".join((await cli.text("status", expect=4)).split())
-        assert "Clients of mx get errors if they check revocation. Clients of www " in status
+        assert "Clients of mx.shop.example get errors if they check revocation. Clients of www.shop.example " in status
 
 
 @pytest.mark.exhaustive
