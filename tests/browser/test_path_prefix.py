@@ -42,7 +42,7 @@ def test_help_opens_the_manual_and_its_search_works(new_person: NewPerson, stage
     page.get_by_role("link", name="Help").click()
     page.get_by_role("button", name="Search").click()
     page.get_by_role("combobox").fill("OIDC")
-    page.get_by_role("option").filter(has=page.get_by_role("listitem").filter(has_text="Access control")).first.click()
+    page.get_by_role("option").filter(has=page.get_by_role("listitem").filter(has_text="Access")).first.click()
     expect(page).to_have_url(re.compile(re.escape(f"{stage.below}/ui/manual/access/")))
 
 
