@@ -6,6 +6,7 @@ import json
 import secrets
 import shutil
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -157,7 +158,7 @@ class Machine:
         request = client.request
         await read_json(await self.cluster.call("POST", f"/migrations/{request.id}/confirm", keys=[self.site]), 200)
         request.update(await trio.to_thread.run_sync(client.wait_for_decision))
-        request.update(await trio.to_thread.run_sync(client.order, [self.site]))
+        request.update(await trio.to_thread.run_sync(partial(client.order, [self.site], probes_names=False)))
         client.keys.settle_first_keys([self.site])
         return request.selections[self.site]
 
