@@ -17,6 +17,7 @@ from tests.integration.migration.observer import Endpoint, Observer
 from tests.integration.site import eventually
 
 SYNC = "acme-manager-client sync"
+_WORKER_OVERLAP_SECONDS = 2  # in a reload, old and new workers accept connections side by side
 UNDO = "acme-manager-client setup --undo --yes"
 EXIT_INCOMPLETE = 3
 _HASH_FILES = "find /etc/nginx /etc/acme-manager -type f | sort | xargs sha256sum"
@@ -126,6 +127,8 @@ async def renew_and_wait(lab: Lab, machine: Machine, names: Collection[str]) -> 
         return set(observe(lab, machine, *names).read_serials().values()).isdisjoint(before.values())
 
     await eventually(are_replaced, SETTLE_TIMEOUT_SECONDS)
+    await trio.sleep(_WORKER_OVERLAP_SECONDS)
+    await eventually(are_replaced)
     expect_current_certificates(lab, machine, *names)
 
 
