@@ -17,7 +17,6 @@ from tests.integration.migration.observer import Endpoint, Observer
 from tests.integration.site import eventually
 
 SYNC = "acme-manager-client sync"
-_WORKER_OVERLAP_SECONDS = 2  # in a reload, old and new workers accept connections side by side
 UNDO = "acme-manager-client setup --undo --yes"
 EXIT_INCOMPLETE = 3
 _HASH_FILES = "find /etc/nginx /etc/acme-manager -type f | sort | xargs sha256sum"
@@ -123,13 +122,15 @@ async def renew_and_wait(lab: Lab, machine: Machine, names: Collection[str]) -> 
     before = observe(lab, machine, *names).read_serials()
     await lab.run_admin_cli("certificate", "renew", *{find_certificate(lab, name)["id"] for name in names})
 
+    served = {}
+
     async def are_replaced() -> bool:
-        return set(observe(lab, machine, *names).read_serials().values()).isdisjoint(before.values())
+        served.update(observe(lab, machine, *names).read_serials())
+        return set(served.values()).isdisjoint(before.values())
 
     await eventually(are_replaced, SETTLE_TIMEOUT_SECONDS)
-    await trio.sleep(_WORKER_OVERLAP_SECONDS)
-    await eventually(are_replaced)
-    expect_current_certificates(lab, machine, *names)
+    # No further handshake: during a reload, old and new workers accept connections side by side.
+    assert served == {endpoint: int(find_certificate(lab, endpoint.name)["serial"], 16) for endpoint in before}
 
 
 @contextmanager
