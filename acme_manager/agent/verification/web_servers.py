@@ -170,6 +170,8 @@ def _read_haproxy(files: ConfigFiles, process: Path) -> ServerSites:
     environ = _read_environment(process)
     folder = _find_start_folder(process, environ) / get_option(arguments, "-C", "")
     paths = [folder / path for path in list_config_arguments(arguments)]
+    if not paths:  # a result without files would stay cached, because none of its files could change
+        raise WebConfigUnreadable("HAProxy's command line names no file, as for a moment during each reload")
     sites = read_haproxy_sites(files, paths, folder=folder, environ=environ)
     tcp_sites = [site for site in sites if not site.is_quic_only]  # the probes use TCP
     return ServerSites(tls=tcp_sites, haproxy_paths=paths)
