@@ -26,6 +26,7 @@ from tests.support.network_location import here
 from tests.support.program import LOOPBACK, WAIT_TIMEOUT_SECONDS
 
 Headers = tuple[tuple[bytes, bytes], ...]
+_REQUEST_LINE = re.compile(r"(\S+) (\S+) HTTP/1\.[01]")
 _HOP_BY_HOP = {b"connection", b"keep-alive", b"transfer-encoding", b"content-length", b"upgrade"}
 _BROKEN = (
     trio.BrokenResourceError,
@@ -269,13 +270,19 @@ async def converse(proxy: FaultProxy, answer: Answering, stream: trio.abc.Stream
 
 
 async def _receive(arrived: bytearray, stream: trio.abc.Stream) -> Request | None:
-    """Read the next request, whose body needs a Content-Length. Return None at the end of the stream."""
+    """Read the next request, whose body needs a Content-Length.
+
+    Return None at the end of the stream, or if the client doesn't speak HTTP: agents probe all local ports for TLS.
+    """
     while (end := re.search(rb"\r?\n\r?\n", arrived)) is None:
         if not (more := await stream.receive_some()):
             return None
         arrived += more
     line, *fields = arrived[: end.start()].decode("latin-1").split("\r\n")
-    method, target, _ = line.split(" ")
+    request_line = _REQUEST_LINE.fullmatch(line)
+    if request_line is None:
+        return None
+    method, target = request_line.groups()
     parts = [field.partition(":") for field in fields]
     headers = tuple((name.lower().encode(), value.strip().encode("latin-1")) for name, _, value in parts)
     headers_by_name = dict(headers)

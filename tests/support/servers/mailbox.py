@@ -78,7 +78,7 @@ class Mailbox:
                 elif in_mail or not text.endswith(b"\r\n"):
                     continue
                 else:
-                    self.heard.append(text.decode().strip())
+                    self.heard.append(text.decode(errors="replace").strip())
                     answer = self._answer(self.heard[-1])
                     if self.heard[-1].upper().startswith("RCPT") and answer.startswith("250"):
                         to.append(self.heard[-1].partition("<")[2].partition(">")[0])

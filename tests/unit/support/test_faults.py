@@ -92,6 +92,15 @@ async def test_it_speaks_tls_with_a_certificate_of_the_test_ca(upstream: Upstrea
         assert (await client.get(f"{proxy.url}/a")).text == "GET /a"
 
 
+async def test_tls_probe_of_an_agent_only_ends_its_own_connection(proxy: FaultProxy, client: httpx.AsyncClient) -> None:
+    client_hello = b"\x16\x03\x01 random bytes can contain an empty line\n\n"
+    async with await trio.open_tcp_stream("127.0.0.1", httpx.URL(proxy.url).port) as stream:
+        await stream.send_all(client_hello)
+        with trio.fail_after(WAIT_TIMEOUT_SECONDS):
+            assert await stream.receive_some() == b""
+    assert (await client.get("/a")).text == "GET /a"
+
+
 async def test_fault_applies_only_to_the_planned_number_of_matching_requests(
     proxy: FaultProxy, upstream: Upstream, client: httpx.AsyncClient
 ) -> None:
