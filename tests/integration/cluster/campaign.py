@@ -254,14 +254,15 @@ async def _stored(bao: OpenBao) -> dict[str, list[str | None]]:
 
 
 async def _versions(bao: OpenBao, key: str) -> list[str | None]:
-    stored_metadata = (await bao.api("GET", f"{ENGINE}/metadata/{key}"))["data"]["versions"]
+    """Return the state of each version, or None for a deleted version.
+
+    The leader may still finish a deletion whose writer has stopped, so the metadata doesn't say which versions exist.
+    """
+    metadata = (await bao.api("GET", f"{ENGINE}/metadata/{key}"))["data"]
     states: list[str | None] = []
-    for number, version in sorted(stored_metadata.items(), key=lambda item: int(item[0])):
-        if version["destroyed"] or version["deletion_time"]:
-            states.append(None)
-        else:
-            answer = await bao.api("GET", f"{ENGINE}/data/{key}?version={number}")
-            states.append(state_in(answer["data"]["data"]))
+    for number in sorted(metadata["versions"], key=int):
+        secret = await bao.read(f"{key}?version={number}")
+        states.append(None if secret is None else state_in(secret))
     return states
 
 
