@@ -13,12 +13,14 @@ from pathlib import Path
 SUITES = ("bookworm", "trixie")  # Debian 12 and 13
 _BOOT_TIMEOUT_SECONDS = 180.0  # booting normally takes 1 second
 _SHUTDOWN_TIMEOUT_SECONDS = 60.0
+_CGROUP_ROOT = Path("/sys/fs/cgroup")
 # Kernel arguments for hosts with cgroup v1.
 _CGROUP_V1_ARGUMENTS = ("systemd.unified_cgroup_hierarchy=0", "SYSTEMD_CGROUP_ENABLE_LEGACY_FORCE=1")
-# With cgroup v1, two concurrent systemd instances would share their cgroups and could not stop the processes in them.
+# Two concurrent systemd instances would otherwise share their cgroups, and could not stop the processes in them.
+# The first hierarchy exists with cgroup v2, and the other two with cgroup v1.
 _ISOLATE_CGROUP_SCRIPT = """
-for layout in /sys/fs/cgroup/unified /sys/fs/cgroup/systemd; do
-    [ ! -d $layout ] || { mkdir "$layout/$0"; echo $$ >"$layout/$0/cgroup.procs"; }
+for hierarchy in /sys/fs/cgroup /sys/fs/cgroup/unified /sys/fs/cgroup/systemd; do
+    [ ! -e $hierarchy/cgroup.procs ] || { mkdir "$hierarchy/$0"; echo $$ >"$hierarchy/$0/cgroup.procs"; }
 done
 exec "$@"
 """
@@ -93,7 +95,7 @@ def build_boot_command(root: Path, cgroup: str, *more: str, via: Sequence[str] =
     """Return the command that boots a Debian root directory in a new cgroup. See `boot_container`."""
     command = [*via, "systemd-nspawn", "--quiet", f"--directory={root}", "--register=no", "--keep-unit"]
     command += ["--private-network", "--boot", "--console=pipe", *more]
-    if not Path("/sys/fs/cgroup/cgroup.controllers").exists():
+    if not (_CGROUP_ROOT / "cgroup.controllers").exists():
         command += _CGROUP_V1_ARGUMENTS
     return ["sh", "-ec", _ISOLATE_CGROUP_SCRIPT, cgroup, *command]
 
@@ -117,9 +119,14 @@ def boot_container(root: Path, *more: str, via: Sequence[str] = ()) -> Iterator[
         process.wait(_BOOT_TIMEOUT_SECONDS)
     finally:
         _stop_container(process)
-        for cgroup_path in Path("/sys/fs/cgroup").glob(f"*/{group}"):
-            for folder, _, _ in os.walk(cgroup_path, topdown=False):
-                Path(folder).rmdir()
+        _remove_cgroup(group)
+
+
+def _remove_cgroup(name: str) -> None:
+    """Remove a cgroup with its children, from the hierarchy of cgroup v2 or from each hierarchy of cgroup v1."""
+    for cgroup in (_CGROUP_ROOT / name, *_CGROUP_ROOT.glob(f"*/{name}")):
+        for folder, _, _ in os.walk(cgroup, topdown=False):
+            Path(folder).rmdir()
 
 
 def _stop_container(process: subprocess.Popen[bytes]) -> None:
