@@ -38,6 +38,20 @@ RENAMED_APACHE_NAME = f"handbook.{ZONE}"
 FIREWALLED_NAME = f"zoo.{ZONE}"
 NEW_HAPROXY_NAME = f"status.{ZONE}"
 EXCLUDED_HAPROXY_NAME = f"admin.{ZONE}"
+# The challenge route can't skip a `redirect` line, so the CA follows the redirect to port 443. Unlike real CAs, Pebble
+# sends the port in the Host header, which HAProxy would copy into the redirect. Only the `http-request` rules of a
+# `defaults` section run before the route, so the port is stripped there.
+REDIRECT_CHALLENGES_IN_HAPROXY = r"""
+cat >without-port.cfg <<'END'
+defaults without_port
+    mode http
+    timeout client 50s
+    http-request replace-header Host (.*):80 \1
+END
+sed -i -e '/^defaults/e cat without-port.cfg' -e 's/^frontend web/& from without_port/' \
+    -e 's/http-request redirect .*/redirect scheme https if !{ ssl_fc }/' /etc/haproxy/haproxy.cfg
+systemctl reload haproxy
+"""
 
 
 async def test_certificates_follow_the_sites_of_apache_and_haproxy(tmp_path: Path) -> None:
@@ -133,6 +147,7 @@ async def add_site_behind_firewall(lab: Lab, machine: Machine) -> None:
 async def edit_haproxy_sites(lab: Lab, machine: Machine) -> None:
     """Add rules for a new name and for an excluded name, with automatic sync, and renew the new certificate."""
     await set_up_haproxy(lab, machine)
+    await run_on(machine, REDIRECT_CHALLENGES_IN_HAPROXY)
     await enroll(lab, machine, "--allow-sync")
     await sync_as_script(machine, "--automatic")
     with observe(lab, machine, *HAPROXY_KEY_TYPES).expect_no_failed_handshake():
