@@ -66,7 +66,7 @@ class InitialEntriesImporter:
         """Store all entries in one write, and then delete the file. Raises the errors of the store's `update`."""
         file = trio.Path(self.path)
         try:
-            if await file.exists():
+            if await trio.to_thread.run_sync(os.path.lexists, self.path):  # also false in an unreadable folder
                 await self._store(msgspec.json.decode(await file.read_bytes(), type=IssuerSettingsRecord))
                 await file.unlink(missing_ok=True)
         except (OSError, msgspec.DecodeError) as error:

@@ -30,6 +30,7 @@ from acme_manager.server.services.runtime.dependencies import NodeDeps
 
 _IDENTITIES_INTERVAL_SECONDS = 60.0  # a run accesses storage only after a change
 _IMPORT_RETRY_SECONDS = 10.0
+_IDLE_IMPORT_INTERVAL_SECONDS = 86400.0
 _REFRESH_INTERVAL_SECONDS = 10.0  # a run reads storage only if the node's copy may be outdated
 
 
@@ -46,13 +47,16 @@ class IssuerSettingsServices:
 
 
 def register_initial_entries_import(deps: NodeDeps, services: IssuerSettingsServices, audit: AuditLog) -> None:
-    """Let the leader store the entries that `init` has left on this node, if there are any."""
+    """Let the leader store the entries that `init` has left on this node, if there are any.
+
+    A node without entries runs the worker too, or the last run of an earlier leader would be reported as overdue.
+    """
     context = deps.context
     config_path = str(context.sources.config_path.absolute())
     path = locate_initial_entries(ServerInstallationPaths.from_flags(config_path, context.flags.env_config_path))
-    if os.path.lexists(path):
-        importer = InitialEntriesImporter(path=path, store=services.store, validator=services.validator, audit=audit)
-        deps.tasks.on_leader.add_periodic_worker(_IMPORT_RETRY_SECONDS, "initial issuers", importer.import_entries)
+    importer = InitialEntriesImporter(path=path, store=services.store, validator=services.validator, audit=audit)
+    interval = _IMPORT_RETRY_SECONDS if os.path.lexists(path) else _IDLE_IMPORT_INTERVAL_SECONDS
+    deps.tasks.on_leader.add_periodic_worker(interval, "initial issuers", importer.import_entries)
 
 
 def build_issuer_settings_services(

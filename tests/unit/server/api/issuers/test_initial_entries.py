@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+from datetime import timedelta
 from unittest.mock import patch
 
 import pytest
 
 from acme_manager.common.config.stored_dns_credentials import DnsCredentialsParams
 from acme_manager.common.errors import Conflict, Unavailable
+from acme_manager.common.util.concurrency import run_in_background
 from acme_manager.server.cli.installation.init_stored_entries import build_initial_entries
+from acme_manager.server.services.issuer_settings import wiring
 from acme_manager.server.services.issuer_settings.initial_entries import InitialEntriesImporter, write_initial_entries
 from tests.unit.server.api.issuers.issuer_settings import CA, DNS, SECRET
+from tests.unit.server.http_server.forwarding.helpers import eventually
 from tests.unit.server.services.harness import open_harness
 
 ENTRIES = build_initial_entries({"public": CA}, DnsCredentialsParams(**DNS))
@@ -56,3 +60,21 @@ async def test_damaged_file_is_reported_without_its_secret(tmp_path):
         with pytest.raises(Conflict, match="can't be moved into storage") as caught:
             await import_entries(node, path)
     assert SECRET not in str(caught.value)
+
+
+async def test_leader_without_entries_replaces_the_last_run_of_an_earlier_leader(tmp_path, monkeypatch):
+    """Otherwise that run would become overdue, and raise an alert for a week."""
+    monkeypatch.setattr(wiring, "locate_initial_entries", lambda _paths: tmp_path / "entries")
+    async with open_harness() as node:
+        tasks = node.base.tasks
+        with tasks.runs.record_run("initial issuers", 10, leader_only=True):
+            pass
+        loop_count = len(tasks.on_leader.loops)
+        wiring.register_initial_entries_import(node.base, node.services.issuer_settings, node.audit)
+
+        def stays_on_time():
+            (run,) = tasks.runs.latest_runs()
+            return not run.is_overdue(run.ended + timedelta(hours=1))
+
+        async with run_in_background(*tasks.on_leader.loops[loop_count:]):
+            await eventually(stays_on_time)
