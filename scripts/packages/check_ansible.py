@@ -6,9 +6,6 @@ import json
 import re
 import shlex
 import shutil
-import socket
-import ssl
-import subprocess
 import sys
 from base64 import b64encode
 from collections.abc import Mapping, Sequence
@@ -16,7 +13,6 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from secrets import token_bytes
-from tempfile import TemporaryDirectory
 from typing import Any
 
 import yaml
@@ -25,8 +21,14 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from scripts.packages import collection, release
 from scripts.packages.lab import ca
-from scripts.packages.lab.client import ISSUER, ApiClient, require_no_failed_handshake, require_no_failed_request
-from scripts.packages.lab.machines import Machine, boot_machines, prepare_base_systems
+from scripts.packages.lab.client import (
+    ISSUER,
+    ApiClient,
+    fetch_served_certificate,
+    require_no_failed_handshake,
+    require_no_failed_request,
+)
+from scripts.packages.lab.machines import Machine, boot_machines
 from scripts.packages.lab.playbooks import (
     SECRETS_FILE,
     locate_project,
@@ -45,17 +47,11 @@ from scripts.packages.lab.processes import (
     start_daemon,
     wait_until,
 )
+from scripts.packages.lab.releases import prepare_releases, read_version
 from scripts.packages.lab.steps import locate_release_file, run_check
 from scripts.packages.system import SUITES, Failed
 from scripts.support.markdown_pages import blocks
 
-_EARLIER_COMMIT = "6b7982b1"  # the last release
-_EARLIER_BUILD_SCRIPT = """
-import sys
-from pathlib import Path
-from scripts.packages.release import build_debian_packages
-build_debian_packages(Path(sys.argv[1]), sys.argv[2])
-"""
 _NODES = [Machine(f"node{number}", f"10.99.0.1{number}", SUITES[number % 2]) for number in range(1, 4)]
 _WEB_HOSTS = [Machine(f"web{number}", f"10.99.0.2{number}", SUITES[number % 2]) for number in range(1, 6)]
 _MACHINES = [*_NODES, *_WEB_HOSTS]
@@ -83,27 +79,9 @@ pipelining = true
 """
 
 
-def prepare_releases(folder: Path) -> None:
-    """Build the packages of both commits and the base systems, unless they exist. The lab has no network for that."""
-    builds = (("earlier", _EARLIER_COMMIT, _build_earlier_packages), ("current", "HEAD", release.build_debian_packages))
-    for name, revision, build in builds:
-        commit = release.run_git("rev-parse", revision)
-        index = folder / name / "Release"
-        if not index.exists() or commit not in index.read_text():
-            build(folder / name, commit)
-    prepare_base_systems()
-
-
-def _build_earlier_packages(out: Path, commit: str) -> None:
-    with TemporaryDirectory() as checkout:
-        release.run_git("clone", "--shared", "--no-checkout", str(release.ROOT), checkout)
-        release.run_git("-C", checkout, "checkout", "--detach", commit)
-        subprocess.run([sys.executable, "-c", _EARLIER_BUILD_SCRIPT, out, commit], cwd=checkout, check=True)
-
-
 def install_collection() -> None:
     """Build the collection from the working tree, and install it."""
-    archive = collection.write_collection(release.ROOT, _read_version("current"), 0, get_lab_folder())
+    archive = collection.write_collection(release.ROOT, read_version("current"), 0, get_lab_folder())
     run("ansible-galaxy", "collection", "install", "--force", archive)
 
 
@@ -321,7 +299,7 @@ def grow() -> None:
     start_daemon("repository", sys.executable, "-m", "http.server", "-d", locate_release_file("current"), "8000")
     for node in nodes:
         node.run(f"echo 'deb [trusted=yes] http://{HOST_ADDRESS}:8000 ./' >/etc/apt/sources.list")
-    write_variables("all", {"acme_manager_version": _read_version("current")})
+    write_variables("all", {"acme_manager_version": read_version("current")})
     api_key = read_secrets()["acme_manager_api_key"]
     run_playbook(_write_inventory("acme_manager_servers", nodes[:1]))
     token = ApiClient([nodes[0].address], api_key).create_token("first")
@@ -338,7 +316,7 @@ def grow() -> None:
 def share_certificate() -> None:
     """Move three hosts to one wildcard, add a name, rename it, replace its key, and retire a host, under handshakes."""
     _select_release("current")
-    if _read_version("current") not in _SHARING_HOSTS[0].run("dpkg-query --show"):  # the earlier steps were skipped
+    if read_version("current") not in _SHARING_HOSTS[0].run("dpkg-query --show"):  # the earlier steps were skipped
         run_playbook(f"{_ONLY_SHARING_HOSTS},acme_manager_servers")
     with require_no_failed_handshake([partial(_fetch_certificate, host) for host in _SHARING_HOSTS]):
         run_playbook("--limit=web1", agent_certificates=[_SHARED_ENTRY], expected_error="has no such certificate")
@@ -441,10 +419,6 @@ def _select_release(name: str) -> None:
     write_variables("all", {"acme_manager_release_dir": str(locate_release_file(name))})
 
 
-def _read_version(name: str) -> str:
-    return locate_release_file(f"{name}/acme-manager-server_*.deb").name.split("_")[1]
-
-
 def _run_cli(arguments: str) -> Any:
     return json.loads(_run_as_administrator(f"acme-manager {arguments} --json"))
 
@@ -459,20 +433,11 @@ def _run_as_administrator(script: str) -> str:
 
 
 def _fetch_certificate(host: Machine) -> dict[str, Any]:
-    """Make a handshake that verifies the chain and the name, and return the certificate. Raises Failed."""
-    context = ssl.create_default_context(cadata=ca.fetch_root_certificate())
-    try:
-        with (
-            socket.create_connection((host.address, 443), timeout=30) as connection,
-            context.wrap_socket(connection, server_hostname=f"{host.name}.example.com") as stream,
-        ):
-            return stream.getpeercert()
-    except OSError as error:
-        raise Failed(f"handshake with {host.name}: {error!r}") from None
+    return fetch_served_certificate(host.address, f"{host.name}.example.com")
 
 
 def _require_deployment(release_name: str) -> None:
-    version = _read_version(release_name)
+    version = read_version(release_name)
     nodes = [(node["state"], node["voter"], node["version"]) for node in _run_cli("cluster show")["nodes"]]
     require(nodes == [("alive", True, version)] * len(_NODES), f"the cluster has these nodes: {nodes}")
     for host in _WEB_HOSTS:

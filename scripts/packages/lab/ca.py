@@ -38,6 +38,16 @@ def add_address_record(name: str, address: str) -> None:
 
 def start_ca() -> None:
     """Start Pebble and its name server. The caller must forward port 80 to the nodes."""
+    start_daemon(
+        "dns",
+        *("pebble-challtestsrv", f"-dns01={HOST_ADDRESS}:53", f"-defaultIPv4={HOST_ADDRESS}", "-defaultIPv6="),
+        *("-http01=", "-https01=", "-tlsalpn01=", f"-management={_DNS_MANAGEMENT_ADDRESS}"),
+    )
+    start_pebble()
+
+
+def start_pebble() -> None:
+    """Start Pebble alone. The caller must run a name server at the lab's address."""
     certificate = locate_https_certificate()
     key = certificate.with_name("key.pem")
     run(
@@ -54,11 +64,6 @@ def start_ca() -> None:
     }
     config = certificate.with_name("pebble.json")
     config.write_text(json.dumps({"pebble": settings}))
-    start_daemon(
-        "dns",
-        *("pebble-challtestsrv", f"-dns01={HOST_ADDRESS}:53", f"-defaultIPv4={HOST_ADDRESS}", "-defaultIPv6="),
-        *("-http01=", "-https01=", "-tlsalpn01=", f"-management={_DNS_MANAGEMENT_ADDRESS}"),
-    )
     start_daemon(
         "pebble",
         *("env", "PEBBLE_VA_NOSLEEP=1", "PEBBLE_WFE_NONCEREJECT=0"),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import socket
 import ssl
 import threading
 import time
@@ -16,6 +17,7 @@ from typing import Any
 
 import msgspec
 
+from scripts.packages.lab import ca
 from scripts.packages.lab.processes import require, wait_until
 from scripts.packages.release import print_build_step
 from scripts.packages.system import Failed
@@ -125,6 +127,19 @@ class ApiClient:
             else:
                 return connection
         raise ConnectionError("; ".join(errors))
+
+
+def fetch_served_certificate(address: str, domain: str) -> dict[str, Any]:
+    """Make a handshake that verifies the chain and the name, and return the certificate. Raises Failed."""
+    context = ssl.create_default_context(cadata=ca.fetch_root_certificate())
+    try:
+        with (
+            socket.create_connection((address, 443), timeout=_RESPONSE_TIMEOUT_SECONDS) as connection,
+            context.wrap_socket(connection, server_hostname=domain) as stream,
+        ):
+            return stream.getpeercert()
+    except OSError as error:
+        raise Failed(f"handshake with {domain}: {error!r}") from None
 
 
 class _RequestStatistics(msgspec.Struct):

@@ -40,6 +40,10 @@ class Machine(NamedTuple):
         """Run a shell script as root, and return its output. Raises Failed."""
         return run("ssh", self.address, "sudo sh -e", stdin=script)
 
+    def locate_root(self) -> Path:
+        """Return the machine's root directory, as the lab sees it."""
+        return make_lab_subfolder(f"machines/{self.name}/root")
+
 
 def prepare_base_systems() -> None:
     """Download the Debian systems that an earlier run has not left in the virtual environment. Needs the network."""
@@ -87,7 +91,8 @@ def _configure_ssh_client() -> str:
 
 
 def _create_root(machine: Machine, public_key: str) -> Path:
-    root, upper, work = (make_lab_subfolder(f"machines/{machine.name}/{part}") for part in ("root", "upper", "work"))
+    root = machine.locate_root()
+    upper, work = (make_lab_subfolder(f"machines/{machine.name}/{part}") for part in ("upper", "work"))
     layers = f"lowerdir={_locate_base_system(machine.suite)},upperdir={upper},workdir={work}"
     run("mount", "-t", "overlay", "-o", layers, "overlay", root)
     run("chroot", root, "useradd", "--create-home", "--shell=/bin/bash", _USER)
