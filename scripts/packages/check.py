@@ -275,7 +275,8 @@ def check_initial_setup(system: DebianContainer, init: str) -> str:
     system.expect("acme-manager-server --health", "healthy")
     line = system.run(f"python3 -c {shlex.quote(_WEB_UI_SCRIPT)} {key[1]} line").strip()
     system.run(f"systemd-run --quiet python3 -c {shlex.quote(_HOLD_DPKG_LOCK_SCRIPT)}")
-    system.type(line.replace("sudo ", ""))
+    system.type(line.replace("sudo ", ""), "")  # Enter accepts automatic HTTPS for further sites
+    system.run("test -s /etc/acme-manager/automatic-sync.json")
     system.expect(_VISIT.format(ca=15000), "Welcome to nginx")
     system.run(f"python3 -c {shlex.quote(_WEB_UI_SCRIPT)} {key[1]} wait")
     system.run(f"python3 -c {shlex.quote(_WEB_UI_SCRIPT)} {key[1]} production")
