@@ -88,7 +88,7 @@ class LocalServiceProber:
     gaps: Mapping[str, Sequence[CoverageGap]] = attrs.field(factory=dict)  # by identity
     # Served certificates that the agent did not install.
     unmanaged: list[UnmanagedCertificate] = attrs.field(factory=list)
-    discovered: list[dict[str, str]] = attrs.field(factory=list)  # served or in files, for `POST /findings`
+    discovered: list[dict[str, str]] = attrs.field(factory=list)  # served or in files, for `POST /discovery`
     outdated_identities: frozenset[str] = frozenset()  # certificates of which a service serves a predecessor
     # Set by a setup command whose comparison has shown that only the sites of these certificates have changed.
     changed_identities: Collection[str] | None = None
