@@ -88,13 +88,16 @@ class AuditChainVerifier:
         self.segments = 0
         self.entries = 0
 
-    def verify_segment(self, number: int, segment: Mapping[str, Any] | None) -> None:
-        """Verify the record that is stored as segment `number`. None is a missing record."""
+    def verify_segment(self, number: int, segment: Mapping[str, Any] | None) -> tuple[AuditRecord, ...]:
+        """Verify the record that is stored as segment `number`, and return its readable entries.
+
+        None is a missing record.
+        """
         self.last = number
         if segment is None:
             self._record_break(number, "the segment is missing")
             self._previous_hash = None
-            return
+            return ()
         entries = segment.get("entries")
         self.segments += 1
         readable_entries = parse_segment_entries(segment)
@@ -109,6 +112,7 @@ class AuditChainVerifier:
         if self._previous_hash is not None and segment.get("before") != self._previous_hash:
             self._record_break(number, "the previous segment, or its hash in this segment, has been changed")
         self._previous_hash = hash_audit_segment(segment)
+        return readable_entries
 
     def verify_final_hash(self, expected_hash: str) -> None:
         """Check that the last segment has the digest that the head expects."""

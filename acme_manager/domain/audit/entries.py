@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Hashable, Iterable, Mapping, Sequence
+from operator import attrgetter
 from typing import Any
 
 import attrs
@@ -270,8 +271,8 @@ def parse_gap_entry(entry: AuditRecord) -> AuditGap:
 
 def audit_entry_to_json(entry: AuditRecord) -> dict[str, Any]:
     """Return the fields of an entry for storage, without those that have their default value."""
-    record = attrs.asdict(entry, recurse=False)
-    return {name: value for name, value in record.items() if value and (name, value) != ("count", 1)}
+    fields = zip(_TYPE_BY_FIELD, _get_field_values(entry), strict=True)
+    return {name: value for name, value in fields if value and (name, value) != ("count", 1)}
 
 
 def audit_entry_to_public_json(entry: AuditRecord) -> dict[str, Any]:
@@ -281,9 +282,9 @@ def audit_entry_to_public_json(entry: AuditRecord) -> dict[str, Any]:
 
 def audit_entry_from_json(record: Mapping[str, Any]) -> AuditRecord:
     """Parse an entry; unknown fields are ignored. Raises ValueError."""
-    values = {field.name: record[field.name] for field in attrs.fields(AuditRecord) if field.name in record}
+    values = {name: record[name] for name in _TYPE_BY_FIELD if name in record}
     for name, value in values.items():
-        expected_type = str if name in AUDIT_TEXT_FIELDS else int
+        expected_type = _TYPE_BY_FIELD[name]
         if type(value) is not expected_type:
             raise ValueError(f"'{name}' must be of type {expected_type.__name__}")
     if "at" not in values:
@@ -292,5 +293,7 @@ def audit_entry_from_json(record: Mapping[str, Any]) -> AuditRecord:
 
 
 AUDIT_TEXT_FIELDS = tuple(field.name for field in attrs.fields(AuditRecord) if field.default == "")
+_TYPE_BY_FIELD = {name: str if name in AUDIT_TEXT_FIELDS else int for name in attrs.fields_dict(AuditRecord)}
+_get_field_values = attrgetter(*_TYPE_BY_FIELD)
 TYPED_FIELDS = frozenset(field.name for field in attrs.fields(AuditRecord) if field.metadata.get("typed"))
 """The fields for the server's own readers. Responses omit them: a UID would tell a refused caller what exists."""

@@ -19,6 +19,9 @@ def sanitize_audit_text(text: object) -> str:
 
 def sanitize_line(text: str, max_characters: int) -> str:
     """Return a text on one line, without PEM or private keys, and truncated to `max_characters`."""
+    # PEM and each form of a private key have capital letters. Most texts are IDs and names, which have none.
+    if len(text) <= max_characters and text.isprintable() and text == text.lower():
+        return text
     sanitized = remove_private_keys(_PEM_TO_END.sub(_REDACTED, text[: 4 * max_characters]))
     if not sanitized.isprintable():
         sanitized = "".join(character if character.isprintable() else " " for character in sanitized)

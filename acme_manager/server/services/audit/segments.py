@@ -23,7 +23,7 @@ from acme_manager.domain.audit.chain import (
 )
 from acme_manager.domain.audit.entries import AuditGap, AuditRecord
 from acme_manager.domain.audit.search import AuditSearchCriteria
-from acme_manager.server.services.audit.stored_entries import read_entries
+from acme_manager.server.services.audit.stored_entries import convert_entries, read_entries
 
 _log = structlog.get_logger(__name__)
 
@@ -180,8 +180,8 @@ class AuditSegmentStore:
                 await map_concurrently(self.read_segment_record, numbers, max_concurrency=_MAX_CONCURRENT_REQUESTS),
                 strict=True,
             ):
-                check.verify_segment(number, record)
-                on_segment(number, record or {}, read_entries(record))
+                entries = check.verify_segment(number, record)
+                on_segment(number, record or {}, convert_entries(entries))
         if end == head.last:
             check.verify_final_hash(head.digest)
         first = (await self.read_head()).first  # segments purged in the meantime are not missing

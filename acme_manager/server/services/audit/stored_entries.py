@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 from acme_manager.domain.audit.chain import parse_segment_entries
@@ -18,4 +18,9 @@ def decode_entry(text: bytes) -> AuditRecord:
 
 def read_entries(record: Mapping[str, Any] | None) -> tuple[AuditRecord, ...]:
     """Return the readable entries of a segment, or of another record with the field `entries`."""
-    return tuple(map(convert_audit_entry, parse_segment_entries(record)))
+    return convert_entries(parse_segment_entries(record))
+
+
+def convert_entries(entries: Iterable[AuditRecord]) -> tuple[AuditRecord, ...]:
+    """Return parsed entries in their current shape."""
+    return tuple(map(convert_audit_entry, entries))

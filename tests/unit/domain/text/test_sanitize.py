@@ -97,6 +97,7 @@ def test_private_key_is_detected_and_removed_in_any_encoding(kind: str, damage: 
     key = DAMAGED[damage](KEYS[kind].decode())
     for text in (key, f"x{key}", f"env=prod,key={key},team=web", f"{DAMAGED[damage]('ab')}{key}"):
         assert contains_private_key(text)
+        assert text != text.lower(), "`sanitize_line` skips a text without capital letters"
         rest = remove_private_keys(text)
         assert not contains_private_key(rest)
         assert len(rest) < 30, rest
@@ -116,6 +117,7 @@ def test_private_key_without_pem_markers_is_detected(kind: str) -> None:
     lines = KEYS[kind].decode().splitlines()[1:-1]
     for text in ("\n".join(lines), "".join(lines), f"key={''.join(lines)}", "\n".join(lines[:1])):
         assert contains_private_key(text)
+        assert text != text.lower(), "`sanitize_line` skips a text without capital letters"
         assert len(remove_private_keys(text)) < 10
 
 
