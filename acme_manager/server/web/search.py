@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -12,7 +13,13 @@ from acme_manager.domain.certificates.titles import build_page_url
 from acme_manager.domain.targets.catalogue import list_offered_targets
 from acme_manager.domain.targets.model import TargetGroup
 from acme_manager.server.actions.access.permissions import Viewer
-from acme_manager.server.actions.search.results import SearchCandidates, SearchHit, SearchHitGroup, SearchKind
+from acme_manager.server.actions.search.results import (
+    SearchCandidate,
+    SearchCandidates,
+    SearchHit,
+    SearchHitGroup,
+    SearchKind,
+)
 from acme_manager.server.actions.search.search import search_everything
 from acme_manager.server.http_server.requests.query import parse_query
 from acme_manager.server.web.access.viewer import get_current_viewer
@@ -93,7 +100,10 @@ def _list_pages(viewer: Viewer) -> SearchCandidates:
         *list_permitted_actions(viewer),
     )
     return [
-        (f"{page.title} {page.keywords}".casefold(), SearchHit(title=page.title, link=page.address)) for page in pages
+        SearchCandidate(
+            text=f"{page.title} {page.keywords}".casefold(), title=page.title, build_link=partial(str, page.address)
+        )
+        for page in pages
     ]
 
 
@@ -103,6 +113,11 @@ def _list_targets(viewer: Viewer) -> SearchCandidates:
     for target in list_offered_targets():
         prefix = "ACME client" if target.group is TargetGroup.ACME else "Install"
         link = build_page_url("host-add", target=target.id) if viewer.can_manage_tokens() else _TARGETS_MANUAL_PAGE
-        hit = SearchHit(title=f"{prefix}: {target.name}", detail=target.summary, link=link)
-        candidates.append((target.search_text, hit))
+        candidate = SearchCandidate(
+            text=target.search_text,
+            title=f"{prefix}: {target.name}",
+            detail=target.summary,
+            build_link=partial(str, link),
+        )
+        candidates.append(candidate)
     return candidates

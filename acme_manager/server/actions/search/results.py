@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import enum
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import msgspec
 
@@ -64,5 +64,21 @@ class SearchOutcome(msgspec.Struct, frozen=True, kw_only=True):
     notes: Sequence[str] = ()
 
 
-SearchCandidates = Sequence[tuple[str, SearchHit]]
-"""Possible results, each with the text that a query is matched against."""
+class SearchCandidate(msgspec.Struct, frozen=True, kw_only=True):
+    """A possible result, with the `text` that a query is matched against.
+
+    Only the few results that are shown get a link, because encoding a URL takes longer than matching a query.
+    """
+
+    text: str
+    title: str
+    build_link: Callable[[], str]
+    id: str = ""
+    detail: str = ""
+
+    def build_hit(self) -> SearchHit:
+        """Return the result, with its link."""
+        return SearchHit(id=self.id, title=self.title, link=self.build_link(), detail=self.detail)
+
+
+SearchCandidates = Sequence[SearchCandidate]

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
+from operator import attrgetter
 
 from acme_manager.common.portable.object_ids import omit_default_owner
 from acme_manager.common.util.concurrency import CooperativeIterator, compute_in_thread
@@ -16,8 +18,8 @@ from acme_manager.server.actions.issuers import make_issuer_filter
 from acme_manager.server.actions.search.certificate_hits import holds_version
 from acme_manager.server.actions.search.certificates import CertificateSearch
 from acme_manager.server.actions.search.results import (
+    SearchCandidate,
     SearchCandidates,
-    SearchHit,
     SearchHitGroup,
     SearchKind,
     SearchOutcome,
@@ -49,7 +51,7 @@ async def search_everything(
         vocabulary = await current_services().monitoring.catalogue.certificates.get_search_vocabulary(
             viewer.read_access
         )
-        vocabulary |= {word for entries in candidates.values() for words, _ in entries for word in words.split()}
+        vocabulary |= {word for entries in candidates.values() for entry in entries for word in entry.text.split()}
         corrected_text = await compute_in_thread(correct_search_typos, query.text, vocabulary)
         if corrected_text != query.text.casefold():
             groups = await _search_all_kinds(viewer, parse_global_query(corrected_text), candidates, limit, coverage)
@@ -86,9 +88,14 @@ async def _search_all_kinds(
 ) -> Sequence[SearchHitGroup]:
     groups = list(await CertificateSearch(viewer=viewer, query=query, limit=limit, coverage=coverage).run())
     for kind, candidates in candidates_by_kind.items():
-        hits = [hit async for text, hit in CooperativeIterator(candidates) if matches_search_terms(query.terms, text)]
-        hits.sort(key=lambda hit: not matches_search_terms(query.terms, hit.title.casefold()))
-        groups.append(SearchHitGroup(kind, hits[:limit], len(hits)))
+        matches = [
+            candidate
+            async for candidate in CooperativeIterator(candidates)
+            if matches_search_terms(query.terms, candidate.text)
+        ]
+        matches.sort(key=lambda match: not matches_search_terms(query.terms, match.title.casefold()))
+        hits = [match.build_hit() async for match in CooperativeIterator(matches[:limit])]
+        groups.append(SearchHitGroup(kind, hits, len(matches)))
     return [group for group in groups if group.total]
 
 
@@ -101,7 +108,7 @@ async def _collect_candidates(viewer: Viewer, query: GlobalQuery) -> Mapping[Sea
         SearchKind.HOST: await _collect_host_candidates(viewer, query),
         SearchKind.ENDPOINT: await _collect_endpoint_candidates(viewer),
         SearchKind.TOKEN: [
-            (normalize_for_search(f"{token.token_name} {token.purpose} {token.id}"), _build_token_hit(token))
+            _build_token_candidate(token)
             async for token in CooperativeIterator(services.access.tokens.list_tokens())
             if (token.token_name or token.purpose) and can_open_token_page(viewer, token)
         ],
@@ -110,16 +117,24 @@ async def _collect_candidates(viewer: Viewer, query: GlobalQuery) -> Mapping[Sea
     }
 
 
-def _build_token_hit(token: Token) -> SearchHit:
-    link = build_page_url("token", id=token.id)
-    return SearchHit(
-        id=token.id, title=token.token_name or token.purpose, link=link, detail=omit_default_owner(token.username)
+def _build_token_candidate(token: Token) -> SearchCandidate:
+    return SearchCandidate(
+        text=normalize_for_search(f"{token.token_name} {token.purpose} {token.id}"),
+        id=token.id,
+        title=token.token_name or token.purpose,
+        build_link=partial(build_page_url, "token", id=token.id),
+        detail=omit_default_owner(token.username),
     )
 
 
 def _build_certificate_filter_candidates(field: str, names: Iterable[str]) -> SearchCandidates:
     return [
-        (name.casefold(), SearchHit(id=name, title=name, link=build_page_url("certificates", **{field: name})))
+        SearchCandidate(
+            text=name.casefold(),
+            id=name,
+            title=name,
+            build_link=partial(build_page_url, "certificates", **{field: name}),
+        )
         for name in sorted(names)
     ]
 
@@ -139,10 +154,15 @@ async def _collect_host_candidates(viewer: Viewer, query: GlobalQuery) -> Search
             continue
         name = host.report.host
         is_holder = bool(query.identifiers) and any(holds_version(entry, query.identifiers) for entry in installed)
-        detail = omit_default_owner(host.owner) if viewer.sees_all else ""
-        hit = SearchHit(id=host.key, title=name, link=build_host_page_url(host.owner, name), detail=detail)
-        candidates.append((query_words if is_holder else name.casefold(), hit))
-    return sorted(candidates, key=lambda candidate: (candidate[1].title, candidate[1].id))
+        candidate = SearchCandidate(
+            text=query_words if is_holder else name.casefold(),
+            id=host.key,
+            title=name,
+            build_link=partial(build_host_page_url, host.owner, name),
+            detail=omit_default_owner(host.owner) if viewer.sees_all else "",
+        )
+        candidates.append(candidate)
+    return sorted(candidates, key=attrgetter("title", "id"))
 
 
 async def _collect_endpoint_candidates(viewer: Viewer) -> SearchCandidates:
@@ -153,8 +173,13 @@ async def _collect_endpoint_candidates(viewer: Viewer) -> SearchCandidates:
     candidates = []
     async for status in CooperativeIterator(statuses):
         endpoint = status.endpoint
-        detail = omit_default_owner(endpoint.owner) if viewer.sees_all else ""
-        hit = SearchHit(id=endpoint.id, title=endpoint.title, link=endpoint.page, detail=detail)
         addresses = (result.address for result in status.state.addresses)
-        candidates.append((normalize_for_search(" ".join((endpoint.title, *addresses))), hit))
-    return sorted(candidates, key=lambda candidate: (candidate[1].title, candidate[1].id))
+        candidate = SearchCandidate(
+            text=normalize_for_search(" ".join((endpoint.title, *addresses))),
+            id=endpoint.id,
+            title=endpoint.title,
+            build_link=partial(attrgetter("page"), endpoint),
+            detail=omit_default_owner(endpoint.owner) if viewer.sees_all else "",
+        )
+        candidates.append(candidate)
+    return sorted(candidates, key=attrgetter("title", "id"))
