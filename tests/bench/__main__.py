@@ -33,6 +33,7 @@ _BENCHES = {
     "automatic-sync": "time until a new site is served, next to Caddy, and an idle host's CPU time; needs root",
     "access-review": "access reviews with 400 days of audit entries",
     "hosts": "pages, alerts and metrics with 10,000 hosts, next to 100 hosts",
+    "interfaces": "CPU time of each page, list command and agent command, with little and much data; needs root",
     "renewal-tests": "CPU time of the daily renewal tests of 10,000 certificates; needs root",
     "endpoints": "CPU time of routine checks; orders and pages while 5,000 endpoints are checked, half hanging",
     "connections": "memory, idle CPU time and a restart of three nodes with 10,000 connected agents",
@@ -48,6 +49,7 @@ _PUBLISHED = (
     "issue",
     "api",
     "ui",
+    "interfaces",
     "access-review",
     "cold-start",
     "failover",
@@ -92,7 +94,7 @@ _PROGRAMS = {  # the package of each program, and the benchmarks and contenders 
     "caddy": ("caddy", ("automatic-sync",)),
     "/usr/lib/python3/dist-packages/certbot_nginx": ("python3-certbot-nginx", ("sync",)),
     "/usr/lib/python3/dist-packages/certbot_apache": ("python3-certbot-apache", ("sync",)),
-    "nginx": ("nginx-light", _LAB),
+    "nginx": ("nginx-light", ("interfaces", *_LAB)),
     "systemd-nspawn": ("systemd-container", _LAB),
     _CERTBOT_PLUGIN: ("python3-certbot-dns-rfc2136", ("certbot",)),
     "curl": ("curl", ("connections", *_LAB)),
@@ -116,7 +118,7 @@ def main(arguments: list[str]) -> int:
     parser.add_argument("--tokens", type=_count, help="failover: tokens to create first, default none")
     sizes = (
         "issue: for us and the bare loop (100); fleet: to replace, beside a tenth of them (1000); "
-        "sync: of the large host (1000)"
+        "sync: of the large host (1000); interfaces: of the large installation (10000)"
     )
     parser.add_argument("--certificates", type=_count, help=sizes)
     parser.add_argument("--agents", type=_count, default=50, help="agents: how many, each with a certificate")

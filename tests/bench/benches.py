@@ -33,6 +33,7 @@ from tests.bench.hosts import bench_hosts
 from tests.bench.http import bench_http
 from tests.bench.idle import TWO_QUIET_PERIODS_SECONDS, bench_idle
 from tests.bench.imports import bench_imports
+from tests.bench.interfaces import bench_interfaces
 from tests.bench.issue import Plan, bench_issue
 from tests.bench.journeys import bench_journeys
 from tests.bench.large_requests import bench_requests
@@ -99,6 +100,7 @@ def _run_benches(names: Sequence[str], given: Namespace, sources: Sequence[Sourc
         "access-review": partial(bench_access_review, given.entries, given.segment_entries, rounds, sources),
         "idle": partial(bench_idle, TWO_QUIET_PERIODS_SECONDS if given.idle is None else given.idle, sources),
         "hosts": partial(bench_hosts, given.rounds or 9),
+        "interfaces": partial(bench_interfaces, given.certificates or 10_000, rounds),
         "renewal-tests": bench_renewal_tests,
         "endpoints": partial(bench_endpoints, 5000, max(given.seconds, 30)),
         "connections": partial(bench_connections, given.connections, sources),

@@ -139,7 +139,7 @@ async def open_planted(*owners: OwnerData, **options: Any) -> AsyncIterator[Api]
         planted = owners or (ALICE, BOB)
         for one in planted:
             await _plant(api, one)
-        await api.services.features.migrations.store.save(_migration(planted[-1]))
+        await api.services.features.migrations.store.save(build_migration(planted[-1]))
         selected = OperationParams(owners=(planted[-1].owner,))
         await api.services.features.bulk.operations.start_operation(
             BulkOperationKind.RENEW, selected, f"zqstarter{planted[-1].harm}"
@@ -247,7 +247,8 @@ def _certificate(things: OwnerData) -> Certificate:
     )
 
 
-def _migration(things: OwnerData) -> Migration:
+def build_migration(things: OwnerData) -> Migration:
+    """Return the proposal of an owner's host."""
     text = things.mark("proposal")
     proposed = ProposedCertificate(key="site", names=(things.domain("site"),), used_by=(text,), stops=(text,))
     proposal = HostProposal(certificates=(proposed,), searched=(text,), notes=(text,))
