@@ -77,7 +77,9 @@ argument_specs:
         elements: str
         default: []
       server_backup_recipient:
-        description: The public age or SSH key for a daily backup job on this node, which writes to C(/var/lib/acme-manager-backup). If empty, the role schedules no job.
+        description: >-
+          The public age or SSH key for a daily backup job on this node, which writes to C(/var/lib/acme-manager-backup).
+          If empty, the role schedules no job.
         type: str
         default: ""
       server_timeout:
