@@ -46,7 +46,7 @@ class _CopyPlan:
 
     @property
     def names(self) -> Sequence[str]:
-        return list(dict.fromkeys(name for update in self.updates for name in update.copy.names))
+        return list(dict.fromkeys(name for update in self.updates for name in update.names))
 
     def build_change(self) -> WebServerConfigChange:
         """Return the change, in which any HTTPS name may get other pages unless another site lists the name."""
@@ -83,6 +83,8 @@ class CopyStep:
                 yield f"\n{subject} is deleted, because the site's block for port 80 is gone."
                 continue
             yield f"\n{subject} gets the edits of the block for port 80 in {update.source.block.path}."
+            if update.new_names:
+                yield f"The HTTPS block is renamed to {format_truncated_name_list(update.new_names)}."
             if update.keeps_deleted_settings:
                 yield "The HTTPS block keeps the deleted directives, because the block for port 80 serves no pages."
 
@@ -95,11 +97,11 @@ class CopyStep:
         notices = list(self._plan.notices)
         for update in self._plan.updates:
             if len(self._plan.updates) > 1:
-                failure = self._apply(_plan_copies(update.copy.names))
+                failure = self._apply(_plan_copies(update.names))
             if failure:
                 notices.append(SyncNotice(subjects=update.copy.names, message=failure, is_failure=True))
             else:
-                names += update.copy.names
+                names += update.names
         return CopyResult(names=names, notices=notices)
 
     def _apply(self, plan: _CopyPlan) -> str:
@@ -116,7 +118,7 @@ class CopyStep:
                     change=plan.build_change(),
                     trust=HostFacts(self._places).trust_store,
                     interruption=interruption,
-                    accepts_rejection=True,  # for the names of a deleted copy; no other certificate changes
+                    accepts_rejection=True,  # for the names of a deleted or renamed copy
                     compares_all_sites=False,
                     loads_earlier_edits=True,
                 ).run()
@@ -140,7 +142,7 @@ def _plan_copies(site_names: Collection[str]) -> _CopyPlan:
         updates = list(CopyPlanner(files, directives, apache.read_editable_sites(files)).list_updates())
     except WebConfigUnreadable:
         return _CopyPlan()
-    updates = [update for update in updates if not site_names or not set(site_names).isdisjoint(update.copy.names)]
+    updates = [update for update in updates if not site_names or not set(site_names).isdisjoint(update.names)]
     notices = [
         SyncNotice(subjects=update.copy.names, message=update.problem, is_failure=True)
         for update in updates

@@ -8,20 +8,21 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
+from itertools import pairwise, product
 from pathlib import Path
 
 import attrs
 
 from acme_manager.agent.setup.web_servers.apache_placement import find_source_file
-from acme_manager.agent.setup.web_servers.change import Replacement, apply_replacements
+from acme_manager.agent.setup.web_servers.change import Replacement, apply_replacements, get_body_indentation
 from acme_manager.agent.setup.web_servers.edit_merge import MergeConflict, list_repeated_edits
 from acme_manager.agent.setup.web_servers.redirect_files import FOLDER_NAME
 from acme_manager.agent.setup.web_servers.sites import EditableSite
 from acme_manager.agent.site_changes.aliases import has_no_pages
 from acme_manager.agent.site_changes.exclusions import is_block_excluded
-from acme_manager.agent.web_config.apache import parse_apache_config
+from acme_manager.agent.web_config.apache import is_name_pattern, parse_apache_config
 from acme_manager.agent.web_config.files import ConfigFiles
 from acme_manager.agent.web_config.model import Directive, walk_directives
 from acme_manager.agent.web_config.site_roles import has_apache_scheme_redirect, list_apache_https_redirects
@@ -43,7 +44,7 @@ _DETACH_ADVICE = f"delete its comment `{COPY_LABEL} ...`"
 class CopyUpdate:
     """What a `copy` needs: `replacements` in its file, or else a person, for the reason in `problem`.
 
-    Without a `source`, the replacements delete the copy's own file.
+    Without a `source`, the replacements delete the copy's own file. `new_names` replace the names of a renamed site.
     """
 
     copy: EditableSite
@@ -51,6 +52,12 @@ class CopyUpdate:
     replacements: Sequence[Replacement] = ()
     problem: str = ""
     keeps_deleted_settings: bool = False
+    new_names: Sequence[str] = ()
+
+    @property
+    def names(self) -> Sequence[str]:
+        """The names that the update affects."""
+        return [*self.copy.names, *self.new_names]
 
 
 @attrs.frozen
@@ -101,6 +108,11 @@ class CopyPlanner:
         self._directives = directives
         self._sites = sites
         self._plain_sites = [site for site in sites if site.http_addresses]
+        self._previous_sites = {later: earlier for earlier, later in pairwise(sites)}
+        self._tls_names = {name for site in sites if site.tls_addresses for name in site.names}
+        self._endpoint_counts = Counter(
+            endpoint for site in sites for endpoint in product(set(site.names), set(site.tls_addresses))
+        )
         self._plain_sites_by_name = defaultdict[str, list[EditableSite]](list)
         for site in self._plain_sites:
             for name in site.names:
@@ -119,13 +131,16 @@ class CopyPlanner:
     def _plan_copy(self, copy: EditableSite, marker: re.Match[str]) -> CopyUpdate | None:
         digests = marker["digests"].split()
         source = self._find_source(copy, digests, is_nameless=marker["source"] == _NAMELESS_SOURCE)
+        is_orphan = source is None or (source.block.path != copy.block.path and self._is_duplicate(copy))
+        renamed_source = self._find_renamed_source(copy, digests) if is_orphan else None
+        source = renamed_source or source
         if source is None:
             return self._plan_deletion(copy, digests)
         settings = self._list_settings(source)
-        if digests == [setting.digest for setting in settings]:
+        if not renamed_source and digests == [setting.digest for setting in settings]:
             return None
         try:
-            return self._plan_merge(copy, source, marker, settings)
+            update = self._plan_merge(copy, source, marker, settings)
         except MergeConflict as conflict:
             directive = settings[conflict.index].directive
             problem = (
@@ -133,6 +148,7 @@ class CopyPlanner:
                 f"that setting the same in both blocks. To maintain the HTTPS block yourself, {_DETACH_ADVICE}"
             )
             return CopyUpdate(copy=copy, source=source, problem=self._describe_problem(copy, problem))
+        return self._add_rename(update, source.names) if renamed_source and not update.problem else update
 
     def _find_source(self, copy: EditableSite, digests: Sequence[str], *, is_nameless: bool) -> EditableSite | None:
         """Return the block for port 80 that has a name of the copy. Of several, the most similar block counts."""
@@ -150,6 +166,40 @@ class CopyPlanner:
             return len(shared_digests), site.block.path == source_file
 
         return max(candidates, key=measure_similarity)
+
+    def _find_renamed_source(self, copy: EditableSite, digests: Sequence[str]) -> EditableSite | None:
+        """Return the block before a copy if that block is the source, after a rename or in a copy of the site's file.
+
+        Such a block has no HTTPS site. A renamed block differs from another site's block in that it still has the
+        agent's redirect for the old names, or the copied settings.
+        """
+        site = self._previous_sites.get(copy)
+        if site is None or site.block.path != copy.block.path or not (site.http_addresses and site.names):
+            return None
+        if site.is_catch_all or any(name in self._tls_names or is_name_pattern(name) for name in site.names):
+            return None
+        name_directives = _list_name_directives(copy)
+        if not (name_directives and all(is_written_in(copy.block, directive) for directive in name_directives)):
+            return None
+        has_old_redirect = not set(copy.names).isdisjoint([*site.redirect.names, *site.redirect.waiting_names])
+        has_copied_settings = digests == [setting.digest for setting in self._list_settings(site)]
+        return site if has_old_redirect or has_copied_settings or self._is_duplicate(copy) else None
+
+    def _is_duplicate(self, copy: EditableSite) -> bool:
+        """Return True if other sites have all names of a copy, at all its addresses."""
+        return all(self._endpoint_counts[endpoint] > 1 for endpoint in product(copy.names, copy.tls_addresses))
+
+    def _add_rename(self, update: CopyUpdate, names: Sequence[str]) -> CopyUpdate:
+        """Return an update that also gives the copy other names. The later steps of `sync` change its certificate."""
+        indentation = get_body_indentation(self._read_text(update.copy), update.copy.block)
+        lines = [f"ServerName {names[0]}", *(f"ServerAlias {name}" for name in names[1:])]
+        first, *others = _list_name_directives(update.copy)
+        replacements = [
+            *update.replacements,
+            Replacement(first.start, first.end, "".join(f"{indentation}{line}\n" for line in lines)),
+            *(Replacement(directive.start, directive.end, "") for directive in others),
+        ]
+        return attrs.evolve(update, replacements=replacements, new_names=names)
 
     def _plan_deletion(self, copy: EditableSite, digests: Sequence[str]) -> CopyUpdate:
         """Delete only a file that the agent has written alone. A person may want any other copy as an HTTPS site."""
@@ -236,6 +286,10 @@ def _may_outlive_source(setting: _Setting, source: EditableSite, source_settings
     """Return True if a person may have deleted a setting only because the source redirects all visitors anyway."""
     is_replaced = any(other.subject == setting.subject for other in source_settings)
     return not is_replaced and (source.redirects_to_https or has_apache_scheme_redirect(source.block, source.names))
+
+
+def _list_name_directives(site: EditableSite) -> Sequence[Directive]:
+    return [directive for directive in site.block.children if directive.name in NAME_DIRECTIVES]
 
 
 def _find_body_end(text: str, block: Directive) -> int:

@@ -136,6 +136,42 @@ def test_deleted_source_takes_only_an_unedited_file_of_the_agent_with_it(host):
     assert [ROOT in host.read_copy(site) for site in ("alpha", OWN_FILE, SAME_FILE)] == [True, False, True]
 
 
+def test_copy_follows_a_rename(host):
+    host.add_site(SAME_FILE, ROOT)
+    host.edit_source(SAME_FILE, "ServerName wiki.test", "ServerName docs.test\nServerAlias www.docs.test")
+    assert copies.CopyStep(None, SyncOptions(site_names=["docs.test"])).planned_result.names
+    assert host.follow() == []
+    assert "    ServerName docs.test\n    ServerAlias www.docs.test\n" in host.read_copy(SAME_FILE)
+    assert "ServerName wiki.test" not in host.read()["wiki"]
+
+
+def test_redirect_identifies_a_renamed_source_with_further_edits(host):
+    host.write(wiki=plain_site("wiki.test", ROOT))
+    write_edits(host.plan("wiki.test", redirects=True).edits)
+    host.edit_source(SAME_FILE, "ServerName wiki.test", "ServerName docs.test")
+    host.edit_source(SAME_FILE, ROOT, DENIAL)
+    assert host.follow() == []
+    copy = host.read_copy(SAME_FILE)
+    assert ("ServerName docs.test" in copy, DENIAL in copy, ROOT in copy) == (True, True, False)
+
+
+def test_copy_in_a_copied_file_follows_the_block_in_that_file(host):
+    host.add_site(SAME_FILE, ROOT)
+    original = host.read()["wiki"]
+    host.write(zoo=original.replace("ServerName wiki.test", "ServerName zoo.test", 1).replace(ROOT, DENIAL, 1))
+    assert host.follow() == []
+    copy = host.read()["zoo"].partition(":443>")[2]
+    assert ("ServerName zoo.test" in copy, DENIAL in copy, ROOT in copy) == (True, True, False)
+    assert host.read()["wiki"] == original
+
+
+def test_copy_without_its_source_is_not_renamed_after_another_site(host):
+    host.add_site(SAME_FILE, ROOT)
+    host.edit_source(SAME_FILE, plain_site("wiki.test", ROOT), plain_site("other.test", "DocumentRoot /srv/other"))
+    assert ["Delete the HTTPS block too" in message for message in host.follow()] == [True]
+    assert "ServerName wiki.test" in host.read_copy(SAME_FILE)
+
+
 def test_copy_of_a_site_without_a_name_follows_that_site(host):
     (host.sites / "ssl.conf").unlink()
     host.write(wiki=f"<VirtualHost *:80>\n{ROOT}\n</VirtualHost>\n")
