@@ -23,8 +23,11 @@ _DEPARTED_NAME_ADVICE = (
     f"If the CA rejects the name, the server renews the certificate without the name. {_PROXY_ADVICE} "
     f"To drop the name, remove the name from its site, and {_PRUNE_ADVICE}."
 )
-_PROPOSE_ADVICE = f"If the CA can validate the name anyway, or for a private CA, run `{SYNC_COMMAND} --propose NAME`."
-_ABSENT_ADVICE = f"Once the name points here, run this command again. {_PROPOSE_ADVICE}"
+_ABSENT_ADVICE = (
+    "Once the name points here, run this command again. To move the name from another enrolled host without a gap, "
+    f"first run `{SYNC_COMMAND} --propose NAME`. Do the same for a private CA, "
+    "or if the CA can validate the name anyway."
+)
 _GRANT_COMMAND = "`acme-manager host update HOST --grant-name NAME`"
 _INTERNAL_ADVICE = (
     f"To get a certificate anyway, and publish the name in CT logs, run {_GRANT_COMMAND} on the server. "
