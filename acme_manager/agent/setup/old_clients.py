@@ -20,21 +20,27 @@ from acme_manager.agent.setup.inventory.survey import HostSurvey
 from acme_manager.common.errors import AcmeManagerError
 from acme_manager.common.util.clock import SystemClock
 from acme_manager.domain.certificates.wildcards import is_name_covered
+from acme_manager.domain.hosts.migration import STOP_OLD_CLIENT_COMMAND
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 
 
 @attrs.frozen(kw_only=True)
 class RenewalStop:
-    """The stop of one certificate's renewals. The `obstacles` say what still serves or reads the certificate."""
+    """The stop of one certificate's renewals. The `obstacles` say what still serves or reads the certificate.
+
+    `names_needing_hooks` stay in use after a `sync` that drops other names. They keep the renewals and their hooks.
+    """
 
     certificate: ClientCertificate
     obstacles: Sequence[str]
     warnings: Sequence[str]
+    names_needing_hooks: Sequence[str] = ()
 
     @property
     def is_automatic(self) -> bool:
         """Whether `apply` can stop the renewals. Only certbot has a setting for that."""
-        return self.certificate.client == CERTBOT and not (self.obstacles or self.certificate.forcing_jobs)
+        keeps_renewals = self.obstacles or self.names_needing_hooks or self.certificate.forcing_jobs
+        return self.certificate.client == CERTBOT and not keeps_renewals
 
     @property
     def needs_user(self) -> bool:
@@ -52,6 +58,11 @@ class RenewalStop:
             yield from (f"  {obstacle}" for obstacle in self.obstacles)
             yield "  Switch each service or script to the agent's files, and reload the services."
             yield f"  To stop the renewals regardless, {instruction}"
+        elif self.names_needing_hooks:
+            names = format_truncated_name_list(self.names_needing_hooks)
+            yield f"\n{certificate} keeps its renewals, because its hooks may still be needed for {names}."
+            yield "  These renewals fail once a dropped name no longer points to this host."
+            yield f"  Replace the hooks with the agent's deploy hooks, and run `{STOP_OLD_CLIENT_COMMAND}`."
         elif certificate.forcing_jobs:
             yield f"\n{certificate} keeps its renewals, because `--force-renewal` ignores certbot's setting."
             yield f"  Remove that option from {' and '.join(certificate.forcing_jobs)}, or from its script."

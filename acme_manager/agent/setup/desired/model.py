@@ -57,6 +57,7 @@ class DesiredState:
     undone: Sequence[ChangeRecord] = ()  # that leave the journal, the most recent first
     undo_description: str = ""  # a phrase for the undo of `undone`
     renewals_to_stop: Sequence[ClientCertificate] = ()
+    dropped_names: Collection[str] = ()  # whose old renewals stop, unless the remaining names may need their hooks
     renewals_to_stop_for_port_80: Sequence[ClientCertificate] = ()  # only if they compete for that port
     keeps_site_files: bool = False  # templates own the sites: web servers only get reloads and the route's own file
     wanted_names: Collection[str] | None = None  # that lack a certificate, and may keep their route; None: unknown

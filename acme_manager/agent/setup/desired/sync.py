@@ -40,7 +40,7 @@ def build_state_without_certificates(
     return DesiredState(
         command=build_sync_metadata(sorted(identities) or sorted(dropped_names), request_id, group),
         agent_files={facts.places.config: editor.text} if removed else {},
-        renewals_to_stop=facts.find_replaced_certificates(dropped_names),
+        dropped_names=dropped_names,
     )
 
 

@@ -1,7 +1,7 @@
 """Decides which renewals of other ACME clients stop, and which resume.
 
-A renewal stops on request, or if it competes for port 80. A renewal that a command has stopped resumes with that
-command's undo, or when a service reads the old files again.
+A renewal stops on request, if it has a dropped name, or if it competes for port 80. A renewal that a command has
+stopped resumes with that command's undo, or when a service reads the old files again.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from acme_manager.agent.setup.desired.model import DesiredState
 from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.inventory.model import ClientCertificate
 from acme_manager.agent.setup.journal.changes import ChangeRecord, list_bindings
-from acme_manager.agent.setup.old_clients import StopPlan
+from acme_manager.agent.setup.old_clients import RenewalStop, StopPlan
 from acme_manager.domain.certificates.wildcards import is_name_covered
 
 
@@ -57,11 +57,31 @@ def plan_renewals(facts: HostFacts, desired: DesiredState, remaining: Sequence[C
     names = [name for binding in list_bindings(remaining) if binding.identity in returning for name in binding.names]
     replaced = facts.find_replaced_certificates(names) if names and stopped_files else ()
     return RenewalsPlan(
-        stops=facts.examine_stops([*desired.renewals_to_stop, *competing]),
+        stops=_plan_stops(facts, [*desired.renewals_to_stop, *competing], desired.dropped_names),
         manual_steps=facts.list_manual_resumptions(needed_files),
         resumed_files=sorted(resumed_files),
         reclaimed=[certificate for certificate in replaced if certificate.renewal_file in stopped_files],
     )
+
+
+def _plan_stops(facts: HostFacts, requested: Sequence[ClientCertificate], dropped_names: Collection[str]) -> StopPlan:
+    """Plan the requested stops, and the stops of the renewals that will fail once the dropped names leave DNS."""
+    if not dropped_names:
+        return facts.examine_stops(requested)
+
+    def keep_needed_hooks(stop: RenewalStop) -> RenewalStop:
+        if stop.certificate in requested or not stop.certificate.hooks:
+            return stop
+        names = [name for name in _list_replaced_names(facts, stop.certificate) if name not in dropped_names]
+        return attrs.evolve(stop, names_needing_hooks=names)
+
+    plan = facts.examine_stops([*requested, *facts.find_replaced_certificates(dropped_names)])
+    return attrs.evolve(plan, stops=[keep_needed_hooks(stop) for stop in plan.stops])
+
+
+def _list_replaced_names(facts: HostFacts, certificate: ClientCertificate) -> Sequence[str]:
+    """Return the names of another client's certificate for which the agent has a certificate."""
+    return [name for name in certificate.names if is_name_covered(facts.valid_names, name)]
 
 
 def _list_read_files(facts: HostFacts, desired: DesiredState, stopped_files: Collection[str]) -> Sequence[str]:

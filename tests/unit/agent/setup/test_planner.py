@@ -7,6 +7,7 @@ from pathlib import Path
 import attrs
 import pytest
 import yaml
+from msgspec.structs import replace
 
 from acme_manager.agent.config.model import AgentConfig, CommonSection
 from acme_manager.agent.server.client import HostEnrollment
@@ -121,6 +122,10 @@ class Facts:
     @property
     def installed_names(self):
         return {identity: [f"{identity}.test"] for identity in self.entries}
+
+    @property
+    def valid_names(self):
+        return {f"{identity}.test" for identity in self.entries}
 
     def find_readers(self, files, _edits=()):
         paths = [files.file] if isinstance(files, ClientCertificate) else list(map(str, files))
@@ -338,6 +343,18 @@ def test_relay_keeps_port_80_while_only_the_agent_needs_it(entries, old_certific
 def test_relay_gets_port_80_back_once_the_other_client_is_stopped(old_certificate, is_opened):
     facts = Facts(entries=("mail",), changes=(change(bindings=[MAIL]),), client_certificates=(old_certificate,))
     assert plan_host(facts, DesiredState()).routes.opens_port_80 == is_opened
+
+
+@pytest.mark.parametrize(
+    ("hooks", "dropped_names", "is_stopped"),
+    [((), ["b.test"], True), (["copy-to-nas"], ["b.test"], False), (["copy-to-nas"], ["a.test", "b.test"], True)],
+)
+def test_dropped_name_stops_no_hook_of_the_remaining_names(hooks, dropped_names, is_stopped):
+    shared = replace(OLD, names=["a.test", "b.test", "dead.test"], hooks=hooks)
+    facts = Facts(entries=TWO_ENTRIES, client_certificates=(shared,))
+    stops = plan_host(facts, DesiredState(dropped_names=dropped_names)).renewals.stops
+    assert bool(stops.automatic_stops) == is_stopped
+    assert ("its hooks may still be needed for a.test." in "".join(stops.describe())) == (not is_stopped)
 
 
 def test_undo_of_a_removal_stops_the_competing_client_again():
