@@ -139,4 +139,9 @@ def _describe_renewals(renewals: RenewalsPlan) -> Iterator[str]:
     yield from renewals.stops.describe()
     for file in renewals.resumed_files:
         yield f"certbot will renew its certificate {Path(file).stem} again."
+    for certificate in renewals.unused:
+        yield (
+            f"The renewals of {certificate} stay off, because nothing on this host uses the certificate any more. To "
+            f"resume them, remove the line `autorenew` from {certificate.renewal_file}."
+        )
     yield from renewals.manual_steps

@@ -64,7 +64,7 @@ def plan_host(facts: HostFacts, desired: DesiredState, *, finds_lost_routes: boo
     restoration = plan_restoration(facts, desired, retirement.paths)
     retirement = retirement.with_readers(facts, restoration.edits, force=desired.force)
     remaining = [record for record in facts.changes if record not in desired.undone]
-    renewals = plan_renewals(facts, desired, remaining)
+    renewals = plan_renewals(facts, desired, remaining, restoration.edits)
     site_edits = merge_edits([*restoration.edits, *bindings.edits])
     routes = plan_host_routes(
         facts,

@@ -1,7 +1,8 @@
 """Decides which renewals of other ACME clients stop, and which resume.
 
 A renewal stops on request, if it has a dropped name, or if it competes for port 80. A renewal that a command has
-stopped resumes with that command's undo, or when a service reads the old files again.
+stopped resumes with that command's undo, or when a service reads the old files again. The undo of a migration resumes
+no renewal whose sites were removed in the meantime.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.inventory.model import ClientCertificate
 from acme_manager.agent.setup.journal.changes import ChangeRecord, list_bindings
 from acme_manager.agent.setup.old_clients import RenewalStop, StopPlan
+from acme_manager.agent.setup.web_servers.change import ConfigFileEdit
 from acme_manager.domain.certificates.wildcards import is_name_covered
 
 
@@ -26,6 +28,7 @@ class RenewalsPlan:
     stops: StopPlan
     manual_steps: Sequence[str] = ()  # for the old certificates that the restored sites get back
     resumed_files: Sequence[str] = ()  # certbot's renewal files
+    unused: Sequence[ClientCertificate] = ()  # whose renewals an undo leaves off
     reclaimed: Sequence[ClientCertificate] = ()  # that the entries of an undone removal replace again
 
     @property
@@ -45,14 +48,19 @@ class RenewalsPlan:
         ]
 
 
-def plan_renewals(facts: HostFacts, desired: DesiredState, remaining: Sequence[ChangeRecord]) -> RenewalsPlan:
-    """Plan the renewals. The `remaining` changes stay in the journal."""
+def plan_renewals(
+    facts: HostFacts, desired: DesiredState, remaining: Sequence[ChangeRecord], edits: Sequence[ConfigFileEdit]
+) -> RenewalsPlan:
+    """Plan the renewals. The `remaining` changes stay in the journal, and the `edits` restore sites."""
     competing = [certificate for certificate in desired.renewals_to_stop_for_port_80 if certificate.needs_port_80]
     if competing and not (facts.web_servers.on_port_80 or RelaySocket.PUBLIC in facts.relay_sockets):
         competing = []
     stopped_files = {file for record in remaining for file in record.metadata.stopped_renewal_files}
     needed_files = sorted({file for record in desired.restored for file in record.metadata.renewal_files})
     resumed_files = {*filter(facts.is_renewal_stopped, needed_files), *_list_read_files(facts, desired, stopped_files)}
+    recorded_files = {file for record in remaining for file in record.metadata.renewal_files}
+    unused = _list_unused_certificates(facts, resumed_files - recorded_files, edits)
+    resumed_files -= {certificate.renewal_file for certificate in unused}
     returning = {record.metadata.removed_identity for record in desired.undone} - {""}
     names = [name for binding in list_bindings(remaining) if binding.identity in returning for name in binding.names]
     replaced = facts.find_replaced_certificates(names) if names and stopped_files else ()
@@ -60,6 +68,7 @@ def plan_renewals(facts: HostFacts, desired: DesiredState, remaining: Sequence[C
         stops=_plan_stops(facts, [*desired.renewals_to_stop, *competing], desired.dropped_names),
         manual_steps=facts.list_manual_resumptions(needed_files),
         resumed_files=sorted(resumed_files),
+        unused=unused,
         reclaimed=[certificate for certificate in replaced if certificate.renewal_file in stopped_files],
     )
 
@@ -77,6 +86,22 @@ def _plan_stops(facts: HostFacts, requested: Sequence[ClientCertificate], droppe
 
     plan = facts.examine_stops([*requested, *facts.find_replaced_certificates(dropped_names)])
     return attrs.evolve(plan, stops=[keep_needed_hooks(stop) for stop in plan.stops])
+
+
+def _list_unused_certificates(
+    facts: HostFacts, renewal_files: Collection[str], edits: Sequence[ConfigFileEdit]
+) -> Sequence[ClientCertificate]:
+    """Return the certificates whose names the agent has all given up, and that nothing reads after the edits."""
+    if not renewal_files or facts.config is None:
+        return []
+    return [
+        certificate
+        for certificate in facts.client_certificates
+        if certificate.renewal_file in renewal_files
+        and certificate.names  # unknown if the certificate can't be read
+        and not _list_replaced_names(facts, certificate)
+        and not facts.find_readers(certificate, edits).may_be_in_use
+    ]
 
 
 def _list_replaced_names(facts: HostFacts, certificate: ClientCertificate) -> Sequence[str]:

@@ -330,3 +330,12 @@ def test_names_of_a_failed_early_check_are_checked_again(host, monkeypatch):
     moved = dict.fromkeys(["a.test", "www.a.test"], NameResult(status=NameStatus.ELSEWHERE))
     monkeypatch.setattr(planning, "verify_names", Mock(side_effect=[Conflict("the challenge has expired"), moved]))
     assert [notice["subjects"] for notice in host.sync()["notices"]] == [["a.test"], ["www.a.test"]]
+
+
+@pytest.mark.exhaustive
+def test_undo_of_all_commands_resumes_no_renewal_of_a_removed_site(host):
+    assert host.setup("--stop-old-client", "--yes") == 0
+    host.remove_site("a.test")
+    host.sync()
+    assert (host.setup("--undo", "--all", "--yes"), host.list_stopped_renewals()) == (0, {"a.test"})
+    assert "The renewals of certbot's certificate a.test stay off" in host.output

@@ -357,6 +357,22 @@ def test_dropped_name_stops_no_hook_of_the_remaining_names(hooks, dropped_names,
     assert ("its hooks may still be needed for a.test." in "".join(stops.describe())) == (not is_stopped)
 
 
+@pytest.mark.parametrize(
+    ("differences", "undone", "is_resumed"),
+    [
+        pytest.param({}, [STOP, INSTALL], False, id="the sites are gone"),
+        pytest.param({}, [STOP], True, id="only the stop is undone"),
+        pytest.param({"entries": ("a",)}, [STOP, INSTALL], True, id="the name is in use"),
+        pytest.param({"read_files": (OLD_FILE,)}, [STOP, INSTALL], True, id="the files are read"),
+        pytest.param({"is_search_complete": False}, [STOP, INSTALL], True, id="incomplete search"),
+    ],
+)
+def test_undo_of_a_migration_resumes_only_renewals_that_may_be_needed(differences, undone, is_resumed):
+    facts = Facts(entries=(), changes=(STOP, INSTALL), client_certificates=(replace(STOPPED, names=["a.test"]),))
+    plan = plan_host(attrs.evolve(facts, **differences), DesiredState(restored=undone, undone=undone))
+    assert bool(plan.renewals.resumed_files) == is_resumed
+
+
 def test_undo_of_a_removal_stops_the_competing_client_again():
     migration = change(bindings=[MAIL], stopped_renewal_files=[RENEWAL_FILE])
     removal = change(description="the removal of mail", removed_identity="mail")
