@@ -213,7 +213,7 @@ class MigrationGrants:
             ]
             if abandoned and migration.token_id:
                 await self._withdraw_grants(migration, abandoned)
-            for selection in abandoned:
+            for selection in await self._follow_name_changes(migration, abandoned):
                 await self._delete_unused_certificate(migration, selection)
             if migration.sync:
                 return await self._undo_and_save_sync(migration, results), None
@@ -274,6 +274,30 @@ class MigrationGrants:
             return binding
 
         await self.tokens.change_grants(migration.token_id, withdraw)
+
+    async def _follow_name_changes(self, migration: Migration, abandoned: Sequence[Selection]) -> Sequence[Selection]:
+        """Return the selections with the names that the host's later syncs have given their undone certificates.
+
+        An undo doesn't revert such a change if it removes the certificate too. A person's edit is not followed.
+        """
+        names_by_uid = {
+            selection.issued_uid: selection.names
+            for selection in abandoned
+            if selection.outcome is SwitchOutcome.UNDONE
+            and self.rights.find_issued(migration, selection)
+            and not self.rights.find_certificate(migration, selection)
+        }
+        if not (names_by_uid and migration.token_id):
+            return abandoned
+        for sync in await self.store.read_listed(await self.store.list_syncs(migration.token_id)):
+            for change in sync.selections:
+                uid = change.changed_uid
+                is_relevant = change.has_changed_names and uid in names_by_uid
+                if is_relevant and set(sync.get_changed(uid).names) == set(names_by_uid[uid]):
+                    names_by_uid[uid] = change.names
+        return [
+            replace(selection, names=names_by_uid.get(selection.issued_uid, selection.names)) for selection in abandoned
+        ]
 
     async def _delete_unused_certificate(self, migration: Migration, selection: Selection) -> None:
         """Delete an ordered certificate that nothing else uses: without the host's route, its renewals would fail."""

@@ -198,6 +198,24 @@ async def test_undo_does_not_reverse_the_edit_of_a_person():
         assert host.list_names() == [[SHOP]]
 
 
+@pytest.mark.parametrize("is_edited", [False, True])
+async def test_undo_deletes_a_certificate_whose_names_only_the_host_has_changed(is_edited):
+    clock = MovableClock()
+    async with open_sync_api(clock=clock) as api:
+        host = await SyncingHost.enroll(api, "web", BLOG, server_keys=True)
+        host.answered_names |= {SHOP, WWW, NEWS}
+        creation, _ = await host.sync(SHOP)
+        await host.sync(SHOP, WWW, changed_uid=host.uid(SHOP))
+        if is_edited:
+            edit = certificate_params(domain=SHOP, san=NEWS, labels=host.certificates[SHOP].labels)
+            await api.harness.certificates.update(ALICE, edit)
+        clock.at += timedelta(minutes=1)
+        await host.sync(SHOP, WWW, NEWS, changed_uid=host.uid(SHOP))
+        assert sorted(host.list_names()[-1]) == sorted([SHOP, WWW, NEWS])
+        assert await creation.undo(SHOP) == []
+        assert (SHOP in list_domains(api)) == is_edited
+
+
 async def test_chosen_id_does_not_make_a_shared_certificate_the_hosts_own():
     async with open_sync_api() as api:
         old_host = await SyncingHost.enroll(api, "old", SHOP, server_keys=True)
