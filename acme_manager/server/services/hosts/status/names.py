@@ -45,11 +45,15 @@ def _list_affected_deployments(fault: HostFault) -> Sequence[HostDeployment]:
 
 
 def _index_site_names(host: HostStatus) -> Mapping[str, Sequence[str]]:
-    """Return the names of the host's existing sites, by the key of their certificate."""
+    """Return the names of the host's existing sites, by the key of their certificate.
+
+    A name that `sync` has yet to add does not depend on that certificate.
+    """
     names = defaultdict[str, list[str]](list)
     for site in host.sites or ():
         if site.certificate is not None and site.reported.status != SiteStatus.REMOVED:
-            names[site.certificate.id.key] += site.reported.names
+            added_names = set(site.reported.added_names)
+            names[site.certificate.id.key] += (name for name in site.reported.names if name not in added_names)
     return names
 
 

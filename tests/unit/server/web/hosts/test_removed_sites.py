@@ -74,3 +74,11 @@ async def test_alert_names_a_certificate_without_a_known_site_by_its_domain(host
     host.clock.at += timedelta(days=8)
     (alert,) = await list_host_alerts(host)
     assert "Clients of blog.example.com get errors" in alert["detail"]
+
+
+async def test_offline_host_does_not_endanger_a_name_that_its_certificate_lacks(host):
+    waiting_name = f"order.{DOMAIN}"
+    report_unserved(host, attrs.evolve(SHOP, names=(DOMAIN, waiting_name), added_names=(waiting_name,)))
+    host.clock.at += timedelta(days=8)
+    (alert,) = await list_host_alerts(host)
+    assert f"Clients of {DOMAIN} get errors" in alert["detail"]
