@@ -16,6 +16,7 @@ SUCCESS = 0
 FAILURE = 1
 INCOMPLETE = 3
 _RESULT_LINE = re.compile(r"^  (\S+): (served|not served|not verified|keeps its certificate)\b(.*)", re.MULTILINE)
+_LOAD_ORDER_REFUSAL = re.compile(r"^  (\S+): not served: .* would take requests from the site in (\S+):", re.MULTILINE)
 _PLANNED_CHANGE = re.compile(r"^  (\S.*) on port (\d+): .* -> ", re.MULTILINE)
 
 
@@ -67,7 +68,10 @@ class InstallResult:
         """Yield the faults of the exit code and the last lines, including the refusal of an ordinary site."""
         if self.exit_code not in {SUCCESS, FAILURE, INCOMPLETE} or "Traceback" in self.output:
             yield "the command has crashed"
-        yield from (f"{name} was refused" for name in self.installation.required_names if not self._is_served(name))
+        excused_names = self._list_names_before_single_include()
+        for name in self.installation.required_names:
+            if not (self._is_served(name) or name in excused_names):
+                yield f"{name} was refused"
         if self.exit_code == FAILURE:
             return
         statuses = self._read_statuses()
@@ -174,6 +178,13 @@ class InstallResult:
         _, new_content = after.files.get(path, (0, b""))
         new_lines = set(new_content.decode().splitlines()) - set(old_content.decode().splitlines())
         return all(f"\n+{line}\n" in self.output for line in new_lines)
+
+    def _list_names_before_single_include(self) -> set[str]:
+        """Return the names that were refused because Apache would load no further file after the default site's file.
+
+        Only the folders of linked files are included by a pattern.
+        """
+        return {name for name, file in _LOAD_ORDER_REFUSAL.findall(self.output) if "-enabled/" not in file}
 
     def _read_statuses(self) -> dict[str, str]:
         return {name.replace("*", UNKNOWN_LABEL): status for name, status, _ in _RESULT_LINE.findall(self.output)}
