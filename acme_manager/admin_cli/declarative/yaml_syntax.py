@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterator, Mapping
-from functools import lru_cache
 from itertools import islice
 from typing import Any
 
@@ -32,7 +31,6 @@ _HINT_BY_LINE_PATTERN = {
 }
 _NUMBER_IN_OTHER_PARSERS = re.compile(r"[-+]?[0-9.][0-9._]*([eE][-+]?[0-9]+)?|0o[0-7]+|[yYnN]")
 _MAX_INLINE_LIST_CHARACTERS = 80
-_MAX_CACHED_TEXTS = 4096
 _UNLIMITED_LINE_WIDTH = 1 << 30
 
 
@@ -107,11 +105,6 @@ def _describe_syntax_error(error: yaml.MarkedYAMLError, lines: list[str], file_n
 
 class _Dumper(yaml.SafeDumper):
     """Writes lists indented, and short lists on one line."""
-
-    def __init__(self, *arguments: Any, **options: Any) -> None:
-        super().__init__(*arguments, **options)
-        # Keys and most values repeat in each entry, and PyYAML examines every text character by character.
-        self.analyze_scalar = lru_cache(_MAX_CACHED_TEXTS)(self.analyze_scalar)  # type: ignore[method-assign]
 
     def increase_indent(self, flow: bool = False, indentless: bool = False) -> None:  # noqa: ARG002
         super().increase_indent(flow, indentless=False)

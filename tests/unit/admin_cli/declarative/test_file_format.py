@@ -193,16 +193,3 @@ def test_schema_refuses_mistakes():
     assert validator.is_valid({"version": 1, "x-anchors": {}, "tokens": [token]})
     for mistake in ({"scope": []}, {"scope": ["all"]}, {"name": "CI"}, {"duration": "90 days"}, {"ttl": "1d"}):
         assert not validator.is_valid({"version": 1, "tokens": [token | mistake]})
-
-
-def test_repeated_texts_are_analyzed_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    analyzed = []
-    analyze_scalar = yaml.SafeDumper.analyze_scalar
-
-    def record_and_analyze(dumper: yaml.SafeDumper, text: str) -> object:
-        analyzed.append(text)
-        return analyze_scalar(dumper, text)
-
-    monkeypatch.setattr(yaml.SafeDumper, "analyze_scalar", record_and_analyze)
-    format_yaml({"certificates": [{"owner": "web", "domain": f"host{number}.example"} for number in range(20)]})
-    assert analyzed.count("owner") == analyzed.count("web") == 1
