@@ -117,6 +117,9 @@ async def test_web_server_waits_for_a_reload_exactly_while_it_serves_another_ver
         assert is_loaded or web_servers.list_unloaded(), "a run would load the edit"
         return is_loaded != bool(web_servers.list_unloaded())  # old workers may outlast a reload for a moment
 
+    async def has_observed_reload():  # until then, an old worker's answer can agree with the earlier observation
+        return not reloads.observe_web_servers(tmp_path, configs).list_unloaded()
+
     await trio.sleep(SETTLE_SECONDS)
     server.program.start()
     try:
@@ -126,6 +129,8 @@ async def test_web_server_waits_for_a_reload_exactly_while_it_serves_another_ver
         for step in steps:
             await trio.sleep(SETTLE_SECONDS)
             await step()
+            if step == server.reload:
+                await eventually(has_observed_reload)
             await eventually(agrees)
     finally:
         server.program.kill()
