@@ -17,7 +17,9 @@ PLACEHOLDER = re.compile(r"\$\{\w+\}|\{\{ ?[\w.]+ ?\}\}")
 MAX_DEPTH = 20
 MAX_VALUES = 1_000_000
 
-_Loader = getattr(yaml, "CSafeLoader", yaml.SafeLoader)  # ten times as fast, but not built on every platform
+# libyaml's classes are several times as fast, but not built on every platform.
+_Loader = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
+_BaseDumper: Any = getattr(yaml, "CSafeDumper", yaml.SafeDumper)
 _FORBIDDEN_CHARACTER = re.compile("[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\u2028\u2029\ufffe\uffff]")
 _JSON_ESCAPE = re.compile(r"(\\u[dD][89abAB][0-9a-fA-F]{2}\\u[dD][c-fC-F][0-9a-fA-F]{2})|\\.")
 _LINE_BREAK = re.compile(r"\r\n?|\n")
@@ -103,11 +105,8 @@ def _describe_syntax_error(error: yaml.MarkedYAMLError, lines: list[str], file_n
     return Mistake(file_name, index + 1, "", message)
 
 
-class _Dumper(yaml.SafeDumper):
-    """Writes lists indented, and short lists on one line."""
-
-    def increase_indent(self, flow: bool = False, indentless: bool = False) -> None:  # noqa: ARG002
-        super().increase_indent(flow, indentless=False)
+class _Dumper(_BaseDumper):
+    """Writes each value, and each short list, on one line."""
 
     def ignore_aliases(self, data: Any) -> bool:  # noqa: ARG002
         return True
@@ -131,8 +130,21 @@ _Dumper.add_representer(list, _Dumper.represent_items)
 
 
 def format_yaml(document: Mapping[str, Any]) -> str:
-    """Return a document as YAML, with an empty line between its top-level keys."""
-    return "\n".join(
+    """Return a document as YAML, with indented lists, and an empty line between its top-level keys."""
+    sections = (
         yaml.dump({key: value}, Dumper=_Dumper, sort_keys=False, allow_unicode=True, width=_UNLIMITED_LINE_WIDTH)
         for key, value in document.items()
     )
+    return "\n".join("".join(_indent_lists(section)) for section in sections)
+
+
+def _indent_lists(text: str) -> Iterator[str]:
+    """Yield the lines with each list indented below its key, for which libyaml has no option."""
+    list_columns: list[int] = []
+    for line in text.splitlines(keepends=True):
+        content = line.lstrip(" ")
+        column = len(line) - len(content)
+        list_columns = [outer for outer in list_columns if outer < column]
+        if content.startswith("- "):
+            list_columns.append(column)
+        yield "  " * len(list_columns) + line

@@ -68,6 +68,22 @@ def test_exported_text_reads_back_unchanged_in_any_parser():
     assert '"1e3"' in text
 
 
+def test_export_indents_lists_below_their_keys():
+    long_names = [f"{letter * 50}.example" for letter in "ab"]
+    certificates = [{"san": long_names, "labels": {"tier": "- 1"}}, {"domain": "c.example", "san": ["d.example"]}]
+    assert format_yaml({"version": 1, "certificates": certificates}).splitlines() == [
+        "version: 1",
+        "",
+        "certificates:",
+        "  - san:",
+        *(f"      - {name}" for name in long_names),
+        "    labels:",
+        "      tier: '- 1'",
+        "  - domain: c.example",
+        "    san: [d.example]",
+    ]
+
+
 def test_json_is_accepted():
     texts = ["\U0001f512 bücher/", "\\ud83d\\udd12"]
     text = json.dumps({"version": 1, "teams": [{"owner": "a", "groups": texts}]}, indent="\t")
