@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from textwrap import indent
 
 from acme_manager.agent.automatic_sync.settings import AutomaticSyncSettings
@@ -211,7 +212,8 @@ def _offer_automatic_sync(session: MigrationSession, prompter: SettingPrompter, 
         )
     if has_web_server and prompter.is_interactive and not (is_wanted or flags.yes or places.has_automatic_sync):
         print()
-        is_wanted = confirm(prompter, _AUTOMATIC_SYNC_QUESTION, assume_yes=False)
+        with suppress(EOFError):  # Ctrl-D declines the offer; the installation has already succeeded
+            is_wanted = confirm(prompter, _AUTOMATIC_SYNC_QUESTION, assume_yes=False)
     if is_wanted and not places.has_automatic_sync:
         turn_on(places, AutomaticSyncSettings())
     if places.has_automatic_sync:

@@ -432,7 +432,14 @@ def test_no_sequence_of_runs_exceeds_the_limit_of_failed_validations(host, seed)
 
 @pytest.mark.parametrize(
     ("flags", "answer", "is_on"),
-    [([], None, False), (["--automatic-sync"], None, True), ([], "", True), ([], "no", False), (["--yes"], "", False)],
+    [
+        ([], None, False),
+        (["--automatic-sync"], None, True),
+        ([], "", True),
+        ([], "no", False),
+        ([], EOFError, False),
+        (["--yes"], "", False),
+    ],
 )
 def test_install_command_turns_automatic_sync_on_by_its_flag_or_by_the_default_answer(
     tmp_path, monkeypatch, capsys, flags, answer, is_on
@@ -444,7 +451,7 @@ def test_install_command_turns_automatic_sync_on_by_its_flag_or_by_the_default_a
     host.add_site("a.test", DEAD_NAME)
     monkeypatch.setattr(ServerClient, "send_sync_request", refuse)
     monkeypatch.setattr(setup_host, "_attach_stdin_to_terminal", lambda: answer is not None)
-    monkeypatch.setattr("builtins.input", lambda _prompt="": answer)
+    monkeypatch.setattr("builtins.input", Mock(side_effect=[answer]))
     assert (host.migrate(*flags), host.places.has_automatic_sync) == (0, is_on), host.output
     assert (f"were left out: {DEAD_NAME}." in host.output) is is_on
 
