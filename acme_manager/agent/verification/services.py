@@ -555,13 +555,20 @@ def _select_names_for_other_port(
     """Return the names to request at a port whose service has opened the files of `read_certificates`."""
     if protocol in SINGLE_CERTIFICATE_PROTOCOLS:
         return [NO_NAME]
-    request_all = _is_well_known_tls_port(port) and installed.has_few_certificates
-    groups = [hostnames for key, hostnames in installed.hostnames.items() if request_all or key in read_certificates]
-    names = [hostnames[0] if hostnames else NO_NAME for hostnames in groups]
-    further_names = [name for hostnames in groups for name in hostnames[1:]]
-    names += further_names[: max(0, _MAX_NAMES_PER_OTHER_PORT - len(names))]
+    read = [hostnames for key, hostnames in installed.hostnames.items() if key in read_certificates]
+    names = _select_names_of_certificates(read, _MAX_NAMES_PER_OTHER_PORT)
+    if _is_well_known_tls_port(port) and installed.has_few_certificates:  # the service may have a copy of any of them
+        unread = [hostnames for key, hostnames in installed.hostnames.items() if key not in read_certificates]
+        names += _select_names_of_certificates(unread, _MAX_NAMES_PER_OTHER_PORT - len(names))
     if protocol == "xmpp":  # a stream must be addressed to a domain (RFC 6120, 4.7.2)
         names = [name for name in names if name != NO_NAME]
     elif _is_well_known_tls_port(port) or any(name.startswith("*") for name in names):
         names.insert(0, NO_NAME)
     return list(dict.fromkeys(names))
+
+
+def _select_names_of_certificates(hostname_lists: Sequence[Sequence[str]], max_names: int) -> list[str]:
+    """Return the first name of every certificate, and further names while there are fewer than `max_names`."""
+    names = [hostnames[0] if hostnames else NO_NAME for hostnames in hostname_lists]
+    further_names = [name for hostnames in hostname_lists for name in hostnames[1:]]
+    return names + further_names[: max(0, max_names - len(names))]

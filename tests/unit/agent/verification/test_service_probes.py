@@ -502,6 +502,17 @@ async def test_mail_server_is_asked_for_a_limited_number_of_names(host: Host) ->
     assert (verdict, "dovecot was not asked for mail18.test" in text) == ("not verified", True)
 
 
+@pytest.mark.parametrize("other_count", [4, 9])
+async def test_other_certificates_do_not_use_up_the_probes_of_a_mail_server(host: Host, other_count: int) -> None:
+    installed = {f"site{number}": named(f"a{number}.test", f"b{number}.test") for number in range(other_count)}
+    installed["mail"] = named(*(f"mail{number}.test" for number in range(10)))
+    host.serve(DOVECOT, 993, **{"": installed["mail"]})
+    host.sights.record_file_read(DOVECOT, "mail")
+    assert await host.old(**installed) == {"mail": []}
+    assert not host.sights.gaps
+    assert len(host.probes) == 11 + other_count
+
+
 @pytest.mark.parametrize(("strict_ports", "probes"), [((), 3), ((3306,), 1)], ids=["no TLS", "failed handshake"])
 async def test_mysql_without_a_certificate_is_rarely_probed(host: Host, autojump_clock, strict_ports, probes) -> None:
     mariadb = LocalServiceId(unit="mariadb")
