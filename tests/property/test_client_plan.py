@@ -181,7 +181,7 @@ def test_unknown_state_changes_nothing(situation: PlanInput) -> None:
     unknown = replace(situation, server=FailedServerQuery("timed out"))
     assert {step.action for step in plan_steps(unknown)} <= {StepAction.KEEP}
     for identity, disk in situation.disk.items():
-        unreadable = replace(disk, key=FileState.UNREADABLE, read_error="permission denied")
+        unreadable = replace(disk, key=FileState.UNREADABLE, key_matches=False, read_error="permission denied")
         blind = replace(situation, disk={**situation.disk, identity: unreadable})
         for step in plan_steps(blind):
             if step.identity == identity and identity in situation.config.certificates_by_identity:
