@@ -129,12 +129,12 @@ class SyncRules:
         """Return why the host's permission can't give a certificate these names, or (none) delete it; else empty.
 
         `coverages` has the result of `decide_grants` for the names. A certificate with DNS-01 needs a grant for each
-        name, unless the change `switches_to_http`.
+        name, unless the change `switches_to_http`, or is a deletion, for which the CA validates nothing.
         """
         permission = host.token.sync_permission
         all_names = tuple(dict.fromkeys((*list_certificate_names(certificate), *names)))
         coverages = {name: coverages.get(name) or decide_dropped_name(permission, name) for name in all_names}
-        uses_dns = bool(certificate.dns_challenge) and not switches_to_http
+        uses_dns = bool(certificate.dns_challenge and names) and not switches_to_http
         reason = self.explain_uncovered_names(host, all_names, coverages, uses_dns=uses_dns)
         if reason:
             return reason

@@ -11,7 +11,7 @@ from acme_manager.common.config.model import AUTO
 from acme_manager.domain.orders.http_challenge import STORED_BUILTIN
 from acme_manager.domain.orders.validation_advice import Http01Fault
 from acme_manager.server.http01.reachability import ReachabilityResult
-from tests.unit.server.api.hosts.migrating_host import BLOG, SHOP, UNFORWARDED, propose
+from tests.unit.server.api.hosts.migrating_host import BLOG, SHOP, UNFORWARDED, list_domains, propose
 from tests.unit.server.api.hosts.syncing_host import NEWS, WWW, SyncingHost, open_sync_api
 from tests.unit.server.services.orders.dns_zone import save_credentials
 
@@ -49,6 +49,12 @@ async def test_proven_name_switches_the_certificate_to_http_01_until_an_undo():
 
         assert await sync.undo(UNFORWARDED) == []
         assert (host.list_names(), get_challenges(host)) == ([[UNFORWARDED]], (AUTO, ""))
+
+
+async def test_host_deletes_its_certificate_with_dns_01_without_a_grant():
+    async with open_host_with_dns_01() as host:
+        await host.submit(removed=[host.uid(UNFORWARDED)])
+        assert list_domains(host.api) == []
 
 
 @pytest.mark.parametrize("proven_name", [UNFORWARDED, WWW])
