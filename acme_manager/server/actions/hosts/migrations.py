@@ -437,7 +437,10 @@ async def confirm_migration(
         await services.features.migrations.planner.require_missing_names_dropped(migration)
         if always_allow:
             migration = await grant_selected_names(viewer, migration)
-        return await services.features.migrations.store.save(migration)
+        migration = await services.features.migrations.store.save(migration)
+    if not stored.sync:
+        await services.features.migrations.store.decline_earlier_install_proposals(stored)
+    return migration
 
 
 async def decline_migration(viewer: Viewer, migration_id: str) -> Migration:

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from acme_manager.common.errors import Conflict, InvalidRequest, NotFound, RateLimited
 from acme_manager.common.storage import keys
 from acme_manager.common.util.concurrency import KeyedLocks, map_concurrently
+from acme_manager.domain.hosts.machine_id import is_same_machine
 from acme_manager.domain.hosts.migration import MigrationState
 from acme_manager.domain.limits.sizes import (
     MAX_MEMBER_PROPOSAL_BYTES,
@@ -220,6 +221,20 @@ class MigrationStore:
                 is_fulfilled = bool(wanted) and all(names in deployed for names in wanted)
                 if is_fulfilled and migration.state is MigrationState.PROPOSED and migration.token_id == later.token_id:
                     await self.save(migration.as_replaced())
+
+    async def decline_earlier_install_proposals(self, proposed: Migration) -> None:
+        """Decline the undecided proposals that the same machine has sent with earlier install commands.
+
+        Call this only once a person has confirmed `proposed`, because a proposal can claim any host and machine ID.
+        """
+        for listed in await self.list_of_owner(proposed.owner, proposed.host):
+            has_same_id = bool(listed.machine_id) and is_same_machine(listed.machine_id, proposed.machine_id)
+            if listed.sync or not has_same_id or listed.expires_at > proposed.expires_at:
+                continue
+            with suppress(NotFound):  # the migration has just expired
+                async with self.lock(listed.id) as migration:
+                    if migration.state is MigrationState.PROPOSED:
+                        await self.save(migration.as_replaced())
 
     async def decline_without_token(self, owner: str, host: str) -> None:
         """Decline a host's migrations that have no token, and that therefore no revocation ends."""

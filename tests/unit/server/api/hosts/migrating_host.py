@@ -39,6 +39,7 @@ class MigratingHost:
     admin_headers: dict[str, str] = ADMIN
     name: str = "web-7"
     secret: str = "s" * 32
+    machine_id: str = ""
     bearer: str = ""
     holds_keys: bool = True
     first_keys: dict[str, str] = attrs.field(factory=dict)  # the private keys of first orders, by request ID
@@ -58,7 +59,7 @@ class MigratingHost:
         return {"Authorization": f"Bearer {self.bearer}"} if self.bearer else {}
 
     async def submit(self, *certificates, expect=200, **proposal):
-        body = {"code": self.code, "secret": self.secret, "host": self.name}
+        body = {"code": self.code, "secret": self.secret, "host": self.name, "machine_id": self.machine_id}
         body["proposal"] = build_proposal(certificates, holds_keys=self.holds_keys) | proposal
         return await read_json(
             await self.client.post("/api/v1/invitation/migration", json=body, headers=self.headers), expect

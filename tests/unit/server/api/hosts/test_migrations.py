@@ -14,6 +14,7 @@ from acme_manager.common.config.known_cas import KNOWN_CAS
 from acme_manager.common.errors import DomainValidationFailed, IssuerRateLimited, IssuerUnavailable, StorageUnavailable
 from acme_manager.domain.certificates.certificate import SERVER_OWNER, CertificateId
 from acme_manager.domain.cluster import formats
+from acme_manager.domain.hosts.machine_id import derive_machine_id
 from acme_manager.server.services.certificates.choices import RequestChoiceService
 from tests.unit.server.api.audit.helpers import audited, entries
 from tests.unit.server.api.harness import ADMIN, open_api
@@ -67,6 +68,21 @@ async def test_host_gets_only_what_the_person_has_confirmed():
             *((action, "API key") for action in ("host.invite", "host.confirm", "certificate.issue", "token.create")),
             *((f"host.{step}", "enrollment token") for step in ("propose", "order", "join", "migrate")),
         }
+
+
+async def test_confirmation_ends_only_the_earlier_proposals_of_the_same_machine():
+    clock = MovableClock()
+    async with open_api(lookup=make_lookup(), clock=clock) as api:
+        hosts = {}
+        for role, system_id in {"earlier": "a", "other": "b", "unknown": "", "confirmed": "a", "later": "a"}.items():
+            hosts[role] = await MigratingHost.create(api.client)
+            hosts[role].machine_id = derive_machine_id(system_id, "")
+            await hosts[role].submit(propose(SHOP))
+            clock.at += timedelta(seconds=1)
+        assert (await hosts["earlier"].review())["state"] == "proposed"
+        await hosts.pop("confirmed").decide("confirm", keys=[SHOP])
+        states = {role: (await host.review())["state"] for role, host in hosts.items()}
+        assert states == {"earlier": "declined", "other": "proposed", "unknown": "proposed", "later": "proposed"}
 
 
 async def test_proposal_is_bounded_and_final():
