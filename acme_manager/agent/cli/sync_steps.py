@@ -23,6 +23,7 @@ from acme_manager.agent.setup.apply.model import Unlock
 from acme_manager.agent.setup.enrollment.enroller import HostEnroller
 from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
+from acme_manager.agent.setup.inventory.renewals import advise_stopping
 from acme_manager.agent.setup.left_out import list_left_out_names
 from acme_manager.agent.setup.site_observation import compare_host_sites, record_site_history
 from acme_manager.agent.setup.sync.configuration_tests import require_accepted_configurations
@@ -69,6 +70,7 @@ def sync_host(
         print_agent_problems(result.agent_problems)
         print_lines(describe_results(result.results))
         print_lines(describe_notices(result.notices[len(plan.notices) :], has_advice=not options.is_automatic))
+        print_lines(advise_stopping(result.replaced_certificates))
     result.has_changed |= had_pending_changes or bool(copies.names)
     if options.keeps_site_files:
         _update_site_links(host.places, options, result, is_dry_run=flags.dry_run)

@@ -24,6 +24,7 @@ from acme_manager.agent.setup.desired.sync import (
 from acme_manager.agent.setup.enrollment.enroller import HostEnroller
 from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.host_request_client import HostRequestClient
+from acme_manager.agent.setup.inventory.model import ClientCertificate
 from acme_manager.agent.setup.journal.requests import HostRequest
 from acme_manager.agent.setup.journal.store import Journal
 from acme_manager.agent.setup.left_out import list_left_out_names
@@ -60,6 +61,7 @@ class SyncResult:
     redirected_names: Sequence[str] = ()  # in the last step, apart from those of the tasks
     agent_problems: Sequence[str] = ()
     linked_sites: Sequence[LinkedSite] = ()  # only with --files-only
+    replaced_certificates: list[ClientCertificate] = attrs.field(factory=list)  # of other clients
 
     @property
     def finished_names(self) -> set[str]:
@@ -232,6 +234,12 @@ class HostSync:
         results = session.report(run)
         self._result.results += results
         self._result.notices += session.notices
+        finished_names = self._result.finished_names
+        self._result.replaced_certificates += [
+            certificate
+            for certificate in plan.desired.replaced_certificates
+            if not finished_names.isdisjoint(certificate.names)
+        ]
         has_succeeded = any(result.state is TaskState.DONE for result in results)
         if has_succeeded or plan.routes.missing or run.has_waiting_names:
             self._result.has_changed = True

@@ -253,6 +253,7 @@ def test_undo_of_an_added_name_needs_no_force(host, has_agents_certificate):
     host.sites.write_text(host.sites.read_text().replace("b.test;", "b.test www.b.test;"))
     files = host.read_files()
     assert list_states(host.sync()) == {"b.test": "done"}
+    assert ("still renewed by certbot" in host.output) is not has_agents_certificate
     assert (host.setup("--undo", "--yes"), host.read_files()) == (0, files), host.output
     assert has_agents_certificate or "HTTPS will no longer work for www.b.test." in host.output
 
