@@ -47,7 +47,6 @@ from acme_manager.domain.text.name_lists import format_truncated_name_list
 
 _CONTINUE_ADVICE = f"To continue, run `{RETRY_COMMAND}`."
 _UNDO_ADVICE = "To undo these changes, run `sudo acme-manager-client setup --undo`."
-_AUTOMATIC_SYNC_QUESTION = "Give all further sites and names of this host HTTPS automatically?"
 _HEARTBEAT_ADVICE = (
     "Renewals now depend on the server, and a stopped server can't notify anybody. To have an external monitor alert "
     "you, add a notification receiver, and run `sudo acme-manager-server init --heartbeat` on each server node."
@@ -208,12 +207,15 @@ def _offer_automatic_sync(session: MigrationSession, prompter: SettingPrompter, 
     if plain_names:
         print(
             f"\nThese names still have no HTTPS: {format_truncated_name_list(plain_names)}. Automatic sync gives them "
-            f"certificates too, if they point to this host. To exclude a site, add the comment `{EXCLUSION_COMMENT}`."
+            "certificates too, if they point to this host, and redirects their HTTP requests to HTTPS. To keep a site "
+            f"on HTTP, add the comment `{EXCLUSION_COMMENT}` first."
         )
     if has_web_server and prompter.is_interactive and not (is_wanted or flags.yes or places.has_automatic_sync):
+        sites = "these and all further" if plain_names else "all further"
+        question = f"Give {sites} sites and names of this host HTTPS automatically?"
         print()
         with suppress(EOFError):  # Ctrl-D declines the offer; the installation has already succeeded
-            is_wanted = confirm(prompter, _AUTOMATIC_SYNC_QUESTION, assume_yes=False)
+            is_wanted = confirm(prompter, question, assume_yes=False)
     if is_wanted and not places.has_automatic_sync:
         turn_on(places, AutomaticSyncSettings())
     if places.has_automatic_sync:

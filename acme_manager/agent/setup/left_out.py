@@ -10,6 +10,7 @@ from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.journal.changes import list_bindings
 from acme_manager.agent.setup.journal.store import Journal
 from acme_manager.common.errors import AcmeManagerError
+from acme_manager.domain.certificates.wildcards import is_name_covered
 
 
 def list_left_out_names(facts: HostFacts, *, is_automatic: bool = False) -> Collection[str]:
@@ -34,8 +35,9 @@ def list_left_out_names(facts: HostFacts, *, is_automatic: bool = False) -> Coll
 
 
 def list_names_awaiting_automatic_sync(facts: HostFacts) -> Collection[str]:
-    """Return the names that are left out only because automatic sync is off."""
-    return set(list_left_out_names(facts)).difference(list_left_out_names(facts, is_automatic=True))
+    """Return the names that are left out only because automatic sync is off, and that no certificate covers."""
+    names = set(list_left_out_names(facts)).difference(list_left_out_names(facts, is_automatic=True))
+    return {name for name in names if not is_name_covered(facts.valid_names, name)}
 
 
 @contextmanager

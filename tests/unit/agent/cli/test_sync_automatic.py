@@ -483,6 +483,7 @@ def test_plain_sites_of_a_migration_get_https_unless_a_person_has_left_them_out(
             host.add_site(name)
         exit_code = MigratingHost.migrate(host, *flags)
         assert "still have no HTTPS: plain.test." in host.output
+        assert "redirects their HTTP requests" in host.output
         return exit_code
 
     def answer(server, path, params, answer=FakeServer.answer):
@@ -504,6 +505,24 @@ def test_plain_sites_of_a_migration_get_https_unless_a_person_has_left_them_out(
     monkeypatch.setattr(SyncingHost, "migrate", migrate)
     host = AutomaticHost(tmp_path / "root", monkeypatch, capsys)
     assert host.list_ordered_names() == ["plain.test"]
+
+
+def test_plain_site_below_a_migrated_wildcard_is_not_listed_as_lacking_https(tmp_path, monkeypatch, capsys):
+    def answer(server, path, params, answer=FakeServer.answer):
+        status = answer(server, path, params)
+        drafted = params.draft.certificates if path == "" and params.draft else ()
+        plain_keys = [item.key for item in drafted if item.names[0] in {"ci.apps.test", "plain.test"}]
+        selected = tuple(item for item in status.certificates if item.names[0] not in {"ci.apps.test", "plain.test"})
+        return replace(status, unselected_reasons=dict.fromkeys(plain_keys, "plain"), certificates=selected)
+
+    monkeypatch.setattr(FakeServer, "answer", answer)
+    host = MigratingHost(tmp_path / "root", monkeypatch, capsys)
+    host.add_site("default.test", file=host.add_lineage("default.test"))
+    host.add_site("wiki.apps.test", file=host.add_lineage("*.apps.test", authenticator="dns-rfc2136"))
+    host.add_site("ci.apps.test")
+    host.add_site("plain.test")
+    host.migrate()
+    assert "still have no HTTPS: plain.test." in host.output
 
 
 def test_plain_site_of_a_migration_stays_left_out_while_automatic_sync_is_off(host):
