@@ -29,7 +29,8 @@ _UNCHANGED_SITE_MESSAGES = {
         f"keeps a certificate that the agent does not manage. To replace that certificate, run `{SYNC_COMMAND} NAME`."
     ),
 }
-_DROP_ADVICE = "To drop the name, run `acme-manager certificate update {primary_name} --remove-domain {name}`."
+_DROP_COMMAND = "acme-manager certificate update {primary_name} --remove-domain {name}"
+_DROP_ADVICE = f"To drop the name, run `{_DROP_COMMAND}`."
 _UNCHANGED_NAME_MESSAGES = {
     UnchangedReason.DEFAULT_SITE: (
         "has no site any more, but stays on {identity}, because a default site or a pattern may still answer for the "
@@ -46,7 +47,8 @@ _UNCHANGED_NAME_MESSAGES = {
         "of the agent's configuration."
     ),
     UnchangedReason.OTHER_USES: (
-        f"has no site any more, but stays on {{identity}}, which another service of this host also uses. {_DROP_ADVICE}"
+        "has no site any more, but stays on {identity}, which another service of this host also uses. If no client of "
+        f"that service connects to the name, drop the name with `{_DROP_COMMAND} --allow-in-use`."
     ),
     UnchangedReason.NO_DNS_NAME: "gets no certificate, because it is a pattern, an address or a local name.",
     UnchangedReason.NOT_EDITABLE: (

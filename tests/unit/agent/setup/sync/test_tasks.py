@@ -9,8 +9,20 @@ from msgspec.structs import replace
 
 from acme_manager.agent.server.client import HostEnrollment
 from acme_manager.agent.setup.sync.model import SyncAction, SyncOptions
-from acme_manager.agent.setup.sync.tasks import describe_unchanged_sites, list_retired_names, list_tasks
-from acme_manager.agent.site_changes.model import CertificateChange, ComparedSite, ManagedCertificate, SiteComparison
+from acme_manager.agent.setup.sync.tasks import (
+    describe_unchanged_names,
+    describe_unchanged_sites,
+    list_retired_names,
+    list_tasks,
+)
+from acme_manager.agent.site_changes.model import (
+    CertificateChange,
+    ComparedSite,
+    ManagedCertificate,
+    SiteComparison,
+    UnchangedName,
+    UnchangedReason,
+)
 from acme_manager.common.errors import NotFound
 from acme_manager.domain.hosts.sites import SiteStatus
 
@@ -124,3 +136,12 @@ def test_files_only_reports_a_site_that_names_the_files_of_another_certificate()
 
     assert (notice.subjects, notice.is_failure) == ([WWW], True)
     assert not list(describe_unchanged_sites(comparison, SyncOptions()))
+
+
+def test_command_that_drops_a_name_of_a_shared_certificate_confirms_the_loss() -> None:
+    kept = UnchangedName(name=SHOP, reason=UnchangedReason.OTHER_USES, identity=IDENTITY)
+    comparison = replace(compare(build_site(APEX)), unchanged_names=[kept])
+
+    (notice,) = describe_unchanged_names(comparison, SyncOptions(), ())
+
+    assert f"`acme-manager certificate update {APEX} --remove-domain {SHOP} --allow-in-use`" in notice.message
