@@ -149,7 +149,13 @@ def _list_bind_blocks(
                 name for name in _list_served_names(file, other_names) if file.identity or name not in managed_names
             ]
             yield SiteBlock(
-                source=source, file=bind.block.path, names=names, has_tls=True, certificates=[file], is_catch_all=True
+                source=source,
+                file=bind.block.path,
+                names=names,
+                has_tls=True,
+                certificates=[file],
+                is_catch_all=True,
+                is_unrouted=haproxy.is_unrouted_folder_file(bind, file.path, file.names),
             )
         # A name without a certificate is new, also if the first certificate is a purchased one.
         default_files = [file for file in files[:1] if file.identity and not haproxy.has_strict_sni(bind)]

@@ -225,6 +225,11 @@ def _advise_switch_from_other_file(
     observation: ServedCertificateObservation, installed: LeafCertificate, reload_instruction: str
 ) -> str:
     """Return the fix for a service that is configured with another file. A restored site has also lost its route."""
+    if observation.sync_command and observation.is_unrouted:
+        return (
+            f"if the site is retired, delete {observation.other_file}, reload HAProxy, and run `{SYNC_COMMAND}`. To "
+            f"keep the site, run only `{observation.sync_command}` on this host"
+        )
     if observation.sync_command:
         return (
             f"run `{observation.sync_command}` on this host. That command switches the site from "

@@ -7,6 +7,7 @@ of an installed certificate count, because the service may have nothing to do wi
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from pathlib import Path
 
 import attrs
 import msgspec
@@ -15,6 +16,7 @@ from msgspec.structs import replace
 from acme_manager.agent.host.listeners import TcpListener
 from acme_manager.agent.verification.installed import InstalledCertificateIndex
 from acme_manager.agent.verification.sites import PortSites, SiteMatch
+from acme_manager.agent.web_config.haproxy import is_unrouted_folder_file
 from acme_manager.common.tls_probe.judge import CertificateJudge
 from acme_manager.common.tls_probe.leaf import LeafCertificate
 from acme_manager.domain.certificates.verdict import REJECTION_CODES, Verdict
@@ -47,6 +49,7 @@ class ServedCertificateObservation(msgspec.Struct, frozen=True, kw_only=True):
     folder: str = _FOLDER_SETTING  # with the files that the service should use
     has_export_hook: bool = False  # `folder` is an export that has its own reload command
     other_file: str = ""  # a configured file that still contains `leaf`, so that a reload alone can't help
+    is_unrouted: bool = False  # `other_file` is in a folder of HAProxy, which has no rule for the file's names
     stopped_client: str = ""  # the ACME client that has obtained `other_file`, and no longer renews the file
     sync_command: str = ""  # that corrects the site; empty if `sync` can't
 
@@ -161,6 +164,7 @@ class PortAnswers:
     ) -> ServedCertificateObservation:
         verdict = self.judge.judge(leaf, name, self.installed.leaves[identity])
         is_other_for_name = is_name_covered(leaf.names, name) and not self.installed.is_installed(leaf)
+        other_file = self._find_other_file(leaf) if is_other_for_name or (is_current and verdict.chain_fault) else ""
         return ServedCertificateObservation(
             identity=identity,
             listener=self.listener,
@@ -172,7 +176,8 @@ class PortAnswers:
             site_match=self.sites.match_site(name),
             shadowing=self.sites.explain_shadowing(name, leaf) if status is ServedNameStatus.FOREIGN else "",
             folder=str(self.installed.folder or _FOLDER_SETTING),
-            other_file=self._find_other_file(leaf) if is_other_for_name or (is_current and verdict.chain_fault) else "",
+            other_file=other_file,
+            is_unrouted=self._is_unrouted(other_file, leaf),
             is_current=is_current,
             hides_installed=hides_installed,
         )
@@ -186,3 +191,6 @@ class PortAnswers:
             paths = (path for site in self.sites.sites for path in site.certificate_files if path in config.leaves)
             files = {str(path): config.leaves[path] for path in paths if folder not in path.parents}
         return next((file for file, leaf in files.items() if leaf.fingerprint == served.fingerprint), "")
+
+    def _is_unrouted(self, file: str, leaf: LeafCertificate) -> bool:
+        return bool(file) and any(is_unrouted_folder_file(site, Path(file), leaf.names) for site in self.sites.sites)

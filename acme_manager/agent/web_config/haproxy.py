@@ -7,7 +7,7 @@ its certificate lists. A rule for a part of a name stands for the matching names
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import pairwise, takewhile
 from pathlib import Path
 
@@ -128,6 +128,14 @@ def has_strict_sni(bind: Site) -> bool:
     return "strict-sni" in bind.block.words
 
 
+def is_unrouted_folder_file(bind: Site, file: Path, certificate_names: Collection[str]) -> bool:
+    """Return True if a `bind` loads a file from a folder, and has no rule for any name of the file's certificate.
+
+    Such a file may be left over from a removed site. It may also belong to a site of the default backend.
+    """
+    return file in bind.folder_files and not any(is_name_covered(certificate_names, name) for name in bind.names)
+
+
 def list_http_binds(section: Directive) -> Sequence[Directive]:
     """Return the `bind` lines of a section that have an address on port 80."""
     binds = (line for line in section.children if line.name == "bind")
@@ -156,10 +164,14 @@ def _read_bind(files: ConfigFiles, bind: Directive, folder: Path, certificate_fo
     """Return the site of a `bind`, with only the names in its SNI filters."""
     entries = list(_list_certificate_entries(files, bind, folder))
     filters = frozenset(name.lower() for entry in entries for name in entry[1:] if not name.startswith("!"))
+    paths = [certificate_folder / entry[0] for entry in entries]
+    certificate_files = [file for path in paths for file in expand_crt_path(files, path)]
+    named_paths = set(paths)
     return Site(
         names=filters - {"*"},
         addresses=list(parse_bind_addresses(bind)),
-        certificate_files=[file for entry in entries for file in expand_crt_path(files, certificate_folder / entry[0])],
+        certificate_files=certificate_files,
+        folder_files=[file for file in certificate_files if file.parent in named_paths and file not in named_paths],
         block=bind,
         is_quic_only=all(address.startswith("quic") for address in bind.words[1].split(",")),
     )

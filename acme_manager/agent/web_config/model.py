@@ -62,6 +62,7 @@ class Site(msgspec.Struct, frozen=True, kw_only=True):
     block: Directive
     is_default: bool = False  # declared as the site for unknown names
     is_quic_only: bool = False
+    folder_files: Sequence[Path] = ()  # the `certificate_files` that HAProxy loads only because they are in a folder
 
 
 class FileReference(msgspec.Struct, frozen=True):

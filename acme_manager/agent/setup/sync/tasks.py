@@ -202,6 +202,13 @@ def _build_update(
         added_names=[name for name in change.added_names if name not in current.names],
         dropped_names=[name for name in change.dropped_names if name in current.names],
         unbound_names=[*change.unbound_names, *(name for name in change.added_names if name in current.names)],
+        notes=[
+            f"HAProxy has no rule for {site.names[0]}, but still loads {file}. If the site is retired, delete that "
+            "file instead, reload HAProxy, and run this command again."
+            for site in change.sites
+            if site.status is SiteStatus.OTHER_FILES
+            for file in site.unrouted_files
+        ],
     )
 
 

@@ -8,11 +8,15 @@ from unittest.mock import Mock
 
 import attrs
 import pytest
+from msgspec.structs import replace
 
 from acme_manager.agent.cli.status import show_status
 from acme_manager.agent.files.formats import build_base64_csr
 from acme_manager.agent.host.listeners import LocalServiceId, TcpListener
 from acme_manager.agent.run.runner import INCOMPLETE, OK, AgentRunner
+from acme_manager.agent.server.client import HostEnrollment
+from acme_manager.agent.setup.sync.model import SyncOptions
+from acme_manager.agent.setup.sync.tasks import list_tasks
 from acme_manager.agent.site_changes import certificates, monitor
 from acme_manager.agent.site_changes.history import get_history_path, update_history
 from acme_manager.agent.verification import name_lookup, services, verifier, web_servers
@@ -252,3 +256,33 @@ async def test_sync_is_the_only_command_that_is_advised_for_retiring_a_site(web:
     (step,) = [step for step in web.host.server.reports[-1]["undone"] if "To retire" in step]
     assert advice in step
     assert "--remove-entry" not in step
+
+
+@pytest.mark.parametrize(
+    ("crt", "routed_name", "may_be_retired"),
+    [("", "other.test", True), ("", "www.a.test", False), ("old.pem", "other.test", False)],
+    ids=["no rule", "rule", "named file"],
+)
+async def test_old_file_in_a_folder_of_haproxy_is_named_for_deletion_unless_a_rule_needs_it(
+    web: WebHost, monkeypatch: pytest.MonkeyPatch, crt: str, routed_name: str, may_be_retired: bool
+) -> None:
+    monkeypatch.setattr(certificates, "is_in_client_folder", lambda *_: True)
+    web.program = "haproxy"
+    old_file = web.file.parent / "haproxy-certs" / "old.pem"
+    write_certificate(old_file, "ECDSA", BOTH.split())
+
+    async def handshake(*_: object) -> LeafCertificate:
+        not_before = (await web.handshake()).not_before
+        return replace(LeafCertificate.from_pem_chain(old_file.read_text()), self_signed=False, not_before=not_before)
+
+    monkeypatch.setattr(sampling, "fetch_served_certificate", handshake)
+    rule = f"use_backend x if {{ hdr(host) -i {routed_name} }}"
+    web.file.write_text(f"frontend web\n  bind 127.0.0.1:443 ssl crt {old_file.parent}/{crt}\n  {rule}\n")
+    await web.report()
+    (fault,) = web.host.server.reports[-1]["certificates"][0]["served"]["faults"]
+    assert (f"if the site is retired, delete {old_file}, reload" in fault["message"]) is may_be_retired
+
+    installed = {"web": HostEnrollment(owner="web", names=BOTH.split(), entry={}, token="", uid="uid")}
+    tasks = list_tasks(web.runner.site_monitor._comparison, installed, SyncOptions())
+    notes = [note for task in tasks for note in task.notes]
+    assert any(f"still loads {old_file}" in note for note in notes) is may_be_retired

@@ -108,12 +108,18 @@ def _choose_case(fault: HostFault) -> str:
     if fault.kind is HostFaultKind.DELETED:
         return "" if sites or host.omitted_sites else "without sync"
     served = fault.deployment.installed.served
+    is_files_only = host.automatic_sync is not None and host.automatic_sync.files_only
+    servers_with_other_files = {
+        site.reported.web_server for site in sites if site.reported.status == SiteStatus.OTHER_FILES
+    }
+    if "haproxy" in servers_with_other_files and not is_files_only:
+        return "other files in haproxy"
     if any(site.automatic for site in sites if not set(fault.names).isdisjoint(site.reported.names)):
         return "automatic sync"
     if served is not None and served.lacks_name:
         return "removed name" if sites else "removed name without sync"
-    if any(site.reported.status == SiteStatus.OTHER_FILES for site in sites):
-        return "files only" if host.automatic_sync and host.automatic_sync.files_only else "other files"
+    if servers_with_other_files:
+        return "files only" if is_files_only else "other files"
     return "wrong certificate" if served is not None and served.names_with_wrong_certificate else ""
 
 

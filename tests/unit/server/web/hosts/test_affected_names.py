@@ -115,3 +115,11 @@ async def test_printed_command_readmits_a_host_whose_token_has_expired(host):
     (command,) = list_commands(resource["steps"])
     await host.run_cli(command.removeprefix("acme-manager "))
     assert not (await read(host, "hosts/alice/web1"))["refused"]
+
+
+async def test_advice_for_other_files_in_haproxy_begins_with_the_old_file_of_a_retired_site(host):
+    site = attrs.evolve(CLUB_SITE, web_server="haproxy", status=SiteStatus.OTHER_FILES)
+    host.report([site], served=build_probe(ServiceFaultCode.OUTDATED, serial="1", not_after="2099-01-01T00:00:00Z"))
+    (alert,) = await list_alerts(host)
+    assert "delete its old certificate file" in alert["steps"][0]["text"]
+    assert list_commands(alert["steps"]) == [SYNC_COMMAND]
