@@ -133,6 +133,8 @@ class ComparedSite(msgspec.Struct, frozen=True, kw_only=True):
     unrouted_files: Sequence[Path] = ()  # those of `foreign_files` that a removed site of HAProxy may have left
     block_texts: Sequence[str] = ()
     uncovered_names: Sequence[str] = ()  # that get a managed or own certificate which does not cover them
+    has_stand_in: bool = False  # an own certificate for none of the site's names, which works only behind a proxy
+    borrowing_names: Sequence[str] = ()  # whose stand-in on port 443 is the own certificate of another site
     names_without_tls: Sequence[str] = ()  # that are on port 80, but are missing from the TLS block in `file`
     tls_aliases: Sequence[TlsAlias] = ()  # that `sync` adds to the TLS block
     left_out_names: Sequence[str] = ()  # that a person has left out of the site's managed certificate

@@ -21,7 +21,7 @@ from acme_manager.agent.site_changes.model import HostBlocks, ManagedCertificate
 from acme_manager.agent.state.matching import certificate_identity
 from acme_manager.agent.state.model import EntriesByIdentity
 from acme_manager.agent.verification.evidence_store import EvidenceStore
-from acme_manager.agent.verification.name_lookup import find_names_without_visitors
+from acme_manager.agent.verification.name_lookup import find_names_without_visitors, select_direct_names
 from acme_manager.agent.verification.web_servers import WebServerConfig
 from acme_manager.agent.web_config.apache import APACHE_PROCESS_NAMES
 from acme_manager.agent.web_config.files import ConfigFiles
@@ -56,7 +56,10 @@ class SiteMonitor:
         if not any(web_config.error for web_config in web_servers):
             update = partial(self._update, config, entries, web_servers, read_only=read_only)
             await run_folder_io_in_thread(SiteMonitor, update, timeout=math.inf)
-        return self._comparison and await _omit_names_without_visitors(self._comparison)
+        if self._comparison is None:
+            return None
+        comparison = await _omit_names_without_visitors(self._comparison)
+        return await _add_direct_borrowing_names(comparison)
 
     def _update(
         self, config: AgentConfig, entries: EntriesByIdentity, web_servers: WebServers, *, read_only: bool
@@ -127,6 +130,18 @@ async def _omit_names_without_visitors(comparison: SiteComparison) -> SiteCompar
     return replace(comparison, sites=sites)
 
 
+async def _add_direct_borrowing_names(comparison: SiteComparison) -> SiteComparison:
+    """Count a name with another site's own certificate as uncovered, if DNS shows that no proxy hides the mismatch."""
+    direct_names = await select_direct_names({name for site in comparison.sites for name in site.borrowing_names})
+    if not direct_names:
+        return comparison
+    sites = []
+    for site in comparison.sites:
+        mismatched_names = [name for name in site.borrowing_names if name in direct_names]
+        sites.append(replace(site, uncovered_names=[*site.uncovered_names, *mismatched_names]))
+    return replace(comparison, sites=sites)
+
+
 def list_reported_sites(comparison: SiteComparison, entries: EntriesByIdentity) -> Iterator[ReportedSite]:
     """Yield the sites in the form of a host's report, which refers to a certificate by its present ID.
 
@@ -149,6 +164,7 @@ def list_reported_sites(comparison: SiteComparison, entries: EntriesByIdentity) 
             added_names=tuple(name for name in added_names if name in site.names and site.status is not SiteStatus.NEW),
             dropped_names=tuple(name for change in changes for name in change.dropped_names),
             uncovered_names=tuple(site.uncovered_names),
+            has_stand_in=site.has_stand_in,
         )
         if site.left_out_names:
             yield ReportedSite(

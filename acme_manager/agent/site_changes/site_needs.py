@@ -24,6 +24,7 @@ from acme_manager.agent.site_changes.model import (
 )
 from acme_manager.agent.site_changes.names import select_site_names
 from acme_manager.agent.site_changes.pattern_sites import list_patterns, matches_pattern, overrides_pattern_site
+from acme_manager.common.portable.no_proxy import is_loopback
 from acme_manager.domain.certificates.wildcards import get_covering_wildcard, is_name_covered
 from acme_manager.domain.hosts.sites import SiteStatus
 
@@ -56,6 +57,13 @@ class SiteExaminer:
                 self._by_name[name].append(certificate)
         self._tls_blocks_by_name = defaultdict[str, list[SiteBlock]](list)
         self._caught_names = set[str]()
+        self._fitting_files = {  # the own certificates that cover a name of a site which uses them
+            file.path
+            for block in host.blocks
+            for file in block.certificates
+            if file.origin is FileOrigin.OWN
+            and any(is_name_covered(file.names, name) for name in select_site_names(block.names))
+        }
         self._pattern_blocks = [block for block in host.blocks if list_patterns(block.names)]
         self._blocks_for_unlisted_names = [
             block for block in host.blocks if block.has_tls and (block.is_https_fallback or list_patterns(block.names))
@@ -79,8 +87,7 @@ class SiteExaminer:
         site = _describe_site(group, uncovered_names=[name for name in wanted if _is_uncovered(group, name)])
         if not is_named:
             if present is None and any(map(_has_own_certificate, group.blocks)):
-                uncovered_names = [*site.uncovered_names, *_list_names_that_own_certificate_lacks(group, wanted)]
-                return SiteNeeds(replace(site, status=SiteStatus.OWN_CERTIFICATE, uncovered_names=uncovered_names))
+                return SiteNeeds(self._describe_own_certificate(site, group, wanted))
             own_names = [name for name in wanted if _has_only_own_certificates(group.blocks_by_name[name])]
             site = replace(site, own_certificate_names=own_names)
             wanted = [name for name in wanted if name not in own_names]
@@ -111,6 +118,34 @@ class SiteExaminer:
         elif unserved:
             status = SiteStatus.NAMES_CHANGED
         return SiteNeeds(replace(site, status=status, identity=certificate.identity), certificate, missing, unbound)
+
+    def _describe_own_certificate(self, site: ComparedSite, group: BlockGroup, names: Sequence[str]) -> ComparedSite:
+        """Return a site that keeps its own certificate, with the names that the certificate lacks.
+
+        A certificate for none of the site's names may be a stand-in behind a proxy that does not validate the name.
+        """
+        uncovered_names = list(site.uncovered_names)
+        borrowing_names = []
+        has_stand_in = False
+        for name in names:
+            blocks = group.blocks_by_name[name]
+            files = [file for block in blocks for file in block.certificates]
+            if not files or name.startswith("*") or any(file.identity for file in files) or _may_cover(files, name):
+                continue
+            if any(is_name_covered(file.names, other) for file in files for other in group.names):
+                uncovered_names.append(name)
+                continue
+            has_stand_in = True
+            is_reachable = not all(is_loopback(host) for block in blocks for host in block.https_hosts)
+            if is_reachable and any(file.path in self._fitting_files for file in files):
+                borrowing_names.append(name)
+        return replace(
+            site,
+            status=SiteStatus.OWN_CERTIFICATE,
+            uncovered_names=uncovered_names,
+            has_stand_in=has_stand_in,
+            borrowing_names=borrowing_names,
+        )
 
     def _is_terminated_elsewhere(self, group: BlockGroup, name: str) -> bool:
         """Return True if a name has no certificate in its site, but has TLS in another web server or proxy."""
@@ -276,21 +311,6 @@ def _is_uncovered(group: BlockGroup, name: str) -> bool:
     """Return True if a name gets a managed certificate, and none that covers the name. A pattern has no clients."""
     files = [file for block in group.blocks_by_name[name] for file in block.certificates]
     return any(file.identity for file in files) and not (_may_cover(files, name) or name.startswith("*"))
-
-
-def _list_names_that_own_certificate_lacks(group: BlockGroup, names: Sequence[str]) -> Sequence[str]:
-    """Return the names that get only unmanaged certificates for other names of their site.
-
-    A certificate for none of the site's names is a stand-in, as behind a proxy that does not validate the name.
-    """
-    lacking = []
-    for name in names:
-        files = [file for block in group.blocks_by_name[name] for file in block.certificates]
-        if name.startswith("*") or any(file.identity for file in files) or _may_cover(files, name):
-            continue
-        if any(is_name_covered(file.names, other) for file in files for other in group.names):
-            lacking.append(name)
-    return lacking
 
 
 def _may_cover(files: Sequence[CertificateFile], name: str) -> bool:

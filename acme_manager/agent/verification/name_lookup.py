@@ -94,6 +94,16 @@ async def select_names_at_addresses(candidates: Collection[tuple[str, str]]) -> 
     return {(name, address) for (name, address), query in queries.items() if address in answers.get(query, ())}
 
 
+async def select_direct_names(names: Collection[str]) -> set[str]:
+    """Return the names that resolve to an external address of this host, so that no other machine is in front."""
+    if not names:
+        return set()
+    answers = await _look_up_addresses(list(product(names, _FAMILY_BY_IP_VERSION)))
+    return {
+        name for (name, _), addresses in answers.items() if any(map(_is_local, select_external_addresses(addresses)))
+    }
+
+
 def _leads_elsewhere(addresses: Collection[str], own_addresses: Collection[str]) -> bool:
     if all(ip_address(address).is_loopback for address in own_addresses):  # from the hosts file, or no answer
         return False

@@ -44,6 +44,7 @@ class ReportedSite:
     - `certificate`: the ID, without the owner, of the site's managed certificate, as in the report's certificates.
     - `added_names`, `dropped_names`: what `sync` would add to that certificate, and drop from it.
     - `uncovered_names`: the names that get that certificate, or the site's own, although it does not cover them.
+    - `has_stand_in`: the site's own certificate covers none of the site's names, which works only behind a proxy.
     """
 
     web_server: str = ""
@@ -53,6 +54,7 @@ class ReportedSite:
     added_names: tuple[str, ...] = ()
     dropped_names: tuple[str, ...] = ()
     uncovered_names: tuple[str, ...] = ()
+    has_stand_in: bool = False
 
     @property
     def needs_sync(self) -> bool:

@@ -286,3 +286,37 @@ async def test_old_file_in_a_folder_of_haproxy_is_named_for_deletion_unless_a_ru
     tasks = list_tasks(web.runner.site_monitor._comparison, installed, SyncOptions())
     notes = [note for task in tasks for note in task.notes]
     assert any(f"still loads {old_file}" in note for note in notes) is may_be_retired
+
+
+@pytest.mark.parametrize(
+    ("certificate_name", "listen", "address", "is_uncovered"),
+    [
+        ("intranet.test", "443", "10.0.0.5", True),
+        ("intranet.test", "443", "198.51.100.7", False),
+        ("intranet.test", "443", "127.0.1.1", False),
+        ("intranet.test", "127.0.0.1:443", "10.0.0.5", False),
+        ("intranet.test", "8443", "10.0.0.5", False),
+        ("origin.test", "443", "10.0.0.5", False),
+    ],
+    ids=["direct", "proxy or NAT", "hosts file", "loopback", "backend port", "certificate of no site"],
+)
+async def test_own_certificate_of_another_site_is_a_mismatch_unless_a_proxy_may_be_in_front(
+    web: WebHost,
+    monkeypatch: pytest.MonkeyPatch,
+    certificate_name: str,
+    listen: str,
+    address: str,
+    *,
+    is_uncovered: bool,
+) -> None:
+    monkeypatch.setattr(name_lookup, "_is_local", lambda local: local in {"10.0.0.5", "127.0.1.1"})
+    web.addresses = {("hr.test", 4): [address]}
+    file = web.file.with_name("own.pem")
+    write_certificate(file, "ECDSA", [certificate_name])
+    own_sites = [
+        f"server {{ listen {listen} ssl; server_name {name}; ssl_certificate {file}; }}"
+        for name in ("intranet.test", "hr.test")
+    ]
+    web.file.write_text(f"{web.file.read_text().removesuffix('}')} {' '.join(own_sites)} }}")
+    fields = {"uncovered_names": ["hr.test"]} if is_uncovered else {}
+    assert site("hr.test", "own_certificate", has_stand_in=True, **fields) in await web.report()

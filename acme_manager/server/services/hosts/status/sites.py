@@ -97,6 +97,8 @@ class HostSite(msgspec.Struct, frozen=True, kw_only=True):
             return self.automatic.status
         if self.has_missing_name and not self.reported.needs_sync:
             return Status(Severity.WARN, "Name missing")
+        if self.reported.has_stand_in:
+            return Status(Severity.QUIET, "Own certificate for other names")
         wording = _WORDINGS.get(self.reported.status)
         return wording.status if wording else Status(Severity.QUIET, self.reported.status or "Unknown")
 

@@ -184,3 +184,11 @@ async def test_silence_covers_only_the_names_that_it_was_set_for(host, report_na
     assert await is_silenced()
     report_names(host, *later_names)
     assert not await is_silenced()
+
+
+async def test_own_certificate_for_other_names_is_shown_without_an_alert(host):
+    site = build_new_site("hr.example.com", status=SiteStatus.OWN_CERTIFICATE)
+    host.report([attrs.evolve(site, has_stand_in=True)])
+    (shown,) = (await get_resource(host))["sites"]
+    assert shown["display_status"]["label"] == "Own certificate for other names"
+    assert await list_host_alerts(host) == []
