@@ -166,6 +166,6 @@ async def edit_haproxy_sites(lab: Lab, machine: Machine) -> None:
         add_alias = f"s/-i {NEW_HAPROXY_NAME}/& {alias}/"
         await run_on(machine, f"sed -i '{add_alias}' /etc/haproxy/haproxy.cfg; systemctl reload haproxy")
         await wait_for_https(machine, alias)
-        await run_on(machine, f"{UNDO} {NEW_HAPROXY_NAME}")
+        await run_on(machine, f"{UNDO} --force {NEW_HAPROXY_NAME}")  # the site's rule stays on port 443
         assert not any(NEW_HAPROXY_NAME in names for names in list_certificates(lab))
         assert not (await sync_as_script(machine, "--automatic"))["changed"]

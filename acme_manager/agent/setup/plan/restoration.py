@@ -47,6 +47,7 @@ def plan_restoration(facts: HostFacts, desired: DesiredState, retired_files: Col
     """Plan to restore the sites in each installed web server. `retired_files` lose their renewals."""
     changes = {}
     refused_sites = list[str]()
+    rejections = set[str]()
     for name in sorted({record.metadata.web_server for record in desired.restored} - {""}):
         server = facts.web_servers.installed.get(name)
         if server:
@@ -60,11 +61,12 @@ def plan_restoration(facts: HostFacts, desired: DesiredState, retired_files: Col
             final = plan_site_restoration(sites, originals, _list_names_without_https(https_outcomes))
             if final.edits != restoration.edits:
                 change = facts.web_servers.predict_restoration(server, final.edits)
-            changes[name] = _mark_lost_certificates(change, records)
+            newly_covered_names = {covered for record in records for covered in record.metadata.newly_covered_names}
+            changes[name] = _mark_lost_certificates(change, newly_covered_names)
+            rejections.update(_list_rejections(facts, change.outcomes, newly_covered_names))
     if not changes:
         return Restoration()
-    outcomes = [outcome for change in changes.values() for outcome in change.outcomes]
-    restoration_plan = Restoration(changes=changes, rejections=sorted(set(_list_rejections(facts, outcomes))))
+    restoration_plan = Restoration(changes=changes, rejections=sorted(rejections))
     if refused_sites and not (desired.force and desired.may_skip_sites):
         refusal = _refuse_sites(refused_sites, facts.places.journal, may_skip=desired.may_skip_sites)
         return attrs.evolve(restoration_plan, refusal=refusal)
@@ -73,13 +75,12 @@ def plan_restoration(facts: HostFacts, desired: DesiredState, retired_files: Col
     return attrs.evolve(restoration_plan, skipped_sites=refused_sites, refusal=deletion_refusal)
 
 
-def _mark_lost_certificates(change: WebServerConfigChange, records: Sequence[ChangeRecord]) -> WebServerConfigChange:
-    """Mark the names that lose HTTPS, because the restored commands gave them their first certificate.
+def _mark_lost_certificates(change: WebServerConfigChange, names: Collection[str]) -> WebServerConfigChange:
+    """Mark which of the names that have got their first certificate from the restored commands lose HTTPS.
 
     Such a name falls back to a certificate for other names: its site's original, or the default of HAProxy's `bind`. So
     does a name whose original certificate was deleted or reissued, and only the records tell the two cases apart.
     """
-    names = {name for record in records for name in record.metadata.newly_covered_names}
     outcomes = [
         replace(outcome, loses_certificate=True)
         if outcome.name in names and outcome.was_covered and not outcome.is_covered
@@ -116,18 +117,26 @@ def _refuse_deleted_certificates(
     return None
 
 
-def _list_rejections(facts: HostFacts, outcomes: Sequence[NameOutcome]) -> Iterator[str]:
-    """Yield the names that would go back to no certificate or to one that clients reject, each with the reason."""
+def _list_rejections(
+    facts: HostFacts, outcomes: Sequence[NameOutcome], newly_covered_names: Collection[str]
+) -> Iterator[str]:
+    """Yield the names that would go back to no certificate or to one that clients reject, each with the reason.
+
+    A name may lose HTTPS only at an address where no site lists the name afterwards.
+    """
     leaves = facts.web_servers.read_leaves(outcomes)
     judge = CertificateJudge(facts.trust_store, facts.now)
     codes = REJECTION_CODES - {VerdictCode.CHAIN_INCOMPLETE}  # the chain may be in another file
     for outcome in outcomes:
-        if not outcome.was_covered or _loses_https(outcome):
+        loses_https = _loses_https(outcome) or (outcome.name in newly_covered_names and not outcome.is_covered)
+        if not outcome.was_covered or (loses_https and not outcome.has_own_site):
             continue
         port = outcome.address[1]
         site = outcome.name if port in {HTTPS_PORT, 0} else f"{outcome.name} on port {port}"
         if outcome.strict_sni and not outcome.after:
             yield f"{site} would get no certificate, so its TLS handshakes would fail"
+        if outcome.loses_certificate:
+            yield f"{site} would keep its TLS port without a certificate of its own"
         for file in set(outcome.after).difference(outcome.before):
             reason = judge.judge(leaves[file.path], outcome.name).describe(codes) if file.path in leaves else ""
             if reason:

@@ -38,7 +38,8 @@ class Retirement:
             if any(reference.user.web_server for reference in search.references):
                 advice += (
                     ". To go back to certbot, give each listed site its own certificate with `certbot --nginx` or "
-                    "`certbot --apache`"
+                    "`certbot --apache`. certbot replaces only the certificate and the key, so edit or delete any "
+                    "other listed line, such as `ssl_trusted_certificate`"
                 )
         elif problems:
             reason = "it is unknown whether a service reads files that would no longer be renewed"

@@ -419,9 +419,11 @@ def test_undo_removes_the_certificate_list_that_the_setup_created(
 
 @pytest.mark.usefixtures("nginx_site")
 @pytest.mark.parametrize("option", ["", "strict-sni"])
-@pytest.mark.parametrize("original", ["none", "expired", "deleted"])
-def test_undo_in_haproxy_needs_force_only_for_a_name_that_had_a_certificate(
-    setup: Setup, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, original: str, option: str
+@pytest.mark.parametrize(
+    ("original", "has_rule"), [("none", False), ("none", True), ("expired", True), ("deleted", False)]
+)
+def test_undo_in_haproxy_needs_force_for_a_name_with_a_rule_or_an_earlier_certificate(
+    setup: Setup, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, original: str, option: str, *, has_rule: bool
 ) -> None:
     config = tmp_path / "haproxy.cfg"
     monkeypatch.setattr(haproxy, "CONFIG", config)
@@ -431,7 +433,8 @@ def test_undo_in_haproxy_needs_force_only_for_a_name_that_had_a_certificate(
     write_certificate(folder / "default.pem", "ECDSA", ["default.test"])
     if original != "none":
         write_certificate(folder / "old.pem", "ECDSA", ["a.test"], days=-1 if original == "expired" else 30)
-    before = f"frontend web\n  bind :443 ssl crt {folder} {option}\n  use_backend a if {{ hdr(host) a.test }}\n"
+    rule = "use_backend a if { hdr(host) a.test }" if has_rule else "default_backend a"
+    before = f"frontend web\n  bind :443 ssl crt {folder} {option}\n  {rule}\n"
     config.write_text(before)
     file = offer(monkeypatch, tmp_path, "new", "ECDSA")
     file.rename(file.with_name("new.combined.pem"))
@@ -439,7 +442,7 @@ def test_undo_in_haproxy_needs_force_only_for_a_name_that_had_a_certificate(
     if original == "deleted":
         (folder / "old.pem").unlink()
     code, output = setup("--undo", "--yes")
-    if original == "none":
+    if original == "none" and not has_rule:
         assert (code, config.read_text()) == (0, before), output
         assert "HTTPS will no longer work for a.test." in output
     else:
@@ -837,6 +840,8 @@ def test_undo_announces_a_site_that_keeps_port_443_without_a_certificate_and_rem
     offer(monkeypatch, tmp_path, "new", "ECDSA")
     assert setup("--yes")[0] == 0
     code, output = setup("--undo", "--yes")
+    assert (code, "a.test would keep its TLS port without a certificate" in output) == (1, True), output
+    code, output = setup("--undo", "--yes", "--force")
     assert code == 0, output
     assert "HTTPS will no longer work for a.test.\n" in output
     assert "return 301" not in nginx_site.read_text()
@@ -862,6 +867,7 @@ def test_undo_refusal_says_that_a_copied_site_would_get_the_files_of_its_origina
     assert code == 1
     assert f"{copy}: once this file is restored, nginx would read {first}." in output
     assert "`certbot --nginx`" in output
+    assert "`ssl_trusted_certificate`" in output
 
     write_certificate(tmp_path / "b.pem", "ECDSA", ["b.test"])
     copy.write_text(

@@ -562,7 +562,7 @@ def test_undo_of_all_migrations_removes_the_routes_that_they_share(empty_host, m
     host.server.status = replace(host.server.status, given_names=(("added.test", "a.test"),))
     assert host.migrate("--yes") == 0, host.output
 
-    assert (host.setup("--undo", "--all", "--yes"), host.read_files()) == (0, files)
+    assert (host.setup("--undo", "--all", "--yes", "--force"), host.read_files()) == (0, files)
     assert "HTTPS will no longer work for added.test." in host.output
     assert "acme-manager host remove HOST" in host.output
 
