@@ -132,6 +132,11 @@ class HostFacts:
         """The certificates of certbot, acme.sh and lego."""
         return self._survey.client_certificates
 
+    @cached_property
+    def site_names(self) -> Collection[str]:
+        """The names that the web servers' sites list, with or without TLS."""
+        return {name for sites in self._survey.web_servers for names, _ in sites.site_files for name in names}
+
     def explain_unavailable_relay(self, socket: RelaySocket) -> str:
         """Return why the relay can't work on a socket; empty if the relay can."""
         return self._explain_unavailable_relay(socket)

@@ -14,6 +14,8 @@ from acme_manager.common.errors import AcmeManagerError
 from acme_manager.domain.certificates.wildcards import is_name_covered
 from acme_manager.domain.hosts.migration import STOP_OLD_CLIENT_COMMAND
 
+_DEFAULT_CERTBOT_FOLDER = "/etc/letsencrypt"
+
 
 def find_replaced_certificates(survey: HostSurvey, names: Collection[str]) -> Sequence[ClientCertificate]:
     """Return the renewed certificates of other clients that have one of the names of the agent's certificates.
@@ -70,6 +72,29 @@ def describe_manual_resumption(renewal_files: Iterable[str]) -> Iterator[str]:
             yield f"For acme.sh to renew {file.stem} again, run: {shlex.join(['mv', str(removed_file), str(file)])}"
         elif not file.exists():
             yield f"Nothing will renew the old certificate {file.stem}, because {file} was deleted."
+
+
+def describe_removed_names(certificate: ClientCertificate, removed_names: Sequence[str]) -> str:
+    """Return the warning that certbot asks for names which this host has given up, with the command that drops them.
+
+    Only `renew` keeps the certificate's plugin, CA and hooks, and only `certonly` takes names. For a wildcard,
+    `--allow-subset-of-names` is no choice, because certbot would drop the wildcard too.
+    """
+    options = ["--cert-name", certificate.name]
+    if certificate.home != _DEFAULT_CERTBOT_FOLDER:
+        options += ["--config-dir", certificate.home]
+    warning = (
+        f"Warning: {certificate} still has {', '.join(removed_names)}, which this host no longer serves. If the CA "
+        "can't validate one of these names, every renewal fails, and the certificate expires."
+    )
+    if any(name.startswith("*") for name in certificate.names):
+        kept_names = ",".join(name for name in certificate.names if name not in removed_names)
+        command = shlex.join(["certbot", "certonly", *options, "-d", kept_names])
+        return (
+            f"{warning} To drop the names, add the options of your original certbot command to this one:\n  {command}"
+        )
+    command = shlex.join(["certbot", "renew", *options, "--force-renewal", "--allow-subset-of-names"])
+    return f"{warning} To have certbot drop the names that fail, now and in later renewals, run:\n  {command}"
 
 
 def resume_renewals(renewal_files: Iterable[str]) -> Sequence[str]:

@@ -7,14 +7,15 @@ no renewal whose sites were removed in the meantime.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
 
 import attrs
 
 from acme_manager.agent.setup.challenges.relay_service import RelaySocket
 from acme_manager.agent.setup.desired.model import DesiredState
 from acme_manager.agent.setup.facts import HostFacts
-from acme_manager.agent.setup.inventory.model import ClientCertificate
+from acme_manager.agent.setup.inventory.model import CERTBOT, ClientCertificate
+from acme_manager.agent.setup.inventory.renewals import describe_removed_names
 from acme_manager.agent.setup.journal.changes import ChangeRecord, list_bindings
 from acme_manager.agent.setup.old_clients import RenewalStop, StopPlan
 from acme_manager.agent.setup.web_servers.change import ConfigFileEdit
@@ -64,9 +65,11 @@ def plan_renewals(
     returning = {record.metadata.removed_identity for record in desired.undone} - {""}
     names = [name for binding in list_bindings(remaining) if binding.identity in returning for name in binding.names]
     replaced = facts.find_replaced_certificates(names) if names and stopped_files else ()
+    running_files = {*needed_files, *resumed_files} - {certificate.renewal_file for certificate in unused}
+    removed_name_steps = _advise_on_removed_names(facts, running_files) if desired.restored else ()
     return RenewalsPlan(
         stops=_plan_stops(facts, [*desired.renewals_to_stop, *competing], desired.dropped_names),
-        manual_steps=facts.list_manual_resumptions(needed_files),
+        manual_steps=[*facts.list_manual_resumptions(needed_files), *removed_name_steps],
         resumed_files=sorted(resumed_files),
         unused=unused,
         reclaimed=[certificate for certificate in replaced if certificate.renewal_file in stopped_files],
@@ -102,6 +105,26 @@ def _list_unused_certificates(
         and not _list_replaced_names(facts, certificate)
         and not facts.find_readers(certificate, edits).may_be_in_use
     ]
+
+
+def _advise_on_removed_names(facts: HostFacts, renewal_files: Collection[str]) -> Iterator[str]:
+    """Yield the advice for each renewal that asks for a name which neither a site nor the agent still has.
+
+    Without any name that the agent has taken over, nothing shows that the host has given up the other names.
+    """
+    if not renewal_files or facts.config is None:
+        return
+    for certificate in facts.client_certificates:
+        if certificate.client != CERTBOT or certificate.renewal_file not in renewal_files:
+            continue
+        replaced_names = _list_replaced_names(facts, certificate)
+        removed_names = [
+            name
+            for name in certificate.names
+            if name not in replaced_names and not any(is_name_covered([name], site) for site in facts.site_names)
+        ]
+        if replaced_names and removed_names:
+            yield describe_removed_names(certificate, removed_names)
 
 
 def _list_replaced_names(facts: HostFacts, certificate: ClientCertificate) -> Sequence[str]:

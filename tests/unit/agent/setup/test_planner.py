@@ -112,6 +112,7 @@ class Facts:
     web_servers: WebServers = attrs.field(factory=WebServers)
     places = PLACES
     config = AgentConfig()
+    site_names = ()
     common = CommonSection(certificate_dir=Path("/certificates"))
     certificate_files = (Path("/certificates"), Path("/certificates/a.crt"))
 
