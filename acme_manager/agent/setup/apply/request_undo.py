@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 from contextlib import suppress
+from http import HTTPStatus
 
-from acme_manager.agent.server.errors import ServerRejectedRequest
+from acme_manager.agent.server.errors import ServerRejectedRequest, ServerUnavailable
+from acme_manager.agent.setup.apply.late_undo import remove_certificates
 from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.host_request_client import HostRequestClient, has_request_ended
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
@@ -17,6 +19,11 @@ from acme_manager.agent.setup.name_verification import verify_names
 from acme_manager.agent.setup.plan.planner import HostPlan
 from acme_manager.common.errors import AcmeManagerError, Conflict
 from acme_manager.domain.hosts.migration import OrderState, SwitchOutcome, SwitchResult
+from acme_manager.domain.hosts.sites import SYNC_COMMAND
+
+_REMAINING_HOST_WARNING = (
+    "\nWarning: the server may still list this host. To remove it, run `acme-manager host remove HOST`."
+)
 
 
 def restore_removed_certificates(facts: HostFacts, plan: HostPlan) -> Sequence[str]:
@@ -86,29 +93,65 @@ def confirm_undo(places: AgentInstallation, undone: UndoneRequest, connection: S
     changed_keys = [key for key in undone_keys if request.candidates[key].installed_uid]
     ordered_keys = [key for key in undone_keys if key not in changed_keys]
     released_keys = [key for key in ordered_keys if key not in installed_keys]
+    reverted_keys = [key for key in changed_keys if key in installed_keys]
     try:
-        _revert_changed_names(client, [key for key in changed_keys if key in installed_keys])
+        _revert_changed_names(client, reverted_keys)
         client.report(map(_build_undone_result, released_keys))
         if not (request.is_sync or request.candidates):
             client.undo_enrollment()
     except AcmeManagerError as error:
         if not has_request_ended(error):
             raise
-        lines = [_describe_ended_request(request, undone_keys)]
+        if not request.candidates:
+            lines = [_REMAINING_HOST_WARNING]
+        elif isinstance(error, ServerRejectedRequest) and error.status == HTTPStatus.NOT_FOUND:
+            lines = [
+                *_describe_kept_names(request, reverted_keys),
+                *_remove_late(places, request, ordered_keys, released_keys, connection),
+            ]
+        else:
+            lines = [_describe_refusal(request, undone_keys, error)]
     else:
         lines = _describe_kept_certificates(request, ordered_keys, released_keys)
     _close_request(places, request, undone, undone_keys)
     return lines
 
 
-def _describe_ended_request(request: HostRequest, undone_keys: Sequence[str]) -> str:
-    if not request.candidates:
-        return "\nWarning: the server may still list this host. To remove it, run `acme-manager host remove HOST`."
-    names = ", ".join(request.selections[key].names[0] for key in undone_keys)
+def _remove_late(
+    places: AgentInstallation,
+    request: HostRequest,
+    ordered_keys: Sequence[str],
+    released_keys: Collection[str],
+    connection: SavedConnection | None,
+) -> Sequence[str]:
+    """Remove the certificates of a request that the server no longer has. Raises ServerUnavailable."""
+    own_keys = [key for key in released_keys if request.selections[key].uid and not request.selections[key].reused]
+    lines = _describe_remaining_certificates(request, ordered_keys, released_keys)
+    if not own_keys:
+        return lines
+    uids = list(dict.fromkeys(request.selections[key].uid for key in own_keys))
+    try:
+        credentials = connection.build_settings() if connection else HostFacts(places).load_access().credentials
+        return [*lines, *remove_certificates(credentials, uids)]
+    except ServerUnavailable:
+        raise
+    except AcmeManagerError as error:
+        return [*lines, _describe_refusal(request, own_keys, error)]
+
+
+def _describe_kept_names(request: HostRequest, keys: Sequence[str]) -> Sequence[str]:
+    return [
+        f"\nWarning: the certificate for {request.selections[key].names[0]} keeps its current names, because the "
+        f"server's record of the sync has expired. To match the names to the sites, run `{SYNC_COMMAND}`."
+        for key in keys
+    ]
+
+
+def _describe_refusal(request: HostRequest, keys: Sequence[str], error: AcmeManagerError) -> str:
+    names = ", ".join(request.selections[key].names[0] for key in keys)
     return (
-        f"\nWarning: the server keeps the certificates for {names} as they are, because the command has expired "
-        "there, this host was removed, or another machine may use the same token. Edit or delete the certificates "
-        "on the server, unless another host uses them."
+        f"\nWarning: the server keeps the certificates for {names} as they are: {str(error).rstrip('.')}.\n"
+        "Delete each certificate that no host uses with `acme-manager certificate delete CERTIFICATE`."
     )
 
 
@@ -178,19 +221,24 @@ def _verify_returning_names(client: HostRequestClient, keys: Collection[str]) ->
         verify_names(client.host, names)
 
 
-def _describe_kept_certificates(
+def _describe_remaining_certificates(
     request: HostRequest, undone_keys: Sequence[str], released_keys: Collection[str]
 ) -> list[str]:
-    lines = []
+    """Return the notice for the certificates that were there before the request, or that stay installed."""
     remaining_names = [
         selection.names[0]
         for selection in map(request.selections.__getitem__, undone_keys)
         if selection.order is OrderState.ISSUED and (selection.reused or selection.key not in released_keys)
     ]
-    if remaining_names:
-        lines.append(
-            f"\nThe server keeps the certificates for {', '.join(remaining_names)}. Delete those that you don't need."
-        )
+    if not remaining_names:
+        return []
+    return [f"\nThe server keeps the certificates for {', '.join(remaining_names)}. Delete those that you don't need."]
+
+
+def _describe_kept_certificates(
+    request: HostRequest, undone_keys: Sequence[str], released_keys: Collection[str]
+) -> list[str]:
+    lines = _describe_remaining_certificates(request, undone_keys, released_keys)
     if released_keys:
         lines.append(
             "\nThe server keeps a certificate of the undone command if you have edited it, or if something else uses "

@@ -148,7 +148,7 @@ def _describe_server_undo(requests: Mapping[str, HostRequest], undone: Sequence[
         if not request.is_abandoned(key)
     ]
     if any(not candidate.installed_uid for candidate in candidates):
-        yield "The server deletes each certificate that the command has ordered, unless it was edited or is in use."
+        yield "The server deletes each certificate that the command has ordered, unless it is in use."
     if any(candidate.installed_uid for candidate in candidates):
         yield "The server gives the changed certificates that stay installed their previous names."
     if any(request.removed_uids for request in select_host_requests(requests, undone)):

@@ -492,6 +492,8 @@ async def test_certificate_of_an_expired_migration_without_grants_counts_as_orde
         clock.at += timedelta(days=31)
         uid = host.uid(SHOP)
         assert (await host.examine(removed=[uid]))["removals"][uid]["keep_reason"] == ""
+        await host.submit(removed=[uid])  # as a late undo does
+        assert not api.harness.state.uid_index.find_prepared(uid)
 
 
 @pytest.mark.exhaustive
