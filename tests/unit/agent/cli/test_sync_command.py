@@ -245,14 +245,19 @@ def test_waiting_sites_take_no_place_in_a_full_plan(host, monkeypatch, status):
     assert (result["changed"], "does not fit" in host.output) == (False, False)
 
 
-def test_undo_of_an_added_name_needs_no_force(host):
-    host.add_site("b.test")
-    host.sync()
+@pytest.mark.parametrize("has_agents_certificate", [True, False])
+def test_undo_of_an_added_name_needs_force_if_the_site_gets_another_certificate(host, has_agents_certificate):
+    host.add_site("b.test", file=None if has_agents_certificate else host.add_lineage("b.test"))
+    if has_agents_certificate:
+        host.sync()
     host.sites.write_text(host.sites.read_text().replace("b.test;", "b.test www.b.test;"))
     files = host.read_files()
     assert list_states(host.sync()) == {"b.test": "done"}
     assert ("still renewed by certbot" in host.output) is not has_agents_certificate
-    assert (host.setup("--undo", "--yes"), host.read_files()) == (0, files), host.output
+    if not has_agents_certificate:
+        assert (host.setup("--undo", "--yes"), "www.b.test would get" in host.output) == (1, True)
+    flags = () if has_agents_certificate else ("--force",)
+    assert (host.setup("--undo", "--yes", *flags), host.read_files()) == (0, files), host.output
 
 
 def test_result_reports_the_redirect_that_the_plan_has_announced(host):
