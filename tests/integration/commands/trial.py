@@ -60,7 +60,7 @@ class Trial:
         self._observer = observer
         self._transcript = transcript
         self._certificate_ids: set[str] = set()
-        self._is_interrupted = False  # a command was killed, and no command has finished since
+        self._killed_count = 0  # of the commands that were killed since a command has finished
 
     async def run(self, steps: Sequence[Step]) -> None:
         """Run the steps, and then undo everything."""
@@ -152,13 +152,16 @@ class Trial:
         if "acme-manager host remove HOST" in output:  # a stopped agent can't update its status
             await remove_hosts(self._server)
         if exit_code == _KILLED:
-            self._is_interrupted = True
+            self._killed_count += 1
             closing_check.allow("deleted", about=_HOST_NAME, reason="a killed undo may not have sent its last report")
             await self._expect(find_new_faults)
         elif exit_code == _REFUSED:  # the command may first have continued or reverted a killed command
             await self._expect(find_new_faults if self._is_interrupted else find_changes)
         elif exit_code == _MANUAL_STEP and self._is_interrupted and "--stop-old-client" in command:
             # The command leaves the renewals of the files that a killed undo has restored, and reloads no web server.
+            await self._expect(find_new_faults)
+        elif self._killed_count > 1 and command.endswith("--undo --yes"):  # reverts only the last killed command
+            self._killed_count -= 1
             await self._expect(find_new_faults)
         else:
             await self._check_finished_command()
@@ -170,7 +173,7 @@ class Trial:
             await self._files.restart_web_server()
             differences = describe_differences(answers, await self._observer.visit_sites())
             _expect_none([f"after a restart, {difference}" for difference in differences])
-            self._is_interrupted = False
+            self._killed_count = 0
         exit_code, plan = await self._run(f"{_AGENT} {PLAN_COMMAND}")
         assert exit_code == _SUCCESS, f"a second plan is not empty: {plan}"
         await self._expect(self._observer.find_false_alerts)
@@ -227,6 +230,10 @@ class Trial:
                 break
         _expect_none(faults)
         return answers
+
+    @property
+    def _is_interrupted(self) -> bool:
+        return self._killed_count > 0
 
     @property
     def _has_agent_config(self) -> bool:
