@@ -250,9 +250,9 @@ def _build_report_filter(
     can_view = services.hosts.catalogue.can_view_installed_certificate
     for previous in services.hosts.reports.reports_of_host(owner, host):
         is_own_row |= caller.rules.is_enrolled and list(previous.current_senders) == [caller.id]
-        if set(previous.senders) == {caller.id}:
-            own_keys.update(installed.build_certificate_key(owner) for installed in previous.report.certificates)
-        elif copied_token is not None and copied_token.id in previous.senders:
+        own_certificates = previous.list_certificates_from(caller.id)
+        own_keys.update(installed.build_certificate_key(owner) for installed in own_certificates)
+        if copied_token is not None and copied_token.id in previous.senders:
             copied = filter(partial(can_view, copied_token.read_access, owner), previous.report.certificates)
             own_keys.update(installed.build_certificate_key(owner) for installed in copied)
 

@@ -106,6 +106,15 @@ class HostReport(msgspec.Struct, frozen=True, kw_only=True):
             return self.at
         return self.earlier.get(installed.build_certificate_key(self.owner), self.at)
 
+    def list_certificates_from(self, token_id: str) -> Sequence[InstalledCertificate]:
+        """Return the certificates that are known to have been reported last with a token."""
+        if list(self.current_senders) == [token_id]:
+            return self.report.certificates
+        reported_at = self.sender_times.get(token_id)
+        if [sender for sender, at in self.sender_times.items() if at == reported_at] != [token_id]:
+            return ()
+        return [installed for installed in self.report.certificates if self.last_reported_at(installed) == reported_at]
+
     def get_oldest_report_time(self, certificates: Iterable[InstalledCertificate]) -> int:
         """Return the earliest of the times at which these certificates were reported last."""
         if not self.earlier:

@@ -119,6 +119,23 @@ async def test_host_ends_only_its_own_access_and_an_install_command_restores_it(
         assert await list_visible_domains(api, original.bearer) == {"example.com"}
 
 
+@pytest.mark.parametrize("second_domain", ["example.com", "second.example.com"])
+async def test_released_certificate_leaves_the_report_of_a_host_with_two_tokens(second_domain):
+    async with open_original() as (original, clock):
+        api = original.api
+        await api.harness.certificates.request(ALICE, certificate_params(domain="second.example.com"))
+        reinstalled = Computer(api)
+        await reinstalled.install(second_domain)
+        fingerprint = api.harness.state.certificates.get(f"alice/test/{second_domain}").fingerprint
+        clock.at += timedelta(minutes=1)
+        await reinstalled.report(certificates=[{"issuer": "test", "domain": second_domain, "fingerprint": fingerprint}])
+        assert await reinstalled.release(second_domain) == 204
+        clock.at += timedelta(minutes=1)
+        await reinstalled.report(certificates=[])
+        (host,) = api.services.hosts.reports.reports_of_host("alice", "web")
+        assert {installed.domain for installed in host.report.certificates} == {"example.com"} - {second_domain}
+
+
 @pytest.mark.parametrize(("name", "machine_id"), [("web", SECOND_ID), ("web2", FIRST_ID), ("web2", "")])
 async def test_host_that_shares_its_token_cannot_end_the_access(name, machine_id):
     async with open_original() as (original, _):
