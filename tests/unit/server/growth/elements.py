@@ -36,7 +36,7 @@ _WORDS = ElementKind("words", _build_short_word, " ")
 _LABELS = ElementKind("labels", lambda number: f"{_build_short_word(number)}=")
 _MATCHING_LABELS = build_kind("env")
 _NAMES = build_kind("host{}.example")
-_PATTERNS = build_kind("*.n{}.example")
+_PATTERNS = build_kind("*.n{:05}.example")  # of one length, because the search for private keys skips short texts
 _SECRET_LOOKALIKES = build_kind("{:043}", " ")
 _TOKEN_IDS = build_kind("host{}")
 _OWNERS = build_kind("team{}")
