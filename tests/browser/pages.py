@@ -138,7 +138,6 @@ def admin_page_urls(furniture: SampleData) -> dict[str, str]:
         "endpoints-lan": f"endpoints-lan?certificate=alice/pebble/{SHOP['domain']}",
         "hosts of a certificate": f"host-add?{urlencode({'certificate': '/'.join(SHOP.values())})}",
         "host-lock-out": "host-lock-out?owner=alice&host=web-1.example.test",
-        "host-move-keys": "host-move-keys?owner=alice&host=web-1.example.test",
         "hosts-dismiss": "hosts-dismiss?owner=alice&host=web-1.example.test",
         "host-remove": f"host-remove?{urlencode({'id': furniture.machine_id})}",
         "token": f"token?{token}",

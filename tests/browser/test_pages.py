@@ -222,6 +222,7 @@ def test_every_page_is_covered(furniture: SampleData) -> None:
         "access-review",
         "restore-review",
         "users",
+        "host-move-keys",
         "invitation",
     }
     in_tour |= {"issuer-edit", "issuer-delete", "dns-credentials-edit", "dns-credentials-delete"}
