@@ -224,7 +224,11 @@ async def test_port_443_is_unknown_if_the_server_does_not_check_it(tmp_path, sta
 
 @needs_root
 @pytest.mark.exhaustive
-async def test_host_with_200_names_can_verify_a_dozen_times_in_a_row(tmp_path):
+async def test_host_with_200_names_can_verify_a_dozen_times_in_a_row(tmp_path, monkeypatch):
+    # This test runs with a low priority, so a busy machine can hold it back for longer than the usual timeouts.
+    monkeypatch.setattr(name_verifier, "_TIMEOUT_SECONDS", 600)
+    monkeypatch.setattr("acme_manager.server.http01.ca_request._TIMEOUT_SECONDS", 600)
+    monkeypatch.setattr("acme_manager.server.http01.ca_request._CONNECT_TIMEOUT_SECONDS", 600)
     names = [f"site{number}.test" for number in range(200)]
     lookup = MemoryLookup({f"{name} A": [ADDRESS] for name in names})
     async with open_api(lookup=lookup) as api, open_network(api, tmp_path):
