@@ -103,7 +103,7 @@ def predict_undo_rejections(module, setup: WebServerConfigChange) -> list[str]:
     facts = HostFacts(AgentInstallation(edits[0].path.parent))
     outcomes = facts.web_servers.predict_restoration(module.WEB_SERVER, edits).outcomes
     assert any(outcome.was_covered for outcome in outcomes)
-    rejections = restoration._list_rejections(facts, outcomes)
+    rejections = restoration._list_rejections(facts, outcomes, newly_covered_names=())
     return [rejection.split()[0] for rejection in rejections]
 
 
