@@ -155,7 +155,7 @@ def _list_bind_blocks(
                 has_tls=True,
                 certificates=[file],
                 is_catch_all=True,
-                is_unrouted=haproxy.is_unrouted_folder_file(bind, file.path, file.names),
+                may_be_leftover=haproxy.may_be_leftover_file(bind, file.path, file.names),
             )
         # A name without a certificate is new, also if the first certificate is a purchased one.
         default_files = [file for file in files[:1] if file.identity and not haproxy.has_strict_sni(bind)]

@@ -67,7 +67,7 @@ class SiteBlock(msgspec.Struct, frozen=True, kw_only=True, eq=False):
     has_tls: bool = False
     certificates: Sequence[CertificateFile] = ()
     is_catch_all: bool = False  # has content for names that the block does not list
-    is_unrouted: bool = False  # the certificate is in a folder of HAProxy, which has no rule for its names
+    may_be_leftover: bool = False  # the certificate is in a folder of HAProxy, which has no rule for its names
     is_default: bool = False  # declared as the site for unknown names
     is_https_fallback: bool = False  # gets the unknown names on port 443, as the declared or else the first site
     plain_position: int = 0  # among the blocks without TLS, in the order in which the web server loads them
@@ -130,7 +130,7 @@ class ComparedSite(msgspec.Struct, frozen=True, kw_only=True):
     identity: str = ""
     foreign_files: Sequence[Path] = ()
     acme_files: Sequence[Path] = ()  # those of `foreign_files` that an ACME client has written
-    unrouted_files: Sequence[Path] = ()  # those of `foreign_files` that a removed site of HAProxy may have left
+    possible_leftovers: Sequence[Path] = ()  # those of `foreign_files` that a removed site of HAProxy may have left
     block_texts: Sequence[str] = ()
     uncovered_names: Sequence[str] = ()  # that get a managed or own certificate which does not cover them
     has_stand_in: bool = False  # an own certificate for none of the site's names, which works only behind a proxy

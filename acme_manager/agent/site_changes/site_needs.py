@@ -277,7 +277,7 @@ class SiteExaminer:
 def _describe_site(group: BlockGroup, uncovered_names: Sequence[str]) -> ComparedSite:
     blocks = group.blocks
     files = [file for block in blocks for file in block.certificates]
-    unrouted_files = (file for block in blocks if block.is_unrouted for file in block.certificates)
+    possible_leftovers = (file for block in blocks if block.may_be_leftover for file in block.certificates)
     wrong_identities = (
         identity for name in uncovered_names for block in group.blocks_by_name[name] for identity in block.identities
     )
@@ -288,7 +288,7 @@ def _describe_site(group: BlockGroup, uncovered_names: Sequence[str]) -> Compare
         status=SiteStatus.CURRENT,
         identity=next(wrong_identities, ""),
         foreign_files=list(dict.fromkeys(file.path for file in files if not file.identity)),
-        unrouted_files=list(dict.fromkeys(file.path for file in unrouted_files if not file.identity)),
+        possible_leftovers=list(dict.fromkeys(file.path for file in possible_leftovers if not file.identity)),
         block_texts=[block.text for block in blocks],
         acme_files=list(dict.fromkeys(file.path for file in files if file.origin is FileOrigin.ACME)),
         uncovered_names=uncovered_names,

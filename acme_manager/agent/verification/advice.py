@@ -225,7 +225,7 @@ def _advise_switch_from_other_file(
     observation: ServedCertificateObservation, installed: LeafCertificate, reload_instruction: str
 ) -> str:
     """Return the fix for a service that is configured with another file. A restored site has also lost its route."""
-    if observation.sync_command and observation.is_unrouted:
+    if observation.sync_command and observation.may_be_leftover:
         return (
             f"if the site is retired, delete {observation.other_file}, reload HAProxy, and run `{SYNC_COMMAND}`. To "
             f"keep the site, run only `{observation.sync_command}` on this host"

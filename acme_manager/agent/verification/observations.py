@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from acme_manager.agent.host.listeners import TcpListener
 from acme_manager.agent.verification.installed import InstalledCertificateIndex
 from acme_manager.agent.verification.sites import PortSites, SiteMatch
-from acme_manager.agent.web_config.haproxy import is_unrouted_folder_file
+from acme_manager.agent.web_config.haproxy import may_be_leftover_file
 from acme_manager.common.tls_probe.judge import CertificateJudge
 from acme_manager.common.tls_probe.leaf import LeafCertificate
 from acme_manager.domain.certificates.verdict import REJECTION_CODES, Verdict
@@ -49,7 +49,7 @@ class ServedCertificateObservation(msgspec.Struct, frozen=True, kw_only=True):
     folder: str = _FOLDER_SETTING  # with the files that the service should use
     has_export_hook: bool = False  # `folder` is an export that has its own reload command
     other_file: str = ""  # a configured file that still contains `leaf`, so that a reload alone can't help
-    is_unrouted: bool = False  # `other_file` is in a folder of HAProxy, which has no rule for the file's names
+    may_be_leftover: bool = False  # `other_file` is in a folder of HAProxy, which has no rule for the file's names
     stopped_client: str = ""  # the ACME client that has obtained `other_file`, and no longer renews the file
     sync_command: str = ""  # that corrects the site; empty if `sync` can't
 
@@ -177,7 +177,7 @@ class PortAnswers:
             shadowing=self.sites.explain_shadowing(name, leaf) if status is ServedNameStatus.FOREIGN else "",
             folder=str(self.installed.folder or _FOLDER_SETTING),
             other_file=other_file,
-            is_unrouted=self._is_unrouted(other_file, leaf),
+            may_be_leftover=self._may_be_leftover(other_file, leaf),
             is_current=is_current,
             hides_installed=hides_installed,
         )
@@ -192,5 +192,5 @@ class PortAnswers:
             files = {str(path): config.leaves[path] for path in paths if folder not in path.parents}
         return next((file for file, leaf in files.items() if leaf.fingerprint == served.fingerprint), "")
 
-    def _is_unrouted(self, file: str, leaf: LeafCertificate) -> bool:
-        return bool(file) and any(is_unrouted_folder_file(site, Path(file), leaf.names) for site in self.sites.sites)
+    def _may_be_leftover(self, file: str, leaf: LeafCertificate) -> bool:
+        return bool(file) and any(may_be_leftover_file(site, Path(file), leaf.names) for site in self.sites.sites)

@@ -128,7 +128,7 @@ def has_strict_sni(bind: Site) -> bool:
     return "strict-sni" in bind.block.words
 
 
-def is_unrouted_folder_file(bind: Site, file: Path, certificate_names: Collection[str]) -> bool:
+def may_be_leftover_file(bind: Site, file: Path, certificate_names: Collection[str]) -> bool:
     """Return True if a `bind` loads a file from a folder, and has no rule for any name of the file's certificate.
 
     Such a file may be left over from a removed site. It may also belong to a site of the default backend.

@@ -207,7 +207,7 @@ def _build_update(
             "file instead, reload HAProxy, and run this command again."
             for site in change.sites
             if site.status is SiteStatus.OTHER_FILES
-            for file in site.unrouted_files
+            for file in site.possible_leftovers
         ],
     )
 
