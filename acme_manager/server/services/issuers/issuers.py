@@ -95,6 +95,14 @@ class IssuerRegistry:
         """Return True if the issuer is a private CA, which signs without validating names."""
         return name in self._issuers and self._issuers[name].config.type == VAULT_PKI
 
+    def get_max_concurrent_revocations(self, name: str) -> int:
+        """Return how many revocations an issuer's CA gets at once."""
+        if name not in self._issuers:
+            return 1
+        if self.is_private_ca(name) and not self._issuers[name].config.max_orders:
+            return _MAX_CONCURRENT_PRIVATE_REVOCATIONS
+        return self._issuers[name].issuer.max_concurrent_orders
+
     def is_private_client_certificate(self, stored: StoredCertificate) -> bool:
         """Return True for a private CA's client-only certificate, which grants access until it is revoked."""
         return self.is_private_ca(stored.certificate.actual_issuer) and is_client_only(stored.cert)
@@ -217,6 +225,8 @@ class IssuerRegistry:
 
 
 _log = structlog.get_logger(__name__)
+
+_MAX_CONCURRENT_PRIVATE_REVOCATIONS = 256  # concurrent revocations share one rebuild of the CRL
 
 _ACCOUNT_READ_TIMEOUT_SECONDS = 5.0  # a new configuration waits this long for storage
 _CA_REQUEST_TIMEOUT_SECONDS = 60.0  # for everything that is not an order, such as a health check

@@ -9,8 +9,10 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable, Container, Mapping
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Container, Mapping, Sequence
 from contextlib import suppress
+from operator import attrgetter
 
 import attrs
 import structlog
@@ -282,17 +284,50 @@ class PendingRevocations:
         await self.deps.jobs.wait_until_admitted()  # a new leader has loaded the records by then
         await map_concurrently(self._review, self.copies.list_due_keys(), max_concurrency=_MAX_CONCURRENT_READS)
         await self.statuses.records.tidy(lambda key, _status: key not in self._open)
+        due_by_issuer = defaultdict[str, list[OpenRevocation]](list)
+        for revocation in sorted(filter(self._is_due, self._open.values()), key=attrgetter("retry_at")):
+            due_by_issuer[revocation.version.info.issuer].append(revocation)
         revoked = 0
-        unavailable_issuers = set[str]()
-        for revocation in sorted(self._open.values(), key=lambda revocation: revocation.retry_at):
-            issuer = revocation.version.info.issuer
-            is_due = revocation.retry_at <= trio.current_time() and self._open.get(revocation.key) is revocation
-            if is_due and (issuer not in unavailable_issuers or self._is_expired(revocation)):
-                with acting_for(revocation.request.origin):
-                    revoked += await self._retry(revocation)
-                if self.is_ca_down(issuer):
-                    unavailable_issuers.add(issuer)
+        for issuer, due in due_by_issuer.items():
+            revoked += await self._retry_at_issuer(issuer, due)
         return {"revoked": revoked, "left": len(self._open)}
+
+    def _is_due(self, revocation: OpenRevocation) -> bool:
+        return revocation.retry_at <= trio.current_time() and self._open.get(revocation.key) is revocation
+
+    async def _retry_at_issuer(self, issuer: str, due: Sequence[OpenRevocation]) -> int:
+        """Retry an issuer's revocations, concurrently for different certificates. Return how many have succeeded.
+
+        The first certificate goes alone, so that a CA that is still down gets only one request.
+        """
+        revoked = 0
+        is_ca_down = False
+        errors: list[AcmeManagerError] = []
+
+        async def retry_versions(versions: Sequence[OpenRevocation]) -> None:
+            nonlocal revoked, is_ca_down
+            for revocation in versions:
+                if errors or not self._is_due(revocation) or (is_ca_down and not self._is_expired(revocation)):
+                    continue
+                try:
+                    with acting_for(revocation.request.origin):
+                        is_revoked = await self._retry(revocation)
+                except AcmeManagerError as error:  # raising it now would cancel the requests that the CA already has
+                    errors.append(error)
+                else:
+                    revoked += is_revoked
+                    is_ca_down |= self.is_ca_down(issuer)
+
+        by_certificate = defaultdict[str, list[OpenRevocation]](list)
+        for revocation in due:
+            by_certificate[revocation.certificate.key].append(revocation)
+        first, *others = by_certificate.values()
+        await retry_versions(first)
+        max_concurrency = self.deps.issuers.get_max_concurrent_revocations(issuer)
+        await map_concurrently(retry_versions, others, max_concurrency=max_concurrency)
+        if errors:
+            raise errors[0]
+        return revoked
 
     async def _retry(self, revocation: OpenRevocation) -> bool:
         """Try to finish a revocation, and return True if its version is revoked."""

@@ -19,7 +19,6 @@ import trio
 from msgspec.structs import replace
 from prometheus_client import CollectorRegistry, Gauge
 
-from acme_manager.common.config.model import VAULT_PKI
 from acme_manager.common.errors import (
     LEADER_LOG_HINT,
     AcmeManagerError,
@@ -63,7 +62,6 @@ _DEBOUNCE_SECONDS = 2.0  # from a change to the next check
 _PROGRESS_LOG_INTERVAL = timedelta(minutes=1)
 _UNCHANGED_PROGRESS_LOG_INTERVAL = timedelta(hours=1)
 _REVOCATION_RETRY_INTERVAL = timedelta(minutes=10)
-_PRIVATE_CA_CONCURRENCY = 256  # concurrent revocations share one rebuild of the CRL
 _MAX_REVOCATION_RETRIES_PER_RUN = 20
 
 
@@ -327,15 +325,7 @@ class BulkRevocationQueue:
 
     @_queue.default
     def _create_queue(self) -> PerIssuerWorkQueue:
-        return PerIssuerWorkQueue(self._get_max_concurrency)
-
-    def _get_max_concurrency(self, issuer: str) -> int:
-        config = self._deps.settings.issuers.get(issuer)
-        if config is None:
-            return 1
-        if config.type == VAULT_PKI and not config.max_orders:
-            return _PRIVATE_CA_CONCURRENCY
-        return self._lifecycle.actions.max_concurrent_orders(issuer)
+        return PerIssuerWorkQueue(self._deps.issuers.get_max_concurrent_revocations)
 
     def reset_queues(self) -> None:
         """Empty the queues, when this node becomes the leader."""

@@ -48,6 +48,30 @@ async def test_retries_back_off_to_ten_minutes(autojump_clock):
     assert [round(at - harness.ca.asked_at[0]) // 60 for at in harness.ca.asked_at] == [0, 1, 3, 7, 15, 25, 35]
 
 
+async def test_new_leader_retries_many_revocations_concurrently_once_the_ca_answers(autojump_clock):
+    domains = [f"{number}.example.com" for number in range(17)]
+    async with open_harness(ca=UnreachableCa()) as harness:
+        for domain in domains:
+            stored = await harness.certificates.request(ALICE, certificate_params(domain=domain))
+            await trio.sleep(60)  # until the CA no longer counts as down
+            with pytest.raises(RevocationPending):
+                await harness.removal.delete(stored.certificate.id, revoke=True)
+
+    async with open_harness(harness.storage, ca=UnreachableCa()) as following:
+        assert await pending_revocations(following).run_once() == {"revoked": 0, "left": 17}
+        assert len(following.ca.asked_at) == 1
+
+    async def revoke_slowly(_step):
+        await trio.sleep(10)
+
+    async with open_harness(harness.storage, ca=MemoryCa(revoke_slowly)) as following:
+        began = trio.current_time()
+        assert await pending_revocations(following).run_once() == {"revoked": 17, "left": 0}
+        assert round(trio.current_time() - began, -1) == 30  # one revocation, and then twice eight
+        assert len(following.ca.revoked) == 17
+        assert following.certificates.list(ALL_CERTIFICATES) == []
+
+
 async def test_later_request_does_not_weaken_a_pending_request():
     async with open_harness(ca=UnreachableCa()) as harness:
         stored = await start_pending_deletion(harness)
