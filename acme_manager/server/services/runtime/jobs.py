@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import AbstractContextManager, asynccontextmanager, contextmanager
 from typing import Generic, TypeVar
 
 import attrs
@@ -25,7 +25,7 @@ from acme_manager.common.errors import (
     OutcomeUnknown,
     StorageUnavailable,
 )
-from acme_manager.common.util.concurrency import KeyedLocks, raise_on_timeout, run_in_background
+from acme_manager.common.util.concurrency import KeyedLocks, raise_on_timeout, run_in_background, temporarily_append
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.health.condition import MAX_ATTEMPT_DURATION
 
@@ -132,6 +132,7 @@ class JobRunner:
         self._admitted = trio.Event()
         self._reconcile_key: Callable[[str], Awaitable[None]] | None = None
         self._running: dict[str, Job[object]] = {}
+        self._end_listeners: list[Callable[[str], None]] = []
         self.record_locks = KeyedLocks()  # for writes during orders: a label change must not undo a deletion
 
     @asynccontextmanager
@@ -195,6 +196,10 @@ class JobRunner:
     def running_keys(self) -> list[str]:
         """Return the busy keys, sorted."""
         return sorted(self._running)
+
+    def watch_ended_jobs(self, listener: Callable[[str], None]) -> AbstractContextManager[None]:
+        """Call `listener` with the key of each job that ends while the block runs. It must neither block nor raise."""
+        return temporarily_append(listener, self._end_listeners)
 
     async def run_or_join(
         self, key: str, signature: Hashable, work: Callable[[Job[T]], Awaitable[T]], **options: bool
@@ -290,3 +295,5 @@ class JobRunner:
                     del self._running[job.key]
                 job.ended.set()
                 job.response_ready.set()
+                for listener in self._end_listeners:
+                    listener(job.key)

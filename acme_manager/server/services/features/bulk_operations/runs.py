@@ -125,6 +125,7 @@ class BulkOperationRunner:
             self._deps.state.certificates.watch_changes(self._mark_dirty),
             self._deps.state.renewals.watch_changes(self._mark_dirty),
             self._reports.watch_changes(self._mark_dirty),
+            self._deps.jobs.watch_ended_jobs(self._mark_dirty),  # a job ends after its last change, or without any
         ):
             async with run_in_background() as nursery:
                 self._nursery = nursery
@@ -361,7 +362,7 @@ class BulkRevocationQueue:
             elif certificate is not None:
                 await self._revoke_earlier_versions(certificate)
         except (OperationInProgress, NotLeader, OutcomeUnknown, CertificateNotFound):
-            pass  # other work is in progress: the next scan sees the result
+            return  # other work is in progress, and its end causes the next scan
         except AcmeManagerError as error:
             self._record_revocation_failure(key, error.cause if isinstance(error, RevocationPending) else error)
         except Exception as error:  # noqa: BLE001 a bug, which jobs.py has logged; it must not stop the others

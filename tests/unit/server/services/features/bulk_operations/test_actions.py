@@ -741,6 +741,20 @@ async def test_revocation_operation_deletes_certificates_without_renewing_them(
         assert operating.certificates[0].renewal_count == 1  # the operation did not select this certificate
 
 
+async def test_revocation_continues_when_other_work_on_its_certificate_ends_without_a_change(
+    autojump_clock: trio.abc.Clock,
+) -> None:
+    async def change_nothing(_job: object) -> None:
+        await trio.sleep(10)
+
+    async with open_operating() as operating:
+        [certificate] = await operating.make(1)
+        operating.renewing.harness.base.jobs.start_or_join(certificate.key, "other", change_nothing)
+        await operating.start("revoke", all=True)
+        await trio.sleep(20)
+        assert (await operating.get_status())[0] == "done"
+
+
 @pytest.mark.exhaustive
 async def test_failed_revocation_is_retried_before_the_operation_finishes(
     autojump_clock: trio.abc.Clock,
