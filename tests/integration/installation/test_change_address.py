@@ -129,9 +129,10 @@ async def test_agent_stays_connected_while_name_and_port_change(tmp_path: Path) 
             await restart_with_changes(server, settings, flags)
             for line in switch_context:
                 await run(line)
-            await eventually(is_host_listed)  # the restart may have interrupted the agent's first report
             await run("acme-manager certificate renew www")
             await eventually(is_deployed)
+            # If the restart has interrupted the agent's first report, only this second run has sent a report.
+            await eventually(is_host_listed)
 
         async def has_renewal_new_crl_url() -> bool:
             await run("acme-manager certificate renew www")
