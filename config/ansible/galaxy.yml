@@ -1,7 +1,7 @@
 ---
 namespace: acme_manager
 name: deploy
-version: 0.6.0 # scripts/release sets the version of the release
+version: 0.7.0 # scripts/release sets the version of the release
 description: Installs and upgrades ACME Manager's servers and agents
 readme: README.md
 authors: [The developers of ACME Manager]

@@ -7,7 +7,7 @@
 name: acme-manager
 
 x-node: &node
-  image: ${ACME_MANAGER_IMAGE:-localhost/acme-manager-with-openbao:0.6.0}
+  image: ${ACME_MANAGER_IMAGE:-localhost/acme-manager-with-openbao:0.7.0}
   restart: unless-stopped
   stop_grace_period: 75s
   read_only: true

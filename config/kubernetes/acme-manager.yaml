@@ -14,7 +14,7 @@ metadata:
     app.kubernetes.io/component: server
     app.kubernetes.io/instance: acme-manager
     app.kubernetes.io/name: acme-manager
-    app.kubernetes.io/version: 0.6.0
+    app.kubernetes.io/version: 0.7.0
 spec:
   maxUnavailable: 1
   selector:
@@ -30,7 +30,7 @@ metadata:
     app.kubernetes.io/component: server
     app.kubernetes.io/instance: acme-manager
     app.kubernetes.io/name: acme-manager
-    app.kubernetes.io/version: 0.6.0
+    app.kubernetes.io/version: 0.7.0
   name: acme-manager
   namespace: acme-manager
 ---
@@ -43,7 +43,7 @@ metadata:
     app.kubernetes.io/component: server
     app.kubernetes.io/instance: acme-manager
     app.kubernetes.io/name: acme-manager
-    app.kubernetes.io/version: 0.6.0
+    app.kubernetes.io/version: 0.7.0
 data:
   config.yml: |
     common:
@@ -83,7 +83,7 @@ metadata:
     app.kubernetes.io/component: server
     app.kubernetes.io/instance: acme-manager
     app.kubernetes.io/name: acme-manager
-    app.kubernetes.io/version: 0.6.0
+    app.kubernetes.io/version: 0.7.0
   annotations:
     helm.sh/resource-policy: keep
     argocd.argoproj.io/sync-options: Prune=false,Delete=false
@@ -100,7 +100,7 @@ metadata:
     app.kubernetes.io/component: server
     app.kubernetes.io/instance: acme-manager
     app.kubernetes.io/name: acme-manager
-    app.kubernetes.io/version: 0.6.0
+    app.kubernetes.io/version: 0.7.0
 rules:
   - {apiGroups: [apps], resources: [statefulsets], resourceNames: [acme-manager], verbs: [get]}
   # The pods record in this ConfigMap that the cluster has data.
@@ -115,7 +115,7 @@ metadata:
     app.kubernetes.io/component: server
     app.kubernetes.io/instance: acme-manager
     app.kubernetes.io/name: acme-manager
-    app.kubernetes.io/version: 0.6.0
+    app.kubernetes.io/version: 0.7.0
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: acme-manager}
 subjects:
   - {kind: ServiceAccount, name: acme-manager, namespace: "acme-manager"}
@@ -129,7 +129,7 @@ metadata:
     app.kubernetes.io/component: server
     app.kubernetes.io/instance: acme-manager
     app.kubernetes.io/name: acme-manager
-    app.kubernetes.io/version: 0.6.0
+    app.kubernetes.io/version: 0.7.0
 spec:
   type: ClusterIP
   selector:
@@ -150,7 +150,7 @@ metadata:
     app.kubernetes.io/component: ring
     app.kubernetes.io/instance: acme-manager
     app.kubernetes.io/name: acme-manager
-    app.kubernetes.io/version: 0.6.0
+    app.kubernetes.io/version: 0.7.0
 spec:
   clusterIP: None
   # Nodes must find each other before they can become ready.
@@ -174,7 +174,7 @@ metadata:
     app.kubernetes.io/component: server
     app.kubernetes.io/instance: acme-manager
     app.kubernetes.io/name: acme-manager
-    app.kubernetes.io/version: 0.6.0
+    app.kubernetes.io/version: 0.7.0
 spec:
   serviceName: acme-manager-ring
   replicas: 3
@@ -225,7 +225,7 @@ spec:
                     app.kubernetes.io/component: server
       containers:
         - name: server
-          image: "localhost/acme-manager-with-openbao:0.6.0"
+          image: "localhost/acme-manager-with-openbao:0.7.0"
           imagePullPolicy: IfNotPresent
           resources:
             limits:
@@ -323,7 +323,7 @@ metadata:
     app.kubernetes.io/component: setup
     app.kubernetes.io/instance: acme-manager
     app.kubernetes.io/name: acme-manager
-    app.kubernetes.io/version: 0.6.0
+    app.kubernetes.io/version: 0.7.0
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
@@ -334,7 +334,7 @@ metadata:
     app.kubernetes.io/component: setup
     app.kubernetes.io/instance: acme-manager
     app.kubernetes.io/name: acme-manager
-    app.kubernetes.io/version: 0.6.0
+    app.kubernetes.io/version: 0.7.0
 rules:
   # The Job can't change an existing Secret. Kubernetes can't restrict "create" to a name.
   - {apiGroups: [""], resources: [secrets, configmaps], verbs: [create]}
@@ -350,7 +350,7 @@ metadata:
     app.kubernetes.io/component: setup
     app.kubernetes.io/instance: acme-manager
     app.kubernetes.io/name: acme-manager
-    app.kubernetes.io/version: 0.6.0
+    app.kubernetes.io/version: 0.7.0
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: acme-manager-setup}
 subjects:
   - {kind: ServiceAccount, name: acme-manager-setup, namespace: "acme-manager"}
@@ -364,7 +364,7 @@ metadata:
     app.kubernetes.io/component: setup
     app.kubernetes.io/instance: acme-manager
     app.kubernetes.io/name: acme-manager
-    app.kubernetes.io/version: 0.6.0
+    app.kubernetes.io/version: 0.7.0
 spec:
   backoffLimit: 2
   # Otherwise a Job that can't pull its image would never end, and never be deleted.
@@ -394,7 +394,7 @@ spec:
           value: "2"
       containers:
         - name: setup
-          image: "localhost/acme-manager-with-openbao:0.6.0"
+          image: "localhost/acme-manager-with-openbao:0.7.0"
           imagePullPolicy: IfNotPresent
           resources:
             limits:

@@ -59,7 +59,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: agent
-          image: localhost/acme-manager-client:0.6.0
+          image: localhost/acme-manager-client:0.7.0
           env:
             - {name: ACME_MANAGER_URL, value: "https://acme-manager.acme-manager.svc:8989/api/v1"}
             - {name: ACME_MANAGER_TOKEN, valueFrom: {secretKeyRef: {name: acme-manager-agent, key: token}}}
