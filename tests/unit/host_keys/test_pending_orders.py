@@ -127,8 +127,11 @@ async def test_host_whose_csr_is_refused_still_installs_a_missed_renewal(tmp_pat
 
 @pytest.mark.parametrize("changes_leader", [False, True])
 async def test_order_from_before_a_compromise_is_not_resumed_with_its_csr(tmp_path, autojump_clock, changes_leader):
+    validation_started = trio.Event()
+
     async def fail_validation(step):
         if step == "validate":
+            validation_started.set()
             if changes_leader:
                 await trio.sleep_forever()
             raise IssuerUnavailable("the CA is down")
@@ -140,6 +143,7 @@ async def test_order_from_before_a_compromise_is_not_resumed_with_its_csr(tmp_pa
             patch.setattr(cluster.deployment.ca, "_before", fail_validation)
             await cluster.api.harness.certificates.begin_renewal(None, machine.certificate.id)
             await cluster.settle()
+        assert validation_started.is_set()
         observer.check([machine], [])
         observer.record_compromise(machine)
         await machine.send("POST", "/replace-key")

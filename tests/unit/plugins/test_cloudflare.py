@@ -149,6 +149,8 @@ async def test_concurrent_identical_change_is_not_an_error(server: Server) -> No
     not_found = b'{"success": false, "errors": [{"code": 81044, "message": "Record does not exist."}]}'
     server.at.plan(Answer(404, (), not_found), on="^DELETE")
     await good("cloudflare", "cleanup", NAME, VALUE, "example.test.", env=server.env())
+    assert server.at.count("^POST") == 2
+    assert server.at.count("^DELETE") >= 1
 
 
 @pytest.mark.exhaustive

@@ -236,12 +236,17 @@ def test_the_journal_knows_the_level_of_each_line(format: str, tmp_path: Path, m
 
 def test_broken_pipe_does_not_raise(out: Any) -> None:
     class BrokenPipeLines(Lines):
+        failure_count = 0
+
         def flush(self) -> None:
+            self.failure_count += 1
             raise BrokenPipeError
 
-    logs.configure_logging("info", "logfmt", BrokenPipeLines())  # type: ignore[arg-type]
+    stream = BrokenPipeLines()
+    logs.configure_logging("info", "logfmt", stream)  # type: ignore[arg-type]
     structlog.get_logger().info("x")
     logging.getLogger("library").warning("x")
+    assert stream.failure_count == 2
 
 
 def test_unserializable_value_does_not_raise(out: Any) -> None:

@@ -234,10 +234,15 @@ async def test_hundreds_of_runs_leave_no_descriptor_no_process_and_no_folder() -
 async def test_programs_run_concurrently(tmp_path: Path) -> None:
     (tmp_path / "here").mkdir()
     program = script(tmp_path / "p", 'touch "$HERE/$$"; until set -- "$HERE"/*; [ $# = 20 ]; do sleep 0.1; done')
+
+    async def run_program() -> None:
+        completed = await run_sandboxed_program(program, [], env={"HERE": str(tmp_path / "here")})
+        assert completed.returncode == 0, completed.stderr
+
     with trio.fail_after(60):  # each waits for all the others
         async with trio.open_nursery() as nursery:
             for _ in range(20):
-                nursery.start_soon(lambda: run_sandboxed_program(program, [], env={"HERE": str(tmp_path / "here")}))
+                nursery.start_soon(run_program)
 
 
 async def test_interpreter_can_be_set_for_a_script_without_a_shebang(tmp_path: Path) -> None:

@@ -10,6 +10,7 @@ from datetime import timedelta
 
 import attrs
 import pytest
+import trio
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
@@ -459,14 +460,19 @@ async def test_own_order_limit_applies_unless_certificate_was_never_fetched() ->
 
 
 async def test_order_waits_for_short_rate_limit(autojump_clock: object) -> None:
-    times = iter((15.0, 0.0))
+    attempt_times = []
 
     async def busy(step: str) -> None:
-        if step == "order" and (wait := next(times)):
-            raise BudgetSpent("the limit is used up", retry_after=wait)
+        if step != "order":
+            return
+        attempt_times.append(trio.current_time())
+        if len(attempt_times) == 1:
+            raise BudgetSpent("the limit is used up", retry_after=15.0)
 
     async with open_acme_test_server(before=busy) as server:
         await (await server.registered()).certificate("www.example.com")
+    refused_at, retried_at = attempt_times
+    assert retried_at >= refused_at + 15.0
 
 
 async def test_disabled_acme_server_returns_404_naming_the_setting() -> None:

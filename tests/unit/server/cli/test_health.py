@@ -80,7 +80,7 @@ async def test_rollout_probe_sends_no_request_that_the_server_refuses(settings: 
     with capture_logs() as events:
         async with open_api() as api, serving(api.app, tls=ServerTlsManager(Flags(), settings)) as server:
             assert await probe(Flags(health_rollout=True), server.url.rpartition(":")[2]) == 0
-    assert 400 not in {event.get("status_code") for event in events}
+    assert [event["status_code"] for event in events if event["event"] == "request served"] == [200]
 
 
 @pytest.mark.parametrize(

@@ -76,7 +76,10 @@ async def test_failed_zone_lookup_does_not_prevent_writing(tmp_path: Path) -> No
         async def find_zone(self, name: str) -> str:
             raise DnsFailed(f"{name} can't be looked up")
 
-    await provider(plugin(tmp_path, '[ -z "$4" ]'), FailingLookup({})).put_txt(NAME, "value")
+    zone_file = tmp_path / "zone"
+    recording_plugin = plugin(tmp_path, f'printf %s "$4" >"{zone_file}"')
+    await provider(recording_plugin, FailingLookup({})).put_txt(NAME, "value")
+    assert zone_file.read_text() == ""
 
 
 @pytest.mark.parametrize(

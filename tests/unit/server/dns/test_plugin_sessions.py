@@ -14,6 +14,7 @@ from acme_manager.common.errors import DnsFailed
 from acme_manager.server.dns.plugin import DnsPluginSessions, PluginDnsProvider
 from tests.integration.dns.shipped import runner
 from tests.support.program import WAIT_TIMEOUT_SECONDS
+from tests.unit.common.sandbox.programs import runs
 
 BEGIN = """
 import json, os, socket, sys
@@ -79,9 +80,12 @@ async def test_record_is_removed_after_order_is_cancelled(tmp_path: Path) -> Non
 
 async def test_open_sessions_end_with_their_scope(tmp_path: Path) -> None:
     holding = provider(tmp_path, "hold()\nimport time\ntime.sleep(3600)")
+    zone_file = str(tmp_path / "zone")  # the path is in the environment of this plugin only
     with trio.fail_after(WAIT_TIMEOUT_SECONDS):
         async with holding.open_session_scope():
             await holding.put_txt(NAME, "one")
+            assert runs(zone_file)
+    assert runs(zone_file) == []
 
 
 @pytest.mark.exhaustive

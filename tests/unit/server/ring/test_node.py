@@ -546,15 +546,22 @@ def test_failing_watcher_does_not_affect_others() -> None:
         await harness.cluster()
         leader = await harness.agreed()
         follower = harness.followers()[0]
+        failed_keys = []
+        delivered_keys = []
 
         def broken(key: str, value: bytes | None) -> None:
+            failed_keys.append(key)
             raise RuntimeError("a bug")
 
-        with follower.ring.watch("certificate/", broken):
+        def working(key: str, value: bytes | None) -> None:
+            delivered_keys.append(key)
+
+        with follower.ring.watch("certificate/", broken), follower.ring.watch("certificate/", working):
             leader.ring.put("certificate/a", b"1")
             await until(the_others_have(harness, "certificate/a", b"1"), 1.0)
             leader.ring.put("certificate/b", b"1")
             await until(the_others_have(harness, "certificate/b", b"1"), 1.0)
+        assert failed_keys == delivered_keys == ["certificate/a", "certificate/b"]
 
     virtually(scenario)
 
@@ -695,6 +702,7 @@ def test_node_leads_within_a_second_after_long_storage_outage() -> None:
         for seconds in (20.0, 60.0, 61.0, 62.0):
             harness.fences.away = True
             await trio.sleep(seconds)
+            assert not node.ring.is_leader()
             harness.fences.away = False
             await until(node.ring.is_leader, 1.0)
 

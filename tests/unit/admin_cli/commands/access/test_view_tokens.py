@@ -54,9 +54,11 @@ async def test_form_creates_an_expiring_view_token():
 
 @pytest.mark.exhaustive
 async def test_revocation_succeeds_if_the_first_use_is_recorded_during_the_question(monkeypatch):
+    questions = []
     async with open_cli() as cli:
 
-        def agree_after_first_use(*_arguments, **_options):
+        def agree_after_first_use(question, **_options):
+            questions.append(question)
             trio.from_thread.run(Caller(cli.scene, VIEW).get, "/certificates")
             trio.from_thread.run(cli.scene.services.activity.fetches.flush)
             return True
@@ -64,6 +66,7 @@ async def test_revocation_succeeds_if_the_first_use_is_recorded_during_the_quest
         monkeypatch.setattr("acme_manager.admin_cli.local_io.output.can_prompt", lambda: True)
         monkeypatch.setattr(click, "confirm", agree_after_first_use)
         await cli.run(f"token revoke {cli.scene.tokens[VIEW].id}")
+        assert len(questions) == 1
         await Caller(cli.scene, VIEW).get("/certificates", status=401)
 
 

@@ -112,6 +112,7 @@ async def test_private_key_in_url_is_rejected_and_not_logged() -> None:
                 assert response.status_code == 400, path
                 assert "Location" not in response.headers
         body = key.splitlines()[1]
+        assert "request served" in {line["event"] for line in logs}
         assert body not in str(logs)
         assert body not in dump_node_data(api)
         response = await api.client.post("/ring", data=f"forget={quote(key)}".encode(), headers=ADMIN)

@@ -49,6 +49,7 @@ async def test_credential_in_url_is_not_logged_or_echoed() -> None:
                 for headers in ({"X-API-Key": key}, api.token(), {}):
                     with structlog.testing.capture_logs() as lines:
                         response = await api.client.open(path, method=method, headers=headers)
+                    assert "request served" in {line["event"] for line in lines}
                     assert credential not in "".join(str(value) for line in lines for value in line.values())
                     assert credential not in unescape(await response.get_data(as_text=True)), (method, path)
         audit_response = await api.client.get("/api/v1/audit?limit=1000", headers={"X-API-Key": key})
@@ -67,6 +68,7 @@ async def test_credential_sent_as_id_is_not_logged() -> None:
             404,
             "token ID '[a credential]' not found",
         )
+        assert "request served" in {line["event"] for line in lines}
         assert bearer not in str(lines)
 
 

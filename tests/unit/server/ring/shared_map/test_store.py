@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import tracemalloc
-from contextlib import suppress
 
 import msgspec
 import pytest
@@ -328,8 +327,11 @@ def test_damaged_packet_is_parsed_or_rejected(entries: list[SharedMapEntry], dat
     for _ in range(data.draw(st.integers(1, 4))):
         at = data.draw(st.integers(0, len(body) - 1))
         body[at] = data.draw(st.integers(0, 255))
-    with suppress(BadPacket):
-        parse_map_message_untrusted(ENTRIES_DECODER, bytes(body))
+    try:
+        parsed = parse_map_message_untrusted(ENTRIES_DECODER, bytes(body))
+    except BadPacket:
+        return
+    assert ENTRIES_DECODER.decode(msgspec.msgpack.encode(parsed)) == parsed
 
 
 _ENTRY = SharedMapEntry("certificate/a", Stamp(1, 2), b"value")

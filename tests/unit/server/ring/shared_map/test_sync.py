@@ -393,18 +393,18 @@ def test_damaged_message_is_parsed_or_rejected(message: bytes, data: st.DataObje
         body[at] = data.draw(st.integers(0, 255))
     for decoder in (SUMMARY_DECODER, REQUEST_DECODER, REPLY_DECODER):
         try:
-            parse_map_message_untrusted(decoder, bytes(body))
+            parsed = parse_map_message_untrusted(decoder, bytes(body))
         except BadPacket:
             continue
+        assert decoder.decode(encode_map_message(parsed)) == parsed
 
 
 @given(st.binary(max_size=60))
 def test_random_bytes_are_rejected(body: bytes) -> None:
+    """Even the shortest message has too much structure to be drawn by chance."""
     for decoder in (SUMMARY_DECODER, REQUEST_DECODER, REPLY_DECODER):
-        try:
+        with pytest.raises(BadPacket, match="not about the shared map"):
             parse_map_message_untrusted(decoder, body)
-        except BadPacket:
-            continue
 
 
 @pytest.mark.parametrize(

@@ -147,16 +147,17 @@ async def test_certificate_truncated_to_ca_expiry_is_reported() -> None:
 
 
 async def test_slow_key_generation_does_not_block_other_tasks(monkeypatch: pytest.MonkeyPatch) -> None:
-    makers = []
+    threads = []
 
     def make(_key_type: KeyType) -> PrivateKey:
-        makers.append(threading.current_thread())
+        threads.append(threading.current_thread())
         return generate_private_key(KeyType.EC256)
 
     monkeypatch.setattr("acme_manager.server.services.orders.key_reuse.generate_private_key", make)
     async with open_harness() as harness:
         await harness.certificates.request(ALICE, certificate_params(key_type="rsa4096"))
-    assert makers != [threading.main_thread()]
+    assert len(threads) == 1
+    assert threads[0] is not threading.current_thread()
 
 
 async def test_existing_certificate_is_not_ordered_again() -> None:

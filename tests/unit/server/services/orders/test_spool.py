@@ -28,4 +28,7 @@ def test_spooled_copy_is_written_and_removed_for_names_of_any_length(tmp_path: P
 
 def test_failure_to_remove_a_spooled_copy_is_tolerated(tmp_path: Path) -> None:
     (tmp_path / "alice").write_text("a file where the folder should be")
-    CertificateSpool(tmp_path).remove(CertificateId("alice", "test", "example.com"))
+    with capture_logs() as logs:
+        CertificateSpool(tmp_path).remove(CertificateId("alice", "test", "example.com"))
+    (warning,) = logs
+    assert "could not be removed" in warning["event"]

@@ -7,4 +7,7 @@ async def test_preview_reports_a_pending_csr():
     async with open_buyer() as buyer:
         await buyer.buy()
         await buyer.get_csr()
-        await buyer.admin.send("POST", "certificate/rename", 409, id="alice/shop", new_id="alice/store", preview=True)
+        problem = await buyer.admin.send(
+            "POST", "certificate/rename", 409, id="alice/shop", new_id="alice/store", preview=True
+        )
+        assert "has a pending CSR" in problem["detail"]
