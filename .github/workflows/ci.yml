@@ -15,6 +15,10 @@ concurrency:
 
 jobs:
   test:
+    strategy:
+      fail-fast: false # so that one run reports all failures
+      matrix:
+        shard: [1, 2, 3]
     runs-on: ubuntu-24.04
     timeout-minutes: 95 # longer than the timeout of .ci/run, which reports where a test hangs
     container:
@@ -34,4 +38,4 @@ jobs:
       - uses: actions/setup-node@v5
         with:
           node-version-file: tests/checkers/package.json
-      - run: .ci/run
+      - run: .ci/run --shard ${{ matrix.shard }}/${{ strategy.job-total }}

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import attrs
 
-_REFERENCE_BASELINE_MS = 15.5  # the result of `baseline` on the reference machine, for which tests state CPU limits
+REFERENCE_BASELINE_MS = 15.5  # the result of `baseline` on the reference machine, for which tests state CPU limits
 _TICKS = os.sysconf("SC_CLK_TCK")
 
 
@@ -58,19 +58,21 @@ def stolen() -> float:
 
 def slowness() -> float:
     """Return this machine's CPU time relative to that of the reference machine."""
-    return baseline() / _REFERENCE_BASELINE_MS
+    return baseline() / REFERENCE_BASELINE_MS
 
 
 def baseline() -> float:
-    """Milliseconds of CPU to write and read 1,000 records."""
+    """Return the median of 20 samples of the baseline workload, in milliseconds."""
+    return statistics.median(sample_baseline() for _ in range(20))
+
+
+def sample_baseline() -> float:
+    """Return the milliseconds of CPU time that it takes to write and read 1,000 records."""
     record = {f"field {number}": "x" * number for number in range(30)}
-    times = []
-    for _ in range(20):
-        before = time.process_time()
-        for _ in range(1000):
-            json.loads(json.dumps(record))
-        times.append(1000 * (time.process_time() - before))
-    return statistics.median(times)
+    before = time.process_time()
+    for _ in range(1000):
+        json.loads(json.dumps(record))
+    return 1000 * (time.process_time() - before)
 
 
 def load() -> str:

@@ -24,6 +24,7 @@ from tests.support import storage_program
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
+    from tests.runner.costs import Costs
     from tests.runner.groups import Group
     from tests.runner.results import Results
 
@@ -58,10 +59,11 @@ class WorkerProcess:
 class Controller:
     """Replaces pytest's test loop. `is_worker` tells a fork from the original process once pytest has returned."""
 
-    def __init__(self, groups: Sequence[Group], results: Results) -> None:
+    def __init__(self, groups: Sequence[Group], results: Results, costs: Costs) -> None:
         self.is_worker = False
         self._groups = groups
         self._results = results
+        self._costs = costs
         self._vault = shutil.which("vault")
         self._queues: dict[Group, WorkQueue] = {}
         self._item_indexes: dict[pytest.Item, int] = {}
@@ -186,8 +188,8 @@ class Controller:
                 if session.shouldfail:
                     self._is_stopping = True
             case Completion():
-                self._results.add_completion(worker.current_test, message)
-                worker.assigned.popleft()
+                self._results.finished_count += 1
+                self._costs.add_test(worker.assigned.popleft(), message)
                 worker.test_started_at = time.monotonic()
 
     def _assign_test(self, worker: WorkerProcess) -> None:
@@ -221,6 +223,7 @@ class Controller:
         busy_workers = [worker for worker in self._workers if worker.assigned]
         if busy_workers and now >= self._next_progress_at:
             self._next_progress_at = now + _PROGRESS_INTERVAL_SECONDS
+            self._costs.add_baseline_sample()
             slowest = min(busy_workers, key=lambda worker: worker.test_started_at)
             self._results.print_progress(f"running for {now - slowest.test_started_at:.0f} s: {slowest.current_test}")
 

@@ -3,11 +3,19 @@
 from __future__ import annotations
 
 import os
+import resource
+import time
 from contextlib import suppress
 from pathlib import Path
 
 _CLOCK_TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
 _CPU_TIME_FIELDS = slice(11, 15)  # utime, stime, cutime and cstime of proc_pid_stat(5), counted from the state
+
+
+def read_own_cpu_seconds() -> float:
+    """Return the CPU time of this process, and of the child processes that it has waited for."""
+    children = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return time.process_time() + children.ru_utime + children.ru_stime
 
 
 def read_tree_cpu_seconds(pid: int) -> float:

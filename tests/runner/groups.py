@@ -28,6 +28,7 @@ class Selection:
     folders: tuple[str, ...]
     markers: str
     groups: tuple[Group, ...]
+    max_function_cpu_seconds: float | None = None  # on the reference machine; the summary lists slower test functions
 
 
 # These tests only compute, so they give way to the tests whose servers have timeouts.
@@ -49,6 +50,7 @@ SELECTIONS = {
         folders=("tests/integration/api", "tests/contracts", "tests/consistency", "tests/unit"),
         markers="not exhaustive",
         groups=(Group("default", ("tests",), workers=5, max_workers=5),),
+        max_function_cpu_seconds=0.15,
     ),
     # With more workers for real servers, two cores are so overloaded that leases expire, and the extra elections and
     # polling make the run longer.

@@ -11,18 +11,10 @@ from typing import TYPE_CHECKING
 import attrs
 
 if TYPE_CHECKING:
-    from pathlib import Path
-
     import pytest
 
-    from tests.runner.worker import Completion
-
-_SLOWEST_FILE_COUNT = 20
 _ERROR_START_CHARACTERS = 300
 _ERROR_END_CHARACTERS = 500  # a failed command prints its error last
-# The summary has a row for each subfolder of these folders. The first match counts.
-_SUBDIVIDED_FOLDERS = ("tests/unit/server/", "tests/unit/", "tests/integration/", "tests/", "")
-_RUNNER_ROW = "(collection and scheduling)"
 
 
 @attrs.define(eq=False)
@@ -35,8 +27,6 @@ class Results:
     _errors: dict[str, str] = attrs.field(factory=dict)
     _passed: set[str] = attrs.field(factory=set)
     _skip_reasons: dict[str, str] = attrs.field(factory=dict)
-    _wall_seconds: Counter[str] = attrs.field(factory=Counter)
-    _cpu_seconds: Counter[str] = attrs.field(factory=Counter)
     _started_at: float = attrs.field(factory=time.monotonic)
 
     def add_report(self, name: str, report: pytest.TestReport | pytest.CollectReport) -> None:
@@ -64,13 +54,6 @@ class Results:
         """Record a skipped test."""
         self._skip_reasons[name] = " ".join(reason.split())
 
-    def add_completion(self, name: str, completion: Completion) -> None:
-        """Count a test as finished, and add its time to its file."""
-        self.finished_count += 1
-        file = name.partition("::")[0]
-        self._wall_seconds[file] += completion.wall_seconds
-        self._cpu_seconds[file] += completion.cpu_seconds
-
     def print_progress(self, details: str) -> None:
         """Print one line with the elapsed time and the number of finished tests."""
         minutes, seconds = divmod(int(time.monotonic() - self._started_at), 60)
@@ -78,13 +61,7 @@ class Results:
         print(f"[{minutes:2}:{seconds:02}] {counts}, {details}", flush=True)
 
     def print_summary(self) -> None:
-        """Print the CPU times, the failed tests, the reasons for skips, and last the total."""
-        folder_seconds = Counter({_RUNNER_ROW: time.process_time()})
-        for file, cpu_seconds in self._cpu_seconds.items():
-            folder_seconds[_find_summary_folder(file)] += cpu_seconds
-        _print_cpu_table("Slowest files", self._cpu_seconds.most_common(_SLOWEST_FILE_COUNT))
-        _print_cpu_table("Folder", folder_seconds.most_common())
-        self.print_progress(f"{folder_seconds.total():.0f} CPU seconds")
+        """Print the failed tests, the reasons for skips, and last the total."""
         for name in sorted(self.failed):
             error = self._errors.get(name)
             print(f"FAILED {name} - {error}" if error else f"FAILED {name}")
@@ -92,13 +69,6 @@ class Results:
         if reasons:
             print("Skipped: " + "; ".join(f"{reason} ({count})" for reason, count in reasons))
         print(f"{len(self._passed)} passed, {len(self.failed)} failed, {len(self._skip_reasons)} skipped", flush=True)
-
-    def write_timings(self, path: Path) -> None:
-        """Write a tab-separated table of the test files, with the most CPU time first."""
-        with path.open("w") as table:
-            table.write("wall_seconds\tcpu_seconds\tfile\n")
-            for file, cpu_seconds in self._cpu_seconds.most_common():
-                table.write(f"{self._wall_seconds[file]:.2f}\t{cpu_seconds:.2f}\t{file}\n")
 
 
 def _summarize_error(traceback: str) -> str:
@@ -122,19 +92,3 @@ def _describe_last_grouped_error(traceback: str) -> str:
     line_numbers = re.findall(r'(?m)^  File ".*/test_\w+\.py", line (\d+)', last_traceback)
     location = f"line {', '.join(line_numbers)}: " if line_numbers else ""
     return location + "\n".join(message_lines)
-
-
-def _find_summary_folder(file: str) -> str:
-    """Return the folder under which the summary counts a test file."""
-    parent = next(folder for folder in _SUBDIVIDED_FOLDERS if file.startswith(folder))
-    subfolder, separator, _ = file.removeprefix(parent).partition("/")
-    return parent + subfolder if separator else parent.removesuffix("/")
-
-
-def _print_cpu_table(heading: str, rows: list[tuple[str, float]]) -> None:
-    if not rows:
-        return
-    print(f"CPU seconds  {heading}")
-    for name, cpu_seconds in rows:
-        print(f"{cpu_seconds:11.1f}  {name}")
-    print()

@@ -12,7 +12,7 @@ from typing import IO, TYPE_CHECKING, Any
 
 import attrs
 
-from tests.runner.cpu_time import read_tree_cpu_seconds
+from tests.runner.cpu_time import read_own_cpu_seconds, read_tree_cpu_seconds
 from tests.support.network_location import call_libc
 from tests.support.priority import COMPUTING_NICENESS, set_session_niceness
 from tests.support.private_network import enter_private_network
@@ -43,11 +43,13 @@ class PhaseReport:
 class Completion:
     """Says that the current test has finished.
 
-    Measuring takes longer than many tests, so a worker's last test of a file reports the CPU time of the whole file.
+    `cpu_seconds` omits the servers that outlive the test. Measuring those servers takes longer than many tests, so only
+    a worker's last test of a file has `file_cpu_seconds`, which covers all processes since the file's first test.
     """
 
     wall_seconds: float
     cpu_seconds: float
+    file_cpu_seconds: float
 
 
 def isolate_worker(config: pytest.Config, group: Group, log: IO[bytes]) -> None:
@@ -80,16 +82,20 @@ class Worker:
         session = self._session
         session.config.pluginmanager.register(self)
         item = self._request_test()
+        is_first_test = True  # which also sets up the session's fixtures
         while item is not None and not session.shouldfail:
             next_item = self._request_test()  # pytest keeps the fixtures that the next test shares
             started_at = time.monotonic()
+            cpu_seconds_before = read_own_cpu_seconds()
             session.config.hook.pytest_runtest_protocol(item=item, nextitem=next_item)
+            cpu_seconds = 0.0 if is_first_test else read_own_cpu_seconds() - cpu_seconds_before
             is_last_of_file = next_item is None or next_item.path != item.path
-            cpu_seconds = self._take_unreported_cpu_seconds() if is_last_of_file else 0.0
-            self._connection.send(Completion(time.monotonic() - started_at, cpu_seconds))
+            file_cpu_seconds = self._take_unreported_cpu_seconds() if is_last_of_file else 0.0
+            self._connection.send(Completion(time.monotonic() - started_at, cpu_seconds, file_cpu_seconds))
             if session.shouldstop:
                 raise session.Interrupted(session.shouldstop)
             item = next_item
+            is_first_test = False
         session.testsfailed = 0  # the controller counts failed tests; the exit status reports all other problems
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:

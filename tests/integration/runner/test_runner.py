@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import os
 import select
 import signal
@@ -13,7 +14,9 @@ from textwrap import dedent
 
 import pytest
 
+from tests.runner.costs import read_cpu_seconds
 from tests.runner.groups import SELECTIONS
+from tests.runner.shards import RECORDED_COSTS, Shard, assign_shards
 from tests.support.namespace_hosts import why_no_hosts
 from tests.support.pidfd import open_pidfd
 from tests.support.priority import COMPUTING_NICENESS
@@ -50,7 +53,7 @@ ENDLESS = f"""
 
 @contextmanager
 def start_runner(folder, sources, *arguments):
-    (folder / "pytest.ini").write_text("[pytest]\nmarkers =\n exhaustive\n vault\n starts_first\n")
+    (folder / "pytest.ini").write_text("[pytest]\nmarkers =\n exhaustive\n guarantee\n vault\n starts_first\n")
     for name, source in sources.items():
         path = folder / "tests" / name
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -165,7 +168,56 @@ def test_summary_lists_cpu_time_of_folders_and_files_with_child_processes(tmp_pa
     assert folders["tests/unit/server/z"] >= 0.3
     assert files.keys() == {f"tests/{name}" for name in sources}
     assert list(files.values()) == sorted(files.values(), reverse=True)
+    assert read_cpu_seconds(tmp_path / "build/test-costs.tsv") == pytest.approx(files, abs=0.06)
+    assert lines[-3].startswith("Baseline: ")
     assert lines[-1] == "5 passed, 0 failed, 0 skipped"
+
+
+def test_default_selection_lists_the_functions_whose_cases_exceed_the_limit(tmp_path):
+    source = f"""
+        from tests.bench.machine import sample_baseline
+
+        def compute(sample_count):  # the limit is about ten samples on any machine
+            for _ in range(sample_count):
+                sample_baseline()
+
+        @pytest.mark.parametrize("case", range(10))
+        def test_many_small_cases(case):
+            compute(4)
+
+        @pytest.mark.guarantee
+        def test_guarantee():
+            compute(20)
+
+        {PASSING}
+    """
+    status, lines = run(tmp_path, {"unit/test_a.py": source}, "usual")
+    (heading,) = (line.removeprefix("CPU seconds  ") for line in lines if "Tests to mark `exhaustive`" in line)
+    assert list(parse_cpu_table(lines, heading)) == ["tests/unit/test_a.py::test_many_small_cases"]
+    assert status == 0
+
+
+def test_shards_run_each_recorded_and_new_file_exactly_once(tmp_path):
+    recorded_files = [file.removeprefix("tests/") for file in read_cpu_seconds(RECORDED_COSTS)][:3]
+    files = [*recorded_files, *(f"unit/test_new_{number}.py" for number in range(6))]
+    sources = {file: f"def test_file():\n with open('ran', 'a') as ran: print({file!r}, file=ran)" for file in files}
+    for number in (1, 2):
+        status, _ = run(tmp_path, sources, "all", "--import-mode=importlib", "--shard", f"{number}/2")
+        assert status == 0
+    assert sorted((tmp_path / "ran").read_text().split()) == sorted(files)
+
+
+def test_shards_have_similar_recorded_costs():
+    cpu_seconds = read_cpu_seconds(RECORDED_COSTS)
+    shards = assign_shards(cpu_seconds, 3)
+    totals = [sum(cpu_seconds[file] for file in shards if shards[file] == number) for number in (1, 2, 3)]
+    assert max(totals) < 1.01 * min(totals)
+
+
+@pytest.mark.parametrize("text", ["0/3", "4/3", "1/0", "1", "1/3/5", "a/b"])
+def test_invalid_shard_is_refused(text):
+    with pytest.raises(argparse.ArgumentTypeError, match="such as 2/3"):
+        Shard.parse(text)
 
 
 def parse_cpu_table(lines, heading):
