@@ -29,6 +29,7 @@ from tests.unit.server.services.harness import FixedClock
 DATA = Path(__file__).parents[3] / "data"
 RESPONSES = json.loads((DATA / "responses-0.6.0.json").read_text())
 RESPONSES["format-37"] = json.loads((DATA / "format-37.json").read_text())["responses"]
+RESPONSES["format-38"] = json.loads((DATA / "format-38.json").read_text())["responses"]
 RECORDINGS = [*RESPONSES, "pasted-keys"]
 BACKUPS = sorted(file.name for file in (DATA / "backups").glob("*.age"))
 REMOVED_FIELDS = {"guards", "agreed", "most_certificates", "orders_a_week"}  # second names of a team's fields
@@ -70,7 +71,7 @@ def check_certificate(secret):
 def check_token(token_id, record):
     token = token_from_json(token_id, record)
     assert {binding.key for binding in token.bindings} == {key for key in token.certificates if not key.endswith("/")}
-    assert token_to_storage_record(token).items() >= record.items()
+    assert json.loads(json.dumps(token_to_storage_record(token))).items() >= record.items()
     assert convert_token(record) is record
 
 
