@@ -167,7 +167,7 @@ def test_trust_export_is_refused_only_for_its_own_settings(tmp_path: Path) -> No
     assert set(load_agent_config(path, {}).config.refused.exports) == {"/radius"}
 
 
-@pytest.mark.parametrize("release", ["0.4.0", "0.5.0", "0.6.0"])
+@pytest.mark.parametrize("release", ["0.4.0", "0.5.0", "0.6.0", "0.7.0"])
 def test_files_that_released_setups_wrote_are_valid(tmp_path: Path, release: str) -> None:
     path = tmp_path / "client-config.yml"
     files = (recording["files"].get("etc/acme-manager/client-config.yml") for recording in load_hosts(release).values())

@@ -1,6 +1,6 @@
 """A host in a folder, on which the agent's commands run unchanged: those of a release for a recording, and today's.
 
-The server's API, systemd and the web servers' programs are fakes. The files, the agent's runs and its hooks are real.
+systemd and the web servers' programs are fakes. The files, the agent's runs and its hooks are real.
 """
 
 from __future__ import annotations
@@ -23,11 +23,14 @@ from acme_manager import agent
 from acme_manager.agent.cli import main
 from acme_manager.agent.setup.transaction.comparison import ComparisonResult
 from acme_manager.agent.setup.web_servers.change import WebServerDriver
+from acme_manager.agent.site_changes import model as site_changes_model
 from acme_manager.agent.verification.probe import TlsProbeResult
 from acme_manager.common.config import dotenv
+from tests.unit.agent.released_hosts.node_server import NodeServer
 from tests.unit.agent.released_hosts.server import URL, FakeServer
 
 POSTFIX_FILE = "etc/postfix/main.cf"
+_MACHINE_ID = "0123456789abcdef"
 _FOLDER_CONSTANTS = ("_DEBIAN_SERVER_ROOT", "_RED_HAT_SERVER_ROOT", "_SERVER_ROOT", "_ROUTE_FOLDER")
 _MAIN_FILES = {"nginx": "etc/nginx/nginx.conf", "apachectl": "etc/apache2/apache2.conf"}
 _PROGRAMS = {
@@ -73,7 +76,7 @@ class _ConfirmingComparison:
 class Host:
     """Runs the agent's commands below `root`. `on_request` gets the path of each request before the server does."""
 
-    def __init__(self, root: Path, server: FakeServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    def __init__(self, root: Path, server: FakeServer | NodeServer, monkeypatch: pytest.MonkeyPatch) -> None:
         self.root = root
         self.server = server
         self.on_request: Callable[[str], None] = lambda _path: None
@@ -83,7 +86,7 @@ class Host:
         self._relocate_apache()
 
     def run(self, command: str, exit_code: int = 0) -> str:
-        """Run `setup` or `service` without a terminal, check the exit code, and return the standard output."""
+        """Run `setup`, `sync` or `service` without a terminal, check the exit code, and return the standard output."""
         return _run_program([*shlex.split(command), f"--root={self.root}"], exit_code)
 
     def run_agent(self) -> None:
@@ -149,6 +152,7 @@ class Host:
             "is_address_in_use": lambda _address: False,
             "list_listening_addresses": list_listening_addresses,
             "probe_routes_once": lambda names, _: names,
+            "read_machine_id": lambda *_: _MACHINE_ID,
             "verify_served_certificate": verify_served_certificate,
         }
         for name, fake in fakes.items():
@@ -180,7 +184,9 @@ def _run_program(arguments: list[str], exit_code: int) -> str:
 
 def _list_agent_modules(name: str) -> list[ModuleType]:
     """Return the agent's modules that define or import a name. Those modules differ between releases."""
-    return [module for module in _import_agent_modules() if name in vars(module)]
+    modules = [module for module in _import_agent_modules() if name in vars(module)]
+    # The result of comparing sites with certificates has the same name as the comparison that visits the sites.
+    return [module for module in modules if getattr(module, name) is not site_changes_model.SiteComparison]
 
 
 @cache

@@ -2,23 +2,37 @@
 
 from __future__ import annotations
 
-import copy
 import sys
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from itertools import count
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
+from acme_manager.agent.automatic_sync import reloads
+from acme_manager.agent.host.listeners import LocalServiceId, TcpListener
+from acme_manager.agent.setup.automatic import runner as automatic_runner
 from acme_manager.agent.setup.web_servers.change import WebServerDriver
+from acme_manager.agent.verification.web_servers import WebServerConfig
+from acme_manager.agent.web_config.apache import read_apache_sites
+from acme_manager.agent.web_config.files import ConfigFiles
+from acme_manager.agent.web_config.nginx import read_nginx_sites
+from tests.support.fork_server import hide_machine_from_agent
+from tests.support.private_network import enter_private_network
 from tests.unit.agent.released_hosts.host import POSTFIX_FILE, Host
-from tests.unit.agent.released_hosts.recording import read_files, save_hosts
-from tests.unit.agent.released_hosts.server import URL, FakeServer
+from tests.unit.agent.released_hosts.node_server import open_node_server
+from tests.unit.agent.released_hosts.recording import hide_root, read_files, save_hosts
+from tests.unit.agent.released_hosts.server import ISSUER, OWNER, URL, FakeServer
 
 CERTBOT_NAMES = ("shop.test", "blog.test")
 PLAIN_NAME = "new.test"
+ADDED_NAME = "added.test"
+WAITING_NAME = "waiting.test"  # is missing from DNS
+AUTOMATIC_NAMES = (ADDED_NAME, WAITING_NAME)
 NGINX_PLAIN_SITE = """\
 server {{
     listen 80;
@@ -92,6 +106,8 @@ server = https://acme-v02.api.letsencrypt.org/directory
 key_type = ecdsa
 """
 
+AddService = Callable[[Path, FakeServer], None]
+
 
 def write(file: Path, text: str) -> None:
     file.parent.mkdir(parents=True, exist_ok=True)
@@ -158,7 +174,7 @@ class Recorder:
         self._original_files: object = None
 
     @contextmanager
-    def open_host(self, add_service: Callable[[Path, FakeServer], None] | None = None) -> Iterator[Host]:
+    def open_host(self, add_service: AddService | None = None) -> Iterator[Host]:
         """Yield a host with systemd and the agent's package, before its first setup."""
         with tempfile.TemporaryDirectory() as folder, pytest.MonkeyPatch.context() as monkeypatch:
             root = Path(folder)
@@ -175,7 +191,7 @@ class Recorder:
     def record(self, name: str, host: Host) -> None:
         """Record the host as it is now, unless the name has a recording. Mid-command, a kill would leave the same."""
         recording = {"original": self._original_files, "files": read_files(host.root), "server": host.server.state}
-        self.hosts.setdefault(name, copy.deepcopy(recording))
+        self.hosts.setdefault(name, hide_root(recording, host.root))
 
 
 def install_files(host: Host, folder_name: str, exit_code: int = 0) -> None:
@@ -245,12 +261,70 @@ def record_migrations(recorder: Recorder) -> None:
         recorder.record("returned-to-certbot", host)
 
 
+def simulate_running_web_server(main_file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let automatic sync observe a web server that has always just been reloaded, so that it stores the reloads."""
+    program = main_file.stem
+    start_ticks = count(1000)
+
+    def list_listeners() -> list[TcpListener]:
+        processes = frozenset({(100, next(start_ticks))})
+        return [TcpListener(LocalServiceId(unit=f"{program}.service"), program, "127.0.0.1", 80, processes)]
+
+    def read_configs(listeners: Sequence[TcpListener]) -> dict[TcpListener, WebServerConfig]:
+        files = ConfigFiles()
+        if program == "nginx":
+            sites = read_nginx_sites(files, main_file)
+        else:
+            sites = read_apache_sites(files, main_file, server_root=main_file.parent)
+        return dict.fromkeys(listeners, WebServerConfig(files=files, sites=sites.tls, server_sites=sites))
+
+    monkeypatch.setattr(reloads, "find_tcp_listeners", list_listeners)
+    monkeypatch.setattr(reloads, "find_main_process", lambda _listener: None)
+    monkeypatch.setattr(reloads, "measure_seconds_since_reload", lambda _listener: 0.0)
+    monkeypatch.setattr(automatic_runner, "RUNNING_CONFIGS", SimpleNamespace(read_configs=read_configs))
+
+
+def record_automatic_sync(recorder: Recorder, name: str, add_service: AddService, main_file: str, site: str) -> None:
+    """Record a migration with host keys, a renewal, and a run of automatic sync for two new sites."""
+    sites_folder = Path(main_file).with_name("sites-available")
+
+    def add_service_with_disabled_sites(root: Path, server: FakeServer) -> None:
+        add_service(root, server)
+        for site_name in AUTOMATIC_NAMES:
+            write(root / sites_folder / f"{site_name}.conf", site.format(name=site_name))
+
+    with (
+        recorder.open_host(add_service_with_disabled_sites) as host,
+        pytest.MonkeyPatch.context() as monkeypatch,
+        open_node_server(monkeypatch) as server,
+    ):
+        host.server = server
+        simulate_running_web_server(host.root / main_file, monkeypatch)
+        names = [*CERTBOT_NAMES, PLAIN_NAME]
+        server.add_to_dns(*names, ADDED_NAME)
+        migration = server.send("POST", "/migrations", owner=OWNER, issuer=ISSUER, names=names, automatic_sync=True)
+        monkeypatch.setenv("ACME_MANAGER_CODE", migration["enrollment_token"])
+        host.run(f"setup --server={URL} --migrate --automatic-sync --yes")
+        host.run_agent()
+        server.renew("shop.test")
+        host.run_agent()
+        for site_name in AUTOMATIC_NAMES:
+            file_name = f"{site_name}.conf"
+            link(host.root / sites_folder.with_name("sites-enabled") / file_name, f"../sites-available/{file_name}")
+        host.run("sync --automatic-run")
+        host.run_agent()
+        recorder.record(name, host)
+
+
 def main(release: str) -> None:
+    enter_private_network()
+    hide_machine_from_agent()
     recorder = Recorder()
     record_install_commands(recorder)
-    if release != "0.4.0":
-        record_service_commands(recorder)
-        record_migrations(recorder)
+    record_service_commands(recorder)
+    record_migrations(recorder)
+    record_automatic_sync(recorder, "automatic-nginx", add_nginx, "etc/nginx/nginx.conf", NGINX_PLAIN_SITE)
+    record_automatic_sync(recorder, "automatic-apache", add_apache, "etc/apache2/apache2.conf", APACHE_PLAIN_SITE)
     save_hosts(release, recorder.hosts)
 
 

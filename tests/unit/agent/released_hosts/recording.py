@@ -21,9 +21,11 @@ Files = Mapping[str, Mapping[str, Any]]
 def read_files(root: Path) -> Files:
     """Return the folders, links and files below `root`, each folder before its content, without the path of `root`."""
     files = {}
+    # An undo record has the path of `root` as folders.
+    copied_parents = tuple(f"/{side}{parent}" for side in ("before", "after") for parent in root.parents[:-1])
     for path in sorted(root.rglob("*")):
         name = path.relative_to(root)
-        if name.parts[0] in _HARNESS_FILES:
+        if name.parts[0] in _HARNESS_FILES or path.as_posix().endswith(copied_parents):
             continue
         status = path.lstat()
         mode = f"{stat.S_IMODE(status.st_mode):o}"
@@ -33,7 +35,12 @@ def read_files(root: Path) -> Files:
             files[str(name)] = {"folder": mode}
         else:
             files[str(name)] = {"mode": mode, "modified": status.st_mtime, "text": path.read_text()}
-    return json.loads(json.dumps(files).replace(str(root), ROOT_PLACEHOLDER))
+    return hide_root(files, root)
+
+
+def hide_root(document: Any, root: Path) -> Any:
+    """Return a copy of a JSON document that has the placeholder instead of the path of `root`."""
+    return json.loads(json.dumps(document).replace(str(root), ROOT_PLACEHOLDER))
 
 
 def write_files(root: Path, files: Files) -> None:

@@ -43,6 +43,10 @@ class FakeServer:
         """The certificates that the host may download."""
         return {name for name, is_granted in self.state["granted"].items() if is_granted}
 
+    def find_certificate(self, name: str) -> str | None:
+        """Return the current version of a certificate, in PEM."""
+        return self.state["certificates"].get(name, {}).get("cert")
+
     def issue(self, name: str) -> tuple[str, str]:
         """Return a new certificate and its key, in PEM."""
         leaf = self.authority.issue_cert(name, common_name=name, not_before=NOT_BEFORE, not_after=NOT_AFTER)

@@ -4,11 +4,20 @@ from __future__ import annotations
 
 import os
 import re
+from collections.abc import Iterator
 
 import pytest
 
+from tests.integration.site import case
 from tests.unit.agent.released_hosts.host import POSTFIX_FILE
-from tests.unit.agent.released_hosts.released_host import AGENT_UNIT, PUBLIC_RELAY_UNIT, RELAY_UNIT, ReleasedHost
+from tests.unit.agent.released_hosts.recording import Files, read_files
+from tests.unit.agent.released_hosts.released_host import (
+    AGENT_UNIT,
+    PUBLIC_RELAY_UNIT,
+    RELAY_UNIT,
+    ReleasedHost,
+    open_released_host,
+)
 from tests.unit.agent.released_hosts.server import URL
 
 pytestmark = pytest.mark.exhaustive
@@ -17,6 +26,8 @@ UNDO = "setup --undo --yes"
 UNDO_ALL = "setup --undo --all --yes"
 RETRY = "setup --retry --yes"
 STOP_OLD_CLIENT = "setup --stop-old-client --yes"
+AUTOMATIC_RUN = "sync --automatic-run"
+CERTIFICATE_FOLDER = "var/lib/acme-manager-client/certificates"
 CERTBOT_SITES = {"shop.test", "blog.test"}
 ALL_SITES = {*CERTBOT_SITES, "new.test"}
 INSTALLED = ("0.4.0/nginx", "0.4.0/apache", "0.5.0/nginx", "0.5.0/apache", "0.6.0/nginx", "0.6.0/apache")
@@ -43,8 +54,9 @@ def no_services() -> None:
 
 
 @pytest.fixture(name="host")
-def fixture_host(request, tmp_path, monkeypatch) -> ReleasedHost:
-    return ReleasedHost(request.param, tmp_path, monkeypatch)
+def fixture_host(request, tmp_path, monkeypatch) -> Iterator[ReleasedHost]:
+    with open_released_host(request.param, tmp_path, monkeypatch) as host:
+        yield host
 
 
 def undo_everything(host: ReleasedHost) -> None:
@@ -69,6 +81,12 @@ def expect_routes(host: ReleasedHost, names: set[str]) -> None:
     assert (RELAY_UNIT in host.list_enabled_units()) == bool(names)
 
 
+def read_installed_files(host: ReleasedHost) -> Files:
+    """Return all files except the state files, in which the agent notes each run."""
+    files = read_files(host.root)
+    return {name: file for name, file in files.items() if not name.startswith(f"{CERTIFICATE_FOLDER}/.acme-manager-")}
+
+
 @on_hosts("0.4.0/nginx", "0.5.0/migrated-apache", "0.6.0/migrated-nginx")
 def test_agent_installs_a_renewal_and_edits_no_site(host):
     names = host.list_entries()
@@ -80,7 +98,7 @@ def test_agent_installs_a_renewal_and_edits_no_site(host):
     assert host.read_foreign_files() == files
 
 
-@on_hosts(*INSTALLED)
+@on_hosts(*INSTALLED, "0.7.0/nginx")
 def test_install_commands_are_undone_one_at_a_time(host):
     stopped_renewals = host.list_stopped_renewals()
     host.run(UNDO)
@@ -159,7 +177,7 @@ def test_unfinished_site_is_retried(host):
     undo_everything(host)
 
 
-@on_hosts("0.4.0/unfinished-files", "0.5.0/unfinished-files", "0.6.0/unfinished-files")
+@on_hosts("0.4.0/unfinished-files", "0.5.0/unfinished-files", "0.6.0/unfinished-files", "0.7.0/unfinished-files")
 def test_unfinished_service_is_retried(host):
     host.run(RETRY)
     assert "reload-app app" in host.take_calls()
@@ -200,7 +218,7 @@ def test_changed_service_is_changed_again(host):
     undo_everything(host)
 
 
-@on_hosts("0.5.0/removed-service", "0.6.0/removed-service")
+@on_hosts("0.5.0/removed-service", "0.6.0/removed-service", "0.7.0/removed-service")
 def test_service_commands_are_undone_one_at_a_time(host):
     for reload_commands in (
         {"app": "reload-app changed", "db": "reload-app db"},
@@ -266,7 +284,7 @@ def test_return_to_certbot_is_undone(host):
     undo_everything(host)
 
 
-@on_hosts(*KILLED)
+@on_hosts(*KILLED, "0.7.0/killed-at-switch")
 def test_killed_migration_is_retried(host):
     host.run(RETRY)
     expect_sites_with_agent(host, ALL_SITES)
@@ -301,10 +319,59 @@ def test_migration_is_retried_after_its_manual_step(host):
     assert host.server.state["results"] == {"mail.test": "migrated"}
 
 
-@on_hosts("0.5.0/migrated-mail", "0.6.0/migrated-mail")
+@on_hosts("0.5.0/migrated-mail", "0.6.0/migrated-mail", "0.7.0/migrated-mail")
 def test_undo_gives_port_80_back_once_postfix_has_left_the_agent(host):
     host.run(UNDO, exit_code=1)
     assert host.list_enabled_units() == {AGENT_UNIT, PUBLIC_RELAY_UNIT}
     (host.root / POSTFIX_FILE).write_text(host.read_original_file(POSTFIX_FILE))
     host.run(UNDO)
     host.expect_original_state()
+
+
+@on_hosts("0.7.0/automatic-nginx", "0.7.0/automatic-apache")
+def test_host_with_automatic_sync_and_host_keys_continues_and_is_undone(host):
+    names = {*ALL_SITES, "added.test"}
+    with case("idle runs change nothing"):
+        files = read_installed_files(host)
+        host.run_agent()
+        assert "waiting.test" in host.run(AUTOMATIC_RUN)
+        assert read_installed_files(host) == files
+        assert not has_reloaded_web_server(host)
+        expect_sites_with_agent(host, names)
+        assert host.list_redirected_sites() == {"added.test"}
+
+    with case("a renewal uses the key that the release has offered"):
+        folder = host.root / CERTIFICATE_FOLDER
+        offered_keys = [file.read_text() for file in folder.glob(".acme-manager/.offered/*/*.key")]
+        host.server.renew("added.test")
+        host.run_agent()
+        expect_sites_with_agent(host, names)
+        assert has_reloaded_web_server(host)
+        assert (folder / "le/added.test.key").read_text() in offered_keys
+
+    with case("the waiting site gets HTTPS"):
+        host.server.add_to_dns("waiting.test")
+        host.run(AUTOMATIC_RUN)
+        expect_sites_with_agent(host, {*names, "waiting.test"})
+        assert host.list_redirected_sites() == {"added.test", "waiting.test"}
+        assert not any(map(host.server.has_private_key, {*names, "waiting.test"}))
+
+    with case("the site that the release has added is undone alone, and stays on HTTP"):
+        host.run("setup --undo added.test --yes")
+        host.run(AUTOMATIC_RUN)
+        expect_sites_with_agent(host, {*ALL_SITES, "waiting.test"})
+        assert host.list_redirected_sites() == {"waiting.test"}
+
+    with case("everything is undone"):
+        undo_everything(host)
+        assert not (host.root / "etc/acme-manager/automatic-sync.json").exists()
+
+
+@on_hosts("0.7.0/automatic-apache")
+def test_https_block_that_the_release_has_copied_follows_an_edit(host):
+    folder = host.root / "etc/apache2/sites-enabled"
+    site = folder / "added.test.conf"
+    site.write_text(site.read_text().replace("/var/www", "/srv/www"))
+    host.run(AUTOMATIC_RUN)
+    https_block = (folder / "blog.test_then_added.test.conf").read_text()
+    assert re.findall(r"DocumentRoot (\S+)", https_block) == ["/srv/www/added.test"]
