@@ -34,6 +34,8 @@ RECORDINGS = [*RESPONSES, "pasted-keys"]
 BACKUPS = sorted(file.name for file in (DATA / "backups").glob("*.age"))
 REMOVED_FIELDS = {"guards", "agreed", "most_certificates", "orders_a_week"}  # second names of a team's fields
 ADVICE_FIELDS = {"remedy", "steps"}  # texts for people, which do not follow from the stored data
+RELEASE_DEPENDENT_FIELDS = {"agent_outdated"}  # a recorded agent is outdated from the next release on
+IGNORED_FIELDS = REMOVED_FIELDS | ADVICE_FIELDS | RELEASE_DEPENDENT_FIELDS
 
 
 async def load_recording(name):
@@ -110,7 +112,7 @@ def keep_recorded_fields(current, recorded):
         if recorded.get("sha256") == "" and current["sha256"]:  # the converter has added the fingerprint
             current = current | {"sha256": ""}
         fields = {name: keep_recorded_fields(current[name], recorded[name]) for name in current if name in recorded}
-        return fields | {name: recorded[name] for name in (REMOVED_FIELDS | ADVICE_FIELDS).intersection(recorded)}
+        return fields | {name: recorded[name] for name in IGNORED_FIELDS.intersection(recorded)}
     if isinstance(current, list) and isinstance(recorded, list) and len(current) == len(recorded):
         return list(map(keep_recorded_fields, current, recorded))
     return current
