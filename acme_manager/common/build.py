@@ -26,7 +26,7 @@ _AGENT_PACKAGE_FOLDERS = (_CHECKOUT_ROOT / "dist/agent", _SHARE_FOLDER / "agent"
 _INSTALL_HINTS_FILE = _SHARE_FOLDER / "parts.json"  # in Debian packages and images: how to add each optional part
 _GIT_TIMEOUT_SECONDS = 5.0
 
-OLDEST_SUPPORTED_VERSION = "0.6.0"
+OLDEST_SUPPORTED_VERSION = "0.7.0"
 """The oldest release whose agents and CLIs work with this server."""
 
 UNKNOWN = "unknown"  # what a Go program reports if its build was not labelled

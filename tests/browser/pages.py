@@ -97,7 +97,7 @@ async def create_sample_data(stage: Stage) -> SampleData:
                 "file": "web-1:/x.pem",
             }
         ]
-        (await client.post("/api/v1/findings", json={"by": "agent", "found": seen})).raise_for_status()
+        (await client.post("/api/v1/discovery", json={"by": "agent", "found": seen})).raise_for_status()
         await add_checked_endpoint(client)
         refused = await client.post(CERTIFICATES, json={"issuer": "pebble", "domain": NOWHERE["domain"]})
         assert refused.is_error

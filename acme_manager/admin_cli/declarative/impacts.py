@@ -70,8 +70,8 @@ def list_disruptive_changes(changes: Sequence[Change]) -> list[Change]:
 
 
 def list_lost_names(change: Change) -> list[str]:
-    """Return the names in use that an update takes from a certificate. A server of 0.6.0 reports none."""
-    return list(change.impact.get("lost_names", ())) if change.impact else []
+    """Return the names in use that an update takes from a certificate."""
+    return list(change.impact["lost_names"]) if change.impact else []
 
 
 def reject_disruptive_changes(changes: Sequence[Change]) -> None:

@@ -21,8 +21,8 @@ def verify_names(
 ) -> Mapping[str, NameResult]:
     """Return where the server's request for each name arrives. Raises AcmeManagerError and OSError.
 
-    While the relay is not enabled, the server only looks the names up in DNS. A server of release 0.6.0 ignores
-    `check_https` and `only_presence`, which `NameVerificationParams` describes.
+    While the relay is not enabled, the server only looks the names up in DNS. `NameVerificationParams` describes
+    `check_https` and `only_presence`.
     """
     if not names:
         return {}

@@ -3,8 +3,8 @@
 The agent only ever deletes certificates that it created. A lost or unreadable state file counts as empty, so nothing
 is deleted.
 
-The stored names of fields must not change. Hosts can share the file, also with an agent of 0.6.0, which takes any other
-`version` for an unreadable file, and reads pending hooks only from `commands`.
+The stored names of fields must not change. Hosts can share the file, also with an agent of the previous release, which
+takes any other `version` for an unreadable file, and reads pending hooks only from `commands`.
 """
 
 from __future__ import annotations

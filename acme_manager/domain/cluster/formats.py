@@ -10,7 +10,6 @@ A release has one new format. The changelog lists the format of each release.
 from __future__ import annotations
 
 FIRST = 1
-RELEASE_0_7 = 38
 NEWEST = 38
 
 RECORD_OWNER = ".acme-manager"

@@ -191,7 +191,7 @@ class SwitchResult:
 class MigrationResultParams(MigrationCredentials):
     """The `id` and `secret` of a migration, and the `results` of selected certificates.
 
-    `host` and `machine_id` are as in the sender's reports. Agents of 0.6.0 send neither.
+    `host` and `machine_id` are as in the sender's reports.
     """
 
     results: tuple[SwitchResult, ...] = ()

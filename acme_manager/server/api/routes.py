@@ -73,7 +73,6 @@ API_BLUEPRINTS = (
     key_compromise.routes,
     agents.event_routes,
     agents.discovery_routes,
-    agents.finding_routes,
     agents.routes,
     management.routes,
     management.enrollment_routes,

@@ -101,7 +101,6 @@ class describe_route:  # noqa: N801 used as a decorator
     is_body_required: bool = True
     form: type[msgspec.Struct] | None = None
     query: type[msgspec.Struct] | None = None
-    deprecated: bool = False
     preview: str = ""
     is_dry_run: bool = False
 
@@ -233,8 +232,6 @@ class _OpenApiOperationBuilder(msgspec.Struct, frozen=True):
             document["description"] = (
                 f"{document['description']}\n\nFor a preview, use {route_description.preview}.".lstrip()
             )
-        if route_description.deprecated:
-            document["deprecated"] = True
         body_types = {
             "application/json": route_description.body,
             "application/x-www-form-urlencoded": route_description.form,

@@ -10,7 +10,7 @@ from acme_manager.server.storage_upgrade.versions import needs_conversion
 
 
 async def require_converted_storage(storage: Storage, prefix: str) -> None:
-    """Raise Conflict if storage is that of a release before 0.6.0. Also raises the errors of storage."""
+    """Raise Conflict if storage is that of a release before 0.7.0. Also raises the errors of storage."""
     identity = (await storage.get(keys.IDENTITY.build_path(prefix))).value
     if identity is None:  # the first release has only a fence record
         is_old = (await storage.get(keys.FENCE.build_path(prefix))).value is not None
@@ -18,6 +18,6 @@ async def require_converted_storage(storage: Storage, prefix: str) -> None:
         is_old = needs_conversion(identity_from_json(identity).format)
     if is_old:
         raise Conflict(
-            "storage has the format of a release before 0.6.0, so this command can't change it: stop all nodes of that "
-            "release, start the server of this release, which converts storage, and run the command again"
+            "storage has the format of a release before 0.7.0, so this command can't change it: stop all nodes of "
+            "earlier releases, start the server of this release, which converts storage, and run the command again"
         )

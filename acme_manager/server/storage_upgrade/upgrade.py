@@ -34,7 +34,7 @@ _STEP_RETRY_SECONDS = 5.0
 _OLDER_NODES_POLL_SECONDS = 0.2
 
 UpgradeStep = Callable[[], Awaitable[object]]
-"""Converts one kind of data, or raises an error. Nodes of release 0.6.0 may still be running."""
+"""Converts one kind of data, or raises an error. Nodes of the previous release may still be running."""
 
 
 class CompletedUpgrade(msgspec.Struct, frozen=True):
@@ -51,7 +51,6 @@ COMPLETED_UPGRADE = Declaration[CompletedUpgrade](
     sharing=None,
     retention=Retention("Permanently"),
     references=STANDALONE,
-    first_format=formats.RELEASE_0_7,
     is_optional=True,
 )
 
@@ -62,8 +61,9 @@ def refuse_older_nodes(guard: StorageGuard) -> None:
     if names:
         raise Conflict(
             "this node can't run beside nodes of an earlier release, because storage has the format of a release "
-            f"before 0.6.0 (still running: {', '.join(names)}). Storage has not been changed. Stop all nodes, upgrade "
-            "them, and then start them. To avoid downtime, first upgrade all nodes to 0.6.0, one at a time"
+            f"before 0.7.0 (still running: {', '.join(names)}). Storage has not been changed. Stop all nodes, upgrade "
+            "them, and then start them. To upgrade from 0.6.0 without downtime, first upgrade all nodes to 0.7.0, "
+            "one at a time"
         )
 
 
@@ -124,7 +124,7 @@ class StorageUpgrade:
     async def run_due_steps(self) -> None:
         """Run the steps once for each format, and record the completion in the newest format.
 
-        Until then, a node of release 0.6.0 may lead and write in between. Raises the errors of the steps.
+        Until then, a node of the previous release may lead and write in between. Raises the errors of the steps.
         """
         async with self._lock:
             data_format = self._deps.ring.get_data_format()

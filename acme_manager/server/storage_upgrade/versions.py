@@ -5,15 +5,15 @@ from __future__ import annotations
 from acme_manager.common.errors import BackupInvalid
 from acme_manager.domain.cluster import formats
 
-RELEASE_0_6 = 37
-"""The oldest format in which services run. Nodes of release 0.6.0 write this format, and may run beside this node."""
+OLDEST_USABLE_FORMAT = 38
+"""The oldest format in which services run. Nodes of release 0.7.0 write this format, and may run beside this node."""
 
 _FIRST_WITH_TEST_COPIES = 25
 
 
 def needs_conversion(data_format: int) -> bool:
     """Return True if a leader must convert storage before any service uses it."""
-    return data_format < RELEASE_0_6
+    return data_format < OLDEST_USABLE_FORMAT
 
 
 def is_without_identity(data_format: int) -> bool:

@@ -15,7 +15,7 @@ from acme_manager.server.storage_upgrade.host_token_bindings import LegacyTokenB
 from acme_manager.server.storage_upgrade.host_token_lifetimes import HostTokenMigration
 from acme_manager.server.storage_upgrade.migration_grants import MigrationGrantConverter
 from acme_manager.server.storage_upgrade.pasted_keys import PastedKeyRemover
-from acme_manager.server.storage_upgrade.revocation_requests import OldRequestRecords
+from acme_manager.server.storage_upgrade.revocation_requests import RevocationRequestConverter
 from acme_manager.server.storage_upgrade.silence_digests import SilenceConverter
 from acme_manager.server.storage_upgrade.upgrade import StorageUpgrade, UpgradeStep
 
@@ -28,7 +28,7 @@ class UpgradeServices:
 
     storage: StorageUpgrade
     pasted_keys: PastedKeyRemover
-    old_requests: OldRequestRecords
+    old_requests: RevocationRequestConverter
 
 
 def build_upgrade_services(deps: NodeDeps, node: NodeParts) -> UpgradeServices:
@@ -39,8 +39,7 @@ def build_upgrade_services(deps: NodeDeps, node: NodeParts) -> UpgradeServices:
     migrations = services.features.migrations
     revocation = services.revocation
 
-    old_requests = OldRequestRecords(deps, revocation.actions, revocation.pending, lambda: upgrade.is_complete)
-    revocation.pending.mirrors.append(old_requests)
+    old_requests = RevocationRequestConverter(deps, revocation.actions, revocation.pending)
     silences = SilenceConverter(silences=services.monitoring.silences, alerts=services.monitoring.alerts.collector)
     steps: list[UpgradeStep] = [
         partial(complete_approval_requests, deps),
@@ -49,12 +48,18 @@ def build_upgrade_services(deps: NodeDeps, node: NodeParts) -> UpgradeServices:
         ).move_grants_into_bindings,
         LegacyTokenBinder(deps=deps, tokens=tokens, binder=services.hosts.token_binder).bind_legacy_tokens,
         HostTokenMigration(deps=deps, tokens=tokens, audit=services.audit).remove_default_end_dates,
-        old_requests.dissolve,
+        old_requests.convert_all,
         silences.convert_all,
     ]
     upgrade: StorageUpgrade = StorageUpgrade(deps, services.backups.local, steps)
     reconciler.storage_preparations.append(upgrade.prepare_storage)
     deps.tasks.on_leader.add_loops(upgrade.run_steps_until_complete)
+
+    async def convert_requests_early() -> None:
+        if not upgrade.is_complete:  # no order of a certificate that awaits its deletion may be resumed
+            await old_requests.convert_all()
+
+    revocation.pending.converters.append(convert_requests_early)
 
     async def convert_silences_early(problems: ProblemList) -> None:
         if not upgrade.is_complete:  # the first notifications may come before the steps

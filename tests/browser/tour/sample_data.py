@@ -110,7 +110,7 @@ async def _report_discovered_certificates(client: httpx.AsyncClient) -> str:
         {"certificate": pem(certificate), "place": f"{name}:443", "program": "nginx", "file": "web-1:/etc/ssl/site.pem"}
         for name, certificate in certificates.items()
     ]
-    (await client.post("/api/v1/findings", json={"by": "agent", "found": found})).raise_for_status()
+    (await client.post("/api/v1/discovery", json={"by": "agent", "found": found})).raise_for_status()
     return extract_discovery_fields(certificates["printer.example.test"])["certificate"]
 
 

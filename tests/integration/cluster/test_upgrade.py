@@ -12,13 +12,11 @@ from pathlib import Path
 import msgspec
 import pytest
 import trio
-import yaml
 from cryptography import x509
 
 from acme_manager.common.util.concurrency import run_in_background
 from acme_manager.domain.cluster import formats
 from acme_manager.domain.private_ca.crl_bundle import CRL_PEM_BLOCK
-from acme_manager.server.storage_upgrade.versions import RELEASE_0_6
 from tests.integration.site import case, eventually, leaf
 from tests.support.agent import agent_of
 from tests.support.earlier_releases import extract_release, upgrade_node
@@ -29,8 +27,8 @@ from tests.support.program import WAIT_TIMEOUT_SECONDS, ProgramFailed
 from tests.support.source_tree import SourceTree
 
 ROOT = Path(__file__).parents[3]
-RELEASE_0_5_0 = "879bad2886429fb78bb7f0f133d389c105eb83b6"
-PREVIOUS_RELEASE = "6b7982b1d5712618608fb78863962a6702d1100b"  # 0.6.0
+RELEASE_0_6_0 = "6b7982b1d5712618608fb78863962a6702d1100b"
+PREVIOUS_RELEASE = "31ce9318ad29b644e1960332cb091a7fcbf21f01"  # 0.7.0
 CERTIFICATE = "/api/v1/certificate"
 MEMBERLIST_ACK = 2
 
@@ -184,42 +182,37 @@ async def check_gossip_becomes_encrypted(cluster):
         assert (node.folder / "certificates" / "gossip-key.json").exists()
 
 
-async def use_every_node(stage, cluster, token, agents, revoked):
-    """Issue and revoke a certificate through each node, and wait until the agents have all revocations."""
-    for number, node in enumerate(cluster.nodes):
+async def issue_and_revoke(stage, nodes, token):
+    """Issue and revoke a certificate through each node, and return the serial numbers."""
+    serials = set()
+    for node in nodes:
         with case(stage, node.name):
             async with node.client(token) as client:
-                domain = f"{stage}-{number}.shop.example"
+                domain = f"{stage}-{node.name}.shop.example"
                 issued = (await request(client, domain)).raise_for_status().json()
                 (await client.delete(f"{CERTIFICATE}/{CLIENT_ISSUER}/{domain}?revoke=true")).raise_for_status()
-                revoked.add(leaf(issued).serial_number)
+                serials.add(leaf(issued).serial_number)
                 assert (await request(client, "admin")).status_code == 403
+    return serials
+
+
+async def wait_until_agents_have_revocations(agents, revoked):
     for source, agent in agents.items():
 
-        async def has_all_revocations(agent=agent, source=source):  # old nodes cache the CRL for a minute
+        async def has_all_revocations(agent=agent, source=source):  # a node may have cached the CRL
             await run_agent(agent, source)
             return revoked <= revoked_serials(agent)
 
-        with case(stage, "agent", source):
+        with case("agent", source):
             await eventually(has_all_revocations, within=2 * WAIT_TIMEOUT_SECONDS)
-    for node in cluster.nodes:
-        with case(stage, "audit log", node.name):
-            await check_audit_log(node, stage)
-
-
-def keep_issuers_unrestricted(node):
-    """Take the upgrade step for tokens without a grant."""
-    path = node.folder / "config.yml"
-    config = yaml.safe_load(path.read_text())
-    for name in ISSUERS:
-        config["issuer"][name]["restricted"] = False
-    path.write_text(yaml.safe_dump(config))
 
 
 async def test_rolling_upgrade_keeps_data_and_clients_working(tmp_path):
     release = extract_release(PREVIOUS_RELEASE, tmp_path / "release")
     earlier_release = release.folder
-    issuers = {name: {"type": issuer["type"], "role": issuer["role"]} for name, issuer in ISSUERS.items()}
+    issuers = {
+        name: {"type": issuer["type"], "role": issuer["role"], "restricted": False} for name, issuer in ISSUERS.items()
+    }
     async with open_embedded_cluster(tmp_path, issuers=issuers, command=COMMAND) as cluster:
         start_release(cluster, release)
         first = cluster.nodes[0]
@@ -241,44 +234,40 @@ async def test_rolling_upgrade_keeps_data_and_clients_working(tmp_path):
         for name, source in (("new", ROOT), ("old", earlier_release)):
             agents[source] = agent_of(tmp_path, first.url, token)
             agents[source].configure({"issuer": CLIENT_ISSUER, "domain": f"{name}.shop.example"}, trust=[CLIENT_ISSUER])
-        revoked = set()
 
-        await use_every_node("before", cluster, token, agents, revoked)
+        revoked = await issue_and_revoke("before", [first], token)
         # An earlier release logs tracebacks if its storage starts slowly.
         log_offsets = {node.name: len(node.program.log()) for node in cluster.nodes}
         traffic = Traffic(cluster.nodes)
         for node in reversed(cluster.nodes):
-            assert all([await answers_plaintext_gossip(member) for member in cluster.nodes])
-            assert node.read_api("/cluster")["storage_format"] == RELEASE_0_6
-            keep_issuers_unrestricted(node)
+            if node is first:  # the agents' node is the last one with the earlier release
+                await wait_until_agents_have_revocations(agents, revoked)
             async with run_in_background(traffic.run):
                 await upgrade_node(node)
             await wait_until_usable(cluster, token)
-            await use_every_node(f"after-{node.name}", cluster, token, agents, revoked)
+            stage = f"after-{node.name}"
+            revoked |= await issue_and_revoke(stage, [first] if node is first else cluster.nodes, token)
+            for member in cluster.nodes:
+                with case(stage, "audit log", member.name):
+                    await check_audit_log(member, stage)
+        await wait_until_agents_have_revocations(agents, revoked)
         await check_old_cli(release, first)
         assert traffic.made
         assert traffic.made <= {entry["id"] for entry in first.read_api("/token")}
         await run_agent(agents[earlier_release], ROOT)
 
         async with first.anonymous(**AS_ADMINISTRATOR) as admin, first.client(visitor) as client:
-
-            async def new_format_is_in_use():
-                if (await admin.get("/api/v1/cluster")).json().get("storage_format") != formats.NEWEST:
-                    return False
-                return (await request(client, "kept.example", reuse_key=True)).is_success
-
-            await eventually(new_format_is_in_use)
-            await check_gossip_becomes_encrypted(cluster)
             (await request(client, "approved.pay.example")).raise_for_status()
             pending = (await admin.get("/api/v1/approvals?status=pending")).json()
             assert [entry["name"] for entry in pending] == ["pending.pay.example"]
         for node in cluster.nodes:
+            assert node.read_api("/cluster")["storage_format"] == formats.NEWEST
             await check_no_removed_worker_is_listed(node)
             assert "Traceback" not in node.program.log()[log_offsets[node.name] :]
 
 
 async def test_older_cluster_is_refused_until_all_its_nodes_are_stopped(tmp_path):
-    release = extract_release(RELEASE_0_5_0, tmp_path / "release")
+    release = extract_release(RELEASE_0_6_0, tmp_path / "release")
     async with open_embedded_cluster(tmp_path, count=2, command=COMMAND) as cluster:
         start_release(cluster, release)
         first, second = cluster.nodes
@@ -286,6 +275,7 @@ async def test_older_cluster_is_refused_until_all_its_nodes_are_stopped(tmp_path
             await node.answering()
         await cluster.until_whole(voters=1)
         token = await first.new_token("shop")
+        assert await answers_plaintext_gossip(first)
 
         with pytest.raises(ProgramFailed, match="ended with status 1"):
             await upgrade_node(second)
@@ -301,3 +291,4 @@ async def test_older_cluster_is_refused_until_all_its_nodes_are_stopped(tmp_path
         assert [node.read_api("/cluster")["storage_format"] for node in cluster.nodes] == [formats.NEWEST] * 2
         (backup,) = tmp_path.glob("**/before-upgrade/*.age")
         assert any(f"file={backup}" in node.program.log() for node in cluster.nodes)
+        await check_gossip_becomes_encrypted(cluster)

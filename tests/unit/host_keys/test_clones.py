@@ -102,9 +102,7 @@ async def test_original_can_not_undo_what_a_clone_still_needs(tmp_path, autojump
 
 
 @pytest.mark.parametrize(("has_clone", "status"), [(True, 403), (False, 200)])
-async def test_undo_by_an_agent_of_0_6_0_is_refused_only_with_a_known_clone(
-    tmp_path, autojump_clock, has_clone, status
-):
+async def test_undo_without_a_host_name_is_refused_only_with_a_known_clone(tmp_path, autojump_clock, has_clone, status):
     async with open_original(tmp_path) as (original, install):
         if has_clone:
             await original.copy_to(tmp_path / "clone", name="clone").run()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 import shutil
-from unittest.mock import patch
 
 import attrs
 import pytest
@@ -18,7 +17,6 @@ from acme_manager.domain.access.invitation_code import InvitationCode
 from acme_manager.domain.access.token import Scope, decode_bearer_token
 from acme_manager.domain.certificates.disclosure import hash_public_key
 from acme_manager.domain.certificates.keys import extract_leaf_public_key
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
 from acme_manager.domain.limits.ca_rate_limits import CaRateLimits, TokenBucketLimit
 from acme_manager.server.services.hosts.access.enrollment import EnrollingHost
@@ -223,13 +221,6 @@ async def test_key_stays_unless_the_agent_can_hold_it(api, fields, reason):
     assert reason in (await move_key(api, "host", 409))["detail"]
 
 
-async def test_key_stays_until_all_nodes_are_upgraded(api):
-    report(api, (await install(api, SHOP, server_keys=True)).bearer)
-    with patch.object(api.harness.cluster, "get_data_format", lambda: formats.RELEASE_0_7 - 1):
-        assert "upgrade all nodes" in (await move_key(api, "host", 409))["detail"]
-        await move_keys(api, expect=409)
-
-
 @pytest.mark.parametrize("user", ["clone", "token", "download", "destination"])
 async def test_key_stays_while_anything_else_uses_it(api, user):
     host = await install(api, SHOP, server_keys=True)
@@ -251,7 +242,7 @@ async def test_key_stays_while_anything_else_uses_it(api, user):
     assert (await move_keys(api))["skipped"] == [{"id": ID, "reason": detail}]
 
 
-@pytest.mark.parametrize(("program", "status"), [("curl/8.5.0", 200), ("acme-manager-client/0.6.0", 409)])
+@pytest.mark.parametrize(("program", "status"), [("curl/8.5.0", 200), ("acme-manager-client/0.7.0", 409)])
 async def test_reader_of_the_public_certificate_does_not_keep_the_key_on_the_server(api, program, status):
     report(api, (await install(api, SHOP, server_keys=True)).bearer)
     reader_id, *_ = decode_bearer_token(api.token()["Authorization"].removeprefix("Bearer "))

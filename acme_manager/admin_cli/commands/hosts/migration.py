@@ -36,7 +36,6 @@ from acme_manager.admin_cli.prompts.lan_names import offer_lan_checks
 
 _WAIT_TIMEOUT_SECONDS = 3600
 _MIGRATION_ID = re.compile(r"[0-9a-f]{32}")
-_KEY_NOTE = "The private keys will be stored on the server."  # a server of the previous release sends no `key_note`
 
 _migration_argument = click.argument("reference", metavar="ID|HOST")
 
@@ -76,8 +75,7 @@ def start_migration(session: Session, body: JsonObject, *, unattended: bool, wai
         print_note(warning, "yellow")
     for names in migration["given_names"]:
         print_note(f"Confirmed in advance: {', '.join(names)}")
-    key_note = migration.get("key_note", _KEY_NOTE)
-    print_note(f"The certificates will come from the issuer '{migration['issuer']}'. {key_note}")
+    print_note(f"The certificates will come from the issuer '{migration['issuer']}'. {migration['key_note']}")
     if migration["allow_sync"]:
         print_note("The host may then get certificates for the names that it answers for.")
     print_note(f"Run this command on the host. It works once, until {format_time(migration['expires_at'])}:")
@@ -339,7 +337,7 @@ def _describe_proposal(migration: JsonObject, selected_keys: Collection[str]) ->
         lines.append(f"Searched for other users of the files: {', '.join(migration['searched'])}")
     lines += [f"Note from the host: {note}" for note in migration["notes"]]
     lines += migration["warnings"]
-    return [*lines, migration.get("key_note", _KEY_NOTE)] if migration["certificates"] else lines
+    return [*lines, migration["key_note"]] if migration["certificates"] else lines
 
 
 def _print_migration(migration: JsonObject) -> None:

@@ -130,7 +130,7 @@ def _describe_outage(outage: JsonObject | None, server_time: str) -> Colored | N
     if outage is None:
         return None
     subject = format_id(outage["certificate"]["id"]) if outage["certificate"] else outage.get("subject")
-    if outage.get("names"):  # a server of an earlier release sends no names
+    if outage.get("names"):
         subject = ", ".join(outage["names"][:_MAX_PRINTED_NAMES])
         if len(outage["names"]) > _MAX_PRINTED_NAMES:
             subject += f" and {len(outage['names']) - _MAX_PRINTED_NAMES} more"

@@ -213,7 +213,7 @@ def _describe_decline(migration: Migration) -> str:
 
 
 def _keeps_old_client(certificate: MigrationCertificateResponse) -> bool:
-    """Return True for a migrated certificate whose host has announced no stop. Agents of 0.5.0 announce each stop."""
+    """Return True for a migrated certificate whose host has announced no stop."""
     return certificate.outcome is SwitchOutcome.MIGRATED and bool(certificate.old_client) and not certificate.stops
 
 

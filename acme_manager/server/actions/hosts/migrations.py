@@ -13,7 +13,6 @@ from acme_manager.common.util.concurrency import map_concurrently
 from acme_manager.domain.access.invitation_code import InvitationCode
 from acme_manager.domain.access.token import Scope, Token, hash_secret, secret_matches_hash
 from acme_manager.domain.certificates.certificate import SERVER_OWNER
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.hosts.automatic_sync import AUTOMATIC_SYNC_SETUP_FLAG
 from acme_manager.domain.hosts.machine_id import is_same_machine
 from acme_manager.domain.hosts.migration import (
@@ -237,15 +236,8 @@ def _require_same_proposal(migration: Migration, secret: str, proposal: HostProp
 
 
 def is_same_proposal(stored: HostProposal, repeated: HostProposal) -> bool:
-    """Return True if a host has repeated a stored proposal. A leader of 0.6.0 stores nothing about the host's keys."""
-    if not stored.holds_keys:
-        return _remove_reasons(_remove_key_fields(stored)) == _remove_reasons(_remove_key_fields(repeated))
+    """Return True if a host has repeated a stored proposal."""
     return _remove_reasons(stored) == _remove_reasons(repeated)
-
-
-def _remove_key_fields(proposal: HostProposal) -> HostProposal:
-    certificates = (attrs.evolve(proposed, key_sha256="", replaced_uid="") for proposed in proposal.certificates)
-    return attrs.evolve(proposal, certificates=tuple(certificates), holds_keys=False)
 
 
 def _remove_reasons(proposal: HostProposal) -> HostProposal:
@@ -255,12 +247,7 @@ def _remove_reasons(proposal: HostProposal) -> HostProposal:
 
 
 def _require_enrollable_without_certificate(migration: Migration, host: EnrollingHost) -> None:
-    """Raise Conflict during an upgrade, and if the host's existing token has another owner."""
-    if current_services().cluster.get_data_format() < formats.RELEASE_0_7:
-        raise Conflict(
-            "a host without sites can't enroll while some nodes run an older release: upgrade all nodes, or configure "
-            "a site on the host first"
-        )
+    """Raise Conflict if the host's existing token has another owner."""
     if host.token is not None and host.token.username != migration.owner:
         raise Conflict(
             f"this host's agent is enrolled for '{host.token.username}', and an agent can have only one owner: first "

@@ -13,7 +13,6 @@ from acme_manager.domain.access.grants import matches_grant
 from acme_manager.domain.access.restrictions import build_administrator_token
 from acme_manager.domain.access.sync_permission import SyncPermission
 from acme_manager.domain.access.token import Scope, Token, hash_secret, secret_matches_hash
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.hosts.migration import HostProposal
 from acme_manager.domain.hosts.sync import SyncParams
 from acme_manager.server.actions.hosts.granted_challenges import add_challenges
@@ -164,8 +163,6 @@ async def submit_sync(enrolled: EnrollingHost, params: SyncParams) -> Migration:
 def _keep_open(migration: Migration) -> Migration:
     """Return a proposal that expires only once the host stops waiting. Automatic sync would repeat an expired one."""
     assert migration.sync is not None
-    if current_services().cluster.get_data_format() < formats.RELEASE_0_7:
-        return migration
     return replace(migration, sync=replace(migration.sync, stays_open=True))
 
 

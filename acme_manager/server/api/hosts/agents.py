@@ -96,8 +96,6 @@ routes = Blueprint("reports", __name__, url_prefix="/api/v1/certificate")
 invitation_routes = Blueprint("invitations", __name__, url_prefix="/api/v1/invitation")
 event_routes = Blueprint("events", __name__, url_prefix="/api/v1/events")
 discovery_routes = Blueprint("discovery", __name__, url_prefix="/api/v1/discovery")
-# Agents of 0.6.0 send discovered certificates to this path.
-finding_routes = Blueprint("findings", __name__, url_prefix="/api/v1/findings")
 
 package_routes = Blueprint("packages", __name__, url_prefix="/install/packages")
 
@@ -280,21 +278,6 @@ async def submit_discovered_certificates() -> Response:
     With `complete: true`, this request replaces the source's earlier results. Results that were submitted with a
     different token are kept while that token is valid.
     """
-    return await _store_discovered_certificates()
-
-
-@finding_routes.post("")
-@describe_route({204: Nothing}, body=DiscoveryReport, problems=(*WRITE_PROBLEMS, 403, 409), deprecated=True)
-@runs_on_leader()
-async def submit_legacy_discovery() -> Response:
-    """Submit discovered certificates under the old path.
-
-    Deprecated: use POST `/api/v1/discovery`, which takes the same body.
-    """
-    return await _store_discovered_certificates()
-
-
-async def _store_discovered_certificates() -> Response:
     caller = require_token(Scope.REPORT)
     discovered = await read_json_body(DiscoveryReport, strict=True)
     await current_services().features.discovery.record_submission(caller.username, discovered, reporter=caller.id)

@@ -24,8 +24,8 @@ _ERROR_DESCRIPTIONS: Mapping[type[httpx.HTTPError], str] = {
 }
 HTTP_TIMEOUT = httpx.Timeout(connect=2, write=30, read=None, pool=5)  # the caller limits the wait for a response
 _TRUST_ADVICE = (
-    "Nodes trust each other's TLS certificates automatically once gossip is encrypted: upgrade all nodes, and check "
-    "that common.ring_keys does not list `plaintext`"
+    "Nodes trust each other's TLS certificates automatically once gossip is encrypted: check that "
+    "common.ring_keys does not list `plaintext`"
 )
 
 # RFC 9110 section 7.6.1, and similar headers that older programs send.

@@ -32,6 +32,7 @@ from acme_manager.server.ring.settings import RingSettings
 from acme_manager.server.ring.storage_guard.driver import StorageGuardDriver
 from acme_manager.server.ring.storage_guard.identity import StorageIdentity, StorageStatus, StorageVerificationState
 from acme_manager.server.ring.transport import GossipMessageTransport
+from acme_manager.server.storage_upgrade.versions import needs_conversion
 
 _log = structlog.get_logger(__name__)
 
@@ -162,9 +163,7 @@ class GossipKeyDriver:
         if self._generated is None:
             await self._load_first_key()
         await self._guard.require_usable()
-        awaits_upgrade = self.step is KeyStep.AWAITED and self._guard.get_data_format() < formats.RELEASE_0_7
-        if not (self._is_verified and awaits_upgrade):
-            await self._sync_with_verified_storage()
+        await self._sync_with_verified_storage()
 
     # --- before the guard has accepted storage
 
@@ -223,19 +222,19 @@ class GossipKeyDriver:
             # The key is read last, because a new cluster writes it first.
             identity = await self._read_identity()
             is_empty = identity is None and (await self._record_store.read())[0] is None
-            data_format = max(self._guard.get_data_format(), identity.format if identity else formats.FIRST)
-            has_older_format = not is_empty and data_format < formats.RELEASE_0_7
+            data_format = max(self._guard.get_known_format(), identity.format if identity else formats.FIRST)
+            awaits_conversion = not is_empty and needs_conversion(data_format)
             try:
                 stored, version = await self._record_store.read_gossip_key()
             except StorageDenied:
-                if not has_older_format:
+                if not awaits_conversion:
                     raise
                 stored = None  # a policy that names each record must not stop an upgrade
                 version = 0
             generated = choose_generated_key(
                 local,
                 None if self._supersedes(stored, version) else stored,
-                has_older_format=has_older_format and not (self._is_verified and self.step > KeyStep.AWAITED),
+                awaits_conversion=awaits_conversion and not (self._is_verified and self.step > KeyStep.AWAITED),
                 continues_plaintext=not is_empty and self._transport.sends_plaintext,
             )
             if generated == stored or not generated.key:
@@ -267,7 +266,7 @@ class GossipKeyDriver:
         if self._uses_generated_key or not self._is_leader() or self._collect_steps_of_nodes() != {KeyStep.UNUSED}:
             self._may_have_unused_key = True
             return False
-        return self._may_have_unused_key and self._guard.get_data_format() >= formats.RELEASE_0_7
+        return self._may_have_unused_key and not self._guard.awaits_conversion
 
     async def _discard_stored_key(self) -> None:
         """Overwrite the generated key, which may have leaked, so that the cluster never returns to that key."""
@@ -307,7 +306,7 @@ class GossipKeyDriver:
         if self.step is KeyStep.REQUIRED and not self._transport.accepts_plaintext:
             _log.info("gossip is encrypted with the cluster's generated key")
         elif self.step is KeyStep.AWAITED:
-            _log.info("gossip will be encrypted when all nodes are upgraded")
+            _log.info("gossip will be encrypted when the leader has converted storage")
 
     def _apply_keys(self) -> None:
         keyring = build_keyring(self._ring_keys, self._generated)

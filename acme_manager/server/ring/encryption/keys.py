@@ -77,17 +77,18 @@ def generated_key_from_json(record: Mapping[str, Any]) -> GeneratedKey:
 
 
 def choose_generated_key(
-    local: GeneratedKey | None, stored: GeneratedKey | None, *, has_older_format: bool, continues_plaintext: bool
+    local: GeneratedKey | None, stored: GeneratedKey | None, *, awaits_conversion: bool, continues_plaintext: bool
 ) -> GeneratedKey:
     """Return the key that a node must use, and must store first if storage has another.
 
-    `has_older_format` means that nodes of a release without generated keys can still join. `continues_plaintext` means
-    that other nodes may be sending plaintext.
+    While storage `awaits_conversion`, gossip stays plaintext: nodes of a release without generated keys may be running,
+    and this node must see them to refuse the conversion. `continues_plaintext` means that other nodes may be sending
+    plaintext.
     """
     if stored is not None and stored.key:
         is_ahead = local is not None and local.key == stored.key and local.step > stored.step
         return local if local is not None and is_ahead else stored
-    if has_older_format:
+    if awaits_conversion:
         return GeneratedKey(step=KeyStep.AWAITED)
     if stored is None and local is not None and local.key:
         return local

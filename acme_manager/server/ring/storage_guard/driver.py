@@ -42,7 +42,7 @@ from acme_manager.server.ring.storage_guard.identity import (
     watermark_to_json,
 )
 from acme_manager.server.ring.types import MemberStatus
-from acme_manager.server.storage_upgrade.versions import RELEASE_0_6, needs_conversion
+from acme_manager.server.storage_upgrade.versions import OLDEST_USABLE_FORMAT, needs_conversion
 
 _log = structlog.get_logger(__name__)
 T = TypeVar("T")
@@ -57,8 +57,8 @@ _CONVERSION_TIMEOUT_SECONDS = 15.0  # how long an operation waits for an electio
 _CONVERSION_POLL_SECONDS = 0.1
 
 AWAITING_CONVERSION = (
-    "storage has the format of a release before 0.6.0, and no leader has converted it yet. Stop all nodes of earlier "
-    "releases. If this persists, see the log of the leader"
+    "storage has the format of a release before 0.7.0, and no leader has converted it yet. Stop all nodes of earlier "
+    "releases, including 0.7.0. If this persists, see the log of the leader"
 )
 
 _WATERMARK_KEY = "ring/identity"
@@ -193,9 +193,10 @@ class StorageGuardDriver:
 
         While the format is unknown or `awaits_conversion`, this is the oldest format in which services run.
         """
-        return min(self._max_readable_format, max(self._get_known_format(), RELEASE_0_6))
+        return min(self._max_readable_format, max(self.get_known_format(), OLDEST_USABLE_FORMAT))
 
-    def _get_known_format(self) -> int:
+    def get_known_format(self) -> int:
+        """Return the newest format that storage is known to use, even if that format needs a conversion."""
         stored_identity = None if self.error else self.view.identity
         if stored_identity is not None and stored_identity.format >= self._max_readable_format:
             return stored_identity.format  # the usual case, in which the watermark need not be parsed
@@ -206,7 +207,7 @@ class StorageGuardDriver:
     @property
     def awaits_conversion(self) -> bool:
         """Whether the cluster's storage is known to be too old for the services. Unused storage has no format."""
-        if self.error is not None or not needs_conversion(self._get_known_format()):
+        if self.error is not None or not needs_conversion(self.get_known_format()):
             return False
         return self._has_stored_records or self.watermark is not None
 

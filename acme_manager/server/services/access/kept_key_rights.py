@@ -50,7 +50,7 @@ class KeptKeyRights:
         """Store the rights, and put the rule into effect. Later, add the downloads that were in progress meanwhile."""
         starts = self.restricted_keys.start
         start = starts.table.get("")
-        if (start is not None and start.is_settled) or not (starts.is_supported and self._has_all_certificates()):
+        if (start is not None and start.is_settled) or not self._has_all_certificates():
             return
         now = self.deps.clock.now
         if start is not None and now() < start.at + _SETTLING_TIME:

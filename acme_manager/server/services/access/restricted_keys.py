@@ -17,7 +17,6 @@ from acme_manager.common.storage import keys
 from acme_manager.domain.access.restrictions import has_issuer_grant
 from acme_manager.domain.access.token import Scope, Token
 from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.refs import ObjectKind
 from acme_manager.domain.relations import HISTORY, STANDALONE
 from acme_manager.domain.versions.model import CaKind
@@ -60,7 +59,6 @@ KEPT_KEY_RIGHTS = Declaration[KeptKeyRight](
     sharing=ShareValues("kept-key-right/"),
     retention=Retention("Until the token is revoked, or gets the issuer's grant or an install right"),
     references=HISTORY,
-    first_format=formats.RELEASE_0_7,
     label=lambda _key, right: f"token {right.token_id}",
 )
 KEY_RULE_START = Declaration[KeyRuleStart](
@@ -71,7 +69,6 @@ KEY_RULE_START = Declaration[KeyRuleStart](
     sharing=ShareValues("key-rule-start/"),
     retention=Retention("Permanently"),
     references=STANDALONE,
-    first_format=formats.RELEASE_0_7,
 )
 
 
@@ -88,7 +85,7 @@ class RestrictedKeys:
     @property
     def _is_in_effect(self) -> bool:
         """Whether the earlier downloads are recorded. If that is unknown, keys are protected."""
-        return self.start.table.get("") is not None or (self.start.is_supported and not self.start.is_complete)
+        return self.start.table.get("") is not None or not self.start.is_complete
 
     @property
     def _is_suspended_by_restore(self) -> bool:

@@ -8,7 +8,6 @@ from datetime import datetime, timedelta
 
 from acme_manager.common.errors import Conflict
 from acme_manager.common.storage import keys
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.relations import HISTORY
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.server.services.collections.declaration import Declaration, Retention, ShareValues
@@ -31,7 +30,6 @@ REMOVED_HOST_TOKENS = Declaration[int](
     sharing=ShareValues("removed-host-token/"),
     retention=Retention("2 years", _is_expired),
     references=HISTORY,
-    first_format=formats.RELEASE_0_7,
     merge=max,
 )
 
@@ -46,7 +44,7 @@ class RemovedHostTokens:
 
     async def record(self, token_ids: Collection[str]) -> None:
         """Record the tokens of a host that is about to be removed. Raises Unavailable."""
-        if token_ids and self._collection.is_supported:
+        if token_ids:
             now = to_unix_milliseconds(self._clock.now())
             with suppress(Conflict):  # a damaged record must not prevent a revocation
                 await self._collection.edit_many(token_ids, lambda _token_id, _stored: now)

@@ -43,7 +43,6 @@ from acme_manager.common.storage import keys
 from acme_manager.common.storage.keys import strip_slashes
 from acme_manager.common.util.clock import SystemClock
 from acme_manager.common.util.concurrency import map_concurrently
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.cluster.formats import RECORD_OWNER
 from acme_manager.domain.relations import STANDALONE
 from acme_manager.server.ring.fence_store import FenceRecordStore
@@ -531,8 +530,6 @@ async def _record_last_backup(storage: Storage, prefix: str, record: LastBackupR
         return
     stored = OfflineCollection(LAST_BACKUP, storage, prefix)
     try:
-        if record.is_on_own_disk and await _read_data_format(storage, prefix) < formats.RELEASE_0_7:
-            record = replace(record, is_on_own_disk=False)
         await stored.edit("", lambda previous: previous if previous and record.last is None else record)
     except (Conflict, Unavailable) as error:
         _log.warning(
@@ -540,11 +537,6 @@ async def _record_last_backup(storage: Storage, prefix: str, record: LastBackupR
             "itself is not affected. Check that storage is reachable and unsealed",
             error=str(error),
         )
-
-
-async def _read_data_format(storage: Storage, prefix: str) -> int:
-    identity = (await storage.get(keys.IDENTITY.build_path(prefix))).value
-    return formats.FIRST if identity is None else identity_from_json(identity).format
 
 
 class LastBackupRecord(msgspec.Struct, frozen=True, omit_defaults=True):

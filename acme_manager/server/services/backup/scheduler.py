@@ -68,7 +68,7 @@ class BackupScheduler:
         """Make a backup in the earlier storage format: at the start, and before this node switches the format."""
         await self._deps.ring.storage.require_usable()
         state = self._deps.context.upgrade_backup
-        if not state.is_due or self._deps.ring.get_data_format() >= formats.RELEASE_0_7:
+        if not state.is_due or self._deps.ring.get_data_format() >= formats.NEWEST:
             return await self._local.find_newest(self._local.upgrade_folder)
         backup = await self._local.back_up_before_upgrade()
         state.mark_as_made()

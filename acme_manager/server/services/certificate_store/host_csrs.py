@@ -16,7 +16,6 @@ from acme_manager.common.storage import keys
 from acme_manager.domain.access.token import has_token_expired
 from acme_manager.domain.access.token_versions import compute_secret_version
 from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.hosts.key_exchange import CsrRequest
 from acme_manager.domain.relations import STANDALONE
 from acme_manager.server.services.collections.declaration import Declaration, Retention, ShareValues
@@ -77,7 +76,6 @@ NEXT_CSRS = Declaration[NextCsr](
     sharing=ShareValues("next-csr/"),
     retention=Retention("Until the certificate's version expires", lambda entry, now: entry.expires_at <= now),
     references=STANDALONE,
-    first_format=formats.RELEASE_0_7,
 )
 AWAITED_CSRS = Declaration[AwaitedCsr](
     kind=keys.AWAITED_CSR,
@@ -87,7 +85,6 @@ AWAITED_CSRS = Declaration[AwaitedCsr](
     sharing=ShareValues("awaited-csr/"),
     retention=Retention("Until the host answers, or the order ends", lambda entry, now: entry.expires_at <= now),
     references=STANDALONE,
-    first_format=formats.RELEASE_0_7,
 )
 
 

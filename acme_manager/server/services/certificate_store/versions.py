@@ -240,7 +240,7 @@ class RevokedSerials(RevocationLookup):
             raise NewKeyRequired(f"invalid 'csr' parameter: {problem}: create another key and send a new CSR for it")
 
     def remove_expired_entries(self) -> None:
-        """Remove the expired entries that are only in the shared map, and those that only earlier releases used."""
+        """Remove the expired entries that are only in the shared map."""
         now = to_unix_milliseconds(self._clock.certainly_passed_time())
         entries = [
             entry for prefix in (_UNTRUSTED_PREFIX, _LEAKED_VERSION_PREFIX) for entry in self._shared.items(prefix)
@@ -254,8 +254,6 @@ class RevokedSerials(RevocationLookup):
                 self._shared.get(prefix + serial_and_issuer) for prefix in (REVOKED_PREFIX, REVOKED_CLIENT_PREFIX)
             ):
                 self._shared.remove(key)
-        for key, _ in list(self._shared.items("cleanup/")):
-            self._shared.remove(key)
 
 
 class CertificateVersion(msgspec.Struct, frozen=True, kw_only=True):

@@ -21,7 +21,6 @@ from acme_manager.domain.certificates.certificate import (
     is_server_certificate,
 )
 from acme_manager.domain.certificates.custody import CertificateAction
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.request_bodies import RevocationReason, parse_revocation_reason
 from acme_manager.server.services.certificates.action_checks import check_version, reject_acme_client_certificate
 from acme_manager.server.services.certificates.metadata import MetadataEdits
@@ -174,11 +173,6 @@ class CertificateEdits(CertificateRequests, MetadataEdits):
                 f"the update of {shorten_id(current.key)} needs no new version, so it can't change the ID: rename the "
                 "certificate instead ('acme-manager certificate rename CERTIFICATE NAME')",
                 "name",
-            )
-        if self._deps.ring.get_data_format() < formats.RELEASE_0_7:
-            raise InvalidRequest(
-                f"an edit can't change the ID of {shorten_id(current.key)} while some nodes run an older release: "
-                "upgrade all nodes first"
             )
         self.check_new_id(caller, current, requested)
         return replace(requested, edited_key=current.key, uid=current.ref.uid)

@@ -11,7 +11,6 @@ from acme_manager.common.errors import Conflict
 from acme_manager.common.storage import keys
 from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.relations import HISTORY
 from acme_manager.domain.times import from_unix_milliseconds, to_unix_milliseconds
 from acme_manager.server.services.collections.declaration import Declaration, Retention, ShareValues
@@ -37,7 +36,6 @@ FORMER_IDS = Declaration[FormerId](
     sharing=ShareValues("former-id/"),
     retention=Retention("2 years", lambda former, now: now - from_unix_milliseconds(former.renamed_at) >= _RETENTION),
     references=HISTORY,
-    first_format=formats.RELEASE_0_7,
 )
 
 
@@ -51,10 +49,9 @@ class FormerIds:
 
     async def record(self, old_id: CertificateId, renamed: Certificate) -> None:
         """Record that a certificate has left an ID. Raises Unavailable."""
-        if self._collection.is_supported:
-            former = FormerId(uid=renamed.ref.uid, renamed_at=to_unix_milliseconds(self._clock.now()))
-            with suppress(Conflict):  # a damaged record must not prevent a rename
-                await self._collection.edit(old_id.key, lambda _: former)
+        former = FormerId(uid=renamed.ref.uid, renamed_at=to_unix_milliseconds(self._clock.now()))
+        with suppress(Conflict):  # a damaged record must not prevent a rename
+            await self._collection.edit(old_id.key, lambda _: former)
 
     def is_former_id(self, certificate_id: CertificateId) -> bool:
         """Return True if a certificate has left an ID, and no other certificate has taken the ID."""

@@ -59,11 +59,6 @@ class Collection(Generic[T]):
         return self._replica.table
 
     @property
-    def is_supported(self) -> bool:
-        """Whether all nodes run a release that knows this kind."""
-        return self.synchronizer.is_supported
-
-    @property
     def is_complete(self) -> bool:
         """Whether an entry that `table` lacks doesn't exist. If not, answers that depend on that must be "unknown"."""
         if self.declaration.sharing is None:
@@ -278,12 +273,7 @@ class Collection(Generic[T]):
         entries = self.table if declaration.sharing else (await self.stored.read_all()).entries
         keys = CooperativeIterator(tuple(entries.keys()))
         expired = [key async for key in keys if declaration.is_expired(entries.get(key), now)]
-        if self.is_supported:
-            await self.edit_many(expired, lambda _key, entry: None if declaration.is_expired(entry, now) else entry)
-        elif declaration.may_be_ahead_of_storage:
-            async for key in CooperativeIterator(expired):
-                if declaration.is_expired(self.table.get(key), now):
-                    self.publish_unsaved(key, None)
+        await self.edit_many(expired, lambda _key, entry: None if declaration.is_expired(entry, now) else entry)
 
     @property
     def _status(self) -> bytes | None:
@@ -320,11 +310,6 @@ class Collection(Generic[T]):
             elif self.declaration.decode(key, previous) is not None:
                 self._check_deletion(key, previous)
                 edits[key] = None
-        if edits and not self.is_supported:
-            raise Conflict(
-                f"{self.declaration.title} can't be changed while some nodes run an older release: upgrade all nodes "
-                "first"
-            )
         return edits
 
     def _check_deletion(self, key: str, encoded: bytes | None) -> None:

@@ -78,8 +78,6 @@ class Declaration(Generic[T]):
     writes: Writes = Writes.AWAITED
     allows_batches: bool = False
     """Whether `write_batch` may publish awaited changes before storage has them. `edit` always stores first."""
-    first_format: int = 0
-    """For a kind that the previous release lacks. Below this format, `edit` is refused, and other changes wait."""
     label: Callable[[str, T], str] = lambda key, _entry: key
     """Names an entry in the review of a restore."""
     list_parts: Callable[[T], Iterable[tuple[str, str, object]]] | None = None

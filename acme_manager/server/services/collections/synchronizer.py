@@ -136,11 +136,6 @@ class Synchronizer(Generic[T]):
         self._check_rollback = CoalescedCall(deps.is_storage_behind)
 
     @property
-    def is_supported(self) -> bool:
-        """Whether all nodes run a release that knows the records."""
-        return self._cluster.get_data_format() >= self._declaration.first_format
-
-    @property
     def status(self) -> bytes | None:
         """The announced `LoadStatus`."""
         return self._cluster.get(self._status_key)
@@ -162,7 +157,7 @@ class Synchronizer(Generic[T]):
 
     def may_be_unsaved(self, key: str) -> bool:
         """Return False if storage has all changes that this node has made to an entry."""
-        return key in self._unsaved or not self.is_supported
+        return key in self._unsaved
 
     def list_unsaved_keys(self) -> list[str]:
         """Return the keys of the entries whose copies may be ahead of storage."""
@@ -183,9 +178,6 @@ class Synchronizer(Generic[T]):
                 self._doubtful_keys.add(map_key.removeprefix(sharing.prefix))
             if change.in_progress:  # claiming the log has settled the records that exist
                 self._unsettled[name] = 0
-        if self._declaration.may_be_ahead_of_storage and not self.is_supported:
-            for key in self._replica.list_keys():
-                self.mark_unsaved(key, None)
         return names
 
     async def sync_keys(self, keys: Iterable[str], change: Change | None = None) -> None:
@@ -232,7 +224,7 @@ class Synchronizer(Generic[T]):
 
     async def flush(self) -> None:
         """Store the unsaved changes."""
-        if not self._unsaved or not self.is_supported:
+        if not self._unsaved:
             return
         keys = sort_by_record(self._declaration.layout, self._unsaved)
         conflicts: list[Conflict] = []
@@ -278,7 +270,7 @@ class Synchronizer(Generic[T]):
         if is_refused and (edits or not is_whole_record):
             raise record.build_unreadable_error()
         is_changed = bool(edits) or any(key in self._unsaved for key in unreadable)
-        if not self.is_supported or (is_record_lost and (is_refused or not is_changed)):
+        if is_record_lost and (is_refused or not is_changed):
             return
         try:
             await self._commit(term, record, valid, edits)

@@ -80,7 +80,6 @@ def build_host_enrollment(deps: NodeDeps, access: AccessServices, sync_permissio
         commands=access.install_commands,
         tokens=access.tokens,
         state=deps.state,
-        get_data_format=deps.ring.get_data_format,
         sync_permissions=sync_permissions,
         restricted_keys=RestrictedKeys(deps),
     )

@@ -18,7 +18,6 @@ from acme_manager.domain.certificates.keys import (
     parse_leaf_certificate,
     split_chain,
 )
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.renewal.plan import compute_renewal_date
 from acme_manager.domain.times import format_go_time, to_unix_milliseconds
 from acme_manager.server.services.orders.records import OrderRecord
@@ -54,7 +53,7 @@ def build_stored_certificate(
         issued_by=record.fallback_request.issuer if record.fallback_request else "",
         ca=ca,
         primary_ca=primary_ca,
-        key_certified_at=_find_key_certification_time(deps, requested, leaf, issued_at, current),
+        key_certified_at=_find_key_certification_time(requested, leaf, issued_at, current),
     )
     effective_issued_at = deps.state.directives.compute_issue_time(
         certificate,
@@ -77,10 +76,10 @@ def build_stored_certificate(
 
 
 def _find_key_certification_time(
-    deps: NodeDeps, requested: Certificate, leaf: str, issued_at: datetime, current: StoredCertificate | None
+    requested: Certificate, leaf: str, issued_at: datetime, current: StoredCertificate | None
 ) -> int:
     """Return `Certificate.key_certified_at` for a new version. An imported key may have been certified any time."""
-    if requested.renewer is Renewer.PERSON or deps.ring.get_data_format() < formats.RELEASE_0_7:
+    if requested.renewer is Renewer.PERSON:
         return 0
     with suppress(ValueError):  # the current version is unreadable
         if current is not None and extract_leaf_public_key(current.cert) == extract_leaf_public_key(leaf):

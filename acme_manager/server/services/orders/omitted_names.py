@@ -12,7 +12,6 @@ from acme_manager.common.storage import keys
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.certificates.names import Identifier
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.health.condition import REQUESTED_RENEWAL_REASON_PREFIX
 from acme_manager.domain.relations import HISTORY
 from acme_manager.domain.renewal.name_history import (
@@ -50,7 +49,6 @@ NAME_HISTORIES = Declaration[NameHistory](
     references=HISTORY,
     writes=Writes.PERIODIC,
     merge=_select_later_history,
-    first_format=formats.RELEASE_0_7,
 )
 
 
@@ -67,9 +65,8 @@ class OmittedNames:
         return self.table.watch_changes(listener)
 
     def can_omit_names(self, certificate: Certificate) -> bool:
-        """Return True if the server can get a CSR for fewer names, and every node understands such a version."""
-        has_exchangeable_csr = certificate.renewer is Renewer.SERVER and certificate.has_managed_key
-        return has_exchangeable_csr and self._deps.ring.get_data_format() >= formats.RELEASE_0_7
+        """Return True if the server can get a CSR for fewer names."""
+        return certificate.renewer is Renewer.SERVER and certificate.has_managed_key
 
     def find_situation(self, certificate: Certificate) -> NameSituation | None:
         """Return the evidence about a version's names; None if no name is rejected, missing or has left."""

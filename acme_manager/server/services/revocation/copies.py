@@ -35,8 +35,8 @@ from acme_manager.server.services.revocation.requests import RevocationRequest
 class RevocationCopy:
     """A version of a certificate, and the record of its revocation.
 
-    `error` says why the version is not revoked, and is empty if nobody has asked for that. `request` and `is_refused`
-    are stored from format 38.
+    `error` says why the version is not revoked, and is empty if nobody has asked for that. A copy from before format 38
+    has no `request`.
     """
 
     stored: StoredCertificate

@@ -42,7 +42,7 @@ from acme_manager.domain.times import from_unix_milliseconds, to_unix_millisecon
 from acme_manager.server.services.audit.context import acting_for, get_current_origin
 from acme_manager.server.services.certificate_store.revocation_facts import RevocationNotStored
 from acme_manager.server.services.certificate_store.versions import LoadedVersion
-from acme_manager.server.services.revocation.requests import RequestMirror, RevocationEffect, RevocationRequest
+from acme_manager.server.services.revocation.requests import RevocationEffect, RevocationRequest
 from acme_manager.server.services.revocation.revoker import Revoker
 from acme_manager.server.services.revocation.status import RevocationStatus, RevocationStatuses
 from acme_manager.server.services.revocation.unrevoked import UnrevokedCertificates, build_copy_key
@@ -101,7 +101,8 @@ class PendingRevocations:
     copies: UnrevokedCertificates
     statuses: RevocationStatuses
     effect_handlers: dict[RevocationEffect, EffectHandler] = attrs.field(factory=dict, init=False)
-    mirrors: list[RequestMirror] = attrs.field(factory=list, init=False)
+    # Called when a new leader has listed the records, and before that leader resumes any order:
+    converters: list[Callable[[], Awaitable[None]]] = attrs.field(factory=list, init=False)
     wakeup: WakeupEvent = attrs.field(factory=WakeupEvent, init=False)
     _open: dict[str, OpenRevocation] = attrs.field(factory=dict, init=False)  # by key
     _refused_keys: set[str] = attrs.field(factory=set, init=False)
@@ -179,8 +180,8 @@ class PendingRevocations:
         self._open.clear()
         self._refused_keys.clear()
         await self.copies.load()
-        for mirror in self.mirrors:
-            await mirror.load()
+        for convert in self.converters:
+            await convert()
         self.wakeup.notify()
 
     async def open(self, version: LoadedVersion, request: RevocationRequest) -> OpenRevocation:
@@ -191,8 +192,6 @@ class PendingRevocations:
             revocation = attrs.evolve(earlier, request=earlier.request.merge(request))
             if version.stored is not None and version.stored.private_key:
                 revocation.version = version
-        for mirror in self.mirrors:
-            await mirror.save(revocation.certificate.id, version.info.serial, revocation.request)
         revocation.retry_at = trio.current_time() + _RETRY_BACKOFF.initial_delay  # in case the caller fails
         await self._save(revocation)
         self._open[revocation.key] = revocation
@@ -413,20 +412,14 @@ class PendingRevocations:
             f"The CA has refused to revoke the version with the serial number {info.serial}: {message}",
             expires_at=info.not_after,
         )
-        await self._remove_from_mirrors(revocation)
         await self.copies.save_request(revocation.version, revocation.request, message, is_refused=True)
         self._refused_keys.add(revocation.key)
         self._forget(revocation)
 
     async def _remove(self, revocation: OpenRevocation) -> None:
         await self.deps.follow_ups.resolve(FollowUpKind.MANUAL_REVOCATION, _describe_version(revocation))
-        await self._remove_from_mirrors(revocation)
         await self.copies.remove_copy(revocation.certificate.id, revocation.version.info.serial)
         self._forget(revocation)
-
-    async def _remove_from_mirrors(self, revocation: OpenRevocation) -> None:
-        for mirror in self.mirrors:
-            await mirror.remove(revocation.certificate.id, revocation.version.info.serial)
 
     def _forget(self, revocation: OpenRevocation) -> None:
         self._open.pop(revocation.key, None)

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import enum
-from typing import Protocol
 
 import msgspec
 from msgspec.structs import replace
 
 from acme_manager.domain.audit.entries import SYSTEM_ORIGIN, AuditOrigin
-from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.request_bodies import RevocationReason
 
 
@@ -45,16 +43,3 @@ class RevocationRequest(msgspec.Struct, frozen=True, kw_only=True):
             key_compromised=self.key_compromised or later.key_compromised,
             effect=max(self.effect, later.effect, key=list(RevocationEffect).index),
         )
-
-
-class RequestMirror(Protocol):
-    """Keeps requests in a second place, for the leaders of another release. Methods raise the errors of storage."""
-
-    async def load(self) -> None:
-        """As a new leader, open the requests that the mirror has."""
-
-    async def save(self, id: CertificateId, serial: str, request: RevocationRequest) -> None:
-        """Store a request, before its own record is written."""
-
-    async def remove(self, id: CertificateId, serial: str) -> None:
-        """Remove the request for a version, before its own record is removed."""

@@ -15,7 +15,6 @@ from acme_manager.domain.certificates.certificate import (
 )
 from acme_manager.domain.certificates.identity import is_same_certificate
 from acme_manager.domain.certificates.issued import NO_STORAGE_VERSION
-from acme_manager.domain.cluster import formats
 from acme_manager.server.services.certificate_store.versions import (
     CertificateVersion,
     LoadedVersion,
@@ -55,9 +54,13 @@ class UnrevokedCertificates:
         self, version: LoadedVersion, request: RevocationRequest, error: str, *, is_refused: bool = False
     ) -> None:
         """As the leader, save the record of a revocation. After a refusal, the private key can't or must not help."""
-        copy = attrs.evolve(_build_copy(version, with_key=not is_refused), reason=request.reason, error=error)
-        if self.deps.ring.get_data_format() >= formats.RELEASE_0_7:
-            copy = attrs.evolve(copy, request=request, is_refused=is_refused)
+        copy = attrs.evolve(
+            _build_copy(version, with_key=not is_refused),
+            reason=request.reason,
+            error=error,
+            request=request,
+            is_refused=is_refused,
+        )
         await self._write_copy(version, copy)
 
     async def save_copy(self, version: LoadedVersion, *, overwrite: bool = False) -> None:

@@ -46,7 +46,7 @@ _SHOW_IN_PROGRESS_AFTER = timedelta(seconds=5)  # most runs take less, and are s
 _FAILOVER_ERRORS = (NotLeader, NoQuorum, OutcomeUnknown, StaleVersion, StorageUnavailable)
 _FAILOVER_RETRY_DELAY_SECONDS = 10.0
 _MAX_ERROR_CHARS = 500
-# Other nodes get a run's cause as a prefix of its error, because nodes of 0.6.0 reject unknown fields.
+# In the shared map, a run's cause is a prefix of its error.
 _ERROR_PREFIX_BY_CAUSE = {"storage": "Storage error: ", "cluster": "Cluster error: "}
 _MIN_OVERDUE_GRACE = timedelta(seconds=2 * _PUBLISH_INTERVAL_SECONDS)  # other nodes learn of runs with a delay
 _RUN_RETENTION = timedelta(days=7)  # after the next run was due: the worker may have been switched off
@@ -71,7 +71,6 @@ _WORKER_TITLES = {
     "storage picture": "index snapshot",
     "strangers": "check for nodes of other clusters",
 }
-# A worker also reports its metrics under the names of the workers that it has replaced, so that queries keep working.
 # List every removed worker of the leader here, or its last run is reported as overdue after a rolling upgrade.
 _REPLACED_WORKERS = {
     "pasted keys": ("host token migration", "tokens of hosts"),
@@ -190,18 +189,16 @@ class WorkerRunTracker:
         return any(run.worker == worker and (run.succeeded or run.error) for run in self.latest_runs())
 
     @contextmanager
-    def export_metrics(self, labels: Sequence[str], interval: float) -> Iterator[None]:
+    def export_metrics(self, worker: str, interval: float) -> Iterator[None]:
         """Create the series of an active worker, and remove its gauges after the block."""
-        for label in labels:
-            self.failures.labels(label)
-            self.last_success.labels(label)
-            self.interval.labels(label).set(interval)
+        self.failures.labels(worker)
+        self.last_success.labels(worker)
+        self.interval.labels(worker).set(interval)
         try:
             yield
         finally:
-            for label in labels:
-                self.last_success.remove(label)
-                self.interval.remove(label)
+            self.last_success.remove(worker)
+            self.interval.remove(worker)
 
     @contextmanager
     def record_run(
@@ -402,16 +399,14 @@ class WorkerGroup:
             return await work()
 
         async def run_periodically() -> None:
-            labels = (name, *_REPLACED_WORKERS.get(name, ()))
-            with runs.export_metrics(labels, period):
+            with runs.export_metrics(name, period):
                 while True:
                     began = trio.current_time()
                     try:
                         with runs.record_run(name, period, leader_only=self._leader_only) as stats:
                             stats.update(await work_through_failover() or {})
                     except Exception as error:  # noqa: BLE001 whatever it was, the next run may succeed
-                        for label in labels:
-                            runs.failures.labels(label).inc()
+                        runs.failures.labels(name).inc()
                         reason = str(error)
                         _log.exception(
                             "background worker failed, will retry at its next run. If this recurs, fix the cause "
@@ -422,8 +417,7 @@ class WorkerGroup:
                             alerted_as="worker",
                         )
                     else:
-                        for label in labels:
-                            runs.last_success.labels(label).set_to_current_time()
+                        runs.last_success.labels(name).set_to_current_time()
                     with trio.move_on_at(began + period):
                         await trigger.wait()
                     await trio.lowlevel.checkpoint()

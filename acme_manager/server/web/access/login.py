@@ -431,7 +431,7 @@ async def _read_oidc_attempts_cookie() -> Sequence[Mapping[str, Any]]:
 async def _seal_oidc_attempts(attempts: Sequence[Mapping[str, Any]]) -> str:
     """Return the cookie value with as many attempts as fit.
 
-    The latest attempt is at the top level of the record, where nodes of 0.6.0 expect it.
+    The latest attempt is at the top level of the record, and the others are in `earlier`.
     """
     latest, *earlier = ({name: attempt[name] for name in _ATTEMPT_FIELDS} for attempt in attempts[:_MAX_OIDC_ATTEMPTS])
     sealed = await current_services().access.sessions.encrypt_cookie({**latest, "earlier": earlier})

@@ -38,7 +38,6 @@ _AGENT_CONFIG = _CONFIG_DIR / "client-config.yml"
 _DEFAULTS_DIR = Path("/etc/default")
 _RUNTIME_DIR = Path("/run")
 _EXIT_USAGE = 2
-_MISSPELLED_HOOK = re.compile(r"unknown key; did you mean '(?:pre|post)_cmd_run'")
 
 
 def render_files(module: AnsibleModule) -> dict[Path, str]:
@@ -83,7 +82,7 @@ def validate_files(module: AnsibleModule, staged: Mapping[Path, Path]) -> None:
     report = output + error
     for path, staged_path in staged.items():
         report = report.replace(staged_path.name, path.name)
-    if exit_code != 0 or _MISSPELLED_HOOK.search(report):  # agents up to 0.6.0 only warn, and run no hook
+    if exit_code != 0:
         module.fail_json(msg=f"The new configuration is invalid, and was not installed: {report.strip()}")
     for warning in re.findall(r"(?m)^warning: (.*)", report):
         module.warn(warning)

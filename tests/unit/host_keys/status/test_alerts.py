@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from acme_manager.agent.run import report
 from tests.unit.host_keys.status.site import HOST_NAME, SHOP
 from tests.unit.server.api.harness import ADMIN
 
@@ -28,15 +27,6 @@ async def test_alert_about_an_offline_host_covers_its_unanswered_request(site):
     site.advance(days=8)
     title, _ = await get_only_alert(site)
     assert "stopped reporting" in title
-
-
-async def test_downgraded_agent_is_reported_at_once_but_only_while_an_order_waits(site, monkeypatch):
-    monkeypatch.setattr(report, "__version__", "0.6.0")
-    await site.world.run(site.host)
-    assert await site.list_alerts() == []
-    await site.start_pending_edit()
-    (alert,) = await site.list_alerts()
-    assert "Upgrade the agent" in alert["steps"][0]["text"]
 
 
 async def test_revoked_token_leads_to_an_install_command_that_takes_over_the_certificate(site):

@@ -19,7 +19,6 @@ _UNAUDITED_WRITES = {  # periodic reports of agents
     "POST /api/v1/certificate/report",
     "POST /api/v1/discovery",
     "POST /api/v1/endpoint-checks/<id>",
-    "POST /api/v1/findings",
 }
 
 

@@ -323,11 +323,6 @@ HOST_API = (
         ALL_TOKENS,
         json={"by": "scanner", "found": [{"certificate": FOREIGN_PEM, "place": "found.example:443"}]},
     ),
-    Route(
-        "POST /api/v1/findings",
-        ALL_TOKENS,
-        json={"by": "scanner", "found": [{"certificate": FOREIGN_PEM, "place": "found.example:443"}]},
-    ),
     # The code is the credential. A host that sends a token has to send a valid one.
     Route(
         "POST /api/v1/invitation/host",

@@ -1,4 +1,4 @@
-"""Storage of release 0.6.0 opens whole, both while nodes of that release run and after the upgrade."""
+"""Storage of release 0.6.0 opens whole."""
 
 from __future__ import annotations
 
@@ -6,9 +6,6 @@ import json
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-import pytest
-
-from acme_manager.domain.cluster import formats
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
 from tests.unit.server.api.harness import open_api
@@ -16,11 +13,9 @@ from tests.unit.server.services.harness import FixedClock
 
 FORMAT_37 = json.loads((Path(__file__).parents[3] / "data" / "format-37.json").read_text())
 
-pytestmark = pytest.mark.parametrize("data_format", [37, formats.NEWEST])
-
 
 @asynccontextmanager
-async def open_old_data(data_format):
+async def open_old_data():
     storage = MemoryStorage(FixedClock())
     for path, versions in FORMAT_37["storage"].items():
         for version in versions:
@@ -28,13 +23,13 @@ async def open_old_data(data_format):
             if version["deleted"]:
                 await storage.delete(path)
     cluster = SingleNode()
-    cluster.get_data_format = lambda: data_format
+    cluster.storage.awaits_conversion = True
     async with open_api(storage=storage, cluster=cluster) as api:
         yield api
 
 
-async def test_tokens_download_their_keys(data_format):
-    async with open_old_data(data_format) as api:
+async def test_tokens_download_their_keys():
+    async with open_old_data() as api:
 
         async def download(path, bearer):
             return await api.client.get(f"/api/v1/certificate/{path}", headers={"Authorization": f"Bearer {bearer}"})

@@ -53,7 +53,6 @@ _VALID_VALUES: Mapping[str, Mapping[str, Any]] = {
     "/search": {"q": "host"},
     "/events": {"wait": 0},
     "/discovery": {"by": "scan", "id": ALICE.place["seen"], "reason": "known"},
-    "/findings": {"by": "scan"},
     "/endpoints/import": {"owner": OWNER, "text": "new.example", "preview": True},
     "/endpoints/lan-names": {"certificate": f"{OWNER}/test/host0.example"},
     "/endpoints/from-certificate": {"certificate": f"{OWNER}/test/host0.example", "agent": "gateway"},

@@ -17,6 +17,8 @@ from structlog.testing import capture_logs
 
 from acme_manager.common.errors import StorageDenied
 from acme_manager.domain.cluster import formats
+from acme_manager.server.ring.election.fence import FenceRecord
+from acme_manager.server.ring.storage_guard.identity import StorageIdentity
 from acme_manager.server.ring.types import Address
 from tests.fakes.fences import MemoryFence
 from tests.fakes.network import NetworkConditions
@@ -25,7 +27,7 @@ from tests.unit.server.ring.harness import Harness, Running, until, virtually
 
 pytestmark = pytest.mark.exhaustive
 
-OLD_RELEASE = {"ring_keys": ("plaintext",), "max_readable_format": formats.RELEASE_0_7 - 1}
+FORMAT_WITHOUT_KEY = 37
 CONFIGURED_KEY = b64encode(bytes(32)).decode()
 
 
@@ -149,6 +151,17 @@ class Lab:
                 node.ring.gossip_keys.set_ring_keys(ring_keys)
                 await self.write_for(2)
 
+    async def start_on_old_storage(self) -> None:
+        """Start all nodes on the storage of a stopped cluster that had no generated key."""
+        self.storage.fence = FenceRecord(term=4, holder="n1", voters=("n1", "n2", "n3"))
+        self.storage.version = 7
+        self.storage.identity = StorageIdentity(id="old", format=FORMAT_WITHOUT_KEY)
+        self.storage.identity_version = 1
+        await self.start_cluster()
+
+    async def convert_storage(self) -> None:
+        await (await self.harness.agreed()).ring.storage.finish_conversion()
+
     def restore_backup(self, data_format: int) -> None:
         """Leave storage as the restore command does."""
         assert self.storage.identity is not None
@@ -192,18 +205,13 @@ def test_new_nodes_agree_on_a_key_and_never_use_plaintext(tmp_path: Path, storag
     assert [line for line in logs if line["log_level"] == "error"] == []
 
 
-def test_cluster_switches_after_its_last_old_node_without_losing_anything(tmp_path: Path) -> None:
+def test_cluster_switches_after_the_conversion_without_losing_anything(tmp_path: Path) -> None:
     async def scenario(lab: Lab) -> None:
-        await lab.start_cluster(**OLD_RELEASE)
-        for number in (1, 2):
-            await lab.restart(number)
-            await lab.wait_until_whole(5)
-            await lab.write_for(10)
+        await lab.start_on_old_storage()
+        await trio.sleep(20)
         assert lab.storage.gossip_key is None
         assert len(await lab.list_hosts_that_accept_plaintext()) == 3
-        await lab.restart(3)
-        await until(lab.is_connected, 5)
-        assert lab.storage.gossip_key_version <= 1
+        await lab.convert_storage()
         await lab.write_for(15)
         await lab.check_encrypted()
 
@@ -216,10 +224,8 @@ def test_switch_finishes_despite_faults(tmp_path: Path, seed: int) -> None:
 
     async def scenario(lab: Lab) -> None:
         harness = lab.harness
-        await lab.start_cluster(**OLD_RELEASE)
-        for number in (1, 2, 3):
-            await lab.restart(number)
-            await until(lab.is_connected, 10)
+        await lab.start_on_old_storage()
+        await lab.convert_storage()
         harness.network.weather = NetworkConditions(delay=0.01, jitter=0.05, loss=0.1)
         keys = set[str]()
         for _ in range(6):
@@ -250,15 +256,13 @@ def test_switch_finishes_despite_faults(tmp_path: Path, seed: int) -> None:
 
 def test_switch_waits_for_a_node_that_cannot_read_the_key(tmp_path: Path) -> None:
     async def scenario(lab: Lab) -> None:
-        await lab.start_cluster(**OLD_RELEASE)
+        await lab.start_on_old_storage()
         restricted_storage = AsyncMock(wraps=lab.storage, location="memory", token_path="tokens")
         restricted_storage.explain_why_not_to_start_empty = None
         restricted_storage.read_gossip_key.side_effect = StorageDenied("the policy names each record")
-        for number in (1, 2):
-            await lab.restart(number)
-            await lab.wait_until_whole(10)
         follower = await lab.restart(3, fences=restricted_storage)
         assert await lab.wait_until_whole() is not follower
+        await lab.convert_storage()
         await lab.write_for(30)
         restricted_storage.read_gossip_key.side_effect = None
         await lab.write_for(10)
@@ -269,13 +273,10 @@ def test_switch_waits_for_a_node_that_cannot_read_the_key(tmp_path: Path) -> Non
 
 def test_node_that_missed_the_switch_rejoins_without_plaintext(tmp_path: Path) -> None:
     async def scenario(lab: Lab) -> None:
-        await lab.start_cluster(**OLD_RELEASE)
-        await lab.restart(1)
-        await lab.wait_until_whole()
+        await lab.start_on_old_storage()
         await lab.stop(1)
-        for number in (2, 3):
-            await lab.restart(number)
-            await lab.wait_until_whole(90)
+        await lab.wait_until_whole(90)
+        await lab.convert_storage()
         await trio.sleep(200)
         await lab.check_encrypted()
         await lab.start(1)
@@ -285,10 +286,9 @@ def test_node_that_missed_the_switch_rejoins_without_plaintext(tmp_path: Path) -
     in_lab(scenario, tmp_path)
 
 
-@pytest.mark.parametrize("has_old_node", [False, True])
-def test_node_rejoins_with_its_copy_while_storage_is_down(tmp_path: Path, has_old_node: bool) -> None:
+def test_node_rejoins_with_its_copy_while_storage_is_down(tmp_path: Path) -> None:
     async def scenario(lab: Lab) -> None:
-        await lab.start_cluster(**(OLD_RELEASE if has_old_node else {}))
+        await lab.start_cluster()
         await lab.restart(1)
         (await lab.wait_until_whole()).ring.put("certificate/a", b"1")
         await trio.sleep(2)
@@ -356,7 +356,7 @@ def test_cluster_keeps_its_key_when_it_adopts_storage_with_another_key(tmp_path:
     in_lab(scenario, tmp_path)
 
 
-@pytest.mark.parametrize("data_format", [formats.RELEASE_0_7 - 1, formats.RELEASE_0_7])
+@pytest.mark.parametrize("data_format", [FORMAT_WITHOUT_KEY, formats.NEWEST])
 def test_restored_cluster_agrees_on_a_key(tmp_path: Path, data_format: int) -> None:
     async def scenario(lab: Lab) -> None:
         await lab.start_cluster()
@@ -364,21 +364,8 @@ def test_restored_cluster_agrees_on_a_key(tmp_path: Path, data_format: int) -> N
         lab.restore_backup(data_format)
         await lab.start(4)  # has no copy
         await lab.start_cluster()
-        await trio.sleep(15)
-        await lab.check_encrypted()
-
-    in_lab(scenario, tmp_path)
-
-
-def test_upgrade_works_again_after_a_rollback(tmp_path: Path) -> None:
-    async def scenario(lab: Lab) -> None:
-        await lab.start_cluster()
-        await lab.stop(1, 2, 3)
-        lab.restore_backup(formats.RELEASE_0_7 - 1)
-        await lab.start_cluster(**OLD_RELEASE, data_folder=None)  # the old release leaves the copies
-        for number in (1, 2, 3):
-            await lab.restart(number)
-            await lab.wait_until_whole()
+        if data_format == FORMAT_WITHOUT_KEY:
+            await lab.convert_storage()
         await trio.sleep(15)
         await lab.check_encrypted()
 
@@ -387,11 +374,9 @@ def test_upgrade_works_again_after_a_rollback(tmp_path: Path) -> None:
 
 def test_snapshot_from_before_the_upgrade_does_not_end_encryption(tmp_path: Path) -> None:
     async def scenario(lab: Lab) -> None:
-        await lab.start_cluster(**OLD_RELEASE)
+        await lab.start_on_old_storage()
         snapshot = dict(vars(lab.storage))
-        for number in (1, 2, 3):
-            await lab.restart(number)
-            await lab.wait_until_whole()
+        await lab.convert_storage()
         await trio.sleep(15)
         key = lab.stored_key
         lab.packets.clear()

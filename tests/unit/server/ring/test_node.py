@@ -30,7 +30,6 @@ from acme_manager.server.ring.node import Ring, open_ring
 from acme_manager.server.ring.settings import RingAddress, RingSettings
 from acme_manager.server.ring.shared_map.entries import MAX_VALUE_BYTES
 from acme_manager.server.ring.types import Address
-from acme_manager.server.storage_upgrade.versions import RELEASE_0_6
 from tests.fakes.clock import virtual_clock
 from tests.fakes.fences import MemoryFence
 from tests.fakes.network import MemoryNetwork, MemoryTransport, NetworkConditions
@@ -229,7 +228,8 @@ def test_a_node_that_is_not_kept_after_its_stop_is_shown_no_more() -> None:
     virtually(scenario)
 
 
-OLD = {"max_readable_format": RELEASE_0_6}
+NEXT_FORMAT = formats.NEWEST + 1
+NEXT_RELEASE = {"max_readable_format": NEXT_FORMAT}
 
 
 async def all_write(harness: Harness, format: int, within: float) -> None:
@@ -239,48 +239,48 @@ async def all_write(harness: Harness, format: int, within: float) -> None:
 async def upgrade(harness: Harness, number: int) -> None:
     harness.nodes[f"n{number}"].stop.set()
     await trio.sleep(5)
-    await harness.start(number)
+    await harness.start(number, **NEXT_RELEASE)
     await harness.agreed()
 
 
 def test_new_format_is_enabled_permanently_once_all_nodes_support_it() -> None:
     async def scenario(harness: Harness) -> None:
-        await harness.cluster(**OLD)
+        await harness.cluster()
         for number in (1, 2, 3):
-            await all_write(harness, RELEASE_0_6, within=1)
+            await all_write(harness, formats.NEWEST, within=1)
             await upgrade(harness, number)
-        await all_write(harness, formats.NEWEST, within=10)
+        await all_write(harness, NEXT_FORMAT, within=10)
         for node in tuple(harness.nodes.values()):
             harness.kill(node)
         await trio.sleep(5)
-        again = [await harness.start(1), await harness.start(2), await harness.start(3, **OLD)]
+        again = [await harness.start(1, **NEXT_RELEASE), await harness.start(2, **NEXT_RELEASE), await harness.start(3)]
         await harness.agreed(*again[:2])
-        assert all(node.ring.get_data_format() == formats.NEWEST for node in again[:2])
+        assert all(node.ring.get_data_format() == NEXT_FORMAT for node in again[:2])
 
     virtually(scenario)
 
 
 def test_absent_voter_blocks_new_format() -> None:
     async def scenario(harness: Harness) -> None:
-        await harness.cluster(**OLD)
+        await harness.cluster()
         harness.kill(harness.nodes["n3"])
         for number in (1, 2):
             await upgrade(harness, number)
         await trio.sleep(60)
-        await all_write(harness, RELEASE_0_6, within=1)
-        await harness.start(3)
-        await all_write(harness, formats.NEWEST, within=20)
+        await all_write(harness, formats.NEWEST, within=1)
+        await harness.start(3, **NEXT_RELEASE)
+        await all_write(harness, NEXT_FORMAT, within=20)
 
     virtually(scenario)
 
 
 def test_lost_node_stops_blocking_new_format_with_external_storage() -> None:
     async def scenario(harness: Harness) -> None:
-        await harness.cluster(**OLD)
+        await harness.cluster()
         for number in (1, 2):
             await upgrade(harness, number)
         harness.kill(harness.nodes["n3"])
-        await all_write(harness, formats.NEWEST, within=300)
+        await all_write(harness, NEXT_FORMAT, within=300)
 
     virtually(scenario)
 
@@ -292,7 +292,11 @@ def test_absent_member_of_embedded_storage_blocks_new_format(remedy: str) -> Non
 
         async def start_upgraded(number: int) -> None:
             await harness.start(
-                number, storage_host=f"host{number}", get_storage_hosts=lambda: hosts, heartbeat_timeout=10
+                number,
+                storage_host=f"host{number}",
+                get_storage_hosts=lambda: hosts,
+                heartbeat_timeout=10,
+                **NEXT_RELEASE,
             )
 
         async def restart_first_two_nodes() -> None:
@@ -309,23 +313,23 @@ def test_absent_member_of_embedded_storage_blocks_new_format(remedy: str) -> Non
                 assert node.ring.get_data_format() == data_format
                 assert node.ring.get_statistics()["format_blocked_by"] == blocking_hosts
 
-        await harness.cluster(**OLD)
+        await harness.cluster()
         await restart_first_two_nodes()
-        await check_after(10, RELEASE_0_6, [])
+        await check_after(10, formats.NEWEST, [])
         harness.kill(harness.nodes["n3"])
-        await check_after(90, RELEASE_0_6, ["host3"])
+        await check_after(90, formats.NEWEST, ["host3"])
 
         hosts = None  # storage has not reported its members yet, and no node remembers n3
         await restart_first_two_nodes()
-        await check_after(30, RELEASE_0_6, [])
+        await check_after(30, formats.NEWEST, [])
         hosts = ["host1", "host2", "host3"]
-        await check_after(30, RELEASE_0_6, ["host3"])
+        await check_after(30, formats.NEWEST, ["host3"])
 
         if remedy == "upgrade":
             await start_upgraded(3)
         else:
             hosts.remove("host3")
-        await check_after(30, formats.NEWEST, [])
+        await check_after(30, NEXT_FORMAT, [])
 
     virtually(scenario)
 
@@ -340,27 +344,29 @@ def test_new_storage_gets_newest_format_without_waiting_for_its_members() -> Non
 
 def test_single_node_leads_in_the_old_format_until_its_backup_is_made() -> None:
     async def scenario(harness: Harness) -> None:
-        old = await harness.start(1, joins=(), max_readable_format=formats.NEWEST - 1)
+        old = await harness.start(1, joins=())
         await until(old.ring.is_leader, 30)
         harness.kill(old)
         backup_made = trio.Event()
-        node = await harness.start(1, joins=(), is_format_switch_delayed=lambda: not backup_made.is_set())
+        node = await harness.start(
+            1, joins=(), is_format_switch_delayed=lambda: not backup_made.is_set(), **NEXT_RELEASE
+        )
         await trio.sleep(90)
         assert node.ring.is_leader()
-        assert node.ring.get_data_format() == formats.NEWEST - 1
+        assert node.ring.get_data_format() == formats.NEWEST
         backup_made.set()
-        await all_write(harness, formats.NEWEST, within=30)
+        await all_write(harness, NEXT_FORMAT, within=30)
 
     virtually(scenario)
 
 
 def test_node_that_cannot_read_stored_format_reports_it_and_does_not_lead() -> None:
     async def scenario(harness: Harness) -> None:
-        await harness.cluster()
-        await all_write(harness, formats.NEWEST, within=10)
+        await harness.cluster(**NEXT_RELEASE)
+        await all_write(harness, NEXT_FORMAT, within=10)
         harness.kill(harness.nodes["n3"])
         with capture_logs() as logs:
-            old = await harness.start(3, **OLD)
+            old = await harness.start(3)
             await until(lambda: list(harness.nodes["n1"].ring.get_statistics()["voters"]) == ["n1", "n2"], 10)
             await until(lambda: old.ring.get_leader_name() is not None, 5)
             for number in (1, 2):
@@ -368,7 +374,9 @@ def test_node_that_cannot_read_stored_format_reports_it_and_does_not_lead() -> N
             await trio.sleep(60)
         assert not old.ring.is_leader()
         [error] = [entry["error"] for entry in logs if "can't become leader or write" in entry["event"]]
-        assert error.endswith("this release reads only up to version 37. Upgrade ACME Manager on this node")
+        assert error.endswith(
+            f"this release reads only up to version {formats.NEWEST}. Upgrade ACME Manager on this node"
+        )
         assert error == str(old.ring.explain_why_not_writable())
 
     virtually(scenario)

@@ -15,7 +15,7 @@ from acme_manager.common.util.concurrency import run_in_background
 from acme_manager.domain.cluster import formats
 from acme_manager.server.ring.storage_guard.identity import StorageIdentity, identity_to_json
 from acme_manager.server.storage_upgrade.commands import require_converted_storage
-from acme_manager.server.storage_upgrade.versions import RELEASE_0_6
+from acme_manager.server.storage_upgrade.versions import OLDEST_USABLE_FORMAT
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
 from tests.unit.server.cli.data.backup_commands import create_storage
@@ -96,14 +96,13 @@ async def read_data(storage):
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("name", RECORDINGS)
 async def test_upgrade_that_is_killed_at_any_write_ends_with_the_same_data(name):
-    is_old = name != "format-37"
     undisturbed = await load_recording(name)
-    await run_upgrade(undisturbed, awaits_conversion=is_old)
+    await run_upgrade(undisturbed)
     expected = await read_data(undisturbed)
     for successful_writes in count():
         storage = await load_recording(name)
         storage.remaining_writes = successful_writes
-        awaits_conversion = await run_upgrade(storage, awaits_conversion=is_old)
+        awaits_conversion = await run_upgrade(storage)
         if not storage.process.cancelled_caught:
             break
         storage.process = trio.CancelScope()
@@ -137,7 +136,7 @@ class CountedStep:
 
 async def test_steps_run_once_for_each_format_and_never_after_the_completion(autojump_clock):
     cluster = SingleNode()
-    cluster.get_data_format = lambda: RELEASE_0_6
+    cluster.get_data_format = lambda: formats.NEWEST - 1
     async with open_harness(cluster=cluster) as harness:
         step = CountedStep(harness, failures=1)
         async with run_in_background(harness.upgrade.storage.run_steps_until_complete):
@@ -194,8 +193,8 @@ async def test_restore_of_an_older_backup_starts_the_upgrade_over():
     [
         ({}, False),
         ({keys.FENCE: {"term": 1}}, True),
-        ({keys.IDENTITY: identity_to_json(StorageIdentity(id="a", format=RELEASE_0_6 - 1))}, True),
-        ({keys.IDENTITY: identity_to_json(StorageIdentity(id="a", format=RELEASE_0_6))}, False),
+        ({keys.IDENTITY: identity_to_json(StorageIdentity(id="a", format=OLDEST_USABLE_FORMAT - 1))}, True),
+        ({keys.IDENTITY: identity_to_json(StorageIdentity(id="a", format=OLDEST_USABLE_FORMAT))}, False),
     ],
 )
 async def test_commands_refuse_unconverted_storage(records, is_refused):

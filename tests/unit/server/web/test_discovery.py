@@ -42,7 +42,7 @@ async def test_takeover_is_for_the_hosts_owner_or_the_viewer() -> None:
         for by, username, more in (("nmap", "ops", {}), ("agent on web1", "web", {"file": "web1:/etc/x.pem"})):
             found = {"by": by, "found": [{"certificate": pem(SHOP), "place": "web1:443", **more}]}
             headers = api.token(Scope.REPORT, username=username)
-            assert (await api.client.post("/api/v1/findings", json=found, headers=headers)).status_code == 204
+            assert (await api.client.post("/api/v1/discovery", json=found, headers=headers)).status_code == 204
         for browser, name in ((await administrator(api), "web"), (await owner(api, username="shop"), "shop")):
             links = [link.attributes.get("href", "") for link in (await browser.get("findings")).root.all("a")]
             (link,) = [link for link in links if link.startswith("certificate-request?")]
@@ -54,7 +54,7 @@ async def test_replacement_of_a_factory_certificate_gets_the_devices_dns_name() 
     async with open_api() as api:
         certificate = pem(make_certificate("printer", "printer"))
         found = [{"certificate": certificate, "place": f"{host}:443"} for host in ("print.example.com", "10.0.0.4")]
-        await api.client.post("/api/v1/findings", json={"by": "nmap", "found": found}, headers=api.token(Scope.REPORT))
+        await api.client.post("/api/v1/discovery", json={"by": "nmap", "found": found}, headers=api.token(Scope.REPORT))
         page = await (await administrator(api)).get("findings")
         assert any("domain=print.example.com" in link.attributes.get("href", "") for link in page.root.all("a"))
 
@@ -99,14 +99,16 @@ async def test_report_token_cannot_read_and_other_tokens_can_report() -> None:
         found = {"by": "nmap", "found": [{"certificate": pem(SHOP), "place": "a:443"}]}
         for scope, seen in ((Scope.REPORT, 0), (Scope.READ, 1)):
             headers = api.token(scope)
-            reply = await api.client.post("/api/v1/findings", json=found, headers=headers)
+            reply = await api.client.post("/api/v1/discovery", json=found, headers=headers)
             assert reply.status_code == 204
             for path in ("certificate/metadata", "events"):
                 response = await (await api.client.get(f"/api/v1/{path}", headers=headers)).get_json()
                 assert len(response["certificates"] if path == "events" else response) == seen
         for invalid in ({"found": [{"certificate": "x"}]}, {"certificates": [pem(SHOP)]}):
-            assert (await api.client.post("/api/v1/findings", json=found | invalid, headers=headers)).status_code == 400
-        assert (await api.client.post("/api/v1/findings", json=found)).status_code == 401
+            assert (
+                await api.client.post("/api/v1/discovery", json=found | invalid, headers=headers)
+            ).status_code == 400
+        assert (await api.client.post("/api/v1/discovery", json=found)).status_code == 401
 
 
 async def test_certificate_with_a_managed_successor_is_called_replaced() -> None:
@@ -131,7 +133,7 @@ async def test_overview_counts_a_certificate_until_nothing_uses_it():
 
         async def report(**location):
             body = {"by": "scan", "complete": True, "found": [{"certificate": pem(SHOP), **location}]}
-            assert (await api.client.post("/api/v1/findings", json=body, headers=headers)).status_code == 204
+            assert (await api.client.post("/api/v1/discovery", json=body, headers=headers)).status_code == 204
 
         await report(place="web1:443")
         assert "1 unmanaged certificate" in (await alice.get()).id("remaining").text

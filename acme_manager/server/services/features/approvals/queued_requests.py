@@ -45,7 +45,6 @@ from acme_manager.domain.certificates.certificate import (
     certificate_from_json,
     certificate_to_json,
 )
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.relations import Relation
 from acme_manager.domain.times import from_unix_milliseconds, to_unix_milliseconds
 from acme_manager.server.services.access.sessions.service import WebSessions
@@ -201,7 +200,7 @@ class ApprovalRequestQueue:
             caller_id=caller.id,
             secret_digest=compute_truncated_sha256(caller.token_hash),
             edited=certificate_to_json(edited) if edited is not None else {},
-            allow_in_use=allow_in_use and self._deps.ring.get_data_format() >= formats.RELEASE_0_7,
+            allow_in_use=allow_in_use,
         )
         if session is not None and not session.token_id:
             queued = replace(queued, rights=token_to_json(caller), login=session_to_json(replace(session, id="-")))

@@ -74,7 +74,7 @@ class LanNameConfirmations:
         if not self.is_enabled:
             raise Conflict(
                 "LAN addresses can't be confirmed for automatic endpoints: set `common.automatic_endpoints` and "
-                "`common.admin_lan_endpoints` to true in config.yml, and upgrade any node with an older release"
+                "`common.admin_lan_endpoints` to true in config.yml"
             )
         confirmed = _match_addresses(await self.preview(certificate), set(names), parse_confirmed_addresses(addresses))
         by_key = {build_name_key(certificate.owner, lan_name.name): lan_name for lan_name in confirmed}

@@ -24,7 +24,6 @@ from acme_manager.domain.certificates.certificate import (
 from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.certificates.disclosure import hash_public_key
 from acme_manager.domain.certificates.keys import encode_public_key_info, load_der_csr, parse_csr
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.hosts.sharing import explain_unshareable
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.server.services.certificates.wiring import CertificateServices
@@ -110,7 +109,6 @@ class KeyMoves:
 
     async def _find_only_host(self, certificate: Certificate) -> SyncingHost:
         """Return the host that may hold a key that is now on the server. Raises Conflict."""
-        self._require_upgraded_nodes()
         if is_server_certificate(certificate):
             raise Conflict("the certificate belongs to this server, so its key stays on the server")
         if certificate.renewer is not Renewer.SERVER or not certificate.is_key_on_server:
@@ -149,10 +147,6 @@ class KeyMoves:
             )
         return host
 
-    def _require_upgraded_nodes(self) -> None:
-        if self.deps.ring.get_data_format() < formats.RELEASE_0_7:
-            raise Conflict("no key can move to a host while some nodes run an older release: upgrade all nodes first")
-
     def _get_enrolled_host(self, machine: HostReport) -> SyncingHost:
         """Return a host with the token under which it would hold keys. Raises Conflict."""
         name = machine.report.host
@@ -172,7 +166,6 @@ class KeyMoves:
 
     def get_host(self, machine: HostReport) -> SyncingHost:
         """Return a host that can hold keys. Raises Conflict."""
-        self._require_upgraded_nodes()
         return self._get_enrolled_host(machine)
 
     async def plan_host(self, caller: Token, machine: HostReport) -> HostKeyMoves:

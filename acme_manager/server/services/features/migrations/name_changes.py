@@ -21,7 +21,6 @@ from acme_manager.common.portable.object_ids import shorten_id
 from acme_manager.domain.access.token import Scope, Token
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId, CertificateParams
 from acme_manager.domain.certificates.names import domain_to_file_name
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.hosts.migration import OrderState
 from acme_manager.domain.text.comma_lists import split_comma_list
 from acme_manager.server.services.access.issuance_policy import CertificateAuthorizer
@@ -177,7 +176,7 @@ class NameChanges:
             self.certificates.check_new_id(caller, current, renamed)
         except AcmeManagerError:
             return False
-        return self.deps.ring.get_data_format() >= formats.RELEASE_0_7
+        return True
 
     async def _order(
         self, migration: Migration, caller: Token, current: Certificate, params: CertificateParams

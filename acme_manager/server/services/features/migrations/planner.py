@@ -18,7 +18,6 @@ from acme_manager.domain.certificates.certificate import Certificate, Certificat
 from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.certificates.keys import encryption_to_key_type
 from acme_manager.domain.certificates.names import collect_certificate_names, domain_to_file_name, parse_identifier
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.hosts.key_exchange import resolve_key_type
 from acme_manager.domain.hosts.migration import MigrationState, ProposedCertificate
 from acme_manager.domain.hosts.sharing import is_shareable
@@ -87,12 +86,10 @@ class MigrationPlanner:
                 f"a staging certificate from '{migration.issuer}' can't replace the trusted certificate of "
                 f"{proposed.names[0]}: create an install command with a production issuer"
             )
-        if not (
-            self.deps.settings.common.server_managed_keys or self._can_hold_keys(migration) or proposed.changed_uid
-        ):
+        if not (self.deps.settings.common.server_managed_keys or migration.proposal.holds_keys or proposed.changed_uid):
             return (
                 f"{proposed.names[0]} needs a key on the host, because this server generates no keys "
-                "(common.server_managed_keys): upgrade the host's agent and all nodes of the server"
+                "(common.server_managed_keys): upgrade the host's agent"
             )
         return ""
 
@@ -116,14 +113,11 @@ class MigrationPlanner:
             return f"3 1 1 {proposed.key_sha256}"
         return ""
 
-    def _can_hold_keys(self, migration: Migration) -> bool:
-        return migration.proposal.holds_keys and self.deps.ring.get_data_format() >= formats.RELEASE_0_7
-
     def gets_host_key(self, migration: Migration, names: Sequence[str]) -> bool:
         """Return True if a new certificate's key stays on the host. Many hosts share a wildcard, and its key."""
         prefers_server_key = migration.uses_server_keys or any(name.startswith("*.") for name in names)
         gets_server_key = prefers_server_key and self.deps.settings.common.server_managed_keys
-        return self._can_hold_keys(migration) and not gets_server_key
+        return migration.proposal.holds_keys and not gets_server_key
 
     def predict_refusal(self, migration: Migration, proposed: ProposedCertificate) -> str:
         """Return the team's limit or the approval that would hold back a certificate's order, whoever confirms."""
@@ -339,8 +333,6 @@ class MigrationPlanner:
                 )
             # The person has seen the existing keys only for the proposed names.
             migration = self._add_selection(migration, proposed, names, may_reuse=names == proposed.names)
-        if self.deps.ring.get_data_format() < formats.RELEASE_0_7:
-            return migration
         return replace(migration, dropped_names=tuple(sorted(set(dropped_names))))
 
     async def require_missing_names_dropped(self, migration: Migration) -> None:

@@ -11,7 +11,6 @@ from msgspec.structs import replace
 from acme_manager.common.errors import NotFound, Unavailable
 from acme_manager.common.util.concurrency import CooperativeIterator, map_concurrently
 from acme_manager.domain.certificates.titles import build_page_url
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.hosts.migration import MigrationState
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.server.services.features.migrations.index import MAX_CONCURRENT_READS
@@ -137,11 +136,11 @@ class WaitingProposals:
             self._publish(migration_id, migration)
 
     def _publish(self, migration_id: str, migration: Migration | None) -> None:
-        """Publish or remove an entry. Nothing is published while a leader of the last release could leave it behind."""
+        """Publish the entry of an undecided proposal, and remove the entry of any other migration."""
         if migration is None or migration.state is not MigrationState.PROPOSED:
             if self.table.is_shared(migration_id):
                 self.table.unpublish(migration_id)
-        elif self._deps.ring.get_data_format() >= formats.RELEASE_0_7:
+        else:
             proposal = WaitingProposal.from_migration(migration)
             if proposal != self.table.get(migration_id):
                 self.table.publish(migration_id, proposal)

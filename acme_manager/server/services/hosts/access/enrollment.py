@@ -38,7 +38,6 @@ from acme_manager.domain.access.session import compute_truncated_sha256
 from acme_manager.domain.access.sync_permission import SyncPermission
 from acme_manager.domain.access.token import HOST_PURPOSE_PREFIX, Scope, Token
 from acme_manager.domain.certificates.certificate import SERVER_OWNER, Certificate, CertificateId
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.hosts.sharing import explain_unshareable, is_shareable
 from acme_manager.domain.relations import Relation
 from acme_manager.domain.request_bodies import TokenParams
@@ -110,7 +109,6 @@ class HostEnrollment:
     commands: InstallCommands
     tokens: Tokens
     state: ClusterState
-    get_data_format: Callable[[], int]
     sync_permissions: SyncPermissions
     restricted_keys: RestrictedKeys
 
@@ -333,8 +331,6 @@ class HostEnrollment:
 
     async def _record_copied_token(self, copied_token: Token, new_token: Token) -> Token:
         """Let a clone's new token retract what the clone has reported with the copied token."""
-        if self.get_data_format() < formats.RELEASE_0_7:
-            return new_token
 
         def record(token: Token) -> Token:
             return attrs.evolve(token, provenance=replace(token.provenance, copied_token_id=copied_token.id))

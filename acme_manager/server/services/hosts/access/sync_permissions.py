@@ -18,7 +18,6 @@ from acme_manager.domain.access.patterns import escape_glob_pattern
 from acme_manager.domain.access.sync_permission import SyncPermission
 from acme_manager.domain.access.token import Scope, Token, TokenProvenance, has_token_expired
 from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.refs import ObjectKind
 from acme_manager.server.services.access.issuance_policy import CertificateAuthorizer
 from acme_manager.server.services.access.tokens.service import Tokens
@@ -120,10 +119,8 @@ class SyncPermissions:
     ) -> SyncPermission:
         """Return the permission that a person with the rights of `caller` grants, with normalized names and zones.
 
-        Raises InvalidRequest, NameNotAllowed, and Conflict during an upgrade.
+        Raises InvalidRequest and NameNotAllowed.
         """
-        if (names or zones) and self.deps.ring.get_data_format() < formats.RELEASE_0_7:
-            raise Conflict("no name or zone can be granted while some nodes run an older release: upgrade all nodes")
         issuers = self.list_issuers(caller, only_grants=only_grants)
         if issuer not in issuers:
             advice = f"choose one of {', '.join(issuers)}" if issuers else f"'{caller.username}' has no such issuer"

@@ -36,7 +36,6 @@ from acme_manager.domain.certificates.names import collect_certificate_names
 from acme_manager.domain.certificates.serials import Serial
 from acme_manager.domain.certificates.version import is_same_version
 from acme_manager.domain.certificates.wildcards import is_name_covered
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.health.places import FaultCode
 from acme_manager.domain.hosts.deployment_status import HostDeploymentStatus
 from acme_manager.domain.hosts.facts import ManualStepCode
@@ -187,8 +186,6 @@ class HostReportRegistry:
         report = convert_host_report(attrs.evolve(report, machine_id=""))
         if can_see is not None:
             report = attrs.evolve(report, certificates=tuple(filter(can_see, report.certificates)))
-        if report.automatic_sync is not None and self._shared.get_data_format() < formats.RELEASE_0_7:
-            report = attrs.evolve(report, automatic_sync=None)
         now = to_unix_milliseconds(self._clock.now())
         sent = HostReport(owner=owner, report=report, at=now, size=0, machine=machine)
         previous = self._reports.get(sent.key)

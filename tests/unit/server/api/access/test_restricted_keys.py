@@ -22,7 +22,6 @@ from acme_manager.common.storage import keys
 from acme_manager.domain.access.origin import CredentialOrigin
 from acme_manager.domain.access.team import Team
 from acme_manager.domain.alerts.runbook import get_runbook_entry
-from acme_manager.domain.cluster import formats
 from acme_manager.server.services.backup.review_record import RESTORE_REVIEWS, REVIEW_KEY, RestoreReview
 from acme_manager.server.services.runtime.background_tasks import WorkerGroup
 from tests.fakes.ca import MemoryCa
@@ -206,13 +205,11 @@ async def test_upgrade_keeps_exactly_the_downloaded_keys(evidence):
     async with open_site(common=common) as site:
         script = await site.token("script", duration="30d")
         idle = await site.token("idle")
-        with patch.object(site.api.harness.cluster, "get_data_format", lambda: formats.RELEASE_0_7 - 1):
-            await site.upgrade()
-            if evidence == "host report":
-                report = {"host": "web", "certificates": [{"name": "anna", "issuer": "test", "domain": "anna.example"}]}
-                assert (await site.send("POST", "/certificate/report", script, **report)).status_code < 300
-            else:
-                assert await site.gets_key(script)
+        if evidence == "host report":
+            report = {"host": "web", "certificates": [{"name": "anna", "issuer": "test", "domain": "anna.example"}]}
+            assert (await site.send("POST", "/certificate/report", script, **report)).status_code < 300
+        else:
+            assert await site.gets_key(script)
         if evidence == "last callers":
             await site.api.services.activity.fetches.flush()
         await site.upgrade()

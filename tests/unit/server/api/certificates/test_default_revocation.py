@@ -111,18 +111,18 @@ async def test_certificates_from_imports_and_acme_clients_are_only_deleted():
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("user_agent", ["acme-manager/0.5.0", "acme-manager-client/0.1.0+3914.g7dfa86b3"])
+@pytest.mark.parametrize("user_agent", ["acme-manager/0.6.0", "acme-manager-client/0.1.0+3914.g7dfa86b3"])
 async def test_unsupported_cli_and_agent_are_refused_instead_of_revoking(user_agent):
     async with open_owner() as owner:
         owner.headers["User-Agent"] = user_agent
         for method, path, body in (("PUT", "certificate", REISSUE), ("DELETE", "certificate/web", {})):
-            assert "0.6.0 or later" in (await owner.send(method, path, 400, **body))["detail"]
+            assert "0.7.0 or later" in (await owner.send(method, path, 400, **body))["detail"]
         assert (len(owner.api.harness.ca.issued), owner.api.harness.ca.revoked) == (1, [])
 
 
 async def test_cli_and_agent_get_no_warning_because_they_send_revoke():
     async with open_owner() as owner:
-        for user_agent in ("acme-manager/0.6.0 (interactive)", "acme-manager-client/0.6.0"):
+        for user_agent in ("acme-manager/0.7.0 (interactive)", "acme-manager-client/0.7.0"):
             owner.headers["User-Agent"] = user_agent
             assert await list_preview_warnings(owner) == []
 

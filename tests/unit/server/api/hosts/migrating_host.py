@@ -32,7 +32,7 @@ def build_proposal(certificates, *, holds_keys: bool = True) -> dict[str, Any]:
 
 @attrs.define
 class MigratingHost:
-    """Without `holds_keys`, the host has an agent of release 0.6.0, which gets its keys from the server."""
+    """Without `holds_keys`, the host gets its keys from the server."""
 
     client: Any
     code: str

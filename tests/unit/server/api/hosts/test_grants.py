@@ -11,7 +11,6 @@ from msgspec.structs import force_setattr, replace
 
 from acme_manager.common.config.model import AUTO
 from acme_manager.common.errors import AccessDenied
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.limits.sizes import MAX_GRANTS_PER_HOST
 from acme_manager.server.http01.name_challenge import ChallengeAnswer, Responder
 from acme_manager.server.http01.reachability import ReachabilityResult
@@ -307,7 +306,7 @@ async def test_private_ca_issues_the_internal_names_of_a_zone_without_a_challeng
         assert await order(host, "wiki.example.org")
 
 
-async def test_invalid_grants_change_nothing(monkeypatch):
+async def test_invalid_grants_change_nothing():
     async with open_host() as host:
         before = host.token.sync_permission
         for body, message in (
@@ -323,9 +322,6 @@ async def test_invalid_grants_change_nothing(monkeypatch):
             ({"grant_names": [BLOG] * (MAX_GRANTS_PER_HOST + 1)}, "at most"),
         ):
             assert message in (await update(host, 400, **body))["detail"]
-        with monkeypatch.context() as patch:
-            patch.setattr(host.api.harness.cluster, "get_data_format", lambda: formats.RELEASE_0_7 - 1)
-            assert "older release" in (await update(host, 409, grant_names=[BLOG]))["detail"]
         assert host.token.sync_permission == before
 
         await update(host, grant_names=[f"n{number}.{ZONE}" for number in range(MAX_GRANTS_PER_HOST)])

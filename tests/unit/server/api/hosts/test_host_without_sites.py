@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from acme_manager.domain.cluster import formats
 from tests.unit.server.api.hosts.migrating_host import BLOG, SHOP, MigratingHost
 from tests.unit.server.api.hosts.syncing_host import SyncingHost, open_sync_api
 from tests.unit.server.web.browser import administrator
@@ -52,9 +51,6 @@ async def test_page_enrolls_the_host_and_an_undo_revokes_its_token_for_good():
         await migrating.send("token", 409)
 
 
-async def test_names_in_advance_and_an_unfinished_upgrade_need_a_certificate(monkeypatch):
+async def test_names_in_advance_need_a_certificate():
     async with open_sync_api() as api:
         await (await MigratingHost.create(api.client, names=[SHOP])).submit(expect=400)
-        migrating = await MigratingHost.create(api.client)
-        monkeypatch.setattr(type(api.services.cluster), "get_data_format", lambda _: formats.RELEASE_0_7 - 1)
-        await migrating.submit(expect=409)

@@ -13,7 +13,6 @@ import trio.testing
 from acme_manager.common.config.known_cas import KNOWN_CAS
 from acme_manager.common.errors import DomainValidationFailed, IssuerRateLimited, IssuerUnavailable, StorageUnavailable
 from acme_manager.domain.certificates.certificate import SERVER_OWNER, CertificateId
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.hosts.machine_id import derive_machine_id
 from acme_manager.server.services.certificates.choices import RequestChoiceService
 from tests.unit.server.api.audit.helpers import audited, entries
@@ -404,7 +403,7 @@ async def test_unused_command_is_listed_and_can_be_cancelled():
         assert "was cancelled" in (await host.submit(propose(SHOP), expect=409))["detail"]
 
 
-async def test_agent_of_0_6_0_gets_its_key_from_the_server():
+async def test_host_that_holds_no_keys_gets_its_key_from_the_server():
     async with open_api(lookup=make_lookup()) as api:
         host = attrs.evolve(await MigratingHost.create(api.client, names=[SHOP]), holds_keys=False)
         await host.submit(propose(SHOP))
@@ -412,25 +411,6 @@ async def test_agent_of_0_6_0_gets_its_key_from_the_server():
         await host.fetch_token()
         response = await api.client.get(f"/api/v1/certificate/test/{SHOP}", headers=host.headers)
         assert (await read_json(response, 200))["private_key"]
-
-
-async def test_key_is_on_the_server_while_a_node_of_0_6_0_is_left(monkeypatch):
-    async with open_api(lookup=make_lookup()) as api:
-        monkeypatch.setattr(api.harness.cluster, "get_data_format", lambda: formats.RELEASE_0_7 - 1)
-        host = await install(api, SHOP)
-        response = await api.client.get(f"/api/v1/certificate/test/{SHOP}", headers=host.headers)
-        assert (await read_json(response, 200))["private_key"]
-        stored = str([version.value for versions in api.harness.storage._histories.values() for version in versions])
-        assert "key_token" not in stored
-        assert "has_host_key" not in stored
-
-
-async def test_proposal_that_a_leader_of_0_6_0_has_stored_can_be_repeated():
-    async with open_api(lookup=make_lookup()) as api:
-        host = await MigratingHost.create(api.client)
-        await host.submit(propose(SHOP), holds_keys=False)  # without the fields which that release drops
-        await host.submit(propose(SHOP, key_sha256="a" * 64, replaced_uid="old"))
-        await host.submit(propose(BLOG), expect=409)
 
 
 async def test_repeated_proposal_cannot_announce_another_key():

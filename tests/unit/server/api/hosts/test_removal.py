@@ -13,7 +13,7 @@ from tests.unit.server.services.harness import ALICE, MovableClock, certificate_
 from tests.unit.server.web.browser import administrator
 from tests.unit.server.web.hosts.enrollment import enroll_machine
 
-AGENT = {"User-Agent": "acme-manager-client/0.6.0"}
+AGENT = {"User-Agent": "acme-manager-client/0.7.0"}
 
 
 async def enroll(api: Api, *hosts: str) -> list[dict[str, str]]:

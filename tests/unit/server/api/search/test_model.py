@@ -87,7 +87,7 @@ class Model:
 
     async def discover(self, version: Version) -> None:
         body = {"by": "scan", "found": [{"certificate": pem(version.leaf), "place": version.hosts[0]}]}
-        await call(self.api, "POST", "findings", self.api.token(username=version.owner), json=body)
+        await call(self.api, "POST", "discovery", self.api.token(username=version.owner), json=body)
         self.versions.append(version)
 
     async def change_existing(self, current: Version, host: str) -> None:

@@ -44,7 +44,7 @@ async def run_openssl(leaf: x509.Certificate, options: str) -> str:
 async def discover(api: Api) -> x509.Certificate:
     leaf = make_certificate("printer.example")
     body = {"by": "scan", "found": [{"certificate": pem(leaf), "place": "printer.example:443"}]}
-    await call(api, "POST", "findings", api.token(), json=body)
+    await call(api, "POST", "discovery", api.token(), json=body)
     return leaf
 
 
@@ -222,7 +222,7 @@ async def test_discovery_of_an_earlier_release_is_reported_until_it_is_submitted
         assert await find_kinds(api, f"serial={leaf.serial_number:x}") == ["discovered"]
         assert [row["sha256"] for row in await export(api, "discovery")] == ["unknown"]
         body = {"by": "scan", "found": [{"certificate": pem(leaf), "place": "printer.example:443"}]}
-        await call(api, "POST", "findings", api.token(), json=body)
+        await call(api, "POST", "discovery", api.token(), json=body)
         assert await find_kinds(api, sha256(leaf)) == ["discovered"]
 
 

@@ -17,7 +17,6 @@ from acme_manager.common.config.backup import BackupConfig
 from acme_manager.common.config.embedded import EmbeddedConfig, StorageSecret
 from acme_manager.common.config.model import VAULT_PKI, ApiKey, Flags, IssuerConfig
 from acme_manager.common.errors import StorageUnavailable
-from acme_manager.common.storage import keys
 from acme_manager.domain.access.token import hash_secret
 from acme_manager.domain.cluster import formats
 from acme_manager.server.services.backup import folders, scheduler
@@ -389,11 +388,9 @@ def add_private_issuer(node, **storage_settings):
     node.deps.settings.apply_config(attrs.evolve(config, issuers=issuers, embedded=embedded))
 
 
-async def record_backup_job(node, *, is_on_own_disk, data_format=formats.NEWEST):
+async def record_backup_job(node, *, is_on_own_disk):
     interval = DAY.total_seconds()
     storage = node.deps.storage
-    path = keys.IDENTITY.build_path("certificates")
-    await storage.put(path, {"id": "cluster", "format": data_format}, expected=(await storage.get(path)).version)
     async with track_backup_outcome(storage, "certificates", node.clock.now(), interval, is_on_own_disk=is_on_own_disk):
         pass
     await node.api.services.health.backup.refresh_from_storage()
@@ -425,13 +422,6 @@ async def test_private_ca_has_an_alert_until_backups_leave_the_disk(open_node, t
             await admin.submit((await admin.get("backups")).form("get-started"))
         await node.run_after()
         assert node.alerts == []
-
-
-async def test_disk_of_a_job_is_not_stored_in_an_earlier_format(open_node):
-    async with open_node() as node:
-        await record_backup_job(node, is_on_own_disk=True, data_format=formats.RELEASE_0_7 - 1)
-        record = await node.deps.storage.get(keys.LAST_BACKUP.build_path("certificates"))
-        assert record.value.keys() == {"owner", "at", "interval"}
 
 
 async def test_imported_key_has_an_alert_while_backups_stay_on_the_disk(open_node):

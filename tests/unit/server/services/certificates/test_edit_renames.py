@@ -10,7 +10,6 @@ from cryptography import x509
 from acme_manager.common.errors import AcmeManagerError, InvalidRequest, IssuanceFailed, IssuerUnavailable
 from acme_manager.domain.access.filter import ALL_CERTIFICATES
 from acme_manager.domain.certificates.certificate import CertificateId, StoredCertificate
-from acme_manager.domain.cluster import formats
 from tests.fakes.ca import MemoryCa
 from tests.unit.server.services.certificates.interrupted_requests import WriteLimit, finish_requests
 from tests.unit.server.services.harness import ALICE, Harness, certificate_params, open_harness
@@ -160,7 +159,7 @@ async def test_earlier_versions_stay_revocable_under_the_new_id() -> None:
         assert len(harness.ca.revoked) == 3
 
 
-async def test_impossible_edits_order_nothing(monkeypatch) -> None:
+async def test_impossible_edits_order_nothing() -> None:
     async with open_harness() as harness:
         await harness.certificates.request(ALICE, certificate_params())
         await harness.certificates.request(ALICE, certificate_params(name="taken"))
@@ -171,7 +170,4 @@ async def test_impossible_edits_order_nothing(monkeypatch) -> None:
         ):
             with pytest.raises(InvalidRequest, match=reason):
                 await harness.certificates.update(ALICE, params, moved_from=OLD_ID)
-        monkeypatch.setattr(harness.cluster, "get_data_format", lambda: formats.RELEASE_0_7 - 1)
-        with pytest.raises(InvalidRequest, match="older release"):
-            await harness.certificates.update(ALICE, EDIT, moved_from=OLD_ID)
         assert len(harness.ca.placed) == 2

@@ -18,7 +18,6 @@ from acme_manager.common.errors import (
 )
 from acme_manager.common.storage.keys import OnRestore
 from acme_manager.common.util.concurrency import run_in_background
-from acme_manager.domain.cluster import formats
 from acme_manager.server.services.collections.declaration import ShareRevisions, Writes
 from acme_manager.server.services.collections.layouts import Grouped, GrowingShards
 from acme_manager.server.services.collections.offline import OfflineCollection
@@ -170,22 +169,6 @@ async def test_only_expiry_removes_a_fact_and_its_tombstone_is_purged_later(stor
         await node.registry.clean_up()
         assert list(node.collection.table.keys()) == ["1"]
         assert len(await storage.list(FOLDER)) == record_count
-
-
-async def test_entries_wait_in_the_map_until_all_nodes_are_upgraded(storage, monkeypatch):
-    node = Node(
-        declare_notes(layout=GrowingShards(), allows_batches=True, first_format=formats.NEWEST),
-        storage,
-        {"note/a": b'{"number":1}'},
-    )
-    with monkeypatch.context() as patch:
-        patch.setattr(node.cluster, "get_data_format", lambda: formats.NEWEST - 1)
-        await node.lead()
-        await node.save("b", Note(2))
-        await node.registry.catch_up()
-        assert not await storage.list(FOLDER)
-    await node.registry.catch_up()
-    assert (await node.collection.stored.read_all()).entries == {"a": Note(1), "b": Note(2)}
 
 
 async def test_new_leader_keeps_unsaved_observations_and_stores_no_heartbeat(storage):

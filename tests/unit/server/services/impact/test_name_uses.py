@@ -10,7 +10,6 @@ import trio.testing
 
 from acme_manager.admin_cli.messages.errors import ExitCode
 from acme_manager.domain.certificates.certificate import CertificateId
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
 from tests.unit.admin_cli.cli import open_cli, work_in_empty_folder  # noqa: F401 an autouse fixture
 from tests.unit.server.access.caller import Caller
@@ -134,14 +133,10 @@ async def test_command_needs_the_flag_unless_a_person_confirms(monkeypatch):
         assert not get_certificate(cli.scene.services, "blog").san
 
 
-@pytest.mark.parametrize(
-    ("data_format", "san"), [(formats.RELEASE_0_7, PROTECTED_DOMAIN), (formats.RELEASE_0_7 - 1, PAY)]
-)
-async def test_confirmation_lasts_until_the_approval_once_all_nodes_know_the_field(monkeypatch, data_format, san):
+async def test_confirmation_lasts_until_the_approval():
     async with open_cli() as cli:
         services = cli.scene.services
         await request_served_certificate(cli, "blog")
-        monkeypatch.setattr(services.cluster, "get_data_format", lambda: data_format)
         update = f"certificate update blog/shop --domain {SHOP},{PROTECTED_DOMAIN} --skip-checks --allow-in-use"
         await cli.run(update, expect=ExitCode.APPROVAL_PENDING)
         (queued,) = services.features.queued_requests.list_all()
@@ -150,4 +145,4 @@ async def test_confirmation_lasts_until_the_approval_once_all_nodes_know_the_fie
         await services.features.queued_requests.run_once()
         await trio.testing.wait_all_tasks_blocked()
 
-        assert get_certificate(services, "blog").san == san
+        assert get_certificate(services, "blog").san == PROTECTED_DOMAIN

@@ -16,7 +16,6 @@ from acme_manager.common.errors import (
     IssuerUnavailable,
 )
 from acme_manager.domain.alerts.severity import Severity
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.times import format_utc_time
 from tests.fakes.storage import MemoryStorage
 from tests.support.seeds import split_seeds
@@ -226,14 +225,6 @@ async def test_restarted_server_remembers_the_rejections_and_the_missing_name():
     async with open_empty_hosting(clock, storage=storage) as hosting:
         await hosting.run_until(hosting.now + 30 * MINUTE, longest=10 * MINUTE)
         assert await hosting.read_names() == set(NAMES)
-
-
-async def test_no_name_is_left_out_while_a_node_runs_the_previous_release(hosting, monkeypatch):
-    monkeypatch.setattr(type(hosting.world.api.harness.base.ring), "get_data_format", lambda _: formats.RELEASE_0_7 - 1)
-    hosting.move_away(SECOND)
-    await hosting.run_until(hosting.expires_at - 2 * DAY, longest=10 * DAY)
-    assert hosting.certificate.renewal_count == 0
-    assert not hosting.services.orders.omitted_names.table.keys()
 
 
 async def test_added_name_is_never_left_out(hosting):

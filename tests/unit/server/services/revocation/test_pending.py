@@ -9,8 +9,8 @@ import trio
 
 from acme_manager.common.errors import IssuerUnavailable, OperationInProgress, RevocationPending
 from acme_manager.domain.access.filter import ALL_CERTIFICATES
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.request_bodies import RevocationReason
+from acme_manager.server.storage_upgrade.revocation_requests import PendingDeletion
 from tests.fakes.ca import MemoryCa
 from tests.unit.server.services.harness import ALICE, MovableClock, certificate_params, open_harness
 from tests.unit.server.services.revocation.samples import EXAMPLE, UNREVOKED_PATH, pending_revocations
@@ -106,13 +106,16 @@ async def test_expiry_ends_the_record_and_finishes_the_deletion(autojump_clock):
         assert (harness.certificates.list(ALL_CERTIFICATES), await harness.storage.list(UNREVOKED_PATH)) == ([], [])
 
 
-async def test_during_an_upgrade_leaders_of_both_releases_can_finish_a_deletion(monkeypatch):
-    monkeypatch.setattr(formats, "RELEASE_0_7", formats.NEWEST + 1)
+async def test_deletion_that_was_stored_in_format_37_is_finished():
     async with open_harness(ca=UnreachableCa()) as harness:
         await start_pending_deletion(harness)
+        (certificate,) = harness.certificates.list(ALL_CERTIFICATES)
+        deletion = PendingDeletion(certificate=certificate.key, serial=certificate.serial, at=0)
+        await harness.upgrade.old_requests.deletions.edit(certificate.key, lambda _: deletion)
     (path,) = await harness.storage.list(UNREVOKED_PATH)
-    assert "unrevoked_request" not in (await harness.storage.get(path)).value
-    assert len(await harness.storage.list(DELETIONS_PATH)) == 1
+    copy = dict((await harness.storage.get(path)).value)
+    del copy["unrevoked_request"]
+    harness.storage.seed(path, copy)
     async with open_harness(harness.storage) as following:
         await pending_revocations(following).run_once()
         assert following.certificates.list(ALL_CERTIFICATES) == []

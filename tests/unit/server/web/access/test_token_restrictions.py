@@ -75,7 +75,7 @@ async def test_a_member_neither_sets_nor_removes_a_rate_limit():
 async def test_a_report_token_submits_discovered_certificates_and_nothing_else():
     async with open_api() as api:
         headers, client = api.token(Scope.REPORT), api.client
-        assert (await client.post("/api/v1/findings", json={"by": "nmap"}, headers=headers)).status_code == 204
+        assert (await client.post("/api/v1/discovery", json={"by": "nmap"}, headers=headers)).status_code == 204
         for path in ("token/self", "certificate/metadata", "events"):  # an agent needs these in order to run
             assert (await client.get(f"/api/v1/{path}", headers=headers)).status_code == 200
         for path in ("/api/v1/issuers", "/api/v1/audit", "/ui/cluster", "/ui/dns", "/ui/hosts", "/certificates"):

@@ -96,8 +96,8 @@ async def test_older_agent_is_upgraded(tmp_path):
 @pytest.mark.parametrize(
     ("installed", "flags", "installs", "exit_code", "version", "message"),
     [
-        ("0.5.0+9.gabc123", ("--yes",), True, 0, OFFERED, "--client.tls-pinned-key="),
-        ("0.6.0", ("--yes",), True, 0, "0.6.0", "--client.tls-pinned-key="),
+        ("0.6.0+9.gabc123", ("--yes",), True, 0, OFFERED, "--client.tls-pinned-key="),
+        ("0.7.0", ("--yes",), True, 0, "0.7.0", "--client.tls-pinned-key="),
         ("0.5.0", ("--dry-run",), True, 0, "0.5.0", "would be upgraded"),
         ("0.5.0", (), False, 1, "0.5.0", "has not upgraded the agent"),
         ("", (), True, 1, "", "not installed as a package"),

@@ -7,7 +7,6 @@ from datetime import timedelta
 import attrs
 import pytest
 
-from acme_manager.domain.cluster import formats
 from acme_manager.domain.hosts.automatic_sync import (
     AUTOMATIC_SYNC_COMMAND,
     AutomaticChange,
@@ -198,14 +197,6 @@ async def test_viewer_of_one_certificate_sees_no_name_of_another_site(host):
     shown = await response.get_json()
     assert shown["automatic_sync"] is not None
     assert BLOG not in str(shown)
-
-
-async def test_status_is_not_stored_while_the_previous_release_runs(host, monkeypatch):
-    reports = host.api.services.hosts.reports
-    monkeypatch.setattr(reports._shared, "get_data_format", lambda: formats.RELEASE_0_7 - 1)
-    host.report([GROWN_SHOP], automatic_sync=IDLE)
-    stored = reports.all_reports()["alice/web1"]
-    assert (stored.report.automatic_sync, stored.adding_since) == (None, {})
 
 
 @pytest.mark.exhaustive

@@ -25,7 +25,6 @@ from acme_manager.server.services.monitoring.alerts.rules.proposal_alerts import
 
 _MAX_QUIET_WAIT = timedelta(hours=2)  # an agent that cron runs hourly has had its turn by then
 _TOKEN_ASSIGNMENT_TIME = timedelta(hours=1)  # the install command orders first, and then gets the host's token
-_RELEASE_WITHOUT_CSRS = "0.6.0"
 
 
 class SilentKeyHolder(msgspec.Struct, ProblemFacts, frozen=True):
@@ -44,30 +43,22 @@ async def find_unanswered_csr_requests(state: NodeState) -> Sequence[Problem]:
         certificate = state.cluster_state.certificates.get(awaited.certificate_key)
         if certificate is None or not key_holders.has_token(certificate.owner, awaited.token_id):
             continue
-        host = key_holders.find_report(awaited.token_id)
-        has_old_agent = host is not None and host.report.version == _RELEASE_WITHOUT_CSRS
         # The alert about a leaked key or a revocation says what its order waits for.
-        is_overdue = state.now - awaited.asked_at >= _MAX_QUIET_WAIT and certificate.key not in urgent_keys
-        if has_old_agent or is_overdue:
-            problems.append(_build_unanswered_problem(state, certificate, awaited, has_old_agent=has_old_agent))
+        if state.now - awaited.asked_at >= _MAX_QUIET_WAIT and certificate.key not in urgent_keys:
+            problems.append(_build_unanswered_problem(state, certificate, awaited))
     return problems
 
 
-def _build_unanswered_problem(
-    state: NodeState, certificate: Certificate, awaited: AwaitedCsr, *, has_old_agent: bool
-) -> Problem:
+def _build_unanswered_problem(state: NodeState, certificate: Certificate, awaited: AwaitedCsr) -> Problem:
     host_name = state.sources.key_holders.find_host_name(awaited.token_id)
-    cause = "The host has not answered."
-    if has_old_agent:
-        cause = f"The host's agent has the version {_RELEASE_WITHOUT_CSRS}, which sends no CSRs."
+    deadline = format_utc_time(awaited.expires_at)
     return Problem(
         key=f"unanswered CSR {certificate.owner} {certificate.ref.uid}",
         code="unanswered CSR",
-        case="old agent" if has_old_agent else "",
         group=f"unanswered CSR {awaited.token_id}",
         subject=Subject(ref=certificate.ref, resource=certificate),
         names=(format_certificate_title(certificate), describe_key_host(host_name)),
-        reason=f"An order needs the CSR by {format_utc_time(awaited.expires_at)}, and fails otherwise. {cause}",
+        reason=f"An order needs the CSR by {deadline}, and fails otherwise. The host has not answered.",
         since=awaited.asked_at,
         fix=Fix(build_certificate_page_url(certificate.id), "View certificate"),
         facts=SilentKeyHolder(certificate.owner, host_name),

@@ -104,7 +104,6 @@ async def test_secret_with_only_the_current_version_costs_one_request() -> None:
 
 async def test_revocation_is_remembered_until_expiry() -> None:
     async with open_cleaning(await build_sample_storage(secret(5), secret(60))) as cleaning:
-        cleaning.harness.cluster.put("cleanup/" + WEB, b'["a"]')  # of an earlier release
         await cleaning.cleanup.run_once()
         await cleaning.storage.purge(WEB)
         revocations = cleaning.harness.issuing.open_orders.revocations
@@ -115,7 +114,7 @@ async def test_revocation_is_remembered_until_expiry() -> None:
         cleaning.clock.at += timedelta(days=2)
         await cleaning.harness.base.collections.clean_up()
         await revocations.run_once()
-        assert [*cleaning.harness.cluster.items("revoked/"), *cleaning.harness.cluster.items("cleanup/")] == []
+        assert list(cleaning.harness.cluster.items("revoked/")) == []
 
 
 async def test_deleted_certificate_is_eventually_purged_and_never_restored() -> None:

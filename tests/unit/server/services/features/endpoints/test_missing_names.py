@@ -49,7 +49,7 @@ async def test_mismatch_at_an_added_endpoint_belongs_to_the_alert_of_the_missing
 
 
 @pytest.mark.parametrize(("site", "alert_count"), [(SHOP, 1), (OTHER, 2)])
-async def test_failure_that_an_agent_of_0_6_0_reports_belongs_to_the_alert_of_the_missing_name(site, alert_count):
+async def test_failure_without_facts_belongs_to_the_alert_of_the_missing_name(site, alert_count):
     async with open_shop() as shop:
         await leave_out_shop(shop)
         await shop.check(hours=2)
