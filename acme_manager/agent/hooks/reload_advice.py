@@ -10,7 +10,7 @@ import trio
 
 from acme_manager.agent.config.model import TrustExport
 from acme_manager.agent.web_config.commands import find_test_command
-from acme_manager.domain.hosts.legacy_reports import FAILED_RELOAD_ERROR
+from acme_manager.domain.hosts.report_phrases import FAILED_RELOAD_ERROR
 
 _LOG_ADVICE = "see the agent's log for the command's output"
 # The two forms of the reload command that `setup` writes.

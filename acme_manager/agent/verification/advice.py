@@ -26,7 +26,7 @@ from acme_manager.agent.verification.sites import SiteMatch
 from acme_manager.common.tls_probe.leaf import LeafCertificate
 from acme_manager.domain.certificates.wildcards import is_name_covered
 from acme_manager.domain.hosts.facts import ServiceFault, ServiceFaultCode
-from acme_manager.domain.hosts.legacy_reports import REMOVED_NAME_ERROR
+from acme_manager.domain.hosts.report_phrases import REMOVED_NAME_ERROR
 from acme_manager.domain.hosts.sites import SYNC_COMMAND
 from acme_manager.domain.hosts.verification import ServedNameStatus, shares_name
 from acme_manager.domain.text.name_lists import MAX_LISTED_NAMES, format_truncated_name_list

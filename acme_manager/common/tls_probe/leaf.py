@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from acme_manager.domain.certificates.verdict import Fault, VerdictCode
 from acme_manager.domain.certificates.wildcards import is_name_covered
 from acme_manager.domain.discovery.pem_files import EXTENSION_PARSE_ERRORS
-from acme_manager.domain.hosts.legacy_reports import MISSING_CHAIN_WARNING
+from acme_manager.domain.hosts.report_phrases import MISSING_CHAIN_WARNING
 from acme_manager.domain.hosts.verification import CertificateProperties
 
 RSA = "RSA"

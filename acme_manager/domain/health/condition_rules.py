@@ -19,7 +19,6 @@ from acme_manager.domain.deployments.assumed import ClientActivity
 from acme_manager.domain.health.condition import (
     FAILED_REQUEST_RETENTION,
     REQUEST_REASON,
-    REVOKE_AND_DELETE_REASON,
     BlockingSetting,
     CertificateCondition,
     ConditionCode,
@@ -88,8 +87,6 @@ def evaluate_failed_request(
     """
     failed_at = attempt.failed_at
     if failed_at is None or not failed_at <= now < failed_at + FAILED_REQUEST_RETENTION:
-        return None
-    if attempt.reason == REVOKE_AND_DELETE_REASON:  # of an earlier release; a pending revocation has its own alert
         return None
     if attempt.outcome == "removed":
         return CertificateCondition(

@@ -17,6 +17,7 @@ from acme_manager.server.storage_upgrade.migration_grants import MigrationGrantC
 from acme_manager.server.storage_upgrade.pasted_keys import PastedKeyRemover
 from acme_manager.server.storage_upgrade.revocation_requests import RevocationRequestConverter
 from acme_manager.server.storage_upgrade.silence_digests import SilenceConverter
+from acme_manager.server.storage_upgrade.silence_scopes import find_earlier_scope_rule
 from acme_manager.server.storage_upgrade.upgrade import StorageUpgrade, UpgradeStep
 
 _PASTED_KEYS_INTERVAL_SECONDS = 60.0
@@ -66,6 +67,7 @@ def build_upgrade_services(deps: NodeDeps, node: NodeParts) -> UpgradeServices:
             await silences.convert(problems)
 
     services.monitoring.silencer.converters.append(convert_silences_early)
+    services.monitoring.silencer.scope_rule_finders.append(find_earlier_scope_rule)
 
     # Not a step, because the Go program can store such a key after the upgrade.
     pasted_keys = PastedKeyRemover(

@@ -15,7 +15,7 @@ from acme_manager.agent.host.service_config import SEARCH_TIMED_OUT
 from acme_manager.agent.run.runner import INCOMPLETE, OK
 from acme_manager.agent.state.matching import certificate_identity
 from acme_manager.common.errors import ConfigInvalid, InputRejected
-from acme_manager.domain.hosts.legacy_reports import translate_manual_step
+from acme_manager.server.storage_upgrade.records.host_reports import translate_manual_step
 from tests.unit.agent.harness import Host, host
 
 __all__ = ["host"]

@@ -39,7 +39,7 @@ from acme_manager.common.errors import AcmeManagerError
 from acme_manager.domain.certificates.chain import PemBundle
 from acme_manager.domain.certificates.keys import hash_pem_text, parse_leaf_certificate
 from acme_manager.domain.certificates.version import is_same_version
-from acme_manager.domain.hosts.legacy_reports import FAILED_RELOAD_ERROR
+from acme_manager.domain.hosts.report_phrases import FAILED_RELOAD_ERROR
 from acme_manager.domain.targets.restart_hooks import is_restart_hook
 
 _log = structlog.get_logger(__name__)

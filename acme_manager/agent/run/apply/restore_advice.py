@@ -13,7 +13,7 @@ from acme_manager.agent.state.model import CertificateStateEntry
 from acme_manager.domain.certificates.certificate import IMPORTED_ISSUER, Certificate, StoredCertificate
 from acme_manager.domain.certificates.keys import encryption_to_key_type, parse_leaf_certificate
 from acme_manager.domain.certificates.wildcards import is_name_covered
-from acme_manager.domain.hosts.legacy_reports import OLDER_VERSION_ERROR
+from acme_manager.domain.hosts.report_phrases import OLDER_VERSION_ERROR
 
 _MAX_HOLD_LIFETIME_FRACTION = 0.9  # an expired certificate would break all names, not only the lost names
 _PROBLEM = f"{OLDER_VERSION_ERROR} of the certificate, for example after a restore, so this host keeps its version"

@@ -27,7 +27,7 @@ from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.confusables import suggest_typo_correction
 from acme_manager.domain.certificates.names import parse_san_leniently
 from acme_manager.domain.certificates.wildcards import is_name_covered
-from acme_manager.domain.hosts.legacy_reports import NO_LONGER_LISTED_ERROR
+from acme_manager.domain.hosts.report_phrases import NO_LONGER_LISTED_ERROR
 
 UNCONFIGURED_REASON = "the certificate is no longer in the configuration"
 NO_LONGER_ON_SERVER_REASON = (

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
-from acme_manager.agent.setup.challenges.model import BEGIN_MARKER, END_MARKER, read_marked_names, strip_marked_lines
+from acme_manager.agent.file_upgrade.routes import read_listed_names
+from acme_manager.agent.setup.challenges.model import BEGIN_MARKER, END_MARKER, list_marked_blocks, strip_marked_lines
 from acme_manager.agent.setup.web_servers.change import ConfigFileEdit, PlannedConfigFiles, WebServerDriver
 from acme_manager.agent.setup.web_servers.readings import ConfigReadings
 from acme_manager.agent.web_config.model import WebConfigUnreadable
@@ -36,8 +37,8 @@ class FilesWithoutMarkedLines(PlannedConfigFiles):
 
     @property
     def marked_names(self) -> set[str]:
-        """The names that have a route of release 0.5.0 now."""
-        return {name for text in self.texts_on_disk.values() for name in read_marked_names(text)}
+        """The names that have the route of an earlier release, which a change must replace."""
+        return {name for text in self.texts_on_disk.values() for name in read_listed_names(list_marked_blocks(text))}
 
     def read_complete_text(self, path: Path) -> str:
         """Return a file's planned text with its marked lines."""

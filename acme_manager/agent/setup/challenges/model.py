@@ -1,8 +1,7 @@
 """A change of the challenge routes, and how a web server's files show a route.
 
 The files are the only record of a route. A site of nginx or Apache has one line, which includes the route's file.
-HAProxy can't include files, so comments mark the lines of its route. Release 0.5.0 wrote marked lines for all three web
-servers, with a list of names.
+HAProxy can't include files, so comments mark the lines of its route.
 """
 
 from __future__ import annotations
@@ -26,7 +25,6 @@ INCLUDE_LINE = re.compile(
     rf"(?:^|(?<=\{{))[ \t]*(?:include|IncludeOptional) \S+/{re.escape(ROUTE_FILE_PATTERN)};?[ \t]*\r?\n", re.MULTILINE
 )
 _MARKED_LINES = re.compile(rf"[ \t]*{BEGIN_MARKER}(?:(?!{BEGIN_MARKER}).)*?{END_MARKER}[^\n]*\n?", re.DOTALL)
-_NAMES_COMMENT = re.compile(r"# Names: (.*)")
 _REST_OF_LINE = re.compile(r"[ \t]*(?:#[^\n]*)?\r?\n")
 
 
@@ -70,10 +68,9 @@ class RoutePlacement:
         self.replacements.setdefault(path, []).append(Replacement(offset, offset, inserted))
 
 
-def read_marked_names(text: str) -> set[str]:
-    """Return the names that the routes of release 0.5.0 list in a file."""
-    marked = "".join(_MARKED_LINES.findall(text)) if BEGIN_MARKER in text else ""
-    return {name for row in _NAMES_COMMENT.findall(marked) for name in row.split()}
+def list_marked_blocks(text: str) -> list[str]:
+    """Return each block of marked lines in a file."""
+    return _MARKED_LINES.findall(text) if BEGIN_MARKER in text else []
 
 
 def count_routes(text: str) -> int:

@@ -45,6 +45,7 @@ from acme_manager.domain.times import format_rfc3339
 from acme_manager.server.dns.challenge import TxtQueryResult, TxtRecord
 from acme_manager.server.dns.solver import Dns01Solver, DnsProgressObserver
 from acme_manager.server.services.state.tables import ReplicatedTable, SharedMapRecords
+from acme_manager.server.storage_upgrade.records.attempts import convert_attempts
 
 _log = structlog.get_logger(__name__)
 StepListener = Callable[[CertificateId, IssuanceStep], None]
@@ -320,17 +321,6 @@ class IssuanceAttemptLog:
         attempt.record |= {"steps": [{"step": IssuanceStep.REVOKED.value, "at": now}], "ended": now, "outcome": DELETED}
         self._publish_attempt(id.key, attempt)
 
-    async def find_interrupted_after_step(self, reason: str, step: IssuanceStep) -> Sequence[CertificateId]:
-        """Return the certificates whose latest attempt has this reason, and was interrupted after this step."""
-        ids = []
-        async for entry, value in CooperativeIterator(self._shared.items(PREFIX)):
-            key = entry.removeprefix(PREFIX)
-            latest = next(iter(self._entries.get(key) or ()), {}) if reason.encode() in value else {}
-            steps = {step_record.get("step") for step_record in latest.get("steps", ())}
-            if latest.get("reason") == reason and latest.get("outcome") in {RUNNING, INTERRUPTED} and step in steps:
-                ids.append(CertificateId.from_key(key))
-        return ids
-
     def delete_attempts(self, id: CertificateId) -> None:
         """As the leader, delete the attempts at a certificate. Raises NotLeader, NoQuorum."""
         self._entries.remove(id.key)
@@ -527,7 +517,8 @@ def _strip_pasted_private_keys(attempt: dict[str, Any]) -> dict[str, Any]:
 
 
 def _decode_attempts(_key: str, value: bytes) -> list[dict[str, Any]]:
-    return [_strip_pasted_private_keys(attempt) for attempt in json.loads(value) if isinstance(attempt, dict)]
+    attempts = convert_attempts(json.loads(value))
+    return [_strip_pasted_private_keys(attempt) for attempt in attempts if isinstance(attempt, dict)]
 
 
 def make_unsuccessful_attempts_table(shared: SharedMap) -> ReplicatedTable[IssuanceAttempt]:
@@ -546,6 +537,6 @@ def _decode_latest_unsuccessful_attempt(_key: str, value: bytes) -> IssuanceAtte
     """Return the latest attempt of an entry, if it is running or has failed."""
     if not _may_have_unsuccessful_attempt(value):
         return None
-    attempts = json.loads(value)
+    attempts = convert_attempts(json.loads(value))
     attempt = attempt_from_json(attempts[0]) if attempts else None
     return attempt if attempt is not None and attempt.failed_at is not None else None

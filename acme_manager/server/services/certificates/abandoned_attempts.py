@@ -17,7 +17,7 @@ from acme_manager.common.errors import AcmeManagerError
 from acme_manager.common.ports.issuance import IssuanceStep
 from acme_manager.common.util.concurrency import CooperativeIterator, WakeupEvent
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
-from acme_manager.domain.health.condition import MAX_ATTEMPT_DURATION, REVOKE_AND_DELETE_REASON
+from acme_manager.domain.health.condition import MAX_ATTEMPT_DURATION
 from acme_manager.domain.times import from_unix_milliseconds, parse_timestamp
 from acme_manager.server.services.activity.attempts import PREVIOUS_SERIAL, RUNNING, IssuanceAttemptLog
 from acme_manager.server.services.runtime.dependencies import NodeDeps
@@ -64,12 +64,11 @@ class AbandonedAttemptResolver:
         return True
 
     def _resolve(self, id: CertificateId, attempt: Mapping[str, Any]) -> None:
-        is_deletion = attempt.get("reason") == REVOKE_AND_DELETE_REASON  # of a leader of an earlier release
         certificate = self.deps.state.certificates.get(id.key)
-        if not is_deletion and certificate is not None and _was_issued_since(certificate, attempt):
+        if certificate is not None and _was_issued_since(certificate, attempt):
             self.attempts.mark_as_issued(certificate)
         elif attempt["outcome"] == RUNNING:
-            if not is_deletion and certificate is None and attempt.get(PREVIOUS_SERIAL):
+            if certificate is None and attempt.get(PREVIOUS_SERIAL):
                 self.attempts.delete_attempts(id)  # a deletion has ended the order
             else:
                 self.attempts.mark_as_interrupted(id)
@@ -80,8 +79,8 @@ def _was_issued_since(certificate: Certificate, attempt: Mapping[str, Any]) -> b
     if any(step.get("step") == IssuanceStep.STORED for step in attempt.get("steps", ())):
         return True
     began = parse_timestamp(attempt.get("began"))
-    if began is None or PREVIOUS_SERIAL not in attempt:  # earlier releases don't record the serial number
+    if began is None:
         return False
     # A restored certificate is older than the attempt. The margin allows for clocks and for resumed orders.
     is_new = from_unix_milliseconds(certificate.issued_at) > began - MAX_ATTEMPT_DURATION
-    return is_new and certificate.serial != attempt[PREVIOUS_SERIAL]
+    return is_new and certificate.serial != attempt.get(PREVIOUS_SERIAL)

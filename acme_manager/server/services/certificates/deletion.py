@@ -26,12 +26,10 @@ from acme_manager.common.errors import (
     StorageDenied,
 )
 from acme_manager.common.portable.object_ids import shorten_id
-from acme_manager.common.ports.issuance import IssuanceStep
 from acme_manager.common.storage import keys
 from acme_manager.domain.access.filter import ALL_CERTIFICATES, CertificateAccessFilter
 from acme_manager.domain.access.token import Token
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId, StoredCertificate
-from acme_manager.domain.health.condition import REVOKE_AND_DELETE_REASON
 from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.server.services.activity.attempts import RUNNING, IssuanceAttemptLog
@@ -306,16 +304,6 @@ class DeletionService:
                 f"nothing was deleted, because the first order of {shorten_id(id.key)} is still in progress: delete "
                 "the certificate once it has been issued"
             )
-
-    async def resume_deletions(self) -> None:
-        """As a new leader, finish the deletions that only an attempt records. Raises the errors of storage."""
-        # These attempts were recorded before format 11.
-        for id in await self.attempts.find_interrupted_after_step(REVOKE_AND_DELETE_REASON, IssuanceStep.REVOKED):
-            newest = await self.versions.read_newest(id)  # perhaps a later certificate
-            if not self.deps.jobs.is_running(id.key) and not any(version.info.valid for version in newest):
-                self.deps.jobs.start_or_join(
-                    id.key, ("delete", True, None), partial(self._revoke_and_delete, id, reason=None)
-                )
 
     async def find_removal_kind(self, id: CertificateId) -> RemovalKind:
         """Return how a certificate that is missing from storage was most likely removed.

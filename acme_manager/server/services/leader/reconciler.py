@@ -142,7 +142,7 @@ class StorageReconciler:
             await prepare(after_rollback=after_rollback)
 
     async def _resume_unfinished_work(self) -> Collection[OrderRecord]:
-        """Resume the orders and deletions of earlier leaders, and return the orders."""
+        """Resume the orders of earlier leaders, and return these orders."""
         open_orders = await retry_forever(self.open_orders.load)
         # Comparisons skip a certificate while its order runs, which can take days.
         await map_concurrently(
@@ -150,7 +150,6 @@ class StorageReconciler:
             open_orders,
             max_concurrency=_MAX_CONCURRENT_READS,
         )
-        await retry_forever(self.lifecycle.deletion.resume_deletions)
         for record in open_orders:
             if self.deps.jobs.is_running(record.certificate.id.key):
                 continue  # the order was just dismissed, or the certificate is being deleted

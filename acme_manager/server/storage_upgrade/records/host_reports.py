@@ -4,8 +4,17 @@ from __future__ import annotations
 
 import attrs
 
+from acme_manager.domain.hosts.facts import ManualStep, ManualStepCode
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
-from acme_manager.domain.hosts.legacy_reports import translate_manual_step, translate_probe_message
+from acme_manager.domain.hosts.legacy_reports import translate_probe_message
+from acme_manager.domain.hosts.report_phrases import (
+    FAILED_RELOAD_ERROR,
+    MISSING_CHAIN_WARNING,
+    NO_LONGER_LISTED_ERROR,
+    OLDER_VERSION_ERROR,
+)
+
+_UNRECOGNIZED = "unrecognized"  # the code of a translated step without a known phrase
 
 
 def convert_host_report(report: AgentHostReport) -> AgentHostReport:
@@ -25,3 +34,19 @@ def _add_faults(installed: InstalledCertificate) -> InstalledCertificate:
         return installed
     faults = translate_probe_message(served.why, ok=served.ok)
     return attrs.evolve(installed, served=attrs.evolve(served, faults=faults)) if faults else installed
+
+
+def translate_manual_step(message: str) -> ManualStep:
+    """Return the facts of a step in the form `IDENTITY: REASON` or `ACTION IDENTITY: ERROR`."""
+    subject, _, reason = message.partition(": ")
+    action, _, certificate = subject.rpartition(" ")
+    code = _UNRECOGNIZED
+    if NO_LONGER_LISTED_ERROR in reason and not action:
+        code = ManualStepCode.NOT_LISTED
+    elif MISSING_CHAIN_WARNING in reason:
+        code = ManualStepCode.MISSING_CHAIN
+    elif reason.startswith(OLDER_VERSION_ERROR) and action:
+        code = ManualStepCode.OLDER_VERSION
+    elif reason.startswith(FAILED_RELOAD_ERROR) and not action:
+        code = ManualStepCode.RELOAD_FAILED
+    return ManualStep(code=code, certificate=certificate, action=action, topic=subject, message=message)

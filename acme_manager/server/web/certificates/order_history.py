@@ -8,7 +8,7 @@ from typing import Any
 
 from acme_manager.common.ports.issuance import IssuanceStep
 from acme_manager.domain.alerts.severity import Severity
-from acme_manager.domain.health.condition import REVOKE_AND_DELETE_REASON, attempt_from_json
+from acme_manager.domain.health.condition import attempt_from_json
 from acme_manager.domain.times import parse_timestamp
 from acme_manager.server.services.activity.attempts import DELETED, FAILED, INTERRUPTED, ISSUED, REMOVED, RUNNING
 
@@ -39,7 +39,6 @@ def format_attempt_for_template(record: Mapping[str, Any], now: datetime) -> dic
         outcome = INTERRUPTED
     severity, label = _OUTCOME_BADGES.get(outcome, (Severity.WARN, outcome))
     completed_at = {str(step.get("step")): parse_timestamp(step.get("at")) for step in record.get("steps", ())}
-    is_order = record.get("reason") != REVOKE_AND_DELETE_REASON
     steps = [] if record.get("csr_wait") else build_issuance_progress_steps(outcome, completed_at)
     return {
         **dict.fromkeys(("reason", "issuer", "error", "retry_error", "problem", "records"), ""),
@@ -49,7 +48,7 @@ def format_attempt_for_template(record: Mapping[str, Any], now: datetime) -> dic
         "severity": severity,
         "label": label,
         "running": outcome == RUNNING,
-        "cancellable": record.get("outcome") == RUNNING and is_order and completed_at.keys() <= _CANCELLABLE_STEPS,
+        "cancellable": record.get("outcome") == RUNNING and completed_at.keys() <= _CANCELLABLE_STEPS,
         "failed": outcome in {FAILED, INTERRUPTED},
         "began": began,
         "ended": parse_timestamp(record.get("ended")),

@@ -23,7 +23,7 @@ from acme_manager.common.tls_probe.judge import CertificateJudge
 from acme_manager.common.tls_probe.target import ProbeTarget
 from acme_manager.domain.certificates.keys import key_to_pem
 from acme_manager.domain.certificates.verdict import VerdictCode
-from acme_manager.domain.hosts.legacy_reports import MISSING_CHAIN_WARNING
+from acme_manager.domain.hosts.report_phrases import MISSING_CHAIN_WARNING
 from tests.fakes.hierarchy import LEAF_KEY, START, Authority, make_ca, to_pem
 from tests.fakes.offline_ca import sign_csr
 from tests.unit.agent.destinations.devices import Device, program_in

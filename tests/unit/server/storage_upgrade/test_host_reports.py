@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from acme_manager.domain.hosts.facts import ManualStepCode
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
-from acme_manager.domain.hosts.legacy_reports import FAILED_RELOAD_ERROR
+from acme_manager.domain.hosts.report_phrases import FAILED_RELOAD_ERROR
 from acme_manager.server.services.hosts.reports.record import HOST_REPORTS, MAX_REPORT_BYTES, check_report_size
 from acme_manager.server.storage_upgrade.records.host_reports import convert_host_report
 

@@ -14,13 +14,20 @@ from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.health.status_labels import CHAIN_NOT_SERVED_LABEL, NAME_NOT_COVERED_LABEL
 from acme_manager.domain.hosts.automatic_sync import PendingNameState
 from acme_manager.domain.hosts.deployment_status import HostDeploymentStatus
-from acme_manager.domain.hosts.facts import ServiceFault, ServiceFaultCode
-from acme_manager.domain.hosts.legacy_reports import identify_step
+from acme_manager.domain.hosts.facts import ManualStep, ManualStepCode, ServiceFault, ServiceFaultCode
 from acme_manager.server.services.hosts.status.automatic_sync import OUTDATED_COPY_LABEL, AutomaticName
 from acme_manager.server.services.hosts.status.evaluator import HostDeployment, HostStatus
 
 FAILED_RELOAD_CODE = "reload failed"
 _MAX_STEPS_IN_KEY = 3  # never change this number, because silences store the key
+_STEP_CODES_IN_KEY = frozenset(
+    {
+        ManualStepCode.NOT_LISTED,
+        ManualStepCode.MISSING_CHAIN,
+        ManualStepCode.OLDER_VERSION,
+        ManualStepCode.RELOAD_FAILED,
+    }
+)
 
 
 class HostFaultKind(enum.IntEnum):
@@ -348,8 +355,8 @@ def _iter_agent_faults(host: HostStatus) -> Iterator[HostFault]:
             code=code,
             label=label,
             # Hosts with one configuration have the same mistakes.
-            details=tuple(sorted(map(identify_step, host.manual_steps[:_MAX_STEPS_IN_KEY]))),
-            silence_parts=tuple(map(identify_step, host.manual_steps[_MAX_STEPS_IN_KEY:])),
+            details=tuple(sorted(map(_identify_step, host.manual_steps[:_MAX_STEPS_IN_KEY]))),
+            silence_parts=tuple(map(_identify_step, host.manual_steps[_MAX_STEPS_IN_KEY:])),
         )
     if host.doubled:
         yield HostFault(
@@ -408,3 +415,11 @@ def _build_sync_fault(
         outages=tuple(f"automatic sync does not add {name}" for name in uncovered_names),
         silence_parts=tuple(name.reported.name for name in names),
     )
+
+
+def _identify_step(step: ManualStep) -> str:
+    """Return the facts that identify a step in keys.
+
+    Only the codes that the server can recover from a sentence count, so that a report without facts has the same keys.
+    """
+    return f"{step.subject} ({step.code if step.code in _STEP_CODES_IN_KEY else ManualStepCode.OTHER})"

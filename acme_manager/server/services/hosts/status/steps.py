@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from acme_manager.domain.alerts.advice import AdviceStep, Steps, build_text_steps, fill_argument, fill_arguments
 from acme_manager.domain.alerts.runbook import get_runbook_entry
 from acme_manager.domain.hosts.deployment_status import HostDeploymentStatus
-from acme_manager.domain.hosts.legacy_reports import shorten_failed_reload
+from acme_manager.domain.hosts.report_phrases import shorten_failed_reload
 from acme_manager.domain.hosts.sharing import adapt_steps_to_host_keys
 from acme_manager.domain.hosts.sites import SiteStatus
 from acme_manager.domain.text.sentences import punctuate

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from acme_manager.domain.hosts.deployment_status import HostDeploymentStatus
 from acme_manager.domain.hosts.facts import ServiceFault
-from acme_manager.domain.hosts.legacy_reports import shorten_failed_reload
+from acme_manager.domain.hosts.report_phrases import shorten_failed_reload
 from acme_manager.domain.text.name_lists import format_names_for_title, format_truncated_name_list
 from acme_manager.domain.text.sentences import append_error, punctuate
 from acme_manager.domain.times import format_utc_time

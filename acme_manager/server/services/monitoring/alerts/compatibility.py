@@ -12,7 +12,6 @@ from acme_manager.domain.alerts.problem import Problem
 from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.certificates.identity import has_derived_uid
 from acme_manager.domain.certificates.names import guess_dns_zone
-from acme_manager.domain.endpoints.status import EndpointStatus
 from acme_manager.domain.health.condition import CertificateCondition, ConditionCode
 from acme_manager.domain.health.condition_rules import URGENT_REPLACEMENT_CODES
 from acme_manager.domain.health.condition_traits import CONDITION_TRAITS
@@ -126,17 +125,3 @@ def list_notification_parts(problem: Problem) -> Sequence[str]:
     if facts.kind in AUTOMATIC_SYNC_CODES and facts.names:
         return facts.names
     return [_get_stored_kind(facts).name]
-
-
-def get_silence_scope_before_format_29(problem: Problem) -> tuple[str, str]:
-    """Return a value that is equal for the problems that earlier releases silenced together.
-
-    Other problems were silenced one by one, and must not end each other's silence now that they share an alert.
-    """
-    facts = problem.facts
-    if isinstance(facts, CertificateCase):
-        return "\0".join(("certificates", *facts.cause)), problem.caused_by
-    is_host_group = isinstance(facts, HostFault) and facts.kind is not HostFaultKind.DELETED
-    if is_host_group or isinstance(facts, EndpointStatus):
-        return problem.group_key, problem.caused_by
-    return problem.key, ""

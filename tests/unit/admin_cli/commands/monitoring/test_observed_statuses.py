@@ -6,7 +6,7 @@ import pytest
 
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
-from acme_manager.domain.hosts.legacy_reports import REMOVED_NAME_ERROR
+from acme_manager.domain.hosts.report_phrases import REMOVED_NAME_ERROR
 from tests.unit.admin_cli.cli import open_cli, work_in_empty_folder  # noqa: F401 an autouse fixture
 from tests.unit.server.access import harness
 

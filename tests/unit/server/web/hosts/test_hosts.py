@@ -14,8 +14,8 @@ from acme_manager.domain.hosts.host_report import (
     ServedCertificateProbe,
     UnmanagedCertificate,
 )
-from acme_manager.domain.hosts.legacy_reports import MISSING_CHAIN_WARNING
 from acme_manager.domain.hosts.migration import STOP_OLD_CLIENT_COMMAND
+from acme_manager.domain.hosts.report_phrases import MISSING_CHAIN_WARNING
 from acme_manager.domain.times import format_rfc3339
 from tests.unit.server.api.harness import Api, open_api
 from tests.unit.server.services.harness import NOW, MovableClock

@@ -14,7 +14,7 @@ from acme_manager.common.util.concurrency import WakeupEvent, run_in_background
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.hosts.facts import ManualStep, ManualStepCode
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
-from acme_manager.domain.hosts.legacy_reports import OLDER_VERSION_ERROR
+from acme_manager.domain.hosts.report_phrases import OLDER_VERSION_ERROR
 from acme_manager.domain.hosts.sites import ReportedSite
 from acme_manager.domain.orders.causes import classify_issuance_error
 from acme_manager.domain.renewal.plan import RenewalState

@@ -11,7 +11,7 @@ import pytest
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.hosts.facts import ServiceFault, ServiceFaultCode
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
-from acme_manager.domain.hosts.legacy_reports import FAILED_RELOAD_ERROR, MISSING_CHAIN_WARNING
+from acme_manager.domain.hosts.report_phrases import FAILED_RELOAD_ERROR, MISSING_CHAIN_WARNING
 from acme_manager.domain.notifications.state import NotificationState, TrackedAlert
 from acme_manager.domain.times import format_rfc3339
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry

@@ -12,7 +12,7 @@ import pytest
 from acme_manager.agent.monitoring.manual_steps import Topic, build_certificate_step, build_general_step
 from acme_manager.agent.run.report import add_manual_steps
 from acme_manager.domain.alerts.silence import compute_subject_digest
-from acme_manager.domain.hosts import legacy_reports
+from acme_manager.domain.hosts import report_phrases
 from acme_manager.domain.hosts.facts import ManualStepCode, ServiceFault
 from acme_manager.domain.hosts.host_report import (
     AgentHostReport,
@@ -39,17 +39,17 @@ def step(code, reason, action=""):
 
 
 WRONG = "nginx serves the certificate of app.test for shop.test: configure it"
-CHAIN = f"nginx {legacy_reports.MISSING_CHAIN_WARNING}"
+CHAIN = f"nginx {report_phrases.MISSING_CHAIN_WARNING}"
 OLD = probe("outdated", "reload nginx", serial="1", not_after=format_rfc3339(NOW + timedelta(days=60)))
 SITUATIONS = {
     "sites": {"served": probe("wrong_certificate", WRONG, ("shop.test", "www.shop.test"))},
     "check": {"served": probe("wrong_certificate", "lb:443 serves a different certificate for shop.test: serial 1")},
-    "name": {"served": probe("name_removed", f"a site for shop.test, but {legacy_reports.REMOVED_NAME_ERROR}")},
+    "name": {"served": probe("name_removed", f"a site for shop.test, but {report_phrases.REMOVED_NAME_ERROR}")},
     "chain": {"served": probe("missing_chain", CHAIN, ok=True), "steps": [step("missing_chain", CHAIN)]},
-    "reload": {"served": OLD, "steps": [step("reload_failed", legacy_reports.FAILED_RELOAD_ERROR)]},
+    "reload": {"served": OLD, "steps": [step("reload_failed", report_phrases.FAILED_RELOAD_ERROR)]},
     "fetch": {"fingerprint": "old", "steps": [step("other", "the disk is full", "fetch")]},
     "general": {"steps": [build_general_step(Topic.RUN_FAILED, "run failed: no memory")]},
-    "restore": {"fingerprint": "new", "steps": [step("older_version", legacy_reports.OLDER_VERSION_ERROR, "fetch")]},
+    "restore": {"fingerprint": "new", "steps": [step("older_version", report_phrases.OLDER_VERSION_ERROR, "fetch")]},
 }
 
 

@@ -20,7 +20,7 @@ from acme_manager.common.errors import IssuerUnavailable
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
-from acme_manager.domain.hosts.legacy_reports import MISSING_CHAIN_WARNING
+from acme_manager.domain.hosts.report_phrases import MISSING_CHAIN_WARNING
 from acme_manager.domain.limits.ca_rate_limits import CaRateLimits, TokenBucketLimit
 from acme_manager.domain.renewal.plan import RenewalState
 from acme_manager.domain.times import format_go_time, format_rfc3339, to_unix_milliseconds

@@ -12,7 +12,7 @@ from acme_manager.domain.alerts.runbook import get_runbook_entry
 from acme_manager.domain.alerts.severity import Severity
 from acme_manager.domain.hosts.deployment_status import HostDeploymentStatus
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate, ServedCertificateProbe
-from acme_manager.domain.hosts.legacy_reports import REMOVED_NAME_ERROR
+from acme_manager.domain.hosts.report_phrases import REMOVED_NAME_ERROR
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.server.services.hosts.status.summary import summarize_host
 from tests.unit.server.services.monitoring.alerts.host_alerts import compute_host_alerts, list_hosts_needing_attention
