@@ -32,7 +32,6 @@ from scripts.packages.system import SUITES, Failed
 from scripts.support.markdown_pages import ROOT, blocks
 
 _PAGE = "docs/operations/upgrade.md"
-_STORAGE_FORMAT = 38
 _NODES = [Machine(f"node{number}", f"10.99.0.1{number}", SUITES[number % 2]) for number in range(1, 4)]
 _WEB_HOST = Machine("web1", "10.99.0.21", SUITES[0])
 _OWNER = "web"
@@ -111,7 +110,6 @@ def prepare_upgrade() -> None:
         node.run(_require_documented("acme-manager-server --config-check"))
         run("curl", "--fail", "--insecure", f"https://{node.address}:8989/ready")
     _NODES[0].run(_read_block_command("Make a backup", page="docs/operations/backup.md"))
-    _WEB_HOST.run(_require_documented("acme-manager-client --config-check"))
 
 
 def upgrade() -> None:
@@ -124,35 +122,14 @@ def upgrade() -> None:
         for node in sorted(_NODES, key=lambda node: node.name in leaders):
             _install_packages(node, "current")
             _wait_until_rejoined(node, "current")
-        wait_until(f"the storage has format {_STORAGE_FORMAT}", _has_new_storage_format)
         _download_cli()
         upgrade_agent = _read_block_command("Upgrade agents")
         output = _WEB_HOST.run(f"{upgrade_agent} 2>&1")
         require("The agent was upgraded from" in output, f"{upgrade_agent} has printed: {output}")
         _wait_until_healthy("current")
     require([_fetch_served_serial(domain) for domain in _EARLIER_DOMAINS] == serials, "a certificate was reissued")
-    require(any(map(_has_rollback_backup, _NODES)), "no node has saved a backup for a rollback")
-
-
-def review_upgrade() -> None:
-    """Take the steps after the upgrade, which must find nothing to repair."""
-    _run_cli(_require_documented("acme-manager status"))
-    tokens = _read_json(_require_documented("acme-manager host list --tokens-without-host"))
-    require(not tokens, f"these tokens have no host: {tokens}")
-    output = _type(_WEB_HOST, _require_documented("sudo acme-manager-client sync"))
+    output = _type(_WEB_HOST, "acme-manager-client sync")
     require("Nothing to change" in output, f"sync has printed: {output}")
-
-
-def move_keys() -> None:
-    """Move the keys to the host. The sites must serve versions whose keys only the host has."""
-    client = _create_api_client(_OWNER)
-    with _visit_sites():
-        serials = {domain: _fetch_served_serial(domain) for domain in _EARLIER_DOMAINS}
-        command = _require_documented("acme-manager host move-keys HOST").replace("HOST", _WEB_HOST.name)
-        _run_cli(f"{command} --yes")
-        for domain, old_serial in serials.items():
-            _wait_until_served(domain, replaced_serial=old_serial)
-            _require_host_key(client, domain)
 
 
 def add_site() -> None:
@@ -239,16 +216,6 @@ def _wait_until_rejoined(node: Machine, release_name: str) -> None:
 
     wait_until(f"{other_node.name} lists {node.name} as a voter", is_voter)
     wait_until("the storage is healthy", partial(node.run, _require_documented("acme-manager-server storage status")))
-
-
-def _has_new_storage_format() -> bool:
-    search_log = _read_block_command("Roll back an upgrade")
-    return any(f"format={_STORAGE_FORMAT}" in node.run(f"{search_log} || true") for node in _NODES)
-
-
-def _has_rollback_backup(node: Machine) -> bool:
-    folder = _require_documented("/var/lib/acme-manager/backups/before-upgrade")
-    return ".age" in node.run(f"ls {folder} || true")
 
 
 def _locate_api_key() -> Path:
@@ -341,8 +308,6 @@ STEPS = {
     "host": enroll_host,
     "prepare": prepare_upgrade,
     "upgrade": upgrade,
-    "review": review_upgrade,
-    "keys": move_keys,
     "site": add_site,
     "renew": renew,
 }

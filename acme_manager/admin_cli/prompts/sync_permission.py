@@ -42,9 +42,7 @@ def decide_sync_permission(
 
 
 def describe_host_permission(host: JsonObject) -> str:
-    """Return the state of a host's permission; empty if the server is too old to know the permission."""
-    if "sync_issuer" not in host:
-        return ""
+    """Return the state of a host's permission."""
     if host["sync_obstacle"]:
         return f"suspended: {host['sync_obstacle']}"
     if host["sync_issuer"]:

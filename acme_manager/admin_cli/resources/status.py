@@ -30,20 +30,13 @@ def merge_status_fields(subject: JsonObject, *fields: tuple[str, object]) -> Seq
 
 
 def format_health(subject: JsonObject) -> Colored | None:
-    """Return the health level; None if the server is too old to report health."""
+    """Return the health level; None for a subject without a health level."""
     health = subject.get("health")
     return color_by_severity(health["label"], health["severity"]) if health else None
 
 
 def format_status(subject: JsonObject) -> Colored:
     """Return the status with its reason."""
-    status = subject.get("display_status") or _build_status_of_older_server(subject)
+    status = subject["display_status"]
     text = f"{status['label']}: {status['reason']}" if status.get("reason") else status["label"]
     return color_by_severity(text, status["severity"])
-
-
-def _build_status_of_older_server(subject: JsonObject) -> JsonObject:
-    if "health" in subject:
-        has_problem = subject.get("severity") in {"critical", "warning"}
-        return {**subject["health"], "reason": subject["status_label"] if has_problem else ""}
-    return {"label": subject.get("status_label", subject["status"]), "severity": subject["severity"]}

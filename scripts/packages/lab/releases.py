@@ -11,7 +11,7 @@ from scripts.packages import release
 from scripts.packages.lab.machines import prepare_base_systems
 from scripts.packages.lab.steps import locate_release_file
 
-_EARLIER_COMMIT = "6b7982b1"  # the last release
+_EARLIER_COMMIT = "31ce9318"  # the last release
 _EARLIER_BUILD_SCRIPT = """
 import sys
 from pathlib import Path

@@ -340,7 +340,7 @@ def rotate_token(
         send = partial(client.request, "PUT", "/token", body={"id": token["id"], "duration": encode_duration(duration)})
     accounts = client.get_all(build_path("token", token["id"], "acme-accounts", "active"))
     if end_acme_accounts is None and accounts:
-        end_acme_accounts = True  # during an upgrade, the leader may have another default
+        end_acme_accounts = True  # the server's default, which the confirmation must describe
     outcome = "ends" if end_acme_accounts else "keeps working"
     warning = "The old secret stops working immediately."
     if accounts and end_acme_accounts:

@@ -8,7 +8,7 @@ from acme_manager.admin_cli.api.client import ORDER_TIMEOUT_SECONDS, JsonObject
 from acme_manager.admin_cli.api.session import Session
 from acme_manager.admin_cli.commands.certificates.lookup import CertificateRef
 from acme_manager.admin_cli.local_io.output import Columns, print_note
-from acme_manager.admin_cli.messages.errors import ApiError, CliError, ExitCode
+from acme_manager.admin_cli.messages.errors import ApiError, ExitCode
 from acme_manager.admin_cli.messages.text import format_command, format_count, format_time
 from acme_manager.admin_cli.parsing.command import command
 from acme_manager.admin_cli.parsing.object_names import format_id
@@ -114,8 +114,6 @@ def revoke_deleted_clients(session: Session, /, owner: str | None, yes: bool) ->
 
 def _list_working_clients(session: Session, owner: str | None) -> list[JsonObject]:
     entries = session.client.get_all("/certificates/deleted", {"owner": owner})
-    if any("grants_access" not in entry for entry in entries):
-        raise CliError("the server can't tell which deleted certificates grant access", "Upgrade all nodes first.")
     return [entry for entry in entries if entry["grants_access"]]
 
 

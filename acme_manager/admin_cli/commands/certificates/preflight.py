@@ -30,7 +30,7 @@ def check_renewal(client: ApiClient, reference: CertificateRef, *, preflight: bo
 
 
 def prepare_request(client: ApiClient, owner: str | None, body: JsonObject) -> JsonObject:
-    """Return the server's choices and blockers for a request; nothing if the server is too old, or refuses."""
+    """Return the server's choices and blockers for a request; nothing if the server refuses."""
     try:
         with show_progress("Checking the request"):
             return dict(client.request("POST", "/certificate/prepare", query={"owner": owner}, body=body).json())

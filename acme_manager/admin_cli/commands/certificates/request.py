@@ -103,7 +103,7 @@ def request_certificate(
     prepared = prepare_request(client, owner, body)
     body |= {field: prepared[field] for field in ("issuer", "dns_challenge") if prepared.get(field)}
     print_notes_and_warnings(prepared)
-    # The server has made no choice, or is too old to choose.
+    # The server has made no choice.
     if "issuer" not in body:
         body["issuer"] = choose_issuer(client, owner, "--issuer")
     has_wildcard = any("*" in domain for domain in domains)

@@ -8,7 +8,6 @@ from datetime import timedelta
 import pytest
 from msgspec.structs import replace
 
-from acme_manager.admin_cli.resources.status import format_status
 from acme_manager.common.errors import IssuerUnavailable
 from acme_manager.domain.certificates.certificate import encode_quoted_text
 from acme_manager.domain.health.health import HealthReason, evaluate_health
@@ -139,14 +138,6 @@ def test_each_label_has_one_color_and_an_exposed_key_precedes_other_risks():
     ):
         status = describe_health(evaluate_health(reasons, NOW + timedelta(days=days)))
         assert (status.severity, status.text) == expected
-
-
-def test_cli_formats_a_status_with_and_without_health():
-    certificate = {"status": "failing", "status_label": "Renewal failed", "severity": "warning"}
-    health = {"label": "At risk", "severity": "warning"}
-    assert format_status(certificate).value == "Renewal failed"
-    assert format_status({**certificate, "health": health}).value == "At risk: Renewal failed"
-    assert format_status({"status": "offline", "severity": "warning"}).value == "offline"
 
 
 @pytest.mark.exhaustive
