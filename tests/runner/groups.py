@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import attrs
 
+from tests.support.priority import COMPUTING_NICENESS, MIXED_NICENESS
+
 
 @attrs.frozen
 class Group:
@@ -17,7 +19,7 @@ class Group:
     folders: tuple[str, ...]
     workers: int
     max_workers: int
-    has_low_priority: bool = False
+    niceness: int = 0
     repeats_on_vault: bool = False  # runs the tests marked `vault` a second time, on HashiCorp Vault
 
 
@@ -52,18 +54,18 @@ SELECTIONS = {
         groups=(Group("default", ("tests",), workers=5, max_workers=5),),
         max_function_cpu_seconds=0.15,
     ),
-    # With more workers for real servers, two cores are so overloaded that leases expire, and the extra elections and
-    # polling make the run longer.
+    # Servers and polls use CPU time for as long as their test lasts, so those tests must not be slowed down. Four such
+    # tests nearly fill two cores, and the other groups get the time that is left.
     "all": Selection(
         folders=("tests",),
         markers="",
         groups=(
             Group("vault", (), workers=0, max_workers=1, repeats_on_vault=True),
-            Group("cluster", ("tests/integration/cluster",), workers=2, max_workers=3),
+            Group("cluster", ("tests/integration/cluster",), workers=1, max_workers=2),
             Group("integration", ("tests/integration",), workers=2, max_workers=4),
             Group("browser", ("tests/browser",), workers=1, max_workers=1),
-            Group("computing", _COMPUTING_FOLDERS, workers=3, max_workers=3, has_low_priority=True),
-            Group("other", ("tests",), workers=1, max_workers=3),
+            Group("computing", _COMPUTING_FOLDERS, workers=1, max_workers=2, niceness=COMPUTING_NICENESS),
+            Group("other", ("tests",), workers=1, max_workers=3, niceness=MIXED_NICENESS),
         ),
     ),
 }

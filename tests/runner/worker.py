@@ -14,7 +14,7 @@ import attrs
 
 from tests.runner.cpu_time import read_own_cpu_seconds, read_tree_cpu_seconds
 from tests.support.network_location import call_libc
-from tests.support.priority import COMPUTING_NICENESS, set_session_niceness
+from tests.support.priority import set_session_niceness
 from tests.support.private_network import enter_private_network
 
 if TYPE_CHECKING:
@@ -58,8 +58,8 @@ def isolate_worker(config: pytest.Config, group: Group, log: IO[bytes]) -> None:
     os.setsid()
     call_libc("prctl", _SET_DEATH_SIGNAL, signal.SIGTERM)
     enter_private_network()
-    if group.has_low_priority:
-        set_session_niceness(os.getpid(), COMPUTING_NICENESS)
+    if group.niceness:
+        set_session_niceness(os.getpid(), group.niceness)
     capture = config.pluginmanager.getplugin("capturemanager")
     capture.stop_global_capturing()  # all workers have inherited the same capture files
     if config.getoption("capture") != "no":

@@ -7,6 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 
 _NODE_NICENESS = -10  # a leader that gets no CPU time for some seconds loses its lease
+MIXED_NICENESS = 5  # for tests that mostly compute, but may have timeouts in real time
 COMPUTING_NICENESS = 10  # for tests in virtual time
 
 
