@@ -55,10 +55,12 @@ async def check_long_retry_after_fails_immediately(site: Site, client: httpx.Asy
 
 
 async def check_closed_connections_are_retried(site: Site, client: httpx.AsyncClient, request: RequestBody) -> None:
-    for pattern in ("/order-plz", "/authZ/", "/chalZ/", "/finalize-order/", "/certZ/"):
-        site.to_ca.plan(HangUp(after=True), on=f"POST {pattern}")
+    patterns = ("POST /order-plz", "POST /authZ/", "POST /chalZ/", FINALIZE, "POST /certZ/")
+    for pattern in patterns:
+        site.to_ca.plan(HangUp(after=True), on=pattern)
     created = await client.post("/api/v1/certificate", json=request)
     assert created.status_code == 201, created.text
+    assert [pattern for pattern in patterns if not site.to_ca.count(pattern)] == [], "these faults never occurred"
     await nothing_left(site, request["domain"])
 
 
