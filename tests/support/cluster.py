@@ -25,7 +25,7 @@ from tests.support.servers.pebble import Pebble, pebble
 
 ZONE = "example.test"
 SHORT_LEASE = "--ring.leader-lease=3s"  # for tests that wait for many failovers
-_POLL_INTERVAL_SECONDS = 0.3  # each poll takes CPU time that the nodes need for the election
+_POLL_INTERVAL_SECONDS = 0.5  # each poll takes CPU time that the nodes need for the election
 _REQUEST_TIMEOUT_SECONDS = 10.0  # on a busy machine
 _JSON = {"Accept": "application/json"}
 

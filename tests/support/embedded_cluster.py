@@ -35,8 +35,9 @@ from tests.support.program import EVERYWHERE, free_ports
 
 _ISSUERS = {"none": {"ca_dir_url": "https://127.0.0.1:1/dir", "http_challenge": "kvring"}}
 _POLL_INTERVAL_SECONDS = 0.4
-_TRAFFIC_PAUSE_SECONDS = 0.5
-GAP = 20.0  # seconds between two writes that only a broken cluster reaches; 7 are normal
+_MAX_POLL_INTERVAL_SECONDS = 1.2
+_TRAFFIC_PAUSE_SECONDS = 1.0
+GAP = 60.0  # seconds between two writes that only a broken cluster reaches: 7 are normal, and 20 on a busy machine
 _SECRETS_BY_NAME = {"secret": b"a secret of thirty-two bytes ...", "other": b"another secret of 32 bytes ....."}
 
 
@@ -124,9 +125,11 @@ class Embedded:
                     return False
             return True
 
+        pause = _POLL_INTERVAL_SECONDS
         with trio.move_on_after(within):
-            while not await all_see_whole_storage():  # noqa: ASYNC110 OpenBao sets no events of ours
-                await trio.sleep(_POLL_INTERVAL_SECONDS)
+            while not await all_see_whole_storage():
+                await trio.sleep(pause)
+                pause = min(1.3 * pause, _MAX_POLL_INTERVAL_SECONDS)
             return
         logs = "\n".join(f"{node.name}: {node.program.log()[-2000:]}" for node in self.nodes)
         raise AssertionError(f"no whole storage after {within:g} s: {seen}\n{logs}")

@@ -28,7 +28,7 @@ from tests.support.servers.kubernetes_api import SERVICE, STATEFUL_SET, Kubernet
 _ISSUERS = {"none": {"ca_dir_url": "https://127.0.0.1:1/dir", "http_challenge": "kvring"}}
 _READY_TIMEOUT_SECONDS = 180.0
 _GRACE_PERIOD_SECONDS = 75.0
-_POLL_SECONDS = 0.5
+_POLL_SECONDS = 1.0
 
 
 @attrs.define(kw_only=True)

@@ -146,10 +146,11 @@ class Host:
         body = certificate.partition("-----END")[0].encode()
         encoded = b64encode(body)[:-4]
         places = [self.folder / "root", *(self.folder / own for own in OWN)]
-        files = (file for place in places for file in place.rglob("*") if file.is_file() and not file.is_symlink())
-        made = (self.folder / "made").stat().st_mtime  # thousands of files are older
-        new = (file for file in files if file.stat().st_mtime >= made)
-        return any(body in text or encoded in text for text in (file.read_bytes() for file in new))
+        # Thousands of files are older than the host, and `find` skips them much faster than Python.
+        command = ["find", *places, "-type", "f", "-newer", self.folder / "made", "-print0"]
+        paths = subprocess.run(command, capture_output=True, check=False).stdout.split(b"\0")[:-1]
+        contents = (Path(os.fsdecode(path)).read_bytes() for path in paths)
+        return any(body in content or encoded in content for content in contents)
 
     @asynccontextmanager
     async def running(self, *words: str) -> AsyncIterator[Program]:

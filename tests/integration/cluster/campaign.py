@@ -70,7 +70,7 @@ class Load:
 
 FULL_LOAD = Load(certificate_writers=4, record_writers=3, read_interval_seconds=0.25)
 LIGHT_LOAD = Load(certificate_writers=2, record_writers=2, read_interval_seconds=0.5)
-SPARSE_LOAD = Load(certificate_writers=2, record_writers=2, read_interval_seconds=1.0, pause_factor=2.5)
+SPARSE_LOAD = Load(certificate_writers=2, record_writers=2, read_interval_seconds=1.5, pause_factor=3.0)
 
 
 @attrs.frozen(kw_only=True)

@@ -216,9 +216,9 @@ async def replace_the_token(acme_cluster: AcmeCluster, client: str) -> None:
     old = await acme_cluster.cluster.nodes[0].new_token("web", domains=["*.example.test"])
     async with acme_cluster.cluster.nodes[0].client(old) as api:
         eab = (await api.post("/api/v1/token/self/acme-key")).raise_for_status().json()
-    before = attrs.evolve(acme_cluster, eab=eab, folder=acme_cluster.folder / "before")
+    before = attrs.evolve(acme_cluster, eab=eab, folder=acme_cluster.folder / f"before-{client}")
     clients: dict[str, Callable[[AcmeCluster], Awaitable[object]]] = {
-        "certbot": lambda setup: setup.certbot("e.example.test", "--force-renewal"),
+        "certbot": lambda setup: setup.certbot("f.example.test", "--force-renewal"),
         "lego": lambda setup: setup.lego("e.example.test"),
     }
     ask = clients[client]
@@ -232,66 +232,49 @@ async def replace_the_token(acme_cluster: AcmeCluster, client: str) -> None:
     await ask(after)
 
 
-async def test_clients_get_certificates_from_any_node_and_through_the_death_of_the_leader(tmp_path: Path) -> None:
-    async with open_acme_cluster(tmp_path) as acme_cluster:
-        cluster, placed = acme_cluster.cluster, acme_cluster.cluster.to_ca.count(PLACED)
+async def get_certificates_from_any_node(acme_cluster: AcmeCluster) -> None:
+    cluster, placed = acme_cluster.cluster, acme_cluster.cluster.to_ca.count(PLACED)
 
-        with case("every request goes to another node"):
-            client = acme_cluster.client()
-            answer, account = await client.register(acme_cluster.eab)
-            assert answer.status_code == 201, account
-            _, chain = await client.certificate("a.example.test", csr=csr_for("a.example.test"))
-            assert await cluster.ca.status(x509.load_pem_x509_certificate(chain.encode()).serial_number) == "Valid"
-            assert cluster.to_ca.count(PLACED) == placed + 1
+    with case("every request goes to another node"):
+        client = acme_cluster.client()
+        answer, account = await client.register(acme_cluster.eab)
+        assert answer.status_code == 201, account
+        _, chain = await client.certificate("a.example.test", csr=csr_for("a.example.test"))
+        assert await cluster.ca.status(x509.load_pem_x509_certificate(chain.encode()).serial_number) == "Valid"
+        assert cluster.to_ca.count(PLACED) == placed + 1
 
-        with case("every node says when to renew a certificate whose record was deleted"):
-            ari_path = f"/acme/renewal-info/{compute_ari_certificate_id(chain)}"
-            before = (await client.http.get(ari_path)).json()
-            # Ask the leader, because the other nodes lag briefly.
-            async with (await cluster.wait_for_leader()).client(acme_cluster.token) as api:
-                (record,) = (await api.get("/api/v1/certificate/metadata")).json()
-                deleted = await api.delete(f"/api/v1/certificate/{record['name']}")
-                assert deleted.is_success, deleted.text
-            for _ in cluster.nodes:  # each request goes to the next one
-                assert (await client.http.get(ari_path)).json() == before
-                assert (await client.http.get("/acme/renewal-info/AAAA.AAAA")).status_code == 404
-            assert before["suggestedWindow"]
+    with case("every node says when to renew a certificate whose record was deleted"):
+        ari_path = f"/acme/renewal-info/{compute_ari_certificate_id(chain)}"
+        before = (await client.http.get(ari_path)).json()
+        # Ask the leader, because the other nodes lag briefly.
+        async with (await cluster.wait_for_leader()).client(acme_cluster.token) as api:
+            (record,) = (await api.get("/api/v1/certificate/metadata")).json()
+            deleted = await api.delete(f"/api/v1/certificate/{record['name']}")
+            assert deleted.is_success, deleted.text
+        for _ in cluster.nodes:  # each request goes to the next one
+            assert (await client.http.get(ari_path)).json() == before
+            assert (await client.http.get("/acme/renewal-info/AAAA.AAAA")).status_code == 404
+        assert before["suggestedWindow"]
 
-        with case("two clients want the same wildcard at once"):
-            certificates: list[x509.Certificate] = []
+    with case("two clients want the same wildcard at once"):
+        certificates: list[x509.Certificate] = []
 
-            async def keep(result: Any) -> None:
-                certificates.append(await result)
+        async def keep(result: Any) -> None:
+            certificates.append(await result)
 
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(keep, acme_cluster.lego("b.example.test"))
-                nursery.start_soon(keep, acme_cluster.certbot("b.example.test"))
-            assert len({certificate.serial_number for certificate in certificates}) == 2
-            assert cluster.to_ca.count(PLACED) == placed + 3
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(keep, acme_cluster.lego("b.example.test"))
+            nursery.start_soon(keep, acme_cluster.certbot("b.example.test"))
+        assert len({certificate.serial_number for certificate in certificates}) == 2
+        assert cluster.to_ca.count(PLACED) == placed + 3
 
-        with case("each client shows why it is refused"):
-            for ask in (acme_cluster.certbot, acme_cluster.lego):
-                with pytest.raises(AssertionError, match=r"may\s+not\s+request\s+www\.example\.org"):
-                    await ask("www.example.org")
+    with case("each client shows why it is refused"):
+        for ask in (acme_cluster.certbot, acme_cluster.lego):
+            with pytest.raises(AssertionError, match=r"may\s+not\s+request\s+www\.example\.org"):
+                await ask("www.example.org")
 
-        with case("a client whose token has ended registers with another once it has forgotten its account"):
-            await replace_the_token(acme_cluster, "lego")
-
-        with case("each client does what the manual says"):
-            async with cluster.nodes[0].client(acme_cluster.token) as api:
-                recipes = Recipes(
-                    api=api, key=acme_cluster.eab, root=acme_cluster.root.read_bytes(), folder=tmp_path / "hosts"
-                )
-                left_out = await recipes.follow_all()
-
-        with case("the leader dies while the CA proves the names"):
-            clients = {
-                "elsewhere": partial(acme_cluster.certbot, "c.example.test"),
-                "there": partial(acme_cluster.lego, "d.example.test"),
-            }
-            assert await lose_the_leader(acme_cluster, "POST /chalZ/", **clients) == (2, 2)
-    if left_out:
-        pytest.skip(f"all else works, but {left_out}")
+    with case("a client whose token has ended registers with another once it has forgotten its account"):
+        await replace_the_token(acme_cluster, "lego")
 
 
 LIBRARY_CHECKS = {  # a command that fails if the client's library is missing, and how to install the library
@@ -328,13 +311,18 @@ async def test_clients_with_large_installations_work_as_documented(tmp_path: Pat
 
 
 @pytest.mark.parametrize("turn", [1, pytest.param(-1, marks=pytest.mark.long)])
-async def test_clients_get_certificates_through_the_death_of_the_leader_at_each_step(tmp_path: Path, turn: int) -> None:
+async def test_clients_get_certificates_from_any_node_and_through_the_death_of_the_leader(
+    tmp_path: Path, turn: int
+) -> None:
     async with open_acme_cluster(tmp_path) as acme_cluster:
+        await get_certificates_from_any_node(acme_cluster)
+
         for number, (step, after, expected) in enumerate(
             (
                 (PLACED, False, (2, 2)),
                 (PLACED, True, (4, 2)),  # two that no other node knows; Let's Encrypt would return them again
                 ("POST /authZ/", False, (4, 2)),  # likewise
+                ("POST /chalZ/", False, (2, 2)),
                 ("POST /chalZ/", True, (2, 2)),
                 (FINALIZE, False, (2, 2)),
                 (FINALIZE, True, (3, 3)),  # one for a key that died with its client
@@ -358,6 +346,14 @@ async def test_clients_get_certificates_through_the_death_of_the_leader_at_each_
         with case("the token has ended"):
             await replace_the_token(acme_cluster, "certbot")
 
+        with case("each client does what the manual says"):
+            acme_cluster.way.lead_to(acme_cluster.cluster.nodes)
+            async with acme_cluster.cluster.nodes[0].client(acme_cluster.token) as api:
+                recipes = Recipes(
+                    api=api, key=acme_cluster.eab, root=acme_cluster.root.read_bytes(), folder=tmp_path / "hosts"
+                )
+                left_out = await recipes.follow_all()
+
         with case("the leader has just answered the new order"):
             leader, client = await acme_cluster.cluster.wait_for_leader(), acme_cluster.client()
             acme_cluster.way.lead_to([leader])
@@ -367,3 +363,5 @@ async def test_clients_get_certificates_through_the_death_of_the_leader_at_each_
             acme_cluster.way.lead_to(acme_cluster.cluster.others(leader))
             _, order = await client.post(order["finalize"], {"csr": csr_for(f"c.{ZONE}")})
             assert order["status"] == "valid", order
+    if left_out:
+        pytest.skip(f"all else works, but {left_out}")

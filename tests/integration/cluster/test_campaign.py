@@ -20,15 +20,20 @@ from tests.integration.cluster.campaign import (
     run,
 )
 from tests.integration.cluster.history import Outcome
-from tests.integration.cluster.nemesis import FAULTS, RANDOMLY_TIMED_FAULTS, TARGETED_CRASHES, TARGETED_STALLS
+from tests.integration.cluster.nemesis import (
+    FAULTS,
+    RANDOMLY_TIMED_FAULTS,
+    TARGETED_CRASHES,
+    TARGETED_FAULTS,
+    TARGETED_STALLS,
+)
 
 
 @pytest.mark.usefixtures("hosts_can_be_made")
 @pytest.mark.parametrize(
     ("faults", "seconds", "seed", "load"),
     [
-        pytest.param(TARGETED_CRASHES, 0, 1, LIGHT_LOAD, id="targeted-crashes-light"),
-        pytest.param(TARGETED_STALLS, 0, 1, SPARSE_LOAD, id="targeted-stalls-sparse"),
+        pytest.param(TARGETED_FAULTS, 0, 1, SPARSE_LOAD, id="targeted-sparse"),
         pytest.param(RANDOMLY_TIMED_FAULTS, 0, 3527, SPARSE_LOAD, id="randomly-timed-sparse"),
         pytest.param(TARGETED_CRASHES, 0, 1, FULL_LOAD, id="targeted-crashes-full", marks=pytest.mark.long),
         pytest.param(TARGETED_STALLS, 0, 1, FULL_LOAD, id="targeted-stalls-full", marks=pytest.mark.long),

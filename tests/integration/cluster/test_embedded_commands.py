@@ -175,7 +175,8 @@ async def test_cluster_scales_from_one_to_three_nodes_and_back_under_writes(tmp_
         assert traffic.longest_gap < GAP
 
 
-async def test_secret_is_changed_and_storage_is_recovered_from_one_node(tmp_path: Path) -> None:
+@pytest.mark.parametrize("final_restarts", [1, pytest.param(3, marks=pytest.mark.long)])
+async def test_secret_is_changed_and_storage_is_recovered_from_one_node(tmp_path: Path, final_restarts: int) -> None:
     old_secret, new_secret = str(tmp_path / "other"), str(tmp_path / "secret")
     async with open_embedded_cluster(tmp_path) as cluster:
         for node in cluster.nodes:
@@ -183,29 +184,36 @@ async def test_secret_is_changed_and_storage_is_recovered_from_one_node(tmp_path
             node.program.start()
         await cluster.until_whole(secret="other")
         with case("the secret is changed under writes"):
-            await change_secret_under_writes(cluster, old=old_secret, new=new_secret)
+            await change_secret_under_writes(cluster, old=old_secret, new=new_secret, final_restarts=final_restarts)
         with case("a permanently lost majority is recovered by one start with a flag"):
             await recover_from_lost_majority(cluster)
         with case("backup and restore work with one node while all servers are down"):
             await back_up_and_restore_while_servers_are_down(cluster, tmp_path)
 
 
-async def change_secret_under_writes(cluster: Embedded, *, old: str, new: str) -> None:
+async def change_secret_under_writes(cluster: Embedded, *, old: str, new: str, final_restarts: int) -> None:
+    """Restart each node with both secrets, and then the last `final_restarts` nodes with only the new secret."""
     await until_written(cluster.nodes[0])
     traffic = Traffic(cluster.nodes)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(traffic.run)
-        for previous in (old, None):
-            for node in cluster.nodes:
-                await node.program.stop()
-                cluster.configure(node, secret_file=new, previous_secret_file=previous)
-                node.program.start()
-                await cluster.until_whole()
-            if previous:
-                await cluster.until_said("all nodes use the new storage secret")
+        for node in cluster.nodes:
+            await restart_with_secrets(cluster, node, new, previous=old)
+        await cluster.until_said("all nodes use the new storage secret")
+        for node in cluster.nodes[-final_restarts:]:
+            await restart_with_secrets(cluster, node, new, previous=None)
         nursery.cancel_scope.cancel()
     assert traffic.made <= await tokens_shown_by(cluster.nodes[0])
     assert traffic.longest_gap < GAP
+    for node in cluster.nodes[:-final_restarts]:  # takes effect at their next start
+        cluster.configure(node, previous_secret_file=None)
+
+
+async def restart_with_secrets(cluster: Embedded, node: Node, secret: str, *, previous: str | None) -> None:
+    await node.program.stop()
+    cluster.configure(node, secret_file=secret, previous_secret_file=previous)
+    node.program.start()
+    await cluster.until_whole()
 
 
 async def recover_from_lost_majority(cluster: Embedded) -> None:

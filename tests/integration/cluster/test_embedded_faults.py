@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import os
 import signal
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from pathlib import Path
 
 import pytest
 import trio
 
+from acme_manager.common.util.concurrency import run_in_background
 from tests.integration.cluster.api_requests import is_noted, tokens_shown_by, until_written
 from tests.integration.site import case, eventually
 from tests.support.embedded_cluster import GAP, CommandFailed, Embedded, Traffic, open_embedded_cluster
@@ -18,33 +20,72 @@ from tests.support.program import WAIT_TIMEOUT_SECONDS, free_port
 from tests.support.servers.openbao import CERTIFICATES, ENGINE, TOKENS, OpenBao, openbao
 
 
-async def test_storage_survives_faults_of_nodes_and_clocks(tmp_path: Path) -> None:
+@pytest.mark.parametrize("absence_seconds", [10, pytest.param(45, marks=pytest.mark.long)])
+async def test_storage_survives_faults_of_nodes_and_clocks(tmp_path: Path, absence_seconds: int) -> None:
     async with open_embedded_cluster(tmp_path) as cluster:
-        for node in cluster.nodes:
-            node.program.start()
-        await cluster.until_whole()
-        with case("writes continue when the active node fails"):
-            await fail_active_node_under_writes(cluster)
+        with case("a member that is absent at the first start is waited for by name"):
+            await form_with_late_member(cluster, absence_seconds)
+        with case("the active node, which has created the storage, is replaced under writes"):
+            replaced = await fail_active_node_under_writes(cluster, lose_everything)
+        with case("the replaced node makes a majority with one other node"):
+            await write_without_another_node(cluster, replaced)
+        for fault in (kill_openbao, freeze_openbao):
+            with case("writes continue when the active node fails", fault.__name__):
+                await fail_active_node_under_writes(cluster, fault)
         with case("a clock that is set back keeps no node out"):
             await set_clocks_back_and_restart_storage(cluster)
 
 
-async def fail_active_node_under_writes(cluster: Embedded) -> None:
+async def form_with_late_member(cluster: Embedded, absence_seconds: int) -> None:
+    *present, absent = cluster.nodes
+    for node in present:
+        node.program.start()
+    await cluster.until_said("waiting for 127.0.0.3")
+    await trio.sleep(absence_seconds)
+    assert not any((cluster.path(node) / "data" / "complete").exists() for node in present)
+    absent.program.start()
+    await cluster.until_whole()
     await until_written(cluster.nodes[0])
-    for fault in (kill_openbao, freeze_openbao, lose_everything):
-        node, traffic = await cluster.wait_for_active_node(), Traffic(cluster.nodes)
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(traffic.run)
-            await trio.sleep(2)
-            await fault(cluster, node)
-            await cluster.until_whole()
-            await trio.sleep(2)
-            nursery.cancel_scope.cancel()
-        assert traffic.made
-        assert traffic.longest_gap < GAP, fault.__name__
-        for member in cluster.nodes:
-            await until_written(member)
-            assert traffic.made <= await tokens_shown_by(member)
+
+
+async def fail_active_node_under_writes(cluster: Embedded, fault: Callable[[Embedded, Node], Awaitable[None]]) -> Node:
+    """Inject the fault, check that no confirmed write is lost, and return the node that has failed."""
+    node = await cluster.wait_for_active_node()
+    traffic = Traffic(cluster.nodes)
+    async with run_in_background(traffic.run):
+        await wait_for_more_writes(traffic)
+        await fault(cluster, node)
+        await cluster.until_whole()
+        await node.answering()
+        await wait_for_more_writes(traffic)  # only a confirmed write ends a gap
+    assert traffic.longest_gap < GAP
+    for member in cluster.nodes:
+        await until_written(member)
+        assert traffic.made <= await tokens_shown_by(member)
+    return node
+
+
+async def wait_for_more_writes(traffic: Traffic) -> None:
+    target_count = len(traffic.made) + 3
+
+    async def has_enough_writes() -> bool:
+        return len(traffic.made) >= target_count
+
+    await eventually(has_enough_writes, within=2 * GAP)
+
+
+async def write_without_another_node(cluster: Embedded, node: Node) -> None:
+    other = next(member for member in cluster.nodes if member is not node)
+    tokens = await tokens_shown_by(node)
+    cluster.power_off(other)
+    tokens.add(await until_written(node))
+
+    async def shows_all_tokens() -> bool:
+        return tokens <= await tokens_shown_by(node)
+
+    await eventually(shows_all_tokens)
+    await other.start()
+    await cluster.until_whole()
 
 
 async def kill_openbao(cluster: Embedded, node: Node) -> None:

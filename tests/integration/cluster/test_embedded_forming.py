@@ -28,16 +28,3 @@ async def test_nodes_killed_during_formation_still_form_one_cluster(tmp_path: Pa
         await cluster.until_whole(within=180)
         assert len({await cluster.identity(node) for node in cluster.nodes}) == 1
         await until_written(cluster.nodes[0])
-
-
-@pytest.mark.parametrize("absence_seconds", [10, pytest.param(45, marks=pytest.mark.long)])
-async def test_a_member_that_is_absent_is_waited_for_by_name(tmp_path: Path, absence_seconds: int) -> None:
-    async with open_embedded_cluster(tmp_path) as cluster:
-        *present, absent = cluster.nodes
-        for node in present:
-            node.program.start()
-        await cluster.until_said("waiting for 127.0.0.3")
-        await trio.sleep(absence_seconds)
-        assert not any((cluster.path(node) / "data" / "complete").exists() for node in present)
-        absent.program.start()
-        await cluster.until_whole()

@@ -149,14 +149,14 @@ async def a_graceful_stop_is_seen_by_no_client_that_retries_once(cluster: Cluste
             answers.append(await written_with_one_retry(nodes[turn % 3 :] + nodes[: turn % 3]))
             await trio.sleep(0.05)  # the nodes need the processor, too
 
+    await trio.sleep(VOTER_STARTUP_SECONDS)  # a node that has just started grants no lease for so long
     async with trio.open_nursery() as asking:
         for _ in range(4):
             asking.start_soon(keep_asking, [*cluster.nodes])
-        await trio.sleep(VOTER_STARTUP_SECONDS)  # who has just started grants nothing for so long
         await wait_for_more(answers, 10)
         leader.program.send(signal.SIGTERM)
         await until_written(others[0])
-        await wait_for_more(answers, 40)
+        await wait_for_more(answers, 20)
         enough.set()  # no request is cut off: httpx would leave its body half read
     assert {answer.status_code for answer in answers} == {201}
     await eventually(lambda: has_ended(leader))

@@ -31,7 +31,6 @@ from tests.support.node import Node
 pytestmark = pytest.mark.starts_first
 
 LIFE = 24  # seconds, on a machine that has nothing else to do
-CERTIFICATES = 5
 EARLY = 0.15  # of the window
 METADATA = "/api/v1/certificate/metadata"
 _SAMPLE = 1.0  # seconds of CPU time: a shorter sample may fall on a quiet moment
@@ -70,18 +69,21 @@ class Watcher(Reader):
         return None
 
 
-async def test_certificates_stay_valid_while_leaders_die_in_the_middle_of_renewing_them(tmp_path: Path) -> None:
+@pytest.mark.parametrize("certificate_count", [3, pytest.param(5, marks=pytest.mark.long)])
+async def test_certificates_stay_valid_while_leaders_die_in_the_middle_of_renewing_them(
+    tmp_path: Path, certificate_count: int
+) -> None:
     life = round(LIFE * slowness())
     async with open_cluster(tmp_path, validity=life, flags=(SHORT_LEASE,)) as cluster:
         book = OrderBook(cluster.to_ca, cluster.to_bao)
         watchers = [Watcher(node, paths=[], pause=life / 25) for node in cluster.nodes]
-        domains = list(islice(early_names(), CERTIFICATES))
+        domains = list(islice(early_names(), certificate_count))
         async with run_in_background(*(watcher.run for watcher in watchers)):
             for number, domain in enumerate(domains):
                 await make(cluster, domain, by_caller=bool(number))
                 for watcher in watchers:
                     watcher.paths.append(path_of(domain))
-                await trio.sleep(life / 3 / CERTIFICATES)  # so that at any time one of them is renewed soon
+                await trio.sleep(life / 3 / certificate_count)  # so that at any time one of them is renewed soon
             await kill_the_leader(cluster, cluster.to_ca, "POST /finalize-order/", life)
             # The certificate is issued, but no node has it.
             await kill_the_leader(cluster, cluster.to_bao, f"{WRITES}{OWNER}/", life)
@@ -140,7 +142,7 @@ async def nothing_overdue(node: Node) -> bool:
 async def all_renewed(node: Node) -> bool:
     """Each of them, and most of them again."""
     counts = [int(entry.get("renewal_count", 0)) for entry in await metadata(node)]
-    return min(counts) >= 1 and sum(counts) > 1.5 * CERTIFICATES
+    return min(counts) >= 1 and sum(counts) > 1.5 * len(counts)
 
 
 async def at_rest(cluster: Cluster, book: OrderBook, domains: list[str]) -> bool:

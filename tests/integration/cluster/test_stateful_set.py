@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 
@@ -25,47 +26,62 @@ def has_handed_over_storage(pods: Pods) -> bool:
     return any("handed storage leadership" in node.program.log() for node in pods.storage.nodes)
 
 
-def iter_pods_to_restart(pods: Pods):
-    """Yield every ordinal, and start a second round if no pod has handed over storage.
+def iter_pods_to_restart(pods: Pods, ordinals: Sequence[int]):
+    """Yield the ordinals, and start a second round if no pod has handed over storage.
 
     A leader skips the handover while Autopilot rates another node as unhealthy, which a busy machine can cause.
     """
-    yield from (2, 1, 0)
+    yield from ordinals
     for ordinal in (2, 1, 0):
         if has_handed_over_storage(pods):
             return
         yield ordinal
 
 
-@pytest.mark.parametrize("pause_seconds", [0.5, pytest.param(0.2, marks=pytest.mark.long)])
-async def test_scaling_and_rolling_restart_lose_no_request(tmp_path: Path, pause_seconds: float) -> None:
+@pytest.mark.parametrize(
+    ("sizes", "restarted_ordinals", "pause_seconds"),
+    [
+        pytest.param((1, 3), (2, 0), 0.5, id="three-pods"),
+        pytest.param((5, 3, 5, 1, 3), (2, 1, 0), 0.2, id="five-pods", marks=pytest.mark.long),
+    ],
+)
+async def test_restored_pods_scale_and_restart_without_losing_a_request(
+    tmp_path: Path, sizes: Sequence[int], restarted_ordinals: Sequence[int], pause_seconds: float
+) -> None:
     async with open_pods(tmp_path) as pods:
-        await pods.scale(3)
+        with case("a backup over the network is restored into new pods with another secret"):
+            await back_up_and_restore_into_new_pods(pods, tmp_path)
         with case("scaling with old and deleted volumes"):
-            await scale_with_old_and_deleted_volumes(pods, pause_seconds)
+            await scale_with_old_and_deleted_volumes(pods, sizes, 2 * pause_seconds)
         # The writes and the logs of removed pods must not count for the next case.
         pods.confirmed_writes.clear()
         pods.storage.nodes = list(pods.nodes.values())
         with case("rolling restart with stale DNS"):
-            await restart_with_stale_dns(pods, pause_seconds)
+            await restart_with_stale_dns(pods, restarted_ordinals, pause_seconds)
 
 
-async def scale_with_old_and_deleted_volumes(pods: Pods, pause_seconds: float) -> None:
+async def scale_with_old_and_deleted_volumes(pods: Pods, sizes: Sequence[int], pause_seconds: float) -> None:
+    """Scale to each size in turn. The first scale-down deletes the last pod's volume, and keeps the other volumes."""
     cluster_id = await pods.storage.identity(pods.nodes[0])
+    is_volume_deleted = False
     async with run_in_background(partial(pods.send_traffic, pause_seconds)):
-        await scale_and_verify(pods, 5)
-        await scale_and_verify(pods, 3)
-        pods.delete_volume(4)
-        await scale_and_verify(pods, 5)
-        await scale_and_verify(pods, 1)
-        await scale_and_verify(pods, 3)
+        for replicas in sizes:
+            last_ordinal = max(pods.nodes)
+            await pods.scale(replicas)
+            await pods.storage.until_whole(replicas)
+            if last_ordinal not in pods.nodes and not is_volume_deleted:
+                pods.delete_volume(last_ordinal)
+                is_volume_deleted = True
     assert pods.failed_requests == []
     assert {await pods.storage.identity(node) for node in pods.nodes.values()} == {cluster_id}
 
 
-async def restart_with_stale_dns(pods: Pods, pause_seconds: float) -> None:
+async def restart_with_stale_dns(pods: Pods, ordinals: Sequence[int], pause_seconds: float) -> None:
+    async def has_enough_writes() -> bool:
+        return len(pods.confirmed_writes) > 20
+
     async with run_in_background(partial(pods.send_traffic, pause_seconds)):
-        for ordinal in iter_pods_to_restart(pods):
+        for ordinal in iter_pods_to_restart(pods, ordinals):
             await pods.terminate(ordinal)
             pods.start(ordinal, update_dns=False)
             await pods.nodes[ordinal].answering(ready=False)
@@ -78,8 +94,8 @@ async def restart_with_stale_dns(pods: Pods, pause_seconds: float) -> None:
             await pods.wait_until_ready(ordinal)
             assert (await pods.run_job(*health_check)).returncode == 0
             assert "will be restarted" not in pods.nodes[ordinal].program.log()
+        await eventually(has_enough_writes)
     assert pods.failed_requests == []
-    assert len(pods.confirmed_writes) > 20
     assert has_handed_over_storage(pods)
 
     pods.api.is_down = True  # pods with data need no API server
@@ -89,7 +105,7 @@ async def restart_with_stale_dns(pods: Pods, pause_seconds: float) -> None:
     await pods.storage.until_whole(3)
 
 
-async def test_backup_over_the_network_restores_into_new_pods(tmp_path: Path) -> None:
+async def back_up_and_restore_into_new_pods(pods: Pods, tmp_path: Path) -> None:
     key = pyrage.x25519.Identity.generate()
     (tmp_path / "key").write_text(str(key))
     (backups := tmp_path / "job-backups").mkdir()  # the pods write their daily backups to "backups"
@@ -97,32 +113,33 @@ async def test_backup_over_the_network_restores_into_new_pods(tmp_path: Path) ->
         (backups / f"acme-manager-{year}0101T000000Z.age").write_text("old")
     backup = ("backup", f"--backup.recipient={key.to_public()}")
     restore = ("restore", f"--backup.identity-file={tmp_path / 'key'}")
-    async with open_pods(tmp_path) as pods:
-        await pods.scale(3)
-        token = await pods.nodes[0].new_token()
+    new_secret = (tmp_path / "secret").read_bytes()
+    (tmp_path / "secret").write_bytes(b"another secret of 32 bytes .....")
+    await pods.scale(3)
+    token = await pods.nodes[0].new_token()
 
-        assert f"add --backup.from={SERVICE}".encode() in (await pods.run_job(*backup, "-")).stderr
-        piped_backup = (await pods.run_job(*backup, "-", f"--backup.from={SERVICE}")).stdout
-        retention = ("--backup.keep=2", "--backup.previous-cluster=unknown")
-        output = await pods.run_job(*backup, str(backups), f"--backup.from={SERVICE}", *retention)
-        assert b"tokens: 1" in output.stdout
-        assert [file.name[13:17] == "2002" for file in sorted(backups.iterdir())] == [True, False]
-        assert b"backups of several clusters" in (await pods.run_job(*restore, str(backups))).stderr
-        min(backups.iterdir()).unlink()
-        assert b"the storage cluster is running" in (await pods.run_job(*restore, str(backups))).stderr
+    assert f"add --backup.from={SERVICE}".encode() in (await pods.run_job(*backup, "-")).stderr
+    piped_backup = (await pods.run_job(*backup, "-", f"--backup.from={SERVICE}")).stdout
+    retention = ("--backup.keep=2", "--backup.previous-cluster=unknown")
+    output = await pods.run_job(*backup, str(backups), f"--backup.from={SERVICE}", *retention)
+    assert b"tokens: 1" in output.stdout
+    assert [file.name[13:17] == "2002" for file in sorted(backups.iterdir())] == [True, False]
+    assert b"backups of several clusters" in (await pods.run_job(*restore, str(backups))).stderr
+    min(backups.iterdir()).unlink()
+    assert b"the storage cluster is running" in (await pods.run_job(*restore, str(backups))).stderr
 
-        await pods.scale(0)
-        output = await pods.run_job(*restore, str(backups), volume=pods.volume(0))
-        assert b"data of a cluster member" in output.stderr
-        for ordinal in range(3):
-            pods.delete_volume(ordinal)
-        (tmp_path / "secret").write_bytes(b"another secret of 32 bytes .....")
-        output = await pods.run_job(*restore, "-", volume=pods.volume(0), stdin=piped_backup)
-        assert b"Start the StatefulSet" in output.stdout
-        await pods.scale(3)
-        await pods.storage.until_whole(3, secret="other")
-        async with pods.nodes[2].client(token) as client:
-            assert (await client.get("/api/v1/certificate/metadata")).is_success
+    await pods.scale(0)
+    output = await pods.run_job(*restore, str(backups), volume=pods.volume(0))
+    assert b"data of a cluster member" in output.stderr
+    for ordinal in range(3):
+        pods.delete_volume(ordinal)
+    (tmp_path / "secret").write_bytes(new_secret)
+    output = await pods.run_job(*restore, "-", volume=pods.volume(0), stdin=piped_backup)
+    assert b"Start the StatefulSet" in output.stdout
+    await pods.scale(3)
+    await pods.storage.until_whole(3)
+    async with pods.nodes[2].client(token) as client:
+        assert (await client.get("/api/v1/certificate/metadata")).is_success
 
 
 async def test_pods_without_their_volumes_wait_until_an_empty_start_is_allowed(tmp_path: Path) -> None:
@@ -183,8 +200,3 @@ async def test_storage_recovers_after_most_volumes_are_lost(
         await pods.wait_until_ready(*range(replicas))
         await eventually(is_token_accepted, within=120)
         await pods.terminate(*range(replicas))
-
-
-async def scale_and_verify(pods: Pods, replicas: int) -> None:
-    await pods.scale(replicas)
-    await pods.storage.until_whole(replicas)

@@ -32,9 +32,13 @@ async def test_a_sealed_vault_stops_writes_and_nothing_else(tmp_path: Path) -> N
 
 
 # The leader steps down 9 to 15 s after the seal.
-@pytest.mark.parametrize("outage_seconds", [(11, 13), pytest.param((9, 11, 13, 15), marks=pytest.mark.long)], ids=str)
+@pytest.mark.parametrize(
+    ("outage_seconds", "writes_per_node"),
+    [((11, 13), 15), pytest.param((9, 11, 13, 15), 30, marks=pytest.mark.long)],
+    ids=str,
+)
 async def test_writes_keep_succeeding_when_storage_returns_as_the_leader_steps_down(
-    tmp_path: Path, outage_seconds: tuple[int, ...]
+    tmp_path: Path, outage_seconds: tuple[int, ...], writes_per_node: int
 ) -> None:
     async with open_cluster(tmp_path) as cluster:
         for sealed_seconds in outage_seconds:
@@ -42,7 +46,7 @@ async def test_writes_keep_succeeding_when_storage_returns_as_the_leader_steps_d
             await trio.sleep(sealed_seconds)
             await cluster.bao.unseal()
             await until_written(cluster.nodes[0])
-            responses = await map_concurrently(new_token, [*cluster.nodes] * 30, max_concurrency=4)
+            responses = await map_concurrently(new_token, [*cluster.nodes] * writes_per_node, max_concurrency=4)
             assert [response.text for response in responses if not response.is_success] == []
 
 

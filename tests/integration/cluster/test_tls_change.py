@@ -19,11 +19,12 @@ from acme_manager.agent.server.pinning import build_pinned_tls_context
 from acme_manager.domain.cluster.server_identity import ServerIdentity
 from tests.integration.site import eventually
 from tests.support.cluster import Cluster, members_told_by, open_cluster
+from tests.support.network_location import trusting
 from tests.support.node import AS_ADMINISTRATOR, Node
 
 SECRET, ANOTHER = bytes(range(32)), bytes(32)
 TLS = {"secret": base64.b64encode(SECRET).decode()}
-PAUSE = 0.25  # seconds between two changes of a client: the nodes need the processor, too
+PAUSE = 0.5  # seconds between two changes of a client: the nodes need the processor, too
 KEYS = {"ring_keys": [base64.b64encode(bytes(32)).decode()]}
 
 
@@ -48,7 +49,7 @@ class Clients:
     async def call(self, node: Node, *, keep_alive: bool) -> None:
         """With `keep_alive`, use the same connection for as long as the server allows it."""
         while not self.over:
-            tls = build_pinned_tls_context(self.pins) if self.pins else False
+            tls = build_pinned_tls_context(self.pins) if self.pins else trusting()
             async with httpx.AsyncClient(verify=tls, trust_env=False, timeout=60) as client:
                 url = self.urls[node.name]
                 while url == self.urls[node.name] and not self.over:
@@ -128,7 +129,7 @@ async def finish(cluster: Cluster, clients: Clients, secure: dict[str, str]) -> 
     for node in cluster.nodes:
 
         async def strict(node: Node = node) -> bool:
-            async with httpx.AsyncClient(verify=False, trust_env=False) as client:
+            async with httpx.AsyncClient(verify=trusting(), trust_env=False) as client:
                 answer = await client.get(f"{node.url.replace('https:', 'http:')}/health")
             return answer.status_code == 400 and await member_urls_reported_by(node) == set(secure.values())
 
@@ -152,7 +153,7 @@ async def log_contains(node: Node, text: str) -> bool:
 
 async def speaks(url: str) -> bool:
     """Return True if a server accepts TLS."""
-    async with httpx.AsyncClient(verify=False, trust_env=False) as client:
+    async with httpx.AsyncClient(verify=trusting(), trust_env=False) as client:
         try:
             return (await client.get(f"{url}/health")).is_success
         except httpx.TransportError:
