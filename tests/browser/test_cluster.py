@@ -9,7 +9,8 @@ from tests.browser.browser_user import PHONE, BrowserUser
 from tests.browser.conftest import NewPerson
 from tests.browser.environment import Stage
 from tests.browser.server_thread import ServerThread
-from tests.support.node import API_KEY
+from tests.integration.site import eventually
+from tests.support.node import API_KEY, AS_ADMINISTRATOR
 
 
 def test_dead_node_is_shown_without_reloading(admin: BrowserUser, behind: ServerThread[Stage]) -> None:
@@ -53,3 +54,17 @@ def test_sealed_vault_is_shown(new_person: NewPerson, behind: ServerThread[Stage
         behind.call(bao.unseal)
     expect(sealed).to_have_count(0)
     assert person.stayed()
+    behind.call(wait_until_writable, behind.value)  # for the next test
+
+
+async def wait_until_writable(stage: Stage) -> None:
+    async def all_nodes_accept_writes() -> bool:
+        for node in stage.cluster.nodes:
+            async with node.anonymous(**AS_ADMINISTRATOR) as client:
+                response = await client.post("/api/v1/token", json={"username": "alice", "scope": ["read"]})
+            if not response.is_success:
+                return False
+        return True
+
+    await eventually(all_nodes_accept_writes)
+    await stage.cluster.wait_until_formed()

@@ -24,6 +24,9 @@ from tests.unit.server.api.audit.helpers import audited
 from tests.unit.server.api.socket_server import Server, open_server
 from tests.unit.server.services.harness import ALICE, NOW, certificate_params
 
+# After a test that needs the shared cluster, that cluster would idle throughout these tests.
+pytestmark = pytest.mark.starts_first
+
 MANY = 24
 MUNICH = "xn--mnchen-3ya.example.com"
 REFUSED = "refused.example.com"

@@ -1,7 +1,7 @@
 """Accessibility and layout of every page.
 
-Administrators open the main pages on a desktop, which is also narrowed to phone width. Owners open the fullest pages on
-a phone in dark mode. `--long` opens all their pages, and test_tour.py checks every state.
+Administrators open the main pages on a desktop, which is also narrowed to phone width. Owners open a list, a
+certificate and a form on a phone in dark mode. `--long` opens all their pages, and test_tour.py checks every state.
 """
 
 from __future__ import annotations
@@ -44,6 +44,7 @@ RICH = (
 )
 # One page of each section and of each pattern: list, detail page, form, destructive action and empty state.
 MAIN = (*RICH, "home", "no certificate", "certificate-revoke", "hosts", "issuer", "approvals", "readiness", "team")
+MAIN_ON_PHONE = ("certificates", "certificate", "certificate-pkcs12")
 FAR_AWAY = {"locale": "de-DE", "timezone_id": "Asia/Tokyo"}  # a script formats times for the viewer
 
 
@@ -155,7 +156,7 @@ def test_owner_pages_have_no_violations(
     person.log_in(stage.node.token)
     problems = {}
     for name, address in {**owner_page_urls(), "certificate-pkcs12": f"certificate-pkcs12?{urlencode(SHOP)}"}.items():
-        if name in (*RICH, "home", "certificate-pkcs12") or request.config.getoption("--long"):
+        if name in MAIN_ON_PHONE or request.config.getoption("--long"):
             person.page.set_viewport_size(PHONE)
             problems[name] = find_layout_shifts(person, address) + seen_on_phone(person)
     assert {where: page_problems for where, page_problems in problems.items() if page_problems} == {}
@@ -165,7 +166,7 @@ def test_error_pages_have_no_violations(new_person: NewPerson, furniture: Sample
     person, problems = new_person(), {}
     page = person.page
     person.go("login")
-    problems["login"] = violations(page) + seen_on_phone(person)
+    problems["login"] = violations(page) + too_wide_for_phone(person)  # the next pages have a phone's width
     page.get_by_label("API key or token").fill("nonsense")
     with person.foreseeing(401):
         page.get_by_role("button", name="Log in", exact=True).click()
@@ -174,7 +175,7 @@ def test_error_pages_have_no_violations(new_person: NewPerson, furniture: Sample
     person.log_in(API_KEY)
     with person.foreseeing(404):
         person.go("certificate?owner=alice&issuer=pebble&domain=nobody.example.test")
-    problems["not found"] = violations(page) + seen_on_phone(person)
+    problems["not found"] = seen_on_phone(person)
     person.go("certificate-request")
     person.fill_owner("a/b")
     page.get_by_role("textbox", name="Domains").fill("not a name")
@@ -182,15 +183,14 @@ def test_error_pages_have_no_violations(new_person: NewPerson, furniture: Sample
     with person.foreseeing(400):
         page.get_by_role("button", name="Request certificate").click()
         expect(page.get_by_role("alert")).to_be_visible()
-    problems["form refused"] = violations(page) + seen_on_phone(person)
+    problems["form refused"] = seen_on_phone(person)
     assert {where: page_problems for where, page_problems in problems.items() if page_problems} == {}
 
 
-def test_gossip_counters_of_a_long_running_node_fit_a_phone(new_person, furniture):
-    person = new_person(viewport=ZOOMED)
-    person.log_in(API_KEY)
-    person.go("cluster")
-    overflow = person.page.evaluate("""() => {
+def test_gossip_counters_of_a_long_running_node_fit_a_phone(admin, furniture):
+    admin.page.set_viewport_size(ZOOMED)
+    admin.go("cluster")
+    overflow = admin.page.evaluate("""() => {
         document.querySelector('#diagnostics').open = true;
         for (const cell of document.querySelectorAll('#gossip td.number')) cell.textContent = '123,456,789';
         return document.documentElement.scrollWidth - innerWidth;

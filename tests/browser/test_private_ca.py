@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from playwright.sync_api import expect
 
 from acme_manager.domain.private_ca.ca_hierarchy import certificate_to_pem
@@ -11,6 +12,9 @@ from tests.browser.pages import too_wide_for_phone
 from tests.browser.server_thread import server_thread
 from tests.support.mutual_tls import mutual_tls
 from tests.support.node import API_KEY
+
+# After a test that needs the shared cluster, that cluster would idle throughout this test.
+pytestmark = pytest.mark.starts_first
 
 
 def test_administrator_revokes_a_certificate_and_rotates_the_root(new_person, tmp_path):

@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -19,10 +19,13 @@ from tests.browser.tour import busy_cluster, new_server
 from tests.browser.tour.harness import Scene, Visitors
 
 
-def visit_scenes(browser: Browser, folder: Path, pattern: str = "") -> Iterator[tuple[str, BrowserUser]]:
-    """Open each scene whose name matches a regular expression. Yield the name, and the user who sees the scene.
+def visit_scenes(
+    browser: Browser, folder: Path, pattern: str = "", skipped: Collection[str] = ()
+) -> Iterator[tuple[str, BrowserUser]]:
+    """Open each scene whose name matches a regular expression, and is not `skipped`.
 
-    Raises AssertionError at the end if the browser has reported an error.
+    Yields the name, and the user who sees the scene. Raises AssertionError at the end if the browser has reported an
+    error.
     """
     sites: tuple[tuple[Callable, Callable[..., Iterator[Scene]]], ...] = (
         (open_demo, busy_cluster.scenes),
@@ -36,7 +39,7 @@ def visit_scenes(browser: Browser, folder: Path, pattern: str = "") -> Iterator[
             site = stack.enter_context(server_thread(lambda: open_site(site_folder)))  # noqa: B023 called immediately
             visitors = Visitors(browser, stack)
             for scene in scenes(site, visitors):
-                if re.search(pattern, scene.name):
+                if re.search(pattern, scene.name) and scene.name not in skipped:
                     with scene.open():
                         yield scene.name, scene.person
             faults += visitors.faults()

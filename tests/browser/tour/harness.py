@@ -12,6 +12,7 @@ from tests.browser.browser_user import PHONE, BrowserUser
 
 WIDE: ViewportSize = {"width": 1440, "height": 900}
 Step = Callable[[Page], object]
+_BUSY = "[aria-busy=true]"
 
 
 class Scene:
@@ -26,17 +27,23 @@ class Scene:
 
     @contextmanager
     def open(self) -> Iterator[None]:
-        """Open the page on a desktop and take the steps. Afterwards, leave the page to end its live updates."""
+        """Open the page on a desktop and take the steps. Afterwards, end the page's live updates."""
         page = self.person.page
-        page.set_viewport_size(WIDE)
+        if page.viewport_size != WIDE:
+            page.set_viewport_size(WIDE)
         with self.person.foreseeing(self._status):
             self.person.go(self._address)
             for step in self._steps:
                 step(page)
                 page.wait_for_load_state()
-            page.locator("[aria-busy=true]").first.wait_for(state="detached")
+            # The first locator on a page makes Playwright load a large script.
+            if self._steps or page.evaluate("(selector) => document.querySelector(selector) !== null", _BUSY):
+                page.locator(_BUSY).first.wait_for(state="detached")
             yield
-            self.person.leave_page()
+            if self._steps or self._status:
+                self.person.leave_page()  # the page may still send requests, or be the response to a form
+            else:
+                page.evaluate("dispatchEvent(new Event('pagehide'))")  # closes the event stream without a navigation
 
 
 @attrs.define
