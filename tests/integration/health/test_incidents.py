@@ -193,12 +193,12 @@ async def assert_agent_status(host: Host, exit_code: int) -> None:
 
 
 @asynccontextmanager
-async def open_incident_site(folder: Path) -> AsyncIterator[Site]:
+async def open_incident_site(folder: Path, host_count: int) -> AsyncIterator[Site]:
     async with open_server(folder) as server:
         with ExitStack() as stack:
             node = server.node
             site = Site(bao=server.bao, node=node, interfaces=server.interfaces, hosts=[])
-            for number, name in enumerate(("shop", "blog"), 1):
+            for number, name in enumerate(("shop", "blog")[:host_count], 1):
                 agent = agent_of(
                     folder,
                     node.url,
@@ -213,11 +213,13 @@ async def open_incident_site(folder: Path) -> AsyncIterator[Site]:
             await closing_check.run_now()
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 4))])
-async def test_health_status_matches_what_clients_get(tmp_path: Path, seed: int) -> None:
+@pytest.mark.parametrize(
+    ("seed", "host_count"), [(0, 1), *(pytest.param(seed, 2, marks=pytest.mark.long) for seed in range(4))]
+)
+async def test_health_status_matches_what_clients_get(tmp_path: Path, seed: int, host_count: int) -> None:
     rng = random.Random(seed)
     with_server_crash = rng.sample(FAULTS, 2)
-    async with open_incident_site(tmp_path) as site:
+    async with open_incident_site(tmp_path, host_count) as site:
         await retry(site.assert_healthy)
         for inject_fault in rng.sample(FAULTS, len(FAULTS)):
             host = rng.choice(site.hosts)

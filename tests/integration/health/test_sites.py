@@ -6,16 +6,18 @@ configuration with at most one mistake. The seed selects the sites, their addres
 
 from __future__ import annotations
 
+import fcntl
 import json
 import shutil
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from itertools import cycle, islice
 from pathlib import Path
 from random import Random
 
 import pytest
+import trio
 from cryptography import x509
 
 from acme_manager.agent.run.runner import OK
@@ -41,6 +43,7 @@ pytestmark = [
 
 OWNER = "web"
 MAX_RUNS_UNTIL_AGREEMENT = 4
+REPORT_DELAY_SECONDS = 2  # for the server to show a report instead of the previous report
 LEVELS_BY_VERIFICATION = {"current": {"healthy"}, "not_verified": {"not_verified"}, None: {"not_verified"}}
 
 
@@ -121,20 +124,35 @@ def enable_verification(agent: Agent, checked_layouts: Sequence[Layout]) -> None
     agent.configure(*entries, verify=True, discover=True)
 
 
-async def wait_for_next_run(agent: Agent) -> None:
+@contextmanager
+def hold_back_runs(agent: Agent) -> Iterator[int]:
+    """Lock the configuration as a setup command does, so that the service's runs wait. Yield the file descriptor.
+
+    A run takes seconds of CPU time, and only a run that begins after the reloads of a round counts.
+    """
+    with (agent.folder / "client-config.yml").open() as config:
+        fcntl.flock(config, fcntl.LOCK_EX)
+        yield config.fileno()
+
+
+async def allow_next_run(agent: Agent, run_lock: int) -> None:
+    """Release the lock until a run has begun, and take the lock again when that run has ended."""
     previous_run_time = read_run_time(agent)
 
-    async def has_run() -> bool:
+    async def has_begun() -> bool:
         return read_run_time(agent) != previous_run_time
 
-    await eventually(has_run, TIMEOUT_SECONDS)
+    fcntl.flock(run_lock, fcntl.LOCK_UN)
+    await eventually(has_begun, TIMEOUT_SECONDS)
+    with trio.fail_after(TIMEOUT_SECONDS):  # polling would miss the moment between two consecutive runs
+        await trio.to_thread.run_sync(fcntl.flock, run_lock, fcntl.LOCK_EX, abandon_on_cancel=True)
 
 
-async def compare_with_server(server: Server, agent: Agent, faults: Sequence[Fault]) -> list[str]:
-    """Return the disagreements that outlast several runs. A run that began before the reload never counts."""
-    await wait_for_next_run(agent)
+async def compare_with_server(server: Server, run_lock: int, agent: Agent, faults: Sequence[Fault]) -> list[str]:
+    """Return the disagreements that outlast several runs."""
     for _ in range(MAX_RUNS_UNTIL_AGREEMENT):
-        await wait_for_next_run(agent)
+        await allow_next_run(agent, run_lock)
+        await trio.sleep(REPORT_DELAY_SECONDS)
         shown = {}
         for row in await retry(partial(server.interfaces.get, "certificates")):
             explanation = " ".join(reason["message"] for reason in row["health"]["reasons"])
@@ -164,8 +182,8 @@ async def compare_with_status_command(agent: Agent, faults: Sequence[Fault]) -> 
     return [f"status: {disagreement}" for disagreement in disagreements]
 
 
-async def compare_with_interfaces(server: Server, agent: Agent, faults: Sequence[Fault]) -> list[str]:
-    comparisons = [partial(compare_with_server, server), compare_with_status_command]
+async def compare_with_interfaces(server: Server, run_lock: int, agent: Agent, faults: Sequence[Fault]) -> list[str]:
+    comparisons = [partial(compare_with_server, server, run_lock), compare_with_status_command]
     on_server, on_host = await map_concurrently(lambda compare: compare(agent, faults), comparisons)
     return on_server + on_host
 
@@ -206,9 +224,10 @@ async def test_status_matches_what_clients_of_every_site_get(
                     faults += observed
                 if round_number == 0:
                     enable_verification(agent, rng.sample(layouts, 2))
+                    run_lock = stack.enter_context(hold_back_runs(agent))
                     flags = ("--client.pull-only", "--client.check-config-interval=2s", "--server.listen-address=")
                     stack.enter_context(agent.serving(*flags))
-                found = await compare_with_interfaces(server, agent, faults)
+                found = await compare_with_interfaces(server, run_lock, agent, faults)
                 disagreements += (f"round {round_number}, {disagreement}" for disagreement in found)
                 if found:
                     for web_server in web_servers:
