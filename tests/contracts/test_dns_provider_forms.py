@@ -41,7 +41,7 @@ from acme_manager.server.dns.sources.lego import LegoProviderSource
 from tests.fakes.anycast import AnycastZone, WaitSkipper
 from tests.integration.dns.shipped import runner
 from tests.support.program import Address
-from tests.support.servers.dns_mocks.base import DnsApiMock, publish_txt
+from tests.support.servers.dns_mocks.base import DnsApiMock, Record, publish_txt
 from tests.support.servers.dns_mocks.proxy import serve_mock
 from tests.support.servers.dns_mocks.registry import MOCKS
 from tests.support.servers.dns_server import txt_values
@@ -139,25 +139,32 @@ async def account(request: pytest.FixtureRequest, tmp_path: Path, forward_clock:
     assert proxy.refused == []
 
 
+async def publish_foreign_value(account: Account) -> Record:
+    foreign = account.mock.add(LABEL, "value-of-another-client", TTL_SECONDS[account.provider])
+    await account.mock.publish()
+    account.clock.jump(account.anycast.local_lag)
+    return foreign
+
+
 async def test_apex_and_wildcard_are_served_together_and_removed(account: Account, forward_clock: MockClock) -> None:
+    """Where the provider allows it, another client has a value at the same name, which must stay."""
+    foreign_records = [] if account.provider in REMOVE_ALL_VALUES else [await publish_foreign_value(account)]
+    foreign_values = {record.value for record in foreign_records}
     async with account.present(account.start_node(), ZONE, f"*.{ZONE}") as (apex, wildcard):
-        assert await account.query() == {apex, wildcard}
-        assert [record.ttl for record in account.mock.find(LABEL)] == [TTL_SECONDS[account.provider]] * 2
-    assert await account.query() == set()
+        assert await account.query() == {apex, wildcard, *foreign_values}
+        ttls = [record.ttl for record in account.mock.find(LABEL) if record.value not in foreign_values]
+        assert ttls == [TTL_SECONDS[account.provider]] * 2
+    assert await account.query() == foreign_values
+    assert account.mock.find(LABEL) == foreign_records
     assert account.count_failed_removals() == 0
 
 
-async def test_foreign_value_at_the_same_name(account: Account, forward_clock: MockClock) -> None:
-    foreign = account.mock.add(LABEL, "value-of-another-client", TTL_SECONDS[account.provider])
-    await account.mock.publish()
-    forward_clock.jump(account.anycast.local_lag)
-    if account.provider in REMOVE_ALL_VALUES:
-        with pytest.raises(DnsFailed, match="has other TXT records"):
-            async with account.present(account.start_node(), ZONE):
-                pass
-    else:
-        async with account.present(account.start_node(), ZONE) as (value,):
-            assert await account.query() == {foreign.value, value}
+@pytest.mark.parametrize("account", sorted(REMOVE_ALL_VALUES), indirect=True)
+async def test_order_that_would_remove_a_foreign_value_is_refused(account: Account, forward_clock: MockClock) -> None:
+    foreign = await publish_foreign_value(account)
+    with pytest.raises(DnsFailed, match="has other TXT records"):
+        async with account.present(account.start_node(), ZONE):
+            pass
     assert account.mock.find(LABEL) == [foreign]
 
 
@@ -166,10 +173,12 @@ async def test_foreign_value_at_the_same_name(account: Account, forward_clock: M
 async def test_finished_order_keeps_the_value_of_a_running_order(account: Account, forward_clock: MockClock) -> None:
     node = account.start_node()
     async with account.present(node, f"a.b.{ZONE}") as (value,):
+        assert [record.ttl for record in account.mock.find(f"{LABEL}.a.b")] == [TTL_SECONDS[account.provider]]
         async with account.present(node, f"*.a.b.{ZONE}"):
             pass
         assert value in await account.query(f"{LABEL}.a.b")
     assert await account.query(f"{LABEL}.a.b") == set()
+    assert account.count_failed_removals() == 0
 
 
 async def test_repeated_write_after_a_failover_succeeds(account: Account, forward_clock: MockClock) -> None:
