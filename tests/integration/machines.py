@@ -19,6 +19,7 @@ from tests.integration.agent.booted_machine import (
     booted_machine,
     booted_machine_with_preloaded_agent,
 )
+from tests.integration.agent.trimmed_etc import TRIM_ETC_SCRIPT
 from tests.support.namespace_hosts import open_hosts, why_no_hosts
 from tests.support.network_location import Place
 from tests.support.program import WAIT_TIMEOUT_SECONDS, new_folder
@@ -31,6 +32,19 @@ cp {ROOT}/config/systemd/*.service {ROOT}/config/systemd/*.socket /etc/systemd/s
 cp {ROOT}/config/packages/files/*/etc/default/* /etc/default/
 systemd-sysusers {ROOT}/config/packages/files/acme-manager-server/usr/lib/sysusers.d/acme-manager.conf
 install -d -m 2750 -g acme-manager /etc/acme-manager
+"""
+# A handshake with P-384 takes four times the CPU time, and the agent verifies each name with several handshakes.
+_SELECT_P256_SCRIPT = """
+if [ -d /etc/nginx/conf.d ]; then
+    echo 'ssl_ecdh_curve prime256v1;' >/etc/nginx/conf.d/key-exchange.conf
+fi
+if [ -d /etc/apache2/conf-enabled ]; then
+    cat >/etc/apache2/conf-enabled/key-exchange.conf <<END
+<IfModule mod_ssl.c>
+    SSLOpenSSLConfCmd Curves prime256v1
+</IfModule>
+END
+fi
 """
 
 
@@ -104,11 +118,18 @@ async def open_machines(
 
 @contextmanager
 def boot_machine(
-    folder: Path, place: Place, hosts_lines: str = "", *, programs: Sequence[str] = (), preloads_agent: bool = False
+    folder: Path,
+    place: Place,
+    hosts_lines: str = "",
+    *,
+    programs: Sequence[str] = (),
+    preloads_agent: bool = False,
+    saves_cpu_time: bool = True,
 ) -> Iterator[Machine]:
     """Boot a machine in the network namespace of a place. `hosts_lines` go into /etc/hosts.
 
     `preloads_agent` saves the imports of the agent's commands, which then can't get another clock or release.
+    With `saves_cpu_time`, the machine lacks the public roots, and its web servers select P-256.
     """
     options = [
         f"--machine={place.name}-{os.getpid()}",
@@ -120,4 +141,6 @@ def boot_machine(
         machine.run(f"hostname {place.name}; systemctl stop '*.timer'")
         machine.run(f"rm -f /etc/hosts; echo '{hosts_lines}127.0.0.1 localhost' >/etc/hosts")
         machine.run(_INSTALL_SCRIPT)
+        if saves_cpu_time:
+            machine.run(TRIM_ETC_SCRIPT + _SELECT_P256_SCRIPT)
         yield machine

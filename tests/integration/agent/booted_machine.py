@@ -107,4 +107,4 @@ def booted_machine_with_preloaded_agent(
 
 
 def wait_for_shell_condition(system: DebianContainer, condition: str) -> None:
-    system.run(f"for _ in $(seq 300); do if {condition}; then exit; fi; sleep 0.5; done; journalctl; exit 1")
+    system.run(f"for _ in $(seq 300); do if {condition}; then exit; fi; sleep 1; done; journalctl; exit 1")

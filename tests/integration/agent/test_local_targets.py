@@ -46,7 +46,6 @@ for folder in /usr/bin /usr/local/bin; do
     echo {shlex.quote(DOCKER)} | install /dev/stdin $folder/docker
 done
 touch /etc/dovecot/private/dovecot.pem /etc/dovecot/private/dovecot.key  # usually from the package ssl-cert
-systemctl daemon-reload
 """
 JAVA_SERVICE = """
 import com.sun.net.httpserver.*;
@@ -83,9 +82,10 @@ class Host:
         old_serial = self.machine.run(installed).strip()
         self.server.renew()
         wait_for_shell_condition(self.machine, f'[ "$({installed})" != {old_serial} ]')
+        new_serial = self.machine.run(installed).strip()
         for endpoint in endpoints:
             served = f"timeout 20 openssl s_client -connect {endpoint} </dev/null | openssl x509 -noout -serial"
-            wait_for_shell_condition(self.machine, f'[ "$({served})" = "$({installed})" ]')
+            wait_for_shell_condition(self.machine, f'[ "$({served})" = {new_serial} ]')
 
     def expect_deployed_on_server(self) -> None:
         """Wait for the verified status. The agent checks a starting service only once a minute, so request a run."""

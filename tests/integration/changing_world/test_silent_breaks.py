@@ -94,9 +94,8 @@ async def test_silently_broken_renewals_are_announced_with_advice_that_works(tmp
             titles = [alert["title"] for alert in server.get("/alerts")]
             assert all(map(is_caused_by_test_setup, titles)), titles
 
-            async with trio.open_nursery() as nursery:
-                for name in (*BROKEN_NAMES, SILENT_NAME, ROUTER_NAME):
-                    nursery.start_soon(run_on, server.machine, f"acme-manager certificate renew {name}")
+            names = " ".join((*BROKEN_NAMES, SILENT_NAME, ROUTER_NAME))
+            await run_on(server.machine, f"acme-manager certificate renew {names}")
             wake_agents(sites)
             await require_none(lambda: find_visitor_errors(sites))
 

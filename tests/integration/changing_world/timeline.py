@@ -18,7 +18,8 @@ FindProblems = Callable[[], Iterable[str]]
 
 CHECK_INTERVAL = timedelta(hours=1)
 _REPORT_INTERVAL = timedelta(hours=1)
-_FIRST_POLL_DELAY_SECONDS = 1.0
+# Many polls wake the server or an agent, and an early poll would repeat a run that is still in progress.
+_FIRST_POLL_DELAY_SECONDS = 2.5
 _MAX_POLL_DELAY_SECONDS = 5.0
 
 

@@ -25,7 +25,7 @@ pytestmark = pytest.mark.starts_first
 MANUAL = "docs/certificates/own-ca.md"
 URL = "https://localhost:8989"
 ISSUER = "private-client"
-POLL_INTERVAL_SECONDS = 2
+POLL_INTERVAL_SECONDS = 3  # each poll starts a run of the agent
 
 
 def read_inline_command(ending: str) -> str:
@@ -102,6 +102,7 @@ def wait_for_ca_certificates(machine: Machine, count: int) -> None:
     machine.run("systemctl reload acme-manager")
     machine.wait_for(f"""
         systemctl kill --kill-who=main --signal=USR1 acme-manager-client
+        sleep {POLL_INTERVAL_SECONDS}
         test "$(cat /etc/ssl/acme-manager/*/ca.pem | grep -c 'BEGIN CERTIFICATE')" = {2 * count}
     """)
 

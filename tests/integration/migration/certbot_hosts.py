@@ -120,7 +120,7 @@ async def set_up_hosts(lab: Lab) -> None:
     add_nginx_site(nginx, LEGO_NAME, directives=_LEGO_LOCATION)
     await lab.publish(nginx, LEGO_NAME)
     await lab.publish(apache, APACHE_NAME, DEHYDRATED_NAME)
-    apache.file("/etc/dehydrated/conf.d/ca.sh").write_text(f"CA={lab.ca.directory}\n")
+    apache.file("/etc/dehydrated/conf.d/ca.sh").write_text(f"CA={lab.ca.directory}\nKEYSIZE=2048\n")  # of the account
     set_up_lego = [
         format_lego_command(lab, "run"),
         f"echo '17 3 * * * root {format_lego_command(lab, 'renew')} && systemctl reload nginx' >{LEGO_JOB}",

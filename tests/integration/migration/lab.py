@@ -18,6 +18,7 @@ from tests.integration.machines import Machine, boot_machine
 from tests.support.namespace_hosts import Network, open_hosts
 from tests.support.network_location import Place
 from tests.support.node import API_KEY, Node, node
+from tests.support.preloaded_script import preloaded_admin_cli
 from tests.support.program import WAIT_TIMEOUT_SECONDS, find_program
 from tests.support.servers.bind import bind
 from tests.support.servers.dns_server import DnsServer
@@ -28,6 +29,7 @@ ZONE = "example.com"
 ISSUER = "pebble"
 OWNER = "web"
 API_PORT = 8989
+_ADMIN_CLI = Path(sys.executable).with_name("acme-manager")
 _DNS_PORT = 53
 _HTTP_PORT = 80
 _SYSTEM_ROOTS = "/etc/ssl/certs/ca-certificates.crt"
@@ -54,7 +56,7 @@ class Lab:
     admin_environment: Mapping[str, str]
     machines: Mapping[str, Machine]
     addresses: Mapping[str, str]  # by machine
-    cli_command: tuple[str, ...] = (str(Path(sys.executable).with_name("acme-manager")),)
+    cli_command: tuple[str, ...] = (str(_ADMIN_CLI),)
 
     async def publish(self, machine: Machine, *names: str) -> None:
         """Point names to a machine."""
@@ -107,11 +109,13 @@ async def open_lab(
     server_command: tuple[str, ...] = (),
     common: Mapping[str, object] | None = None,
     preloads_agent: bool = False,
+    saves_cpu_time: bool = False,
 ) -> AsyncIterator[Lab]:
     """Start the lab, which needs root. The machines trust the CA, and their certbot uses the CA by default.
 
     `server_command` starts another server than the one of this checkout. `common` has settings of the server.
-    See `boot_machine` for `preloads_agent`.
+    See `boot_machine` for `preloads_agent` and `saves_cpu_time`. The latter also preloads `acme-manager`, and is not
+    for benchmarks.
     """
     async with open_hosts(folder, ["server", *machine_names]) as network, AsyncExitStack() as stack:
         server_place, *places = network.hosts
@@ -123,7 +127,9 @@ async def open_lab(
         roots = folder / "roots.pem"
         roots.write_text(root_pem + ca.ca_pem.read_text())
         machines = {
-            place.name: stack.enter_context(boot_machine(folder, place, preloads_agent=preloads_agent))
+            place.name: stack.enter_context(
+                boot_machine(folder, place, preloads_agent=preloads_agent, saves_cpu_time=saves_cpu_time)
+            )
             for place in places
         }
         for machine in machines.values():
@@ -143,6 +149,10 @@ async def open_lab(
                 command=server_command,
             )
             server = await stack.enter_async_context(starting)
+        admin_cli = _ADMIN_CLI
+        if saves_cpu_time:
+            with server_place.entered():  # the commands inherit the network of the preloaded process
+                admin_cli = stack.enter_context(preloaded_admin_cli(folder))
         yield Lab(
             network=network,
             internet=internet,
@@ -154,6 +164,7 @@ async def open_lab(
             admin_environment=_build_admin_environment(server),
             machines=machines,
             addresses={place.name: place.address for place in places},
+            cli_command=(str(admin_cli),),
         )
 
 

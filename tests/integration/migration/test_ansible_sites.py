@@ -87,7 +87,7 @@ def count_changes(output: str) -> int:
 
 
 async def test_one_play_migrates_a_certbot_host_and_adds_and_removes_a_site(tmp_path: Path) -> None:
-    async with open_lab(tmp_path, ("web1", "web2")) as lab:
+    async with open_lab(tmp_path, ("web1", "web2"), saves_cpu_time=True) as lab:
         certbot_host, new_host = lab.machines.values()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(manage_certbot_host, lab, certbot_host)

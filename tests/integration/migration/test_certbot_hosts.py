@@ -82,7 +82,9 @@ async def test_old_clients_keep_renewing_after_a_migration_until_they_are_stoppe
     require_apache_plugin()
     if reason := why_no_hosts():
         pytest.skip(reason)
-    async with open_lab(tmp_path, MACHINES, common={"server_managed_keys": False}, preloads_agent=True) as lab:
+    async with open_lab(
+        tmp_path, MACHINES, common={"server_managed_keys": False}, preloads_agent=True, saves_cpu_time=True
+    ) as lab:
         nginx, apache, mail = lab.machines.values()
         with lab.internet.socket(socket.AF_INET, socket.SOCK_STREAM) as connection, pytest.raises(PermissionError):
             connection.connect((lab.server.program.place.address, API_PORT))

@@ -75,7 +75,7 @@ async def test_certificates_follow_the_sites_with_one_command(tmp_path: Path) ->
     if reason := why_no_hosts():
         pytest.skip(reason)
     async with open_lab(
-        tmp_path, ("web-1", "web-2"), common={"server_managed_keys": False}, preloads_agent=True
+        tmp_path, ("web-1", "web-2"), common={"server_managed_keys": False}, preloads_agent=True, saves_cpu_time=True
     ) as lab:
         first, second = lab.machines.values()
         async with trio.open_nursery() as nursery:

@@ -60,7 +60,7 @@ async def test_certificates_follow_the_sites_of_apache_and_haproxy(tmp_path: Pat
     require_apache_plugin()
     if reason := why_no_hosts():
         pytest.skip(reason)
-    async with open_lab(tmp_path, ("apache", "haproxy"), preloads_agent=True) as lab:
+    async with open_lab(tmp_path, ("apache", "haproxy"), preloads_agent=True, saves_cpu_time=True) as lab:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(edit_apache_sites, lab, lab.machines["apache"])
             nursery.start_soon(edit_haproxy_sites, lab, lab.machines["haproxy"])

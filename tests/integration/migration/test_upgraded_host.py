@@ -51,7 +51,7 @@ async def test_host_that_0_5_0_has_migrated_adds_a_name_after_the_upgrade(tmp_pa
     if reason := why_no_hosts():
         pytest.skip(reason)
     release = extract_release(RELEASE_0_5_0, tmp_path / "release")
-    async with open_lab(tmp_path, ["web"], server_command=release.server_command) as lab:
+    async with open_lab(tmp_path, ["web"], server_command=release.server_command, saves_cpu_time=True) as lab:
         (machine,) = lab.machines.values()
         install_old_agent(machine, release)
         for name in (BLOG, SHOP):

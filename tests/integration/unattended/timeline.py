@@ -19,7 +19,7 @@ from tests.integration.unattended import observer
 from tests.integration.unattended.installation import ACME_DIRECTORY, Installation
 from tests.integration.unattended.shifted_clock import ShiftedClock
 
-_FIRST_POLL_DELAY_SECONDS = 1.0
+_FIRST_POLL_DELAY_SECONDS = 2.5  # an early poll would wake the agents again
 _MAX_POLL_DELAY_SECONDS = 10.0
 _REPORT_INTERVAL = timedelta(hours=1)
 
