@@ -26,11 +26,14 @@ PRINT_LOG_SCRIPT = (
 
 
 @pytest.mark.parametrize(
-    ("seed", "day_step", "max_step_days", "further_customer_count"),
-    [(1, 25, 25, 0), *(pytest.param(seed, 1, 7, 2, marks=pytest.mark.long) for seed in (2, 3, 4))],
+    ("seed", "max_step_days", "further_customer_count"),
+    [
+        pytest.param(None, 50, 0, id="shared-days"),
+        *(pytest.param(seed, 7, 2, marks=pytest.mark.long) for seed in (2, 3, 4)),
+    ],
 )
 async def test_every_name_that_points_to_a_host_is_served_for_a_year(
-    tmp_path: Path, seed: int, day_step: int, max_step_days: int, further_customer_count: int
+    tmp_path: Path, seed: int | None, max_step_days: int, further_customer_count: int
 ) -> None:
     for program in ("systemd-nspawn", "faketime", "certbot", "nginx", "apache2", "curl"):
         find_program(program)
@@ -41,7 +44,7 @@ async def test_every_name_that_points_to_a_host_is_served_for_a_year(
         timeline = Timeline(company, timedelta(days=max_step_days))
         with print_logs_after_failure(lab), closing_check.at_exit_sync(lab.server.get):
             await set_up_first_day(company)
-            for event in deal_events(company, seed, day_step, further_customer_count):
+            for event in deal_events(company, seed, further_customer_count):
                 await timeline.run_until_day(event.day)
                 company.log(event.description)
                 await event.apply()

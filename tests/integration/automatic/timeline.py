@@ -7,13 +7,14 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
 
 import attrs
 
 from tests.integration.automatic import expectations
 from tests.integration.automatic.company import Company, Name, find_running_syncs
+from tests.integration.automatic.visitor import Visit
 from tests.integration.changing_world.timeline import require_none
 from tests.integration.machines import SETTLE_TIMEOUT_SECONDS
 
@@ -37,21 +38,21 @@ class Timeline:
         clock = self.company.lab.clock
         while clock.day < day:
             await require_none(lambda: find_running_syncs(self.company.lab.hosts))
-            served_names = self._list_served_names()
+            visits = {name: self.company.visit(name) for name in self._list_present_names()}
+            served_names = [name for name, visit in visits.items() if not visit.error]
             end_of_run = clock.start + timedelta(days=day)
             now = clock.now()
-            stop = min(end_of_run, now + self.max_step, *self._list_future_stops(now))
+            stop = min(end_of_run, now + self.max_step, *self._list_future_stops(visits, now))
             clock.advance(stop - now + _OVERSHOOT)
             self.company.log("the clock has advanced")
             assert list(self.company.find_visitor_errors(served_names)) == [], "during the skipped time"
             await self._settle()
 
-    def _list_future_stops(self, now: datetime) -> list[datetime]:
+    def _list_future_stops(self, visits: Mapping[Name, Visit], now: datetime) -> list[datetime]:
         stops = [name.left_at + _TIME_UNTIL_DAILY_TEST for name in self.company.names.values() if name.has_left]
-        for name in self._list_present_names():
-            certificate = self.company.visit(name).certificate
-            if certificate:
-                stops += (certificate.not_valid_after_utc - margin for margin in _STOPS_BEFORE_EXPIRY)
+        for name, visit in visits.items():
+            if visit.certificate:
+                stops += (visit.certificate.not_valid_after_utc - margin for margin in _STOPS_BEFORE_EXPIRY)
             else:
                 stops.append(name.points_here_since + _TIME_UNTIL_SERVED)
         return [stop for stop in stops if stop > now]
@@ -89,12 +90,13 @@ class Timeline:
                 yield f"the renewal of {certificate['id']} is due: {certificate['message']}"
 
     def _find_unfinished_work(self, due_names: Sequence[Name], since: datetime) -> list[str]:
-        return [
-            *self.company.find_visitor_errors(due_names),
-            *self._find_outdated_hosts(since),
-            *find_running_syncs(self.company.lab.hosts),
-            *expectations.find_wrong_alerts(self.company),
-        ]
+        """Return the problems of the first check that fails, because the further checks would cost CPU time."""
+        return (
+            list(self.company.find_visitor_errors(due_names))
+            or list(self._find_outdated_hosts(since))
+            or list(find_running_syncs(self.company.lab.hosts))
+            or list(expectations.find_wrong_alerts(self.company))
+        )
 
     def _find_outdated_hosts(self, since: datetime) -> Iterator[str]:
         server = self.company.lab.server
@@ -109,6 +111,3 @@ class Timeline:
 
     def _list_present_names(self) -> list[Name]:
         return [name for name in self.company.names.values() if name.needs_certificate]
-
-    def _list_served_names(self) -> list[Name]:
-        return [name for name in self._list_present_names() if not self.company.visit(name).error]
