@@ -63,24 +63,29 @@ async def keeps_everything(host: Host, reason: str, **flags: Any) -> None:
     assert set(files) <= set(host.certificates.rglob("*"))
 
 
-@pytest.mark.parametrize("good", [GOOD, MORE], ids=["one certificate", "several"])
+SECTION_MISTAKES = [
+    ("certificates:", "certificates: unknown key; did you mean 'certificate'?"),
+    ("Certificate:", "did you mean 'certificate'?"),
+    ("certs:", "certs: unknown key"),
+    ("certificate:\nx-certificate:", "lists no certificates"),
+    ("certificate: []\nx-certificate:", "lists no certificates"),
+    ("x-certificate:", "acme-manager-client delete ca/www.example.com"),
+]
+
+
 @pytest.mark.parametrize(
-    ("old", "new", "reason"),
+    ("good", "new", "reason"),
     [
-        ("certificate:", "certificates:", "certificates: unknown key; did you mean 'certificate'?"),
-        ("certificate:", "Certificate:", "did you mean 'certificate'?"),
-        ("certificate:", "certs:", "certs: unknown key"),
-        ("certificate:", "certificate:\nx-certificate:", "lists no certificates"),
-        ("certificate:", "certificate: []\nx-certificate:", "lists no certificates"),
-        ("certificate:", "x-certificate:", "acme-manager-client delete ca/www.example.com"),
+        # In CI, the mistakes alternate between the two configurations.
+        pytest.param(good, new, reason, marks=() if number % 2 == parity else pytest.mark.long, id=f"{title}-{new}")
+        for parity, (title, good) in enumerate([("several", MORE), ("one certificate", GOOD)])
+        for number, (new, reason) in enumerate(SECTION_MISTAKES)
     ],
 )
-async def test_misspelt_missing_or_empty_section_deletes_nothing(
-    host: Host, good: str, old: str, new: str, reason: str
-) -> None:
+async def test_misspelt_missing_or_empty_section_deletes_nothing(host: Host, good: str, new: str, reason: str) -> None:
     write(host, good)
     assert (await host.run()).exit_code == OK
-    write(host, good.replace(old, new))
+    write(host, good.replace("certificate:", new))
     await keeps_everything(host, reason)
     held = good.count("domain:")
     assert host.counted("client_deletions_held_back") == held

@@ -110,8 +110,10 @@ async def remove_entry_and_return(host: Host, entry: dict, *, plain: bool, resto
 
 
 @pytest.mark.parametrize("plain", [False, True])
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 30))])
-async def test_random_damage_costs_no_key_and_no_order(host: Host, seed: int, plain: bool) -> None:
+@pytest.mark.parametrize(
+    ("seed", "rounds"), [(0, 5), *(pytest.param(seed, 10, marks=pytest.mark.long) for seed in range(30))]
+)
+async def test_random_damage_costs_no_key_and_no_order(host: Host, seed: int, rounds: int, plain: bool) -> None:
     chance = random.Random(seed)
     entry = {**WWW, "formats": ["combined"]}
     host.configure(entry, MAIL, certificate_plain_files=plain)
@@ -121,7 +123,7 @@ async def test_random_damage_costs_no_key_and_no_order(host: Host, seed: int, pl
     key = host.text("www.key")
     expected_calls = ["create", "create"]
     is_recorded = True
-    for round_number in range(10):
+    for round_number in range(rounds):
         if is_recorded and chance.random() < 0.5:
             expected_calls += await remove_entry_and_return(host, entry, plain=plain, restore=chance.random() < 0.5)
             assert_served(host, key)
@@ -200,7 +202,7 @@ async def test_replaced_key_outlives_its_version_unless_keys_rotate(host: Host, 
     assert [path.stat().st_mode & 0o777 for path in find_copies(host, key)] == [0o600] * copies
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in (1, 2))])
 async def test_rotation_deletes_fetched_keys_but_no_foreign_key(host: Host, seed: int) -> None:
     chance = random.Random(seed)
     host.configure()

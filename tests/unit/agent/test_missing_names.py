@@ -77,8 +77,15 @@ async def web(host: Host, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> We
     return web
 
 
-@pytest.mark.parametrize("gets_default_certificate", [False, True])
-@pytest.mark.parametrize("missing_name", NAMES)
+@pytest.mark.parametrize(
+    ("missing_name", "gets_default_certificate"),
+    [
+        (NAMES[0], True),
+        (NAMES[1], False),
+        pytest.param(NAMES[0], False, marks=pytest.mark.long),
+        pytest.param(NAMES[1], True, marks=pytest.mark.long),
+    ],
+)
 async def test_site_of_a_missing_name_is_neither_a_failure_nor_work_for_sync(
     web, missing_name, gets_default_certificate
 ):

@@ -33,8 +33,15 @@ async def _replaced(host: Host, *, new_key: bool) -> tuple[str, str]:
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("change", [{}, {"labels": "team=web"}])
-@pytest.mark.parametrize("new_key", [False, True])
+@pytest.mark.parametrize(
+    ("change", "new_key"),
+    [
+        ({}, True),
+        ({"labels": "team=web"}, False),
+        pytest.param({}, False, marks=pytest.mark.long),
+        pytest.param({"labels": "team=web"}, True, marks=pytest.mark.long),
+    ],
+)
 async def test_a_newer_certificate_is_kept_until_the_server_has_another_for_the_same_key(
     host: Host, change: dict[str, Any], *, new_key: bool
 ) -> None:

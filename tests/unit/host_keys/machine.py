@@ -84,6 +84,8 @@ class Machine:
                 patch.setattr(identity, "socket", SimpleNamespace(gethostname=lambda: self.name))
                 patch.setattr(identity, "derive_machine_id", lambda *_: machine_id)
                 patch.setattr(AgentInstallation, "get_certificate_dir", lambda _: root / "certificates")
+                patch.setattr("acme_manager.agent.config_file.warnings._find_mounted_versions", set)
+                patch.setattr("acme_manager.agent.verification.services.find_tcp_listeners", list)
                 patch.setattr(trio, "run", trio.from_thread.run)
                 yield places
         finally:

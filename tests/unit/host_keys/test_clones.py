@@ -48,7 +48,12 @@ async def assert_undo_is_refused(machine, client, original) -> None:
 
 @pytest.mark.parametrize(
     ("first_name", "name", "turns"),
-    [("clone", "clone", 1), ("web", "web", 1), ("web", "web", 2), ("web", "clone", 1)],
+    [
+        ("clone", "clone", 1),
+        ("web", "web", 1),
+        ("web", "web", 2),
+        pytest.param("web", "clone", 1, marks=pytest.mark.long),
+    ],
 )
 async def test_both_machines_are_independent_after_an_install_command(
     tmp_path, autojump_clock, first_name, name, turns
@@ -80,8 +85,15 @@ async def test_original_replaces_the_next_csr_of_a_former_clone(tmp_path, autoju
         await assert_key_rotates(original)
 
 
-@pytest.mark.parametrize("name", ["web", "clone"])
-@pytest.mark.parametrize("has_own_token", [False, True])
+@pytest.mark.parametrize(
+    ("name", "has_own_token"),
+    [
+        ("web", True),
+        ("clone", False),
+        pytest.param("web", False, marks=pytest.mark.long),
+        pytest.param("clone", True, marks=pytest.mark.long),
+    ],
+)
 async def test_clone_can_not_undo_the_commands_of_the_original(tmp_path, autojump_clock, name, has_own_token):
     async with open_original(tmp_path) as (original, install):
         sync = await original.sync(NAMES)

@@ -17,6 +17,7 @@ from acme_manager.domain.hosts.key_exchange import HostCsrParams
 from acme_manager.domain.renewal.name_history import NameReadiness
 from acme_manager.domain.renewal.omitted_names import DEPARTURE_PERIOD, MIN_REJECTIONS
 from acme_manager.domain.renewal.plan import get_validity_period
+from tests.integration.site import case
 from tests.unit.host_keys.cluster import SITES
 from tests.unit.host_keys.observer import Observer, read_served, read_served_key
 from tests.unit.host_keys.rejections import start_rejecting
@@ -52,8 +53,15 @@ async def pass_deadline(machine) -> None:
     await cluster.pass_time(deadline - cluster.deployment.clock.now() + timedelta(minutes=1))
 
 
-@pytest.mark.parametrize("is_pinned", [False, True])
-@pytest.mark.parametrize("name", [SHOP, WWW])
+@pytest.mark.parametrize(
+    ("name", "is_pinned"),
+    [
+        (SHOP, False),
+        (WWW, True),
+        pytest.param(SHOP, True, marks=pytest.mark.long),
+        pytest.param(WWW, False, marks=pytest.mark.long),
+    ],
+)
 async def test_name_leaves_and_returns_while_the_agent_is_offline(
     tmp_path, autojump_clock, monkeypatch, name, is_pinned
 ):
@@ -122,33 +130,36 @@ async def test_host_that_has_lost_its_files_gets_a_version_without_the_name(tmp_
         assert (read_served_names(machine), machine.certificate.missing_names) == ({SHOP}, WWW)
 
 
-@pytest.mark.parametrize(
-    ("subsets", "has_other_key"),
-    [([], False), ([[WWW]], False), ([[SHOP, WWW]], False), ([[SHOP], [SHOP]], False), ([[SHOP]], True)],
-)
-async def test_answer_with_other_names_or_two_keys_is_refused(
-    tmp_path, autojump_clock, monkeypatch, subsets, has_other_key
-):
+async def test_answer_with_other_names_or_two_keys_is_refused(tmp_path, autojump_clock, monkeypatch):
     async with open_rejected_machine(tmp_path, monkeypatch) as (machine, _):
         services = machine.cluster.api.services
         current = machine.certificate
         request = services.orders.host_csrs.find_request(current, current.key_token)
         assert (request.names, request.name_subsets) == ((SHOP, WWW), ((SHOP,),))
         stored = services.orders.host_csr_store.find_next(current)
-        key = generate_private_key_pem("ec256")
-        subset_key = generate_private_key_pem("ec256") if has_other_key else key
-        answer = HostCsrParams(
-            uid=current.uid,
-            serial=current.serial,
-            request_id=request.id,
-            csr=build_csr(key, request.names),
-            subset_csrs=tuple(build_csr(subset_key, names) for names in subsets),
-            has_current_key=True,
-        )
         token = machine.cluster.api.harness.state.tokens.get(current.key_token)
-        with pytest.raises(InvalidRequest):
-            await services.certificates.host_keys.accept_csr(token, current, answer)
-        assert services.orders.host_csr_store.find_next(current) == stored
+        key = generate_private_key_pem("ec256")
+        other_key = generate_private_key_pem("ec256")
+        for subsets, subset_key in (
+            ([], key),
+            ([[WWW]], key),
+            ([[SHOP, WWW]], key),
+            ([[SHOP], [SHOP]], key),
+            ([[SHOP]], other_key),
+        ):
+            answer = HostCsrParams(
+                uid=current.uid,
+                serial=current.serial,
+                request_id=request.id,
+                csr=build_csr(key, request.names),
+                subset_csrs=tuple(build_csr(subset_key, names) for names in subsets),
+                has_current_key=True,
+            )
+            with case(subsets):
+                assert services.orders.host_csrs.find_request(current, current.key_token) == request
+                with pytest.raises(InvalidRequest):
+                    await services.certificates.host_keys.accept_csr(token, current, answer)
+                assert services.orders.host_csr_store.find_next(current) == stored
 
 
 @pytest.mark.parametrize("uses_sync", [True, False])

@@ -61,7 +61,11 @@ def test_with_both_packages_only_the_agents_folder_has_the_label_of_certificates
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("domains", [("httpd_t", "haproxy_t"), ("httpd_t",), ("haproxy_t",)], ids="+".join)
+@pytest.mark.parametrize(
+    "domains",
+    [("httpd_t",), ("haproxy_t",), pytest.param(("httpd_t", "haproxy_t"), marks=pytest.mark.long)],
+    ids="+".join,
+)
 def test_the_web_servers_of_a_policy_may_connect_to_the_relay_only(domains: tuple[str, ...], tmp_path: Path) -> None:
     compile_policy(tmp_path, locate_module(AGENT, "-relay"), rules="".join(f"(type {name})" for name in domains))
     rules = run_tool("sesearch", "--allow", "--target=acme_manager_relay_port_t", tmp_path / "policy")

@@ -63,7 +63,7 @@ def generate_requests(generator, number):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.long)])
 async def test_every_export_matches_its_server(seed):
     generator = random.Random(seed)
     async with open_site() as site:

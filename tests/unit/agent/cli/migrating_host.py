@@ -218,6 +218,7 @@ class MigratingHost:
         monkeypatch.setattr(addresses, "is_address_in_use", lambda _: False)
         monkeypatch.setattr(apply, "list_listening_addresses", lambda _: ())
         monkeypatch.setattr(apply, "SiteComparison", FakeComparison)
+        monkeypatch.setattr(processes, "find_tcp_listeners", list)
         monkeypatch.setattr(processes, "list_running_config_files", lambda _: [])
         monkeypatch.setattr(inventory_sites, "list_running_config_files", lambda _: [])
         monkeypatch.setattr(WebServerDriver, "is_installed", True)

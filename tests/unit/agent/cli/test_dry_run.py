@@ -162,9 +162,8 @@ def test_every_command_is_classified() -> None:
 @pytest.mark.parametrize(("line", "listed"), [case for cases in DESTRUCTIVE.values() for case in cases])
 def test_dry_run_lists_the_objects_and_changes_nothing(host: Host, run, line: str, listed: str) -> None:
     before = observe(host)
-    for flag in ("--dry-run", "--dry-run"):
-        assert listed.format(folder=host.folder) in run(f"{line} {flag}")
-        assert observe(host) == before
+    assert listed.format(folder=host.folder) in run(f"{line} --dry-run")
+    assert observe(host) == before
     run(line)
     assert observe(host) != before
 

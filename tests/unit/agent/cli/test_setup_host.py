@@ -418,9 +418,18 @@ def test_undo_removes_the_certificate_list_that_the_setup_created(
 
 
 @pytest.mark.usefixtures("nginx_site")
-@pytest.mark.parametrize("option", ["", "strict-sni"])
 @pytest.mark.parametrize(
-    ("original", "has_rule"), [("none", False), ("none", True), ("expired", True), ("deleted", False)]
+    ("original", "has_rule", "option"),
+    [
+        ("none", False, ""),
+        ("none", True, "strict-sni"),
+        ("expired", True, ""),
+        ("deleted", False, "strict-sni"),
+        pytest.param("none", False, "strict-sni", marks=pytest.mark.long),
+        pytest.param("none", True, "", marks=pytest.mark.long),
+        pytest.param("expired", True, "strict-sni", marks=pytest.mark.long),
+        pytest.param("deleted", False, "", marks=pytest.mark.long),
+    ],
 )
 def test_undo_in_haproxy_needs_force_for_a_name_with_a_rule_or_an_earlier_certificate(
     setup: Setup, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, original: str, option: str, *, has_rule: bool

@@ -182,7 +182,7 @@ def test_order_that_a_restart_of_the_server_has_lost_is_repeated(host):
     assert (host.migrate(), host.server.ordered) == (0, [*NAMES, "b.test"])
 
 
-def test_run_that_is_killed_at_any_step_can_be_continued_or_undone(host, tmp_path):
+def test_run_that_is_killed_at_any_step_can_be_continued_or_undone(host, tmp_path, pytestconfig):
     files = host.read_files()
     snapshots = []
 
@@ -192,7 +192,8 @@ def test_run_that_is_killed_at_any_step_can_be_continued_or_undone(host, tmp_pat
     host.on_event = take_snapshot
     assert host.migrate() == 0
     host.on_event = lambda: None
-    for folder, server in snapshots:
+    stride = 1 if pytestconfig.getoption("--long") else 3
+    for folder, server in snapshots[::stride]:
         host.restore(folder)
         host.server = copy.deepcopy(server)
         if host.read_files() != files:

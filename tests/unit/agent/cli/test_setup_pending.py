@@ -127,9 +127,23 @@ def list_pending(host):
     return Journal(host.places).list_pending_changes()
 
 
-@pytest.mark.parametrize("fault", ["down", "lost"])
-@pytest.mark.parametrize("next_command", ["same", "retry", "install"])
-@pytest.mark.parametrize("is_undo", [False, True])
+@pytest.mark.parametrize(
+    ("is_undo", "next_command", "fault"),
+    [
+        (False, "same", "lost"),
+        (True, "same", "down"),
+        (True, "retry", "lost"),
+        (False, "install", "down"),
+        pytest.param(False, "same", "down", marks=pytest.mark.long),
+        pytest.param(False, "retry", "down", marks=pytest.mark.long),
+        pytest.param(False, "retry", "lost", marks=pytest.mark.long),
+        pytest.param(False, "install", "lost", marks=pytest.mark.long),
+        pytest.param(True, "same", "lost", marks=pytest.mark.long),
+        pytest.param(True, "retry", "down", marks=pytest.mark.long),
+        pytest.param(True, "install", "down", marks=pytest.mark.long),
+        pytest.param(True, "install", "lost", marks=pytest.mark.long),
+    ],
+)
 def test_unconfirmed_change_fails_until_a_command_finishes_it(host, server, is_undo, next_command, fault):
     commands = {
         "same": lambda: host.setup(*UNDO) if is_undo else remove(host, "b.test"),

@@ -228,12 +228,20 @@ def test_rejected_configuration_is_an_error(host, has_new_site):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("status", [NameStatus.MISSING, NameStatus.ELSEWHERE, NameStatus.UNREACHABLE])
-def test_waiting_sites_take_no_place_in_a_full_plan(host, monkeypatch, status):
+@pytest.mark.parametrize(
+    "statuses",
+    [
+        [NameStatus.MISSING, NameStatus.ELSEWHERE, NameStatus.UNREACHABLE],
+        pytest.param([NameStatus.MISSING] * 3, marks=pytest.mark.long),
+        pytest.param([NameStatus.ELSEWHERE] * 3, marks=pytest.mark.long),
+        pytest.param([NameStatus.UNREACHABLE] * 3, marks=pytest.mark.long),
+    ],
+)
+def test_waiting_sites_take_no_place_in_a_full_plan(host, monkeypatch, statuses):
     monkeypatch.setattr(order_limits, "MAX_PROPOSED_CERTIFICATES", 2)
     monkeypatch.setattr(order_limits, "MAX_SYNCED_CERTIFICATES", 2)
     waiting = ["b.test", "c.test", "d.test"]
-    host.statuses = dict.fromkeys(waiting, status)
+    host.statuses = dict(zip(waiting, statuses, strict=True))
     for name in (*waiting, "e.test", "f.test", "g.test"):
         host.add_site(name)
     for _ in range(3):

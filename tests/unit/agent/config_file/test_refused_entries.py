@@ -63,10 +63,20 @@ def read_files(host: Host) -> dict[str, dict[Path, bytes]]:
 @pytest.mark.parametrize(
     ("old", "new", "where", "stopped"),
     [
-        ("password: secret", "password: &Xk29fpQ", "certificate[0].format_password", APP),
-        ("password: secret", "password: ${KEYSTORE_PASSWORD}", "certificate[0].format_password", APP),
+        pytest.param(
+            "password: secret", "password: &Xk29fpQ", "certificate[0].format_password", APP, marks=pytest.mark.long
+        ),
+        pytest.param(
+            "password: secret",
+            "password: ${KEYSTORE_PASSWORD}",
+            "certificate[0].format_password",
+            APP,
+            marks=pytest.mark.long,
+        ),
         ("password: secret", "password: 0000", "certificate[0].format_password", APP),
-        ("password: secret", "pasword: secret", "certificate[0].format_pasword", APP),
+        pytest.param(
+            "password: secret", "pasword: secret", "certificate[0].format_pasword", APP, marks=pytest.mark.long
+        ),
         ("name: app", "nmae: app", "certificate[0].nmae", APP),
         ("name: app", "name: ${APP}", "certificate[0].name", APP),
         ("app-hook", "app-hook && true", "certificate[0].post_cmd_run", APP),
@@ -74,7 +84,13 @@ def read_files(host: Host) -> dict[str, dict[Path, bytes]]:
         ("  cmd_enabled: true\n", "", "certificate[0].post_cmd_run", APP),
         ("password: other", "pasword: other", "certificate[0].exports[0].format_pasword", {"export"}),
         ("password: other", "password: &Xk29fpQ", "certificate[0].exports[0].format_password", {"export"}),
-        ("password: other", "password: 0000", "certificate[0].exports[0].format_password", {"export"}),
+        pytest.param(
+            "password: other",
+            "password: 0000",
+            "certificate[0].exports[0].format_password",
+            {"export"},
+            marks=pytest.mark.long,
+        ),
         ("revoke_on_update", "revoke_on_updat", "common.revoke_on_updat", EVERYTHING),
         ("common:", "post_cmd_run: 'true'\ncommon:", "post_cmd_run", EVERYTHING),
         ("x-note", "note", "note", set()),

@@ -177,8 +177,15 @@ def can_read(path: Path, *, user: int = 1, group: int = 1) -> bool:
 @pytest.mark.exhaustive
 @as_root
 @pytest.mark.usefixtures("as_anybody")
-@pytest.mark.parametrize("plain", [False, True])
-@pytest.mark.parametrize("mode", [None, 0o640])
+@pytest.mark.parametrize(
+    ("mode", "plain"),
+    [
+        (None, False),
+        (0o640, True),
+        pytest.param(None, True, marks=pytest.mark.long),
+        pytest.param(0o640, False, marks=pytest.mark.long),
+    ],
+)
 async def test_services_keep_read_access_when_the_agent_is_not_root(
     host: Host, open_folder: Path, mode: int | None, plain: bool
 ) -> None:

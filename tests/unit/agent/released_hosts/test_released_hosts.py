@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 import pytest
 
@@ -30,7 +30,6 @@ AUTOMATIC_RUN = "sync --automatic-run"
 CERTIFICATE_FOLDER = "var/lib/acme-manager-client/certificates"
 CERTBOT_SITES = {"shop.test", "blog.test"}
 ALL_SITES = {*CERTBOT_SITES, "new.test"}
-INSTALLED = ("0.4.0/nginx", "0.4.0/apache", "0.5.0/nginx", "0.5.0/apache", "0.6.0/nginx", "0.6.0/apache")
 MIGRATED = ("0.5.0/migrated-nginx", "0.5.0/migrated-apache")
 KILLED = tuple(
     f"{release}/killed-at-{step}"
@@ -39,8 +38,10 @@ KILLED = tuple(
 )
 
 
-def on_hosts(*recording_names: str) -> pytest.MarkDecorator:
-    return pytest.mark.parametrize("host", recording_names, indirect=True)
+def on_hosts(*recording_names: str, long: Iterable[str] = ()) -> pytest.MarkDecorator:
+    """Run a test on these recordings. `--long` adds those in `long`, which other tests open in CI."""
+    long_cases = [pytest.param(name, marks=pytest.mark.long) for name in long if name not in recording_names]
+    return pytest.mark.parametrize("host", [*recording_names, *long_cases], indirect=True)
 
 
 @pytest.fixture
@@ -98,7 +99,9 @@ def test_agent_installs_a_renewal_and_edits_no_site(host):
     assert host.read_foreign_files() == files
 
 
-@on_hosts(*INSTALLED, "0.7.0/nginx")
+@on_hosts(
+    "0.4.0/nginx", "0.5.0/apache", "0.6.0/nginx", "0.6.0/apache", "0.7.0/nginx", long=["0.4.0/apache", "0.5.0/nginx"]
+)
 def test_install_commands_are_undone_one_at_a_time(host):
     stopped_renewals = host.list_stopped_renewals()
     host.run(UNDO)
@@ -120,7 +123,7 @@ def test_new_install_command_is_undone_alone(host):
     undo_everything(host)
 
 
-@on_hosts("0.4.0/nginx", "0.5.0/apache")
+@on_hosts("0.5.0/apache", long=["0.4.0/nginx"])
 def test_new_migration_takes_the_remaining_site(host):
     stopped_renewals = host.list_stopped_renewals()
     host.run(f"setup --server={URL} --migrate --yes")
@@ -132,7 +135,7 @@ def test_new_migration_takes_the_remaining_site(host):
     undo_everything(host)
 
 
-@on_hosts("0.4.0/nginx", "0.5.0/apache")
+@on_hosts("0.4.0/nginx", long=["0.5.0/apache"])
 def test_repeated_install_command_adds_the_route(host):
     host.install("shop.test")
     expect_sites_with_agent(host, {"shop.test", "new.test"})
@@ -267,7 +270,7 @@ def test_new_install_command_replaces_the_routes_that_list_names(host):
     undo_everything(host)
 
 
-@on_hosts(*MIGRATED)
+@on_hosts("0.5.0/migrated-nginx", long=MIGRATED)
 def test_migrated_site_returns_to_certbot(host):
     host.run("service remove le/blog.test --yes")
     expect_sites_with_agent(host, {"shop.test", "new.test"})
@@ -284,7 +287,14 @@ def test_return_to_certbot_is_undone(host):
     undo_everything(host)
 
 
-@on_hosts(*KILLED, "0.7.0/killed-at-switch")
+@on_hosts(
+    "0.5.0/killed-at-routes",
+    "0.6.0/killed-at-orders",
+    "0.5.0/killed-at-download",
+    "0.7.0/killed-at-switch",
+    "0.6.0/killed-at-results",
+    long=KILLED,
+)
 def test_killed_migration_is_retried(host):
     host.run(RETRY)
     expect_sites_with_agent(host, ALL_SITES)

@@ -143,16 +143,25 @@ async def test_slow_ca_is_not_a_failure(host: Host) -> None:
 
 
 @pytest.mark.exhaustive
-async def test_failing_order_is_retried_hourly_and_immediately_when_forced(host: Host) -> None:
+@pytest.mark.parametrize(
+    ("runs", "attempts"),
+    [
+        (30, 6),
+        pytest.param(60, 8, marks=pytest.mark.long),
+    ],
+)
+async def test_failing_order_is_retried_hourly_and_immediately_when_forced(
+    host: Host, runs: int, attempts: int
+) -> None:
     host.configure(WWW, STAYS, cmd_enabled=True, pre_cmd_run=f"sh -c 'echo >> {host.folder}/told'", cmd_shell=True)
     runner, host.server.failing = host.runner(), True
-    for _ in range(60):
+    for _ in range(runs):
         outcome = await runner.plan_and_apply()
         assert [("the CA is away" in problem) for problem in outcome.problems] == [True, True]
         host.clock.at += timedelta(minutes=5)
     assert "is retried in" in outcome.problems[0]
-    assert host.server.calls == 2 * 8 * ["create"]
-    assert len((host.folder / "told").read_text().splitlines()) == 8
+    assert host.server.calls == 2 * attempts * ["create"]
+    assert len((host.folder / "told").read_text().splitlines()) == attempts
     host.server.failing = False
     assert (await runner.plan_and_apply(forced=True)).exit_code == OK
     read_installed_pair(host)

@@ -257,14 +257,15 @@ async def test_another_signature_of_the_same_crl_is_not_installed(host, ca):
 
 
 @pytest.mark.exhaustive
-async def test_crl_with_100000_entries_is_compared(host, ca, monkeypatch):
-    serials = range(2**150, 2**150 + 100_000)
+@pytest.mark.parametrize("entry_count", [24_000, pytest.param(100_000, marks=pytest.mark.long)])
+async def test_large_crl_is_compared(host, ca, monkeypatch, entry_count):
+    serials = range(2**150, 2**150 + entry_count)
     installed = publish(host, ca, serials)
     assert (await host.run()).exit_code == OK
-    publish(host, ca, serials[:50_000])
+    publish(host, ca, serials[: entry_count // 2])
     restore = mock_restore(monkeypatch, droppable=AssertionError("too many for a query"), restore=[frozenset()])
     [problem] = (await host.run()).problems
-    assert "lacks 50,000" in problem
+    assert f"lacks {entry_count // 2:,}" in problem
     restore.assert_awaited_once_with("private", installed)
     assert host.text(CRL) == installed
 

@@ -95,7 +95,7 @@ async def status_by_openssl(
     return ServedNameStatus.OUTDATED
 
 
-@pytest.mark.parametrize(("seed", "cases"), [(1, 25), pytest.param(2, 200, marks=pytest.mark.long)])
+@pytest.mark.parametrize(("seed", "cases"), [(1, 12), pytest.param(2, 200, marks=pytest.mark.long)])
 async def test_verification_agrees_with_openssl(
     seed: int, cases: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -91,8 +91,15 @@ def web(host: Host, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> WebHost:
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize(("program", "domain"), [("nginx", NAME), ("apache2", "*.example.com")])
-@pytest.mark.parametrize("other_sites", [[], ["blog"]])
+@pytest.mark.parametrize(
+    ("program", "domain", "other_sites"),
+    [
+        ("nginx", NAME, []),
+        ("apache2", "*.example.com", ["blog"]),
+        pytest.param("nginx", NAME, ["blog"], marks=pytest.mark.long),
+        pytest.param("apache2", "*.example.com", [], marks=pytest.mark.long),
+    ],
+)
 async def test_overwritten_site_fails_from_the_reload_until_the_repair(web, program, domain, other_sites) -> None:
     web.program = program
     await web.deploy(domain=domain)
@@ -108,8 +115,15 @@ async def test_overwritten_site_fails_from_the_reload_until_the_repair(web, prog
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("other_sites", [[], ["blog"]])
-@pytest.mark.parametrize("was_lost", [False, True])
+@pytest.mark.parametrize(
+    ("other_sites", "was_lost"),
+    [
+        ([], True),
+        (["blog"], False),
+        pytest.param([], False, marks=pytest.mark.long),
+        pytest.param(["blog"], True, marks=pytest.mark.long),
+    ],
+)
 async def test_deleted_site_is_no_failure(web: WebHost, other_sites: list[str], was_lost: bool) -> None:
     await web.deploy()
     web.served = OTHER_LEAF if other_sites else None

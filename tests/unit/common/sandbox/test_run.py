@@ -216,13 +216,14 @@ async def test_a_run_that_is_cancelled_at_any_moment_leaves_nothing(tmp_path: Pa
 
 
 @pytest.mark.exhaustive
-async def test_hundreds_of_runs_leave_no_descriptor_no_process_and_no_folder() -> None:
+@pytest.mark.parametrize("rounds", [2, pytest.param(10, marks=pytest.mark.long)])
+async def test_many_runs_leave_no_descriptor_no_process_and_no_folder(rounds: int) -> None:
     program = ExternalProgram(path=Path("/bin/true"))
     await run_sandboxed_program(program, [], env={})
     gc.disable()  # descriptors that only the garbage collector would close count as leaked
     try:
         with nothing_left():
-            for _ in range(10):
+            for _ in range(rounds):
                 async with trio.open_nursery() as nursery:
                     for _ in range(20):
                         nursery.start_soon(lambda: run_sandboxed_program(program, [], env={}))

@@ -47,7 +47,7 @@ def outside_kubernetes(monkeypatch):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 5))])
 async def test_only_a_flag_for_the_latest_cluster_allows_an_empty_start(tmp_path, seed):
     rng = random.Random(seed)
     secrets = [StorageSecret(rng.randbytes(32))]

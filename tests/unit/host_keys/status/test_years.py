@@ -11,9 +11,10 @@ from tests.unit.host_keys.status.site import wait_until
 
 
 @pytest.mark.exhaustive
-async def test_scheduled_renewals_rotate_the_key_for_two_years(site):
+@pytest.mark.parametrize("years", [1, pytest.param(2, marks=pytest.mark.long)])
+async def test_scheduled_renewals_rotate_the_key_for_years(site, years):
     renewal = site.api.harness.services.renewal
-    ends_at = site.clock.now() + timedelta(days=730)
+    ends_at = site.clock.now() + timedelta(days=365 * years)
     keys = [site.world.read_served_key(site.host)]
     async with site.running_operations():
         while site.clock.now() < ends_at:
@@ -26,6 +27,6 @@ async def test_scheduled_renewals_rotate_the_key_for_two_years(site):
             site.host.clock.at = site.clock.now()
             await site.world.run(site.host)
             keys.append(site.world.read_served_key(site.host))
-    assert len(set(keys)) == len(keys) > 8
+    assert len(set(keys)) == len(keys) > 4 * years
     assert await site.list_alerts() == []
     assert len(list(site.host.certificates.rglob("*.key"))) < len(keys), "the host keeps all its old keys"
