@@ -23,6 +23,7 @@ import yaml
 from acme_manager.domain.alerts.runbook import DefiningFiles, RunbookEntry, get_runbook_entry
 from scripts.support import website
 from tests.integration.site import Site, case, eventually, open_site
+from tests.support import closing_check
 from tests.support.agent import agent_of
 from tests.support.cluster import open_cluster
 from tests.support.faults import Answer
@@ -115,6 +116,7 @@ async def test_runbook_advice_resolves_vault_ca_and_configuration_alerts(tmp_pat
     async with open_site(tmp_path, common=quick) as site, site.node.anonymous(**AS_ADMINISTRATOR) as client:
         operator = Operator(site=site, client=client)
         await check_runbook_url(client)
+        await check_logged_warnings_appear_in_every_interface_until_resolved(operator, tmp_path)
         with case("tokens with few uses"):
             await site.bao.api("POST", ROLE, {"token_num_uses": 100})
             await end_logins(site)
@@ -123,13 +125,7 @@ async def test_runbook_advice_resolves_vault_ca_and_configuration_alerts(tmp_pat
                 await end_logins(site)  # or wait until these requests are used up
 
         with case("a secret ID that ends"):
-            few = {"secret_id": "few", "num_uses": 10}
-            await site.bao.api("POST", f"{ROLE}/custom-secret-id", few)
-            operator.edit(lambda config: config["storage"]["vault"].update(secret_id="few"))
-            async with operator.expect_alert("secret id") as runbook:
-                made = re.search(r"^secret_id +(\S+)", (await operator.run(runbook.advice))[1], re.MULTILINE)
-                assert made
-                operator.edit(lambda config: config["storage"]["vault"].update(secret_id=made[1]))
+            await replace_expiring_secret_id(operator)
 
         await refuse_login_and_follow_the_advice(operator)
 
@@ -172,6 +168,16 @@ async def test_runbook_advice_resolves_vault_ca_and_configuration_alerts(tmp_pat
                 await site.node.start()
 
 
+async def replace_expiring_secret_id(operator: Operator) -> None:
+    few = {"secret_id": "few", "num_uses": 10}
+    await operator.site.bao.api("POST", f"{ROLE}/custom-secret-id", few)
+    operator.edit(lambda config: config["storage"]["vault"].update(secret_id="few"))
+    async with operator.expect_alert("secret id") as runbook:
+        made = re.search(r"^secret_id +(\S+)", (await operator.run(runbook.advice))[1], re.MULTILINE)
+        assert made
+        operator.edit(lambda config: config["storage"]["vault"].update(secret_id=made[1]))
+
+
 async def refuse_login_and_follow_the_advice(operator):
     site, client = operator.site, operator.client
     valid = yaml.safe_load((site.node.folder / "config.yml").read_text())["storage"]["vault"]["secret_id"]
@@ -211,14 +217,10 @@ async def end_logins(site: Site) -> None:
             await site.bao.api("POST", "auth/token/revoke-accessor", {"accessor": accessor})
 
 
-async def test_logged_warnings_appear_in_every_interface_until_resolved(tmp_path: Path) -> None:
-    async with (
-        open_site(tmp_path) as site,
-        site.node.anonymous(**AS_ADMINISTRATOR) as client,
-        site.node.client() as api,
-    ):
-        operator = Operator(site=site, client=client)
-        agent = agent_of(tmp_path, site.node.url, site.node.token)
+async def check_logged_warnings_appear_in_every_interface_until_resolved(operator: Operator, folder: Path) -> None:
+    site, client = operator.site, operator.client
+    async with site.node.client() as api:
+        agent = agent_of(folder, site.node.url, site.node.token)
         assert (await operator.request("www")).status_code == 201
 
         async def read_only_alert(title: str) -> str:
@@ -266,6 +268,7 @@ async def test_logged_warnings_appear_in_every_interface_until_resolved(tmp_path
             assert (await agent.run("--client.once")).returncode == 0
             await read_only_alert("")
             assert (await agent.run("status")).returncode == 0
+    await closing_check.run_now()
 
 
 async def holds(check: Callable[..., Awaitable[object]], *arguments: object) -> bool:

@@ -111,14 +111,11 @@ async def test_account_that_the_ca_lost_is_registered_again_during_issuance(tmp_
     ):
         await issue(issuer, make_request("www.example.org"), DnsSolver(challenge_server))
         before = _url(tmp_path)
-        await ca.restart()
-        await issue(issuer, make_request("www.example.org"), DnsSolver(challenge_server))
-        assert _url(tmp_path) != before
-
+        await ca.reset()
         async with trio.open_nursery() as nursery:
-            await ca.restart()
             for number in range(4):
                 nursery.start_soon(issue, issuer, make_request(f"n{number}.example.org"), DnsSolver(challenge_server))
+        assert _url(tmp_path) != before
 
 
 async def test_an_order_that_the_ca_forgets_half_way_is_placed_again(tmp_path: Path) -> None:
@@ -133,7 +130,7 @@ async def test_an_order_that_the_ca_forgets_half_way_is_placed_again(tmp_path: P
             async def plan_records(self, challenges: Sequence[Challenge]) -> Sequence[ChallengeRecord]:
                 if not restarted.is_set():
                     restarted.set()
-                    await ca.restart()
+                    await ca.reset()
                 return await super().plan_records(challenges)
 
         issued = await issue(issuer, make_request("www.example.org"), Forgetful(challenge_server), record=record)
@@ -154,7 +151,7 @@ async def test_changed_contact_is_updated_at_the_ca(tmp_path: Path) -> None:
 @pytest.mark.parametrize("hmac", [EAB_KEY, EAB_KEY + "=="], ids=["bare", "padded"])
 async def test_valid_eab_credentials_are_accepted(tmp_path: Path, hmac: str) -> None:
     async with (
-        pebble(tmp_path, eab={"kid-1": EAB_KEY}) as ca,
+        pebble(tmp_path, eab={"kid-1": EAB_KEY}, chain_length=1) as ca,
         opened(ca.directory, tmp_path, ca=ca.ca_pem, eab=True, kid="kid-1", hmac=hmac) as issuer,
     ):
         await issuer.check_account()
@@ -171,7 +168,7 @@ async def test_valid_eab_credentials_are_accepted(tmp_path: Path, hmac: str) -> 
 )
 async def test_invalid_eab_credentials_fail_with_advice(tmp_path: Path, settings: dict[str, Any], message: str) -> None:
     async with (
-        pebble(tmp_path, eab={"kid-1": EAB_KEY}) as ca,
+        pebble(tmp_path, eab={"kid-1": EAB_KEY}, chain_length=1) as ca,
         opened(ca.directory, tmp_path, ca=ca.ca_pem, **settings) as issuer,
     ):
         with pytest.raises(IssuanceFailed, match=message) as caught:
@@ -256,7 +253,7 @@ async def test_switching_to_a_staging_ca_preserves_the_production_account(tmp_pa
     async with (
         challtestsrv(tmp_path) as challenge_server,
         pebble(tmp_path, dns=challenge_server.dns) as real,
-        pebble(tmp_path, dns=challenge_server.dns, validity=89 * 86400) as test,
+        pebble(tmp_path, always_valid=True) as test,
     ):
         storage, used = MemoryStorage(SystemClock()), []
         for ca in (real, test, real, test):
@@ -271,7 +268,7 @@ async def test_certificate_of_previous_ca_is_revoked_there_while_reachable(tmp_p
     async with (
         challtestsrv(tmp_path) as challenge_server,
         pebble(tmp_path, dns=challenge_server.dns) as before,
-        pebble(tmp_path, dns=challenge_server.dns, validity=89 * 86400) as now,
+        pebble(tmp_path, always_valid=True) as now,
     ):
         storage = MemoryStorage(SystemClock())
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from datetime import datetime, timedelta
 
 import httpx
-import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
@@ -15,8 +14,6 @@ from tests.integration.site import case, eventually
 from tests.support.go_clock import set_clock
 from tests.support.mutual_tls import CLIENT_ISSUER, mutual_tls
 from tests.support.node import AS_ADMINISTRATOR
-
-pytestmark = pytest.mark.vault
 
 
 async def test_forecast_names_the_time_from_which_nginx_refuses_clients(tmp_path):
@@ -68,14 +65,11 @@ async def test_forecast_names_the_time_from_which_nginx_refuses_clients(tmp_path
             assert await site.accepts(worker)
             assert "until" not in (await site.api.get("/api/v1/forecast")).json()
 
-
-async def test_clients_are_accepted_while_the_clock_of_the_ca_is_ahead(tmp_path):
-    async with mutual_tls(tmp_path, intermediate=False) as site:  # follows a single CRL
-        worker = await site.issue("worker")
-        contractor = await site.issue("contractor")
-        site.bao.program.disturbed = True
-        set_clock(site.bao.program.pid, 600)
-        await site.revoke(contractor)
-        [problem] = (await site.agent.once()).problems
-        assert "not valid before" in problem
-        assert await site.accepts(worker)
+        with case("clients are accepted while the clock of the CA is ahead"):
+            visitor = await site.issue("visitor")
+            site.bao.program.disturbed = True
+            set_clock(site.bao.program.pid, 600)
+            await site.revoke(visitor)
+            [problem] = (await site.agent.once()).problems
+            assert "not valid before" in problem
+            assert await site.accepts(worker)

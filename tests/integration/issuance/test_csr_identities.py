@@ -22,8 +22,6 @@ from tests.integration.issuance.helpers import without_csr_checks
 from tests.integration.issuance.pki_site import open_pki_site
 from tests.unit.server.web.browser import Browser
 
-pytestmark = pytest.mark.vault
-
 ZONE = ".shop.example.com"
 FOREIGN = ("admin", "*.example.com", "api.pay.example.com", "10.0.0.1", "boss@example.com", "Jane Doe")
 FOREIGN_SANS = (
@@ -151,6 +149,7 @@ async def test_no_csr_gets_an_identity_outside_the_token_patterns(tmp_path, seed
     assert len(outcomes) == 2 * len(ways), "each path has accepted some CSRs and refused others"
 
 
+@pytest.mark.vault
 async def test_validation_alone_stops_a_csr_that_passes_all_checks(tmp_path):
     """If the engine reads a CSR differently in a way that we don't know yet, the result is revoked and not stored."""
     async with open_pki_site(tmp_path) as site:

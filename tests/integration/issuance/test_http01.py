@@ -39,7 +39,7 @@ async def test_pebble_validates_responses_from_webroot_memcached_and_s3(tmp_path
         }
         async with (
             nginx(tmp_path, servers) as http_port,
-            pebble(tmp_path, dns=challenge_server.dns, http_port=http_port) as ca,
+            pebble(tmp_path, dns=challenge_server.dns, http_port=http_port, chain_length=1) as ca,
             opened(ca.directory, None, ca=ca.ca_pem) as issuer,
         ):
             stores: dict[str, tuple[str, HttpStoreConfig]] = {

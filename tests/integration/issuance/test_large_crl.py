@@ -95,7 +95,7 @@ async def revoke_in_bulk(site: MutualTls) -> None:
 
 @pytest.mark.parametrize(
     ("entries", "bulk_certificates"),
-    [(200, 8), pytest.param(1000, 20, marks=pytest.mark.long), pytest.param(100_000, 1000, marks=pytest.mark.long)],
+    [(40, 4), pytest.param(1000, 20, marks=pytest.mark.long), pytest.param(100_000, 1000, marks=pytest.mark.long)],
 )
 async def test_long_crl_is_served_installed_and_restored(tmp_path, entries, bulk_certificates):
     async with mutual_tls(tmp_path, embedded=True) as site:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import sys
 from contextlib import suppress
 from pathlib import Path
 
@@ -15,6 +16,7 @@ from tests.support.embedded_cluster import open_embedded_cluster
 from tests.support.fork_server import completed
 from tests.support.manual import run_blocks
 from tests.support.node import API_KEY, AS_ADMINISTRATOR, Node
+from tests.support.preloaded_script import preloaded_admin_cli
 from tests.support.program import free_port, new_folder
 
 PAGE = "docs/certificates/mutual-tls.md"
@@ -63,6 +65,8 @@ async def test_tutorial_ends_with_nginx_refusing_the_revoked_certificate(tmp_pat
         }
         folder = new_folder(tmp_path, "mtls")
         try:
-            await run_blocks(tutorial_blocks(), folder, variables)
+            with preloaded_admin_cli(tmp_path) as admin_cli:
+                path = os.pathsep.join([str(admin_cli.parent), str(Path(sys.executable).parent), os.environ["PATH"]])
+                await run_blocks(tutorial_blocks(), folder, {**variables, "PATH": path})
         finally:
             stop_nginx(folder)

@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
-from subprocess import STDOUT
 from typing import Any
 
-import trio
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from tests.integration.site import Site, open_site
+from tests.support.fork_server import completed
+from tests.support.node import COMMAND
 
 ACCOUNT = "certificates/.acme-manager/accounts/pebble"
 
@@ -23,13 +22,9 @@ async def test_rollover_command_replaces_account_key_of_running_node(tmp_path: P
         assert (folder / "pebble" / "private_key.pem").read_text() == before["private_key"]
 
         program = site.node.program
-        command = [*program.argv, "--account.rollover=pebble"]
-        environ = {"PATH": os.environ["PATH"], **program.env}
-        with trio.fail_after(60):
-            done = await trio.run_process(
-                command, cwd=program.folder, env=environ, capture_stdout=True, stderr=STDOUT, check=False
-            )
-        output = done.stdout.decode()
+        arguments = [*program.argv[len(COMMAND) :], "--account.rollover=pebble"]
+        done = await completed(arguments, folder=program.folder, env=program.env)
+        output = (done.stdout + done.stderr).decode()
         assert done.returncode == 0, output
         after = await read_stored_account(site)
         assert after["account"] == before["account"]

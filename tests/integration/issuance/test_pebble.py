@@ -125,7 +125,7 @@ async def test_ten_names_are_validated_in_one_order(tmp_path: Path) -> None:
 async def test_rejected_nonces_are_retried(tmp_path: Path) -> None:
     async with (
         challtestsrv(tmp_path) as challenge_server,
-        pebble(tmp_path, dns=challenge_server.dns, nonce_reject=50) as ca,
+        pebble(tmp_path, dns=challenge_server.dns, nonce_reject=50, chain_length=1) as ca,
         opened(ca.directory, tmp_path, ca=ca.ca_pem) as issuer,
     ):
         for number in range(5):
@@ -135,7 +135,7 @@ async def test_rejected_nonces_are_retried(tmp_path: Path) -> None:
 async def test_authorizations_that_are_valid_already_are_not_proven_again(tmp_path: Path) -> None:
     async with (
         challtestsrv(tmp_path) as challenge_server,
-        pebble(tmp_path, dns=challenge_server.dns, authz_reuse=100) as ca,
+        pebble(tmp_path, dns=challenge_server.dns, authz_reuse=100, chain_length=1) as ca,
         opened(ca.directory, tmp_path, ca=ca.ca_pem) as issuer,
     ):
         record = Record()
@@ -205,7 +205,7 @@ async def test_a_challenge_type_that_is_not_offered_is_an_error_that_names_the_o
 async def test_the_preferred_chain_is_chosen_among_the_alternates(tmp_path: Path) -> None:
     async with (
         challtestsrv(tmp_path) as challenge_server,
-        pebble(tmp_path, dns=challenge_server.dns, alternate_roots=2) as ca,
+        pebble(tmp_path, dns=challenge_server.dns, alternate_roots=2, chain_length=1) as ca,
     ):
         roots = [x509.load_pem_x509_certificate(await ca.root(number)) for number in range(3)]
         names = [root.subject.rfc4514_string().removeprefix("CN=") for root in roots]
@@ -253,17 +253,6 @@ async def test_revocation_is_idempotent(tmp_path: Path) -> None:
             await issuer.revoke_certificate("nonsense")
 
 
-async def test_unreachable_ca_is_reported_and_recovers(tmp_path: Path) -> None:
-    async with challtestsrv(tmp_path) as challenge_server, pebble(tmp_path, dns=challenge_server.dns) as ca:
-        await ca.stop()
-        async with opened(ca.directory, tmp_path, ca=ca.ca_pem) as issuer:
-            with pytest.raises(AcmeDirectoryUnavailable, match="localhost"):
-                await issuer.check_account()
-            await ca.start()
-            await issuer.check_account()
-            await issue(issuer, make_request("www.example.org"), DnsSolver(challenge_server))
-
-
 async def test_untrusted_ca_is_rejected_immediately(tmp_path: Path) -> None:
     async with (
         challtestsrv(tmp_path) as challenge_server,
@@ -274,19 +263,23 @@ async def test_untrusted_ca_is_rejected_immediately(tmp_path: Path) -> None:
             await issuer.check_account()
 
 
-async def test_a_ca_that_hangs_is_given_up_at_the_deadline_and_leaves_no_record(tmp_path: Path) -> None:
-    async with (
-        challtestsrv(tmp_path) as challenge_server,
-        pebble(tmp_path, dns=challenge_server.dns) as ca,
-        opened(ca.directory, tmp_path, ca=ca.ca_pem) as issuer,
-    ):
-        record = Record()
+async def test_hanging_ca_leaves_no_record_and_unreachable_ca_is_reported_and_recovers(tmp_path: Path) -> None:
+    async with challtestsrv(tmp_path) as challenge_server, pebble(tmp_path, dns=challenge_server.dns) as ca:
         solver = DnsSolver(challenge_server)
 
         def freeze(step: IssuanceStep) -> None:
             if step is IssuanceStep.PRESENTED:
                 ca.program.freeze()
 
-        with pytest.raises(trio.TooSlowError), trio.fail_after(1):
-            await obtain(issuer, make_request("www.example.org"), solver, placed=record.on_placed, step=freeze)
-        assert await challenge_server.txt("_acme-challenge.www.example.org") == set()
+        async with opened(ca.directory, None, ca=ca.ca_pem) as issuer:
+            with pytest.raises(trio.TooSlowError), trio.fail_after(1):
+                await obtain(issuer, make_request("www.example.org"), solver, placed=Record().on_placed, step=freeze)
+            assert await challenge_server.txt("_acme-challenge.www.example.org") == set()
+
+        ca.program.kill()
+        async with opened(ca.directory, tmp_path, ca=ca.ca_pem) as issuer:
+            with pytest.raises(AcmeDirectoryUnavailable, match="localhost"):
+                await issuer.check_account()
+            await ca.reset()
+            await issuer.check_account()
+            await issue(issuer, make_request("www.example.org"), solver)

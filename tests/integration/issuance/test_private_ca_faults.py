@@ -34,8 +34,6 @@ from tests.unit.server.acme_server.harness import csr_for
 from tests.unit.server.services.monitoring.alerts.viewers import compute_viewed_alerts
 from tests.unit.server.web.browser import administrator
 
-pytestmark = pytest.mark.vault
-
 SHOP = {"issuer": "private", "domain": "shop.example.com"}
 SHOP_ID = CertificateId("alice", "private", "shop.example.com")
 
@@ -85,6 +83,7 @@ async def alerts_after_health_check(site):
     return [alert for alert in alerts if alert.key == "issuer private"]
 
 
+@pytest.mark.vault
 async def test_fault_of_the_ca_fails_preflight_and_renewal_and_triggers_the_fallback(tmp_path):
     async with open_pki_site(tmp_path) as site:
         headers, harness = site.api.token(), site.acme_server.harness

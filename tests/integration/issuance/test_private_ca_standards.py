@@ -235,7 +235,11 @@ async def verifying_servers(site, server):
         yield {name: f"https://127.0.0.1:{port}/" for name, port in ports.items()}
 
 
-async def test_python_curl_go_and_java_connect_to_nginx_haproxy_and_apache(tmp_path):
+async def test_python_curl_go_and_java_connect_to_nginx_haproxy_and_apache(tmp_path, pytestconfig):
+    # Go and Java compile their client for each connection, so they connect to every server only in a long run.
+    compiled_clients = {"nginx": [java_client], "HAProxy": [go_client], "Apache": []}
+    if pytestconfig.getoption("--long"):
+        compiled_clients = dict.fromkeys(compiled_clients, (go_client, java_client))
     crl_port = free_port()
     async with mutual_tls(tmp_path, embedded=True, common={"crl_base_url": f"http://127.0.0.1:{crl_port}"}) as site:
         crl_proxy = f"server {{ listen 127.0.0.1:{crl_port}; location /crl/ {{ proxy_pass {site.node.url}; }} }}"
@@ -247,7 +251,7 @@ async def test_python_curl_go_and_java_connect_to_nginx_haproxy_and_apache(tmp_p
         await site.agent.once()
         async with nginx(tmp_path, {}, crl_proxy), verifying_servers(site, server) as urls:
             for name, url in urls.items():
-                for connect in (python_client, curl_client, go_client, java_client):
+                for connect in (python_client, curl_client, *compiled_clients[name]):
                     with case(name, connect.__name__):
                         assert await connect(site, client, url) == "204"
                 with case(name, "revoked client"):

@@ -87,7 +87,7 @@ async def test_unusable_order_is_cleaned_up_and_replaced(tmp_path: Path, reason:
             if reason == "failed":
                 await _fail(issuer, request, DnsSolver(challenge_server, lying=True), left)
             if reason == "forgotten":
-                await ca.restart()
+                await ca.reset()
             if reason == "never was":
                 left = PlacedOrder(left.url + "0", left.traces)
             for trace in left.traces:

@@ -30,8 +30,6 @@ from tests.unit.server.api.audit.helpers import audited, entries
 from tests.unit.server.api.harness import ADMIN
 from tests.unit.server.web.browser import administrator
 
-pytestmark = pytest.mark.vault
-
 SIGN_AND_REVOKE = """
 path "pki/sign/*" { capabilities = ["update"] }
 path "pki/revoke" { capabilities = ["update"] }
@@ -59,6 +57,7 @@ def assert_refused(answer: httpx.Response, status: int, words: str) -> None:
     assert words in answer.json()["detail"]
 
 
+@pytest.mark.vault
 async def test_revocations_are_published_by_every_node_or_fail_with_advice(tmp_path, monkeypatch):
     async with openbao(tmp_path) as bao, fault_proxy(bao.url) as proxy:
         await create_private_ca(bao)
@@ -284,7 +283,9 @@ async def revoked_roots_leave_the_bundle(bao: OpenBao, node: CaNode) -> None:
     assert_refused(await node.trust(), 503, "revoked or retired")
 
 
-@pytest.mark.parametrize("is_current_policy", [True, False], ids=["current policy", "earliest policy"])
+@pytest.mark.parametrize(
+    "is_current_policy", [pytest.param(True, marks=pytest.mark.vault), False], ids=["current policy", "earliest policy"]
+)
 async def test_documented_policy_suffices_without_vaults_default_policy(tmp_path, is_current_policy):
     """The earliest documented policy allows no optional reads, which must cause neither alerts nor logins."""
     async with openbao(tmp_path) as bao:

@@ -207,6 +207,7 @@ class Scenario:
     async def jump_clock(self) -> None:
         """Move all clocks forward, and let the engine tidy its CRLs as it does twice a day."""
         self.clock.offset += timedelta(hours=self.chance.choice([5, 6 * 24, 12 * 24, 30 * 24]))
+        self.bao.program.disturbed = True
         set_clock(self.bao.program.pid, int(self.clock.offset.total_seconds()))
         await self.bao.api("POST", "pki/tidy", {"tidy_revoked_certs": True, "tidy_cert_store": True})
 

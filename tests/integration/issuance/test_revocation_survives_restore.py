@@ -6,6 +6,7 @@ import os
 import re
 import shutil
 import sys
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -18,6 +19,7 @@ from tests.integration.site import case, csr_for, eventually
 from tests.integration.storage.roles import set_policy
 from tests.support.mutual_tls import CLIENT_ISSUER, ClientCertificate, MutualTls, mutual_tls
 from tests.support.node import AS_ADMINISTRATOR
+from tests.support.preloaded_script import preloaded_admin_cli
 from tests.support.program import WAIT_TIMEOUT_SECONDS
 
 PAGES = [*blocks("docs/certificates/revocation.md"), *blocks("docs/reference/backup-rules.md")]
@@ -99,7 +101,6 @@ async def after_the_restore(site: MutualTls, clients: list[ClientCertificate], f
         assert await site.accepts_each(*clients, forgotten) == [True, False, False, False, False]
 
 
-@pytest.mark.vault
 async def test_revocations_survive_a_snapshot_of_the_operators_own_storage(tmp_path):
     async with mutual_tls(tmp_path) as site:
         bao = site.bao
@@ -122,8 +123,15 @@ async def test_revocations_survive_a_snapshot_of_the_operators_own_storage(tmp_p
         await after_the_restore(site, clients, forgotten)
 
 
-async def test_revocations_survive_a_backup_of_embedded_storage_and_the_manual_works(tmp_path):
+@pytest.fixture
+def admin_cli(tmp_path):
+    with preloaded_admin_cli(tmp_path) as program:
+        yield program
+
+
+async def test_revocations_survive_a_backup_of_embedded_storage_and_the_manual_works(tmp_path, admin_cli):
     async with mutual_tls(tmp_path, embedded=True) as site:
+        run = partial(run_commands, site=site, admin_cli=admin_cli)
         clients = await before_the_backup(site)
         await back_up(site)
         forgotten = await after_the_backup(site, clients)
@@ -132,13 +140,13 @@ async def test_revocations_survive_a_backup_of_embedded_storage_and_the_manual_w
         with case("the manual: revoke by PEM"):
             client = await site.issue("by-pem")
             shutil.copy(client.chain, tmp_path / "client.crt")
-            await run_commands(REVOKE_BY_PEM, site)
-            assert "Revocation Date" in await run_commands(FIND_IN_CRL, site)
+            await run(REVOKE_BY_PEM)
+            assert "Revocation Date" in await run(FIND_IN_CRL)
         with case("the manual: send a host's CRLs"):
             shutil.copy(site.crl_file, tmp_path / "CA.crl")
-            assert await run_commands(SEND_CRLS, site) == "Restored 0 revocations.\n"
+            assert await run(SEND_CRLS) == "Restored 0 revocations.\n"
         with case("the manual: a leaked root"):
-            await run_commands(ROTATE_ROOT.replace('"$old"', '"$old" --force'), site)
+            await run(ROTATE_ROOT.replace('"$old"', '"$old" --force'))
             renewed = await site.issue("renewed")
             await run_agent(site)
             assert await site.accepts_each(clients[0], renewed) == [False, True]
@@ -150,15 +158,14 @@ async def test_revocations_survive_a_backup_of_embedded_storage_and_the_manual_w
         with case("the agent's advice resolves the difference"):
             commands = dict.fromkeys(re.findall(r"acme-manager issuer retire-root \S+ \w+ --\w+", str(result)))
             script = [f"acme-manager issuer add-root {CLIENT_ISSUER}", *commands]
-            await run_commands("\n".join(f"{command} --yes" for command in script), site)
+            await run("\n".join(f"{command} --yes" for command in script))
             await run_agent(site)
         with case("restore review"):
-            await run_commands("acme-manager cluster review-restore --complete --yes", site)
+            await run("acme-manager cluster review-restore --complete --yes")
             newest = await site.issue("newest")
             assert await site.accepts_each(clients[0], renewed, newest) == [False, False, True]
 
 
-@pytest.mark.vault
 async def test_holds_apply_to_certificates_that_were_renewed_or_deleted_and_prevent_a_transfer(tmp_path):
     async with mutual_tls(tmp_path, embedded=True) as site, site.node.anonymous(**AS_ADMINISTRATOR) as admin:
         names = ("deleted", "renewed")
@@ -189,9 +196,9 @@ async def test_holds_apply_to_certificates_that_were_renewed_or_deleted_and_prev
         (await site.api.post("/api/v1/certificate/renew", json=superseded)).raise_for_status()
 
 
-async def run_commands(commands: str, site: MutualTls) -> str:
+async def run_commands(commands: str, site: MutualTls, admin_cli: Path) -> str:
     environ = {
-        "PATH": os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]]),
+        "PATH": os.pathsep.join([str(admin_cli.parent), str(Path(sys.executable).parent), os.environ["PATH"]]),
         "ACME_MANAGER_URL": site.node.url,
         "ACME_MANAGER_API_KEY": AS_ADMINISTRATOR["X-API-Key"],
     }

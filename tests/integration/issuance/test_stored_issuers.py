@@ -72,7 +72,7 @@ async def check_status_after_rejected_key(admin: httpx.AsyncClient, fields: dict
 async def test_empty_server_issues_wildcards_without_a_restart(tmp_path: Path) -> None:
     (tmp_path / "secret").write_bytes(base64.b64encode(bytes(range(32))))
     embedded = {"path": str(tmp_path / "storage"), "secret_file": str(tmp_path / "secret"), "port": free_port()}
-    async with bind(tmp_path, ZONES) as dns, pebble(tmp_path, dns=dns.at, eab={"one": HMAC}) as ca:
+    async with bind(tmp_path, ZONES) as dns, pebble(tmp_path, dns=dns.at, eab={"one": HMAC}, chain_length=1) as ca:
         fields = {name: value for name, value in dns_environment(dns).items() if name.startswith("RFC2136_")}
         environ = {name: value for name, value in dns_environment(dns).items() if name not in fields}
         async with (

@@ -15,7 +15,7 @@ import httpx
 import trio
 import yaml
 
-from tests.integration.site import Site, eventually, leaf, open_site
+from tests.integration.site import Site, case, eventually, leaf, open_site
 from tests.support.node import API_KEY, AS_ADMINISTRATOR, node
 from tests.support.servers.openbao import OpenBao, openbao
 
@@ -102,105 +102,115 @@ async def test_refused_secret_id_is_not_retried_after_restart_until_reload(tmp_p
         assert "acme_manager_vault_login_failed_total 0.0" in (await client.get("/metrics")).text
 
 
-async def test_issuers_come_and_go_without_a_restart(tmp_path: Path) -> None:
+async def test_reloads_apply_completely_or_not_at_all(tmp_path: Path) -> None:
     async with open_admin_console(tmp_path) as console:
-        assert (await console.request("early", "second")).status_code == 400
-        pebble = yaml.safe_load(console.file.read_text())["issuer"]["pebble"]
-        await console.change(lambda config: config["issuer"].update(second=pebble))
-        created = await console.request("new", "second")
-        assert created.status_code == 201, created.text
-        health = 'issuer_config_error{issuer="second"}'
-
-        async def healthy() -> bool:
-            return await console.metric_value(health) == 0
-
-        await eventually(healthy)
-        away = {**pebble, "ca_dir_url": "https://127.0.0.1:1/dir"}
-        await console.change(lambda config: config["issuer"].update(second=away))
-
-        async def unhealthy() -> bool:
-            return await console.metric_value(health) == 1
-
-        await eventually(unhealthy)
-        ready = (await console.client.get("/ready")).text
-        assert "127.0.0.1:1" in ready
-        await console.change(lambda config: config["issuer"].pop("second"))
-        assert await console.metric_value(health) is None
-        refused = await console.request("late", "second")
-        assert (refused.status_code, "must be one of [pebble web]" in refused.text) == (400, True)
-        stored = await console.client.get("/api/v1/certificate/second/new.example.test")
-        assert leaf(stored.json()).serial_number == leaf(created.json()).serial_number
-        assert (await console.request("still")).status_code == 201
-        assert console.site.node.program.alive
+        for check in (
+            check_invalid_configuration_changes_nothing_until_fixed,
+            check_issuers_come_and_go_without_a_restart,
+            check_secrets_rotate_without_restart_even_after_login_is_lost,
+        ):
+            with case(check.__name__):
+                await check(console)
 
 
-async def test_invalid_configuration_changes_nothing_until_fixed(tmp_path: Path) -> None:
-    async with open_admin_console(tmp_path) as console:
-        good, hash_ = console.file.read_text(), await console.metric_value("config_hash")
-        await console.write(console.file, good.replace("issuer:", "issuer: ["), "error")
-        assert await console.metric_value("config_error") == 1
-        assert (await console.request("a")).status_code == 201
-        await console.write(console.file, good, "error")
-        assert await console.metric_value("config_error") == 0
+async def check_invalid_configuration_changes_nothing_until_fixed(console: AdminConsole) -> None:
+    good, hash_ = console.file.read_text(), await console.metric_value("config_hash")
+    await console.write(console.file, good.replace("issuer:", "issuer: ["), "error")
+    assert await console.metric_value("config_error") == 1
+    assert (await console.request("a")).status_code == 201
+    await console.write(console.file, good, "error")
+    assert await console.metric_value("config_error") == 0
 
-        def half_wrong(config: dict[str, Any]) -> None:
-            """Combine a valid new API key with an invalid storage login."""
-            config["common"]["api_key_hash"] = hashlib.sha256(NEW_KEY.encode()).hexdigest()
-            config["storage"]["vault"]["secret_id"] = "no such secret"
+    def half_wrong(config: dict[str, Any]) -> None:
+        """Combine a valid new API key with an invalid storage login."""
+        config["common"]["api_key_hash"] = hashlib.sha256(NEW_KEY.encode()).hexdigest()
+        config["storage"]["vault"]["secret_id"] = "no such secret"
 
-        await console.change(half_wrong, "error")
-        tokens = await console.client.get("/api/v1/token", headers={"X-API-Key": NEW_KEY})
-        assert tokens.status_code == 401
-        await console.write(console.file, good, "error")
+    await console.change(half_wrong, "error")
+    tokens = await console.client.get("/api/v1/token", headers={"X-API-Key": NEW_KEY})
+    assert tokens.status_code == 401
+    await console.write(console.file, good, "error")
 
-        def moved(config: dict[str, Any]) -> None:
-            half_wrong(config)
-            config["storage"]["vault"]["certificate_prefix"] = "elsewhere"
+    def moved(config: dict[str, Any]) -> None:
+        half_wrong(config)
+        config["storage"]["vault"]["certificate_prefix"] = "elsewhere"
 
-        await console.change(moved, "restart_required")
-        assert await console.metric_value("config_restart_required") == 1
-        assert (await console.request("b")).status_code == 201
-        assert (await console.metric_value("config_hash"), await console.metric_value("config_reload")) == (hash_, 0)
-        log = console.site.node.program.log()
-        assert "storage.vault.certificate_prefix: certificates -> elsewhere" in log
-        assert "Check role_id, secret_id" in log
-        assert "no such secret" not in log
+    await console.change(moved, "restart_required")
+    assert await console.metric_value("config_restart_required") == 1
+    assert (await console.request("b")).status_code == 201
+    assert (await console.metric_value("config_hash"), await console.metric_value("config_reload")) == (hash_, 0)
+    log = console.site.node.program.log()
+    assert "storage.vault.certificate_prefix: certificates -> elsewhere" in log
+    assert "Check role_id, secret_id" in log
+    assert "no such secret" not in log
+    await console.write(console.file, good, "restart_required")
 
 
-async def test_secrets_rotate_without_restart_even_after_login_is_lost(tmp_path: Path) -> None:
-    async with open_admin_console(tmp_path) as console:
-        bao = console.site.bao
-        secret_id = (await bao.api("POST", f"{ROLE}/secret-id"))["data"]["secret_id"]
-        await bao.api("POST", f"{ROLE}/secret-id/destroy", {"secret_id": bao.secret_id})
-        await revoke_logins(bao)
+async def check_issuers_come_and_go_without_a_restart(console: AdminConsole) -> None:
+    assert (await console.request("early", "second")).status_code == 400
+    pebble = yaml.safe_load(console.file.read_text())["issuer"]["pebble"]
+    await console.change(lambda config: config["issuer"].update(second=pebble))
+    created = await console.request("new", "second")
+    assert created.status_code == 201, created.text
+    health = 'issuer_config_error{issuer="second"}'
 
-        def rotate(config: dict[str, Any]) -> None:
-            """Everything that needs preparation, in one file."""
-            config["storage"]["vault"]["secret_id"] = secret_id
-            config["common"]["api_key_hash"] = hashlib.sha256(NEW_KEY.encode()).hexdigest()
-            config["issuer"]["another"] = config["issuer"]["pebble"]
+    async def healthy() -> bool:
+        return await console.metric_value(health) == 0
 
-        await console.change(rotate)
-        await console.site.node.answering()
-        for key, status in ((API_KEY, 401), (NEW_KEY, 201)):
-            body = {"username": "bob", "scope": ["read"]}
-            made = await console.client.post("/api/v1/token", json=body, headers={**AS_ADMINISTRATOR, "X-API-Key": key})
-            assert made.status_code == status, made.text
+    await eventually(healthy)
+    away = {**pebble, "ca_dir_url": "https://127.0.0.1:1/dir"}
+    await console.change(lambda config: config["issuer"].update(second=away))
 
-        right = console.variables.read_text()
-        tsig = console.site.dns.key.secret
-        await console.write(console.variables, right.replace(tsig, "bm90IHRoZSBzZWNyZXQgb2YgdGhlIHNlcnZlcg=="))
-        refused = await console.request("refused")
-        assert (refused.is_success, "TSIG" in refused.text or "BADSIG" in refused.text) == (False, True), refused.text
-        await console.write(console.variables, right)
-        created = await console.request("signed")
-        assert created.status_code == 201, created.text
-        await console.write(console.variables, right.replace("RFC2136_NAMESERVER", "NAMESERVER_OF_OLD"), "error")
-        assert (await console.request("old")).status_code == 201
+    async def unhealthy() -> bool:
+        return await console.metric_value(health) == 1
 
-        log = console.site.node.program.log()
-        for changed in ("common.api_key_hash: changed", "storage.vault.secret_id: changed"):
-            assert changed in log
-        assert "RFC2136_TSIG_SECRET: changed" in log
-        for secret in (secret_id, tsig, bao.secret_id):
-            assert secret not in log
+    await eventually(unhealthy)
+    ready = (await console.client.get("/ready")).text
+    assert "127.0.0.1:1" in ready
+    await console.change(lambda config: config["issuer"].pop("second"))
+    assert await console.metric_value(health) is None
+    refused = await console.request("late", "second")
+    assert (refused.status_code, "must be one of [pebble web]" in refused.text) == (400, True)
+    stored = await console.client.get("/api/v1/certificate/second/new.example.test")
+    assert leaf(stored.json()).serial_number == leaf(created.json()).serial_number
+    assert (await console.request("still")).status_code == 201
+    assert console.site.node.program.alive
+
+
+async def check_secrets_rotate_without_restart_even_after_login_is_lost(console: AdminConsole) -> None:
+    earlier_log = console.site.node.program.log()
+    bao = console.site.bao
+    secret_id = (await bao.api("POST", f"{ROLE}/secret-id"))["data"]["secret_id"]
+    await bao.api("POST", f"{ROLE}/secret-id/destroy", {"secret_id": bao.secret_id})
+    await revoke_logins(bao)
+
+    def rotate(config: dict[str, Any]) -> None:
+        """Everything that needs preparation, in one file."""
+        config["storage"]["vault"]["secret_id"] = secret_id
+        config["common"]["api_key_hash"] = hashlib.sha256(NEW_KEY.encode()).hexdigest()
+        config["issuer"]["another"] = config["issuer"]["pebble"]
+
+    await console.change(rotate)
+    await console.site.node.answering()
+    for key, status in ((API_KEY, 401), (NEW_KEY, 201)):
+        body = {"username": "bob", "scope": ["read"]}
+        made = await console.client.post("/api/v1/token", json=body, headers={**AS_ADMINISTRATOR, "X-API-Key": key})
+        assert made.status_code == status, made.text
+
+    right = console.variables.read_text()
+    tsig = console.site.dns.key.secret
+    await console.write(console.variables, right.replace(tsig, "bm90IHRoZSBzZWNyZXQgb2YgdGhlIHNlcnZlcg=="))
+    refused = await console.request("refused")
+    assert (refused.is_success, "TSIG" in refused.text or "BADSIG" in refused.text) == (False, True), refused.text
+    await console.write(console.variables, right)
+    created = await console.request("signed")
+    assert created.status_code == 201, created.text
+    await console.write(console.variables, right.replace("RFC2136_NAMESERVER", "NAMESERVER_OF_OLD"), "error")
+    assert (await console.request("old")).status_code == 201
+
+    log = console.site.node.program.log()
+    for changed in ("common.api_key_hash: changed", "storage.vault.secret_id: changed"):
+        assert changed in log.removeprefix(earlier_log)
+    assert "RFC2136_TSIG_SECRET: changed" in log
+    for secret in (secret_id, tsig, bao.secret_id):
+        assert secret not in log

@@ -1,4 +1,4 @@
-"""How a node handles faults of the CA, storage and the DNS server."""
+"""How a node handles faults of the CA, storage and the DNS server, and a pause of its own process."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from functools import partial
 from pathlib import Path
 
 import httpx
+import pytest
 import trio
 
 from tests.integration.site import Site, case, eventually, nothing_left, open_site
@@ -16,8 +17,11 @@ FINALIZE = "POST /finalize-order/"
 RequestBody = dict[str, str]
 
 
-async def test_node_survives_or_reports_faults_of_its_dependencies(tmp_path: Path) -> None:
+@pytest.mark.parametrize("pause_seconds", [3, pytest.param(17, marks=pytest.mark.long)])
+async def test_node_survives_or_reports_faults_of_its_dependencies(tmp_path: Path, pause_seconds: int) -> None:
     async with open_site(tmp_path) as site, site.node.client() as client:
+        with case("the node itself is paused"):
+            await check_order_survives_pause(site, client, pause_seconds)
         for number, check in enumerate(
             (
                 check_retry_after_is_honored,
@@ -33,6 +37,26 @@ async def test_node_survives_or_reports_faults_of_its_dependencies(tmp_path: Pat
             site.to_ca.seen.clear()
             with case(check.__name__):
                 await check(site, client, {"issuer": "pebble", "domain": f"f{number}.example.test"})
+
+
+async def check_order_survives_pause(site: Site, client: httpx.AsyncClient, seconds: int) -> None:
+    hold = Hold()
+
+    async def pause_during_the_order() -> None:
+        with trio.fail_after(WAIT_TIMEOUT_SECONDS):
+            await hold.reached.wait()
+        site.node.program.freeze()
+        hold.release.set()
+        await trio.sleep(seconds)
+        site.node.program.thaw()
+
+    site.to_ca.plan(hold, on=FINALIZE)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(pause_during_the_order)
+        created = await client.post("/api/v1/certificate", json={"issuer": "pebble", "domain": "paused.example.test"})
+    assert created.status_code == 201, created.text
+    assert "leadership lost" not in site.node.program.log()
+    assert "the event loop was blocked" in site.node.program.log()
 
 
 async def check_retry_after_is_honored(site: Site, client: httpx.AsyncClient, request: RequestBody) -> None:

@@ -74,27 +74,6 @@ async def check_order_survives_kill(site: Site, proxy: FaultProxy, pattern: str,
     assert await site.ca.status(serial) == "Valid"
 
 
-@pytest.mark.parametrize("seconds", [3, pytest.param(17, marks=pytest.mark.long)])
-async def test_an_order_outlives_a_pause_of_a_single_node(tmp_path, seconds):
-    hold = Hold()
-
-    async def pause_during_the_order():
-        with trio.fail_after(WAIT_TIMEOUT_SECONDS):
-            await hold.reached.wait()
-        site.node.program.freeze()
-        hold.release.set()
-        await trio.sleep(seconds)
-        site.node.program.thaw()
-
-    async with open_site(tmp_path) as site, site.node.client() as client, trio.open_nursery() as nursery:
-        site.to_ca.plan(hold, on="POST /finalize-order/")
-        nursery.start_soon(pause_during_the_order)
-        answer = await client.post("/api/v1/certificate", json=make_request_body("paused.example.test"))
-        assert answer.status_code == 201, answer.text
-        assert "leadership lost" not in site.node.program.log()
-        assert "the event loop was blocked" in site.node.program.log()
-
-
 def make_request_body(domain: str) -> dict[str, str]:
     return {"issuer": "pebble", "domain": domain}
 

@@ -11,7 +11,7 @@ import pytest
 import trio
 import yaml
 
-from tests.integration.site import case, eventually, nothing_left, open_site
+from tests.integration.site import Site, case, eventually, nothing_left, open_site
 from tests.support import node as node_support
 from tests.support.faults import Hold
 from tests.support.fork_server import OurProgram
@@ -42,28 +42,9 @@ async def test_sigterm_finishes_requests_in_flight_and_exits_0(tmp_path: Path) -
         await nothing_left(site, "www.example.test")
 
 
-async def test_second_signal_exits_immediately(tmp_path: Path) -> None:
-    async with open_site(tmp_path) as site:
-        hold = Hold()
-        site.to_ca.plan(hold, on="POST /finalize-order/")
-        async with trio.open_nursery() as nursery:
-
-            async def ask() -> None:
-                async with site.node.client() as client:
-                    with pytest.raises(httpx.TransportError):
-                        await client.post("/api/v1/certificate", json=CERTIFICATE_REQUEST)
-
-            nursery.start_soon(ask)
-            await hold.reached.wait()
-            site.node.program.send(signal.SIGTERM)
-            await eventually(lambda: refuses_connections(site.node))
-            site.node.program.send(signal.SIGTERM)
-            await eventually(lambda: has_ended(site.node.program))
-        assert site.node.program.returncode == 128 + signal.SIGTERM
-        hold.release.set()
-
-
-async def test_idle_node_notifies_systemd_and_stops_promptly(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_node_notifies_systemd_and_handles_adverse_starts_and_stops(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     with trio.socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
         await systemd.bind(str(tmp_path / "notify"))
         monkeypatch.setitem(node_support._ENVIRONMENT, "NOTIFY_SOCKET", str(tmp_path / "notify"))
@@ -85,17 +66,66 @@ async def test_idle_node_notifies_systemd_and_stops_promptly(tmp_path: Path, mon
             assert trio.current_time() - began < 15  # a connection in use would get 20
             await wait_for_notification("STOPPING=1")
 
+            site.node.program.env = {**site.node.program.env, "NOTIFY_SOCKET": ""}  # nobody reads further messages
+            with case("the node starts before its storage"):
+                await check_start_without_storage_hides_its_address_and_recovers(site)
+            await check_port_in_use_fails_startup_with_one_error_line(site, tmp_path)
+            with case("a second signal"):
+                await site.node.answering()
+                await check_second_signal_exits_immediately(site)
 
-async def test_port_in_use_fails_startup_with_one_error_line(tmp_path: Path) -> None:
-    async with open_site(tmp_path) as site:
-        for taken, free in (
-            ("--ring.instance-port", "--server.listen-address=127.0.0.1:0"),
-            ("--server.listen-address", "--ring.instance-port=0"),
-        ):
-            with case(taken), socket.create_server((LOOPBACK, 0)) as other:
-                port = other.getsockname()[1]
-                flag = f"{taken}={port if taken.endswith('port') else f'{LOOPBACK}:{port}'}"
-                await assert_startup_fails_naming(taken, site.node, new_folder(tmp_path, "second"), flag, free)
+
+async def check_start_without_storage_hides_its_address_and_recovers(site: Site) -> None:
+    await site.bao.stop()
+    await site.node.start(ready=False)
+    async with site.node.client() as client:
+        assert (await client.get("/api/v1/certificate/metadata")).status_code == 503
+        assert (await client.get("/ready")).status_code == 503
+        config = yaml.safe_load((site.node.folder / "config.yml").read_text())
+        address = config["storage"]["vault"]["url"].removeprefix("http://")
+        async with site.node.anonymous() as stranger:
+            bodies = [(await stranger.get(path)).text for path in ("/ready", "/ring", "/memberlist", "/ui/login")]
+            bodies.append((await stranger.post("/api/v1/certificate", json=CERTIFICATE_REQUEST)).text)
+        assert "Vault is unavailable: it " in bodies[0]
+        assert address not in str(bodies)
+        assert address in site.node.program.log()
+        await site.bao.start()
+
+        async def serves() -> bool:
+            return (await client.get("/api/v1/certificate/metadata")).status_code == 200
+
+        await eventually(serves)
+
+
+async def check_second_signal_exits_immediately(site: Site) -> None:
+    hold = Hold()
+    site.to_ca.plan(hold, on="POST /finalize-order/")
+    async with trio.open_nursery() as nursery:
+
+        async def ask() -> None:
+            async with site.node.client() as client:
+                with pytest.raises(httpx.TransportError):
+                    await client.post("/api/v1/certificate", json=CERTIFICATE_REQUEST)
+
+        nursery.start_soon(ask)
+        await hold.reached.wait()
+        site.node.program.send(signal.SIGTERM)
+        await eventually(lambda: refuses_connections(site.node))
+        site.node.program.send(signal.SIGTERM)
+        await eventually(lambda: has_ended(site.node.program))
+    assert site.node.program.returncode == 128 + signal.SIGTERM
+    hold.release.set()
+
+
+async def check_port_in_use_fails_startup_with_one_error_line(site: Site, folder: Path) -> None:
+    for taken, free in (
+        ("--ring.instance-port", "--server.listen-address=127.0.0.1:0"),
+        ("--server.listen-address", "--ring.instance-port=0"),
+    ):
+        with case(taken), socket.create_server((LOOPBACK, 0)) as other:
+            port = other.getsockname()[1]
+            flag = f"{taken}={port if taken.endswith('port') else f'{LOOPBACK}:{port}'}"
+            await assert_startup_fails_naming(taken, site.node, new_folder(folder, "second"), flag, free)
 
 
 async def assert_startup_fails_naming(named: str, node: Node, folder: Path, *flags: str) -> None:
@@ -110,32 +140,6 @@ async def assert_startup_fails_naming(named: str, node: Node, folder: Path, *fla
     assert len(errors) == 1
     assert named in errors[0]
     assert "Traceback" not in second.log()
-
-
-async def test_node_started_before_storage_hides_its_address_and_recovers(
-    tmp_path: Path,
-) -> None:
-    async with open_site(tmp_path) as site:
-        await site.node.program.stop()
-        await site.bao.stop()
-        await site.node.start(ready=False)
-        async with site.node.client() as client:
-            assert (await client.get("/api/v1/certificate/metadata")).status_code == 503
-            assert (await client.get("/ready")).status_code == 503
-            config = yaml.safe_load((site.node.folder / "config.yml").read_text())
-            address = config["storage"]["vault"]["url"].removeprefix("http://")
-            async with site.node.anonymous() as stranger:
-                bodies = [(await stranger.get(path)).text for path in ("/ready", "/ring", "/memberlist", "/ui/login")]
-                bodies.append((await stranger.post("/api/v1/certificate", json=CERTIFICATE_REQUEST)).text)
-            assert "Vault is unavailable: it " in bodies[0]
-            assert address not in str(bodies)
-            assert address in site.node.program.log()
-            await site.bao.start()
-
-            async def serves() -> bool:
-                return (await client.get("/api/v1/certificate/metadata")).status_code == 200
-
-            await eventually(serves)
 
 
 async def refuses_connections(node: Node) -> bool:

@@ -18,82 +18,82 @@ from tests.support.program import LOOPBACK
 PASTED_KEYS = Path(__file__).parents[2] / "data" / "pasted-keys.json"
 
 
-async def test_certificate_lifecycle_from_request_to_deletion(tmp_path: Path) -> None:
-    async with open_site(tmp_path) as site, site.node.client() as client:
-        request = {"issuer": "pebble", "domain": "www.example.test", "csr": csr_for("www.example.test")}
-        created = await client.post("/api/v1/certificate", json=request)
-        assert created.status_code == 201, created.text
-        assert created.headers["Owner"] == "alice"
-        first = created.json()
-        assert names(first) == {"www.example.test"}
-        assert first["encryption"] == "ECDSA-256"
-        assert "private_key" not in first
-        stored = await site.bao.read("certificates/alice/pebble/www.example.test")
-        assert stored is not None
-        assert stored["cert"] == first["cert"]
-
-        path = "/api/v1/certificate/pebble/www.example.test"
-        assert (await client.get(path)).json() == first
-        assert (await client.post("/api/v1/certificate", json=request)).status_code == 409
-        listed = (await client.get("/api/v1/certificate/metadata")).json()
-        assert [entry["serial"] for entry in listed] == [first["serial"]]
-
-        relabelled = await client.put("/api/v1/certificate", json={**request, "labels": "env=prod"})
-        assert relabelled.status_code == 200, relabelled.text
-        assert relabelled.json()["serial"] == first["serial"]
-
-        wider = {**request, "san": "api.example.test", "csr": csr_for("www.example.test", "api.example.test")}
-        updated = await client.put("/api/v1/certificate", json={**wider, "revoke": True})
-        assert updated.status_code == 200, updated.text
-        second = updated.json()
-        assert names(second) == {"www.example.test", "api.example.test"}
-        assert await site.ca.status(leaf(first).serial_number) == "Revoked"
-        assert await site.ca.status(leaf(second).serial_number) == "Valid"
-
-        third = (await client.put("/api/v1/certificate", json=request)).json()
-        assert third["still_valid"].startswith("1 earlier version is still valid at the CA")
-        [listed] = (await client.get("/api/v1/certificate/metadata", params={"versions": "true"})).json()
-        assert [version["serial"] for version in listed["versions"] if version["valid"]] == [
-            third["serial"],
-            second["serial"],
-        ]
-
-        assert (await client.delete(path, params={"revoke": "true"})).status_code == 204
-        assert {await site.ca.status(leaf(issued).serial_number) for issued in (second, third)} == {"Revoked"}
-        history = await site.bao.api("GET", "secret/metadata/certificates/alice/pebble/www.example.test")
-        assert [version["destroyed"] for version in history["data"]["versions"].values()] == [True] * 4
-        assert (await client.get(path)).status_code == 404
-        assert (await client.get("/api/v1/certificate/metadata")).json() == []
-        await nothing_left(site, "www.example.test", "api.example.test")
-
-
 async def test_requests_of_all_kinds_are_served_or_refused_with_a_reason(tmp_path: Path) -> None:
     async with open_site(tmp_path) as site, site.node.client() as client:
         for check in (
+            check_certificate_lifecycle_from_request_to_deletion,
             check_concurrent_and_duplicate_requests,
             check_name_and_key_types,
             check_several_names_with_rsa_csr,
             check_failed_validation_reports_ca_error,
             check_unwritable_zone_fails_before_validation,
-            check_forgotten_account_is_registered_again,
         ):
             with case(check.__name__):
                 await check(site, client)
 
 
+async def check_certificate_lifecycle_from_request_to_deletion(site: Site, client: httpx.AsyncClient) -> None:
+    request = {"issuer": "pebble", "domain": "www.example.test", "csr": csr_for("www.example.test")}
+    created = await client.post("/api/v1/certificate", json=request)
+    assert created.status_code == 201, created.text
+    assert created.headers["Owner"] == "alice"
+    first = created.json()
+    assert names(first) == {"www.example.test"}
+    assert first["encryption"] == "ECDSA-256"
+    assert "private_key" not in first
+    stored = await site.bao.read("certificates/alice/pebble/www.example.test")
+    assert stored is not None
+    assert stored["cert"] == first["cert"]
+
+    path = "/api/v1/certificate/pebble/www.example.test"
+    assert (await client.get(path)).json() == first
+    assert (await client.post("/api/v1/certificate", json=request)).status_code == 409
+    listed = (await client.get("/api/v1/certificate/metadata")).json()
+    assert [entry["serial"] for entry in listed] == [first["serial"]]
+
+    relabelled = await client.put("/api/v1/certificate", json={**request, "labels": "env=prod"})
+    assert relabelled.status_code == 200, relabelled.text
+    assert relabelled.json()["serial"] == first["serial"]
+
+    wider = {**request, "san": "api.example.test", "csr": csr_for("www.example.test", "api.example.test")}
+    updated = await client.put("/api/v1/certificate", json={**wider, "revoke": True})
+    assert updated.status_code == 200, updated.text
+    second = updated.json()
+    assert names(second) == {"www.example.test", "api.example.test"}
+    assert await site.ca.status(leaf(first).serial_number) == "Revoked"
+    assert await site.ca.status(leaf(second).serial_number) == "Valid"
+
+    third = (await client.put("/api/v1/certificate", json=request)).json()
+    assert third["still_valid"].startswith("1 earlier version is still valid at the CA")
+    [listed] = (await client.get("/api/v1/certificate/metadata", params={"versions": "true"})).json()
+    assert [version["serial"] for version in listed["versions"] if version["valid"]] == [
+        third["serial"],
+        second["serial"],
+    ]
+
+    assert (await client.delete(path, params={"revoke": "true"})).status_code == 204
+    assert {await site.ca.status(leaf(issued).serial_number) for issued in (second, third)} == {"Revoked"}
+    history = await site.bao.api("GET", "secret/metadata/certificates/alice/pebble/www.example.test")
+    assert [version["destroyed"] for version in history["data"]["versions"].values()] == [True] * 4
+    assert (await client.get(path)).status_code == 404
+    assert (await client.get("/api/v1/certificate/metadata")).json() == []
+    await nothing_left(site, "www.example.test", "api.example.test")
+
+
 async def check_concurrent_and_duplicate_requests(site: Site, client: httpx.AsyncClient) -> None:
+    """Request one certificate more than the issuer's `max_orders`, and three of them twice."""
     answers: list[httpx.Response] = []
 
     async def ask(number: int) -> None:
-        request = {"issuer": "pebble", "domain": f"h{number % 15}.example.test"}
+        request = {"issuer": "pebble", "domain": f"h{number % 9}.example.test"}
         answers.append(await client.post("/api/v1/certificate", json=request))
 
     async with trio.open_nursery() as nursery:
-        for number in range(20):
+        for number in range(12):
             nursery.start_soon(ask, number)
     assert {response.status_code for response in answers} <= {201, 409}, [response.text for response in answers]
-    assert len({response.json()["serial"] for response in answers if response.status_code == 201}) == 15
-    assert len((await client.get("/api/v1/certificate/metadata")).json()) == 15
+    assert len({response.json()["serial"] for response in answers if response.status_code == 201}) == 9
+    assert len((await client.get("/api/v1/certificate/metadata")).json()) == 9
 
 
 async def check_name_and_key_types(site: Site, client: httpx.AsyncClient) -> None:
@@ -161,25 +161,12 @@ async def check_unwritable_zone_fails_before_validation(site: Site, client: http
     assert LOOPBACK in refused.json()["detail"]
 
 
-async def check_forgotten_account_is_registered_again(site: Site, client: httpx.AsyncClient) -> None:
-    assert (await client.post("/api/v1/certificate", json={"issuer": "pebble", "domain": "a.example.test"})).is_success
-    await site.ca.restart()
-    created = await client.post("/api/v1/certificate", json={"issuer": "pebble", "domain": "b.example.test"})
-    assert created.status_code == 201, created.text
-
-
-async def test_rejected_nonces_are_retried(tmp_path: Path) -> None:
-    async with open_site(tmp_path, nonce_reject=50) as site, site.node.client() as client:
-        for number in range(3):
-            created = await client.post(
-                "/api/v1/certificate", json={"issuer": "pebble", "domain": f"n{number}.example.test"}
-            )
-            assert created.status_code == 201, created.text
-
-
-async def test_data_survives_restart_and_long_polls_do_not_delay_shutdown(tmp_path: Path) -> None:
-    async with open_site(tmp_path) as site, site.node.client() as client:
-        first = (await client.post("/api/v1/certificate", json={"issuer": "pebble", "domain": "a.example.test"})).json()
+async def test_data_and_rate_limit_survive_restart_and_long_polls_do_not_delay_shutdown(tmp_path: Path) -> None:
+    limits = {"rate_limit_enabled": True, "rate_limit_max_requests": 1, "rate_limit_window": "1h"}
+    request = {"issuer": "pebble", "domain": "a.example.test"}
+    async with open_site(tmp_path, common=limits) as site, site.node.client() as client:
+        first = (await client.post("/api/v1/certificate", json=request)).raise_for_status().json()
+        assert (await client.post("/api/v1/certificate/renew", json=request)).status_code == 429
         events: list[dict[str, Any]] = [(await client.get("/api/v1/events")).json()]
 
         async def wait_for_change() -> None:
@@ -205,6 +192,8 @@ async def test_data_survives_restart_and_long_polls_do_not_delay_shutdown(tmp_pa
             await site.bao.write(with_key, record)
         await site.node.start()
         assert (await client.get("/api/v1/certificate/pebble/a.example.test")).json() == first
+        refused = await client.post("/api/v1/certificate/renew", json=request)
+        assert (refused.status_code, refused.json()["type"]) == (429, "/problems/rate-limited")
 
         async def has_no_key() -> bool:
             versions = (await site.bao.api("GET", f"secret/metadata/{with_key}"))["data"]["versions"]

@@ -1,4 +1,4 @@
-"""A cluster with hundreds of certificates: every node knows all of them, also one that comes late."""
+"""A cluster with many certificates: every node knows all of them, also one that comes late."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import attrs
+import pytest
 
 from tests.integration.site import eventually
 from tests.support.cluster import open_cluster, stop_gracefully
@@ -16,18 +17,16 @@ from tests.support.node import Node, node
 from tests.support.servers.openbao import openbao
 from tests.support.stored_certificates import OWNERS, StoredCertificates, fill
 
-_COUNT = 200
 _OWNER = 7
 ISSUER = {"letsencrypt": {"ca_dir_url": "http://127.0.0.1:9/dir"}}  # nothing listens there: the test does not need it
 
 
-async def test_all_nodes_list_same_certificates_and_late_node_has_them_before_ready(
-    tmp_path: Path,
-) -> None:
+@pytest.mark.parametrize("count", [60, pytest.param(200, marks=pytest.mark.long)])
+async def test_all_nodes_list_same_certificates_and_late_node_has_them_before_ready(tmp_path: Path, count: int) -> None:
     async with open_cluster(tmp_path, start=False) as cluster:
-        await fill(cluster.bao, _COUNT)
+        await fill(cluster.bao, count)
         stock, (first, second, late) = StoredCertificates(), cluster.nodes
-        expected = [stock.secret(number).certificate for number in range(_OWNER, _COUNT, OWNERS)]
+        expected = [stock.secret(number).certificate for number in range(_OWNER, count, OWNERS)]
         await cluster.start(first, second)
         first.token = second.token = late.token = await first.new_token(expected[0].owner)
         listing = await listed(first)
@@ -36,13 +35,13 @@ async def test_all_nodes_list_same_certificates_and_late_node_has_them_before_re
         ]
         await eventually(partial(opens, second))
         assert await listed(second) == listing
-        assert await certificates_on(first) == await certificates_on(second) == _COUNT
+        assert await certificates_on(first) == await certificates_on(second) == count
 
         await cluster.start(late)  # a node gets the generated gossip key only from storage, and then keeps a copy
         await stop_gracefully(late)
         await cluster.bao.seal()  # so that the node can get them only from its peers
         await cluster.start(late)
-        assert await certificates_on(late) == _COUNT
+        assert await certificates_on(late) == count
         assert await listed(late) == listing
 
 

@@ -29,6 +29,10 @@ from tests.support.servers.serf import Serf, serf
 
 KEY = base64.b64encode(bytes(range(32))).decode()
 KEYS = pytest.mark.parametrize("key", ["", KEY], ids=["plain", "encrypted"])
+# Encryption wraps all messages alike, so CI runs the further protocol tests only with the default, which is a key.
+KEYS_WITH_PLAIN_AS_LONG = pytest.mark.parametrize(
+    "key", [pytest.param("", marks=pytest.mark.long), KEY], ids=["plain", "encrypted"]
+)
 
 
 class Fixed:
@@ -59,7 +63,7 @@ class Ours:
 async def until(condition: Callable[[], bool]) -> None:
     with trio.fail_after(WAIT_TIMEOUT_SECONDS):
         while not condition():  # noqa: ASYNC110 what is looked for sets no event
-            await trio.sleep(0.02)
+            await trio.sleep(0.1)
 
 
 async def unchanged(read_value: Callable[[], object], seconds: float) -> None:
@@ -138,7 +142,7 @@ async def test_no_false_suspicion_in_20_seconds_of_probes(tmp_path: Path) -> Non
         nursery.start_soon(watch, KEY)
 
 
-@KEYS
+@KEYS_WITH_PLAIN_AS_LONG
 async def test_a_frozen_agent_is_probed_through_us_found_dead_and_alive_again(tmp_path: Path, key: str) -> None:
     async with agents(tmp_path, key, 2) as (first, second), ours(first.address, key=key) as node:
         await first.shows("ours", "alive")
@@ -155,7 +159,7 @@ async def test_a_frozen_agent_is_probed_through_us_found_dead_and_alive_again(tm
         assert node.status("serf0") == "alive"
 
 
-@KEYS
+@KEYS_WITH_PLAIN_AS_LONG
 async def test_a_suspicion_against_us_is_refuted(tmp_path: Path, key: str) -> None:
     async with agents(tmp_path, key, 1) as (agent,), ours(agent.address, key=key) as node:
         await agent.shows("ours", "alive")
@@ -167,7 +171,7 @@ async def test_a_suspicion_against_us_is_refuted(tmp_path: Path, key: str) -> No
         assert (await agent.members())["ours"] == "alive"
 
 
-@KEYS
+@KEYS_WITH_PLAIN_AS_LONG
 async def test_leave_is_shown_as_left_and_name_can_rejoin(tmp_path: Path, key: str) -> None:
     async with agents(tmp_path, key, 2) as (first, second):
         for _ in range(2):
@@ -179,7 +183,7 @@ async def test_leave_is_shown_as_left_and_name_can_rejoin(tmp_path: Path, key: s
                 await agent.shows("ours", "left")
 
 
-@KEYS
+@KEYS_WITH_PLAIN_AS_LONG
 async def test_serf_leave_message_is_understood(tmp_path: Path, key: str) -> None:
     async with agents(tmp_path, key, 2) as (first, second), ours(first.address, key=key) as node:
         await node.shows("serf1", "alive")

@@ -12,7 +12,8 @@ SHIPPED_POLICY = Path(__file__).parents[3] / "config" / "vault-policy.hcl"
 
 
 async def set_policy(bao: OpenBao, name: str, text: str) -> None:
-    await bao.api("POST", f"sys/policies/acl/{name}", {"policy": text})
+    """Add or replace a policy of the test. The server stays reusable, so don't change its built-in policies."""
+    await bao.ask("POST", f"sys/policies/acl/{name}", {"policy": text})
 
 
 async def make_role(bao: OpenBao, name: str = "test", **settings: Any) -> VaultConfig:

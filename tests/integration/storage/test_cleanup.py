@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import subprocess
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -13,7 +12,8 @@ import trio
 from acme_manager.domain.certificates.keys import parse_leaf_certificate
 from tests.fakes.secrets import DAY, secret
 from tests.integration.site import eventually
-from tests.support.node import AS_ADMINISTRATOR, Node, node
+from tests.support.fork_server import completed
+from tests.support.node import AS_ADMINISTRATOR, COMMAND, Node, node
 from tests.support.servers.openbao import POLICY, OpenBao, openbao
 from tests.support.servers.pebble import Pebble, pebble
 
@@ -51,11 +51,11 @@ async def all_of(bao: OpenBao) -> dict[str, list[str]]:
 
 
 async def dry_run(running: Node) -> str:
-    argv = [*running.program.argv, "--cleanup.dry-run"]
-    done = await trio.run_process(
-        argv, cwd=running.folder, env=dict(running.program.env), capture_stdout=True, stderr=subprocess.STDOUT
+    done = await completed(
+        [*running.program.argv[len(COMMAND) :], "--cleanup.dry-run"], folder=running.folder, env=running.program.env
     )
-    return done.stdout.decode()
+    assert done.returncode == 0, done
+    return (done.stdout + done.stderr).decode()
 
 
 async def metric(running: Node, action: str) -> float:
@@ -79,7 +79,7 @@ async def issue_and_replace(running: Node) -> int:
 async def test_cleanup_removes_expired_versions_and_keeps_foreign_data(tmp_path: Path) -> None:
     async with (
         openbao(tmp_path) as bao,
-        pebble(tmp_path, validity=20, always_valid=True) as brief,
+        pebble(tmp_path, validity=20, always_valid=True, chain_length=1) as brief,
         pebble(tmp_path, always_valid=True) as long,
     ):
         await fill(bao)

@@ -74,16 +74,14 @@ async def test_embedded_storage_needs_only_a_folder_and_a_secret(tmp_path: Path)
         async with open_test_storage(config) as beside:  # as a command does while the server runs
             assert (await beside.get(KEY)).value == {"a": "b"}
         os.kill(find_openbao_pid(), signal.SIGKILL)
-        assert await storage.put(KEY, {"a": "c"}, expected=1) == 2
 
+        async def write_during_the_restart() -> None:
+            assert await storage.put(f"{KEY}-other", {"a": "c"}, expected=0) == 1
 
-async def test_a_command_waits_while_the_server_restarts_openbao(tmp_path: Path) -> None:
-    config = build_config(tmp_path, StorageSecret(bytes(32)), free_port())
-    async with open_test_storage(config) as server_storage:
-        await server_storage.put(KEY, {"a": "b"}, expected=0)
-        os.kill(find_openbao_pid(), signal.SIGKILL)
-        async with open_test_storage(config) as command_storage:
-            assert (await command_storage.get(KEY)).value == {"a": "b"}
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(write_during_the_restart)
+            async with open_test_storage(config) as command_storage:  # a command waits for the restart
+                assert (await command_storage.get(KEY)).value == {"a": "b"}
 
 
 async def test_a_command_reports_a_server_whose_openbao_stays_down(

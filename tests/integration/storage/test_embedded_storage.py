@@ -48,7 +48,8 @@ def read_cmdline_and_environ(pid: int) -> bytes:
 
 
 async def test_a_node_needs_no_vault(tmp_path: Path) -> None:
-    port, flags = steady_port("embedded"), RestoreFlags(ring_instance_addr="127.0.0.1")
+    port = steady_port("site")  # so that the Pebble of `open_site` is reused
+    flags = RestoreFlags(ring_instance_addr="127.0.0.1")
     async with bind(tmp_path, ZONES, records=RECORDS) as dns, pebble(tmp_path, dns=dns.at, http_port=port) as ca:
         issuer = {"ca_dir_url": ca.directory, "ca_bundle": str(ca.ca_pem), "http_challenge": "kvring"}
         config = configured(tmp_path / "node", SECRET, issuer)

@@ -19,6 +19,7 @@ import trio
 import yaml
 
 from tests.integration.site import eventually
+from tests.support.fork_server import completed
 from tests.support.program import PATH, Program, free_ports, get
 
 pytestmark = [
@@ -94,9 +95,12 @@ async def test_root_commands_leave_storage_owned_by_the_server_user(folder: Path
 
     async def command(*words: str) -> str:
         with trio.fail_after(120):
-            done = await trio.run_process(
-                [*program, *words, *flags], env=ENVIRONMENT, capture_stdout=True, capture_stderr=True, check=False
-            )
+            if program[0] == sys.executable:  # a fork starts its own Python again, as the server's user
+                done = await completed([*words, *flags], folder=folder, env=ENVIRONMENT)
+            else:
+                done = await trio.run_process(
+                    [*program, *words, *flags], env=ENVIRONMENT, capture_stdout=True, capture_stderr=True, check=False
+                )
         output = (done.stdout + done.stderr).decode()
         assert done.returncode == 0, output
         return output

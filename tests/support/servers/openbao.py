@@ -8,6 +8,7 @@ sealed server with auto-unseal can't be unsealed without a restart.
 from __future__ import annotations
 
 import json
+import os
 import re
 import secrets
 import signal
@@ -31,6 +32,9 @@ CERTIFICATES = "certificates"
 TOKENS = "tokens"
 POLICY = Path(__file__).parents[3] / "config" / "vault-policy.hcl"  # the shipped policy
 _ROLE = "acme-manager"
+# A write below the first paths can outlast `_emptied`, unless it is also below one of the second.
+_SERVER_SETTINGS_PATHS = ("sys/", "identity/", "cubbyhole/", "auth/token/create", "auth/token/roles")
+_REVERSIBLE_SETTINGS_PATHS = ("sys/mounts/", f"sys/policies/acl/{_ROLE}", "sys/seal")
 
 
 @attrs.frozen
@@ -79,7 +83,7 @@ class OpenBao:
     root_token: str = attrs.field(repr=False)
     unseal_key: str = attrs.field(repr=False)
     program: Program
-    own: object = None  # the mounts and policies of a new server
+    own: frozenset[str] = frozenset()  # the mounts and policies of a new server
 
     @property
     def directory(self) -> str:
@@ -88,7 +92,8 @@ class OpenBao:
 
     async def api(self, method: str, path: str, body: object = None) -> dict[str, Any]:
         """Call `/v1/{path}` as root; an empty answer gives `{}`. Raises httpx.HTTPStatusError."""
-        if method not in {"GET", "LIST"} and not path.startswith(f"{ENGINE}/"):
+        is_lasting = path.startswith(_SERVER_SETTINGS_PATHS) and not path.startswith(_REVERSIBLE_SETTINGS_PATHS)
+        if is_lasting and method not in {"GET", "LIST"}:
             self.program.disturbed = True  # it has settings that the next test would not expect
         return await self.ask(method, path, body)
 
@@ -181,7 +186,7 @@ async def openbao(
             bao = await initialized(url, program)
             await bao.unseal()
             await _remove_templates_from_default_policy(bao)
-            return attrs.evolve(bao, own=await _mounts_and_policies(bao))
+            return attrs.evolve(bao, own=await _list_mounts_and_policies(bao))
         except BaseException:
             program.kill()
             raise
@@ -191,6 +196,8 @@ async def openbao(
         if pki_acme:
             await _prepare_ca(bao, dns_resolver, eab_policy)
         yield bao
+        if bao.program.alive:
+            os.kill(bao.program.pid, signal.SIGSTOP)  # its timers would use CPU time while it waits in the pool
 
 
 async def _remove_templates_from_default_policy(bao: OpenBao) -> None:
@@ -204,18 +211,24 @@ async def _remove_templates_from_default_policy(bao: OpenBao) -> None:
 
 
 async def _emptied(bao: OpenBao) -> bool:
-    """Remove everything that `prepare_store` created. Return True if the server is then like new."""
+    """Resume a pooled server, and remove all added mounts and policies. Return True if the server is then like new."""
+    os.kill(bao.program.pid, signal.SIGCONT)
     try:
-        for made in (f"sys/mounts/{ENGINE}", "sys/auth/approle", f"sys/policies/acl/{_ROLE}"):
-            await bao.ask("DELETE", made)
-        return await _mounts_and_policies(bao) == bao.own
+        for path in sorted(await _list_mounts_and_policies(bao) - bao.own):
+            await bao.ask("DELETE", path)
+        return await _list_mounts_and_policies(bao) == bao.own
     except httpx.HTTPError:  # a test has sealed the server
         return False
 
 
-async def _mounts_and_policies(bao: OpenBao) -> object:
-    mounts = [set((await bao.ask("GET", f"sys/{kind}"))["data"]) for kind in ("mounts", "auth")]
-    return mounts, (await bao.ask("LIST", "sys/policies/acl"))["data"]["keys"]
+async def _list_mounts_and_policies(bao: OpenBao) -> frozenset[str]:
+    """Return the API paths of all secrets engines, login methods and policies."""
+    policies = (await bao.ask("LIST", "sys/policies/acl"))["data"]["keys"]
+    paths = {f"sys/policies/acl/{policy}" for policy in policies}
+    for kind in ("mounts", "auth"):
+        mounts = (await bao.ask("GET", f"sys/{kind}"))["data"]
+        paths.update(f"sys/{kind}/{mount.removesuffix('/')}" for mount in mounts)
+    return frozenset(paths)
 
 
 async def initialized(url: str, program: Program) -> OpenBao:

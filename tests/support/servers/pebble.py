@@ -54,6 +54,12 @@ class Pebble:
         await self.stop()
         await self.start()
 
+    async def reset(self) -> None:
+        """Replace the process, even a frozen or stopped one, with a new process that later tests can reuse."""
+        self.program.kill()
+        await self.start()
+        self.program.disturbed = False
+
     async def _ready(self) -> None:
         await self.program.ready(lambda: _get(self.directory))
         await self.program.ready(lambda: self._get_management("roots/0"))
@@ -85,6 +91,7 @@ async def pebble(
     tls-alpn-01 on `tls_port` (default: where nobody listens).
     `nonce_reject` and `authz_reuse` are percentages, `validity` of certificates is in seconds, `eab` is
     {kid: base64url key} and makes a binding required, `always_valid` skips validation.
+    A `chain_length` of 1 saves an RSA key, which is a third of a start.
     Even with an `authz_reuse` of 0, Pebble uses one valid authorization in 100 again.
     """
 

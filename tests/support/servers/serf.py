@@ -21,7 +21,8 @@ from tests.support.program import (
     on_free_ports,
 )
 
-_POLL_INTERVAL_SECONDS = 0.05
+_MIN_POLL_INTERVAL_SECONDS = 0.2
+_MAX_POLL_INTERVAL_SECONDS = 1.0
 
 
 @attrs.frozen(kw_only=True)
@@ -48,9 +49,11 @@ class Serf:
 
     async def shows(self, name: str, status: str | None) -> None:
         """Wait until a member has the given status, or is unlisted if the status is None. Raises trio.TooSlowError."""
+        pause = _MIN_POLL_INTERVAL_SECONDS
         with trio.fail_after(WAIT_TIMEOUT_SECONDS):
-            while (await self.members()).get(name) != status:  # noqa: ASYNC110 another program's status
-                await trio.sleep(_POLL_INTERVAL_SECONDS)
+            while (await self.members()).get(name) != status:
+                await trio.sleep(pause)
+                pause = min(1.5 * pause, _MAX_POLL_INTERVAL_SECONDS)  # each poll starts a process
 
     async def _command(self, command: str, *arguments: str) -> str:
         argv = ["serf", command, "-rpc-addr={}:{}".format(*self.rpc), *arguments]
