@@ -222,6 +222,8 @@ def test_started_work_is_finished_whenever_the_leader_dies(
 
     instants = run(-1)
     step = 1 if is_long_run else math.ceil(instants / scenario.max_default_deaths)
+    if others and not is_long_run:
+        step *= 3  # the case without other nodes has the deaths after changes, and this case adds only the shared map
     for fatal in range(1, instants + 1, step):
         try:
             run(fatal)

@@ -21,7 +21,11 @@ def test_mass_revocation_replaces_fleet_within_rate_limits(
 
 @pytest.mark.parametrize(
     ("certificates", "ramp_up_twelfths", "min_share_of_peak"),
-    [(1000, 8, 0.25), pytest.param(8000, 5, 0.7, marks=pytest.mark.long)],
+    [
+        (500, 10, 0.25),
+        pytest.param(1000, 8, 0.25, marks=pytest.mark.long),
+        pytest.param(8000, 5, 0.7, marks=pytest.mark.long),
+    ],
 )
 def test_fleet_is_replaced_at_more_than_fourteen_certificates_a_second(
     certificates: int, ramp_up_twelfths: int, min_share_of_peak: float

@@ -15,18 +15,30 @@ from tests.simulation.alerts.installation import ADMINISTRATOR, READERS, Install
 from tests.simulation.full_stack.cluster import Cluster, run_with_stopped_cluster
 
 _PAIR_SEED = 1
-_DEFAULT_PAIRS = 1
 _LONG_PAIRS = 6
+# The faults of a group are unrelated, and share one installation. The counts after each repair separate their alerts.
+_GROUPS = (
+    ("dns-key-rotated", "ca-policy-changed", "token-expiring"),
+    ("dns-zone-moved", "ca-unreachable", "name-mistyped"),
+    ("dns-server-down", "caa-record-added", "config-mistyped"),
+    ("dns-secondary-stale", "host-disk-full", "ca-account-deactivated"),
+    ("host-reload-broken", "port-80-closed", "protected-name-requested"),
+    ("host-service-stopped", "ca-clock-behind"),
+)
 
 
-def choose_unrelated_pairs():
+def list_single_faults():
+    """Return each fault as a parameter. A fault that is part of a group runs alone only in long runs."""
+    grouped = {name for group in _GROUPS for name in group}
+    return [pytest.param(name, marks=pytest.mark.long if name in grouped else ()) for name in FAULTS]
+
+
+def list_unrelated_faults():
+    """Return the groups, and random pairs for long runs."""
     names = sorted(name for name, fault in FAULTS.items() if fault.area)
     pairs = [(first, second) for first, second in combinations(names, 2) if FAULTS[first].area != FAULTS[second].area]
     chosen = random.Random(_PAIR_SEED).sample(pairs, _LONG_PAIRS)
-    return [
-        *chosen[:_DEFAULT_PAIRS],
-        *(pytest.param(*pair, marks=pytest.mark.long) for pair in chosen[_DEFAULT_PAIRS:]),
-    ]
+    return [*_GROUPS, *(pytest.param(pair, marks=pytest.mark.long) for pair in chosen)]
 
 
 async def inject(site: Installation, faults: Sequence[Fault]) -> dict[Fault, Script]:
@@ -99,11 +111,11 @@ def simulate(*names: str) -> list[str]:
     return run_with_stopped_cluster(partial(inject_and_repair, faults), 0, print, node_count)
 
 
-@pytest.mark.parametrize("name", FAULTS)
+@pytest.mark.parametrize("name", list_single_faults())
 def test_one_fault_gives_one_alert(name):
     assert simulate(name) == []
 
 
-@pytest.mark.parametrize(("first", "second"), choose_unrelated_pairs())
-def test_two_unrelated_faults_give_two_alerts(first, second):
-    assert simulate(first, second) == []
+@pytest.mark.parametrize("names", list_unrelated_faults(), ids="+".join)
+def test_unrelated_faults_give_one_alert_each(names):
+    assert simulate(*names) == []

@@ -35,6 +35,7 @@ _CRASH_AFTER_SECONDS = 10  # while requests still wait for a CA that hangs
 _FAULT_SECONDS = 70
 _RECOVERY_SECONDS = 170
 _ORDER_SECONDS = 3
+_FAULTS_WITH_RESTART_IN_CI = {Fault.HANGS, Fault.LOSES_RESPONSE}  # the crash leaves the outcome at the CA unknown
 _CERTIFICATE_ROUTE = re.compile(r"certificate|operation|revo[ck]|lock-out|finalize")
 _REVOCATION_ALERT = re.compile(r"is not revoked yet|must be revoked at its CA")
 
@@ -47,8 +48,21 @@ def test_every_route_that_can_change_a_certificate_has_a_row():
     assert set(SAME_JOB_AS.values()) <= OPERATIONS.keys()
 
 
-@pytest.mark.parametrize("restarts", [False, True], ids=["running", "restarted"])
-@pytest.mark.parametrize("fault", Fault, ids=lambda fault: fault.name.lower())
+def list_fault_cases():
+    """Return each fault with and without a restart. One of the two cases runs only in long runs."""
+    return [
+        pytest.param(
+            fault,
+            restarts,
+            id=f"{fault.name.lower()}-{'restarted' if restarts else 'running'}",
+            marks=() if restarts == (fault in _FAULTS_WITH_RESTART_IN_CI) else pytest.mark.long,
+        )
+        for fault in Fault
+        for restarts in (False, True)
+    ]
+
+
+@pytest.mark.parametrize(("fault", "restarts"), list_fault_cases())
 def test_server_agrees_with_the_ca(fault, restarts):
     async def scenario(cluster):
         return await Run(cluster, fault).find_differences(restarts=restarts)

@@ -44,10 +44,11 @@ def format_replay_command(seed: int, faults: Sequence[str]) -> str:
 
 def simulate(seed: int, faults: Sequence[str], write_trace: Callable[[str], None] | None = None) -> Result:
     """Inject the named faults one after the other. Raises ClusterStuckError if the cluster does not recover."""
-    return run_scenario(partial(_inject_faults, faults), seed, write_trace)
+    return run_scenario(partial(_inject_faults_and_check, faults), seed, write_trace)
 
 
-async def _inject_faults(faults: Sequence[str], cluster: Cluster) -> Result:
+async def inject_faults(faults: Sequence[str], cluster: Cluster) -> Workload:
+    """Run a new workload during the named faults, and return the workload with its unchecked history."""
     workload = Workload(
         {node.name: node.client for node in cluster.nodes},
         cluster.create_rng("workload"),
@@ -64,6 +65,11 @@ async def _inject_faults(faults: Sequence[str], cluster: Cluster) -> Result:
             await FAULTS[name](cluster, workload)
             await cluster.wait_until_healthy()
         await trio.sleep(_CALM_SECONDS)
+    return workload
+
+
+async def _inject_faults_and_check(faults: Sequence[str], cluster: Cluster) -> Result:
+    workload = await inject_faults(faults, cluster)
     violations = await workload.check_when_converged(MAX_READ_STALENESS_SECONDS)
     if not violations:
         await cluster.restart_from_storage()

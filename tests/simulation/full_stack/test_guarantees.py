@@ -17,7 +17,7 @@ from tests.simulation.full_stack.records import (
     create_certificate,
     find_record_violations,
 )
-from tests.simulation.full_stack.run import choose_faults, format_replay_command, simulate
+from tests.simulation.full_stack.run import choose_faults, format_replay_command, inject_faults, simulate
 
 _DOWNLOAD_TIMEOUT_SECONDS = 5.0  # a node first waits for the crashed leader, and then asks storage
 _CLUSTERS = 4  # the faults share a few clusters, because starting and checking a cluster costs as much as a fault
@@ -61,6 +61,6 @@ def test_agents_download_private_keys_during_an_election() -> None:
 
 
 def test_a_seed_determines_the_history() -> None:
-    first, second = (simulate(7, ["crash-at-random"]).history for _ in range(2))
+    first, second = (run_scenario(partial(inject_faults, ["crash-at-random"]), 7).history for _ in range(2))
     assert first.operations
     assert first == second

@@ -173,6 +173,7 @@ _SMALLER_FLEETS = {
         "has_ca_faults": False,
         "seed": 339,  # the certificate with a permanent validation failure is short-lived, and fails early
     },
+    "what failed is left alone": _SHORT_LIVED | {"certificates": 4, "crowd": 2, "share_of_ari": 0, "length": 14 * DAY},
     "a new leader does not read the journal": _SHORT_LIVED
     | {"certificates": 10, "share_of_ari": 0, "length": 18 * DAY, "seed": 5},  # a leader dies during an order
 }
@@ -196,8 +197,9 @@ def test_simulation_detects_broken_rule(
 
 
 def test_a_seed_gives_the_same_year_again() -> None:
-    plan = attrs.evolve(A_MONTH, certificates=20, length=10 * DAY)
+    plan = attrs.evolve(A_MONTH, certificates=5, crowd=2, length=10 * DAY, share_of_short_lived=0.4)
     first, second = simulate(plan), simulate(plan)
+    assert first.book.renewals
     second.cpu = first.cpu
     assert report(first) == report(second)
     assert [renewal.done for renewal in first.book.renewals] == [renewal.done for renewal in second.book.renewals]
