@@ -20,6 +20,10 @@ from tests.support.server_pool import pooled_python
 from tests.support.tls import authority
 
 _SDK_IMPORTS = {
+    # With its own credentials, the client searches for no others.
+    "aws-acm": (
+        "import boto3; boto3.Session().client('acm', 'eu-central-1', aws_access_key_id='id', aws_secret_access_key='x')"
+    ),
     "azure-key-vault": "import azure.identity, azure.keyvault.certificates",
     # The SDK reads this variable of the mock on import.
     "google-certificate-manager": (

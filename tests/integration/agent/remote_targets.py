@@ -6,7 +6,6 @@ import hashlib
 import json
 import ssl
 import subprocess
-import sys
 from base64 import b64decode
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
@@ -28,7 +27,6 @@ from tests.support.servers.clouds import azure_key_vault, google_certificate_man
 
 PASSWORD = "it's-$ecret-1"
 WRONG_PASSWORD = "wrong-Password-2"
-_SDK_PATH = f"{Path(sys.executable).parent}:{PATH}"
 _HOOK = """synology_dsm_deploy() {
     curl --silent --fail -H "X-Password: $SYNO_PASSWORD" --data "$(cat "$2" "$5")" "https://$SYNO_HOSTNAME:$SYNO_PORT"
 }
@@ -226,13 +224,14 @@ def open_aws(folder: Path) -> Iterator[RemoteTarget]:
         (certificate,) = listing["CertificateSummaryList"]
         return certificate["CertificateArn"]
 
+    path = build_preloaded_sdk_path(folder, "aws-acm")
     flags = {
         "target": "aws-acm",
         "name": "aws",
         "region": region,
         "access-key-id": "id",
         "secret-key-file": write_file(folder, PASSWORD),
-        "variables": _write_variables(folder, PATH=_SDK_PATH, AWS_ENDPOINT_URL=url, AWS_EC2_METADATA_DISABLED="true"),
+        "variables": _write_variables(folder, PATH=path, AWS_ENDPOINT_URL=url, AWS_EC2_METADATA_DISABLED="true"),
     }
     try:
         yield RemoteTarget(

@@ -9,6 +9,7 @@ from datetime import timedelta
 from pathlib import Path
 
 import httpx
+import pytest
 import trio
 from cryptography import x509
 
@@ -17,14 +18,14 @@ from tests.integration.agent.remote_targets import open_ssh_host
 from tests.integration.agent.web_host import CLIENT, IMPORTS, TLS, WebHost
 from tests.integration.site import case, open_site
 from tests.support.admin_cli import CliResult, run_cli
-from tests.support.node import API_KEY
+from tests.support.node import API_KEY, COMMAND
 from tests.support.preloaded_script import preloaded
-from tests.support.program import new_folder
+from tests.support.program import Program, new_folder
 from tests.support.servers.sshd import sshd
 
 DOMAIN = "www.example.test"
-# Past the deployment's grace period, and past the ages at which a report is unverified and a host is offline.
-CLOCK_OFFSETS = (timedelta(hours=2), timedelta(days=8))
+PAST_DEPLOYMENT_GRACE_PERIOD = timedelta(hours=2)
+PAST_EVERY_GRACE_PERIOD = timedelta(days=8)  # also past the ages at which a report is unverified and a host is offline
 CLOCK_ALERT = "This node's clock differs from other clocks"  # storage and the CA keep the real time
 SHIFT_CLOCK = """
 import datetime, os, time
@@ -38,19 +39,33 @@ SystemClock.now = lambda self: datetime.datetime.fromtimestamp(time.time(), date
 RUN_SERVER = "import runpy; runpy.run_module('acme_manager', run_name='__main__')"
 
 
-async def test_default_certificate_is_delivered_renewed_and_healthy_after_every_grace_period(tmp_path: Path) -> None:
+def with_shifted_clock(server: Program, shift_clock: str) -> Program:
+    """Return the same server in a new Python, which runs the code `shift_clock` first."""
+    argv = (sys.executable, "-c", shift_clock + RUN_SERVER, *server.argv[len(COMMAND) :])
+    return Program(argv=argv, folder=server.folder, env=server.env, niceness=server.niceness)
+
+
+@pytest.mark.parametrize(
+    "clock_offsets",
+    [
+        pytest.param([PAST_EVERY_GRACE_PERIOD], id="one step"),
+        pytest.param([PAST_DEPLOYMENT_GRACE_PERIOD, PAST_EVERY_GRACE_PERIOD], id="two steps", marks=pytest.mark.long),
+    ],
+)
+async def test_default_certificate_is_delivered_renewed_and_healthy_after_every_grace_period(
+    tmp_path: Path, clock_offsets: list[timedelta]
+) -> None:
     clock_file = tmp_path / "clock-offset"
     clock_file.touch()
     os.utime(clock_file, (0, 0))
     shift_clock = SHIFT_CLOCK.format(file=str(clock_file))
-    server_command = (sys.executable, "-c", shift_clock + RUN_SERVER)
 
     async def administer(*arguments: str) -> CliResult:
         result = await run_cli(*arguments, environ=environ)
         assert result.exit_code == 0, result
         return result
 
-    async with open_site(tmp_path, sections=TLS, command=server_command) as site, sshd(tmp_path) as login:
+    async with open_site(tmp_path, sections=TLS) as site, sshd(tmp_path) as login:
         url = httpx.URL(site.node.url)
         server_certificate = await trio.to_thread.run_sync(ssl.get_server_certificate, (url.host, url.port))
         environ = {
@@ -75,10 +90,11 @@ async def test_default_certificate_is_delivered_renewed_and_healthy_after_every_
             assert target.read_certificate() != first_version
             served = x509.load_pem_x509_certificate(target.read_certificate().encode())
 
-            for offset in CLOCK_OFFSETS:
+            for offset in clock_offsets:
                 with case(offset):
                     await site.node.program.stop()  # a step fires no timers, so running workers would be overdue
                     os.utime(clock_file, (0, offset.total_seconds()))
+                    site.node.program = with_shifted_clock(site.node.program, shift_clock)
                     await site.node.start()
                     assert await host.run_agent() == 0
                     [certificate] = (await administer("certificate", "list", "--json")).json()

@@ -19,10 +19,10 @@ from acme_manager.common.plugin_runner import locate_shipped_plugin
 from tests.integration.agent.destination_programs import (
     build_preloaded_sdk_path,
     build_program_input,
+    make_program,
     run_destination_program,
 )
 from tests.integration.dns.shipped import runner
-from tests.support.preloaded_script import preloaded
 from tests.support.program import LOOPBACK, PATH
 from tests.support.servers.bmc import bmc
 from tests.support.servers.sshd import sshd
@@ -146,14 +146,16 @@ async def test_bmc_that_delays_and_restarts_is_deployed_to_or_gives_the_reason(t
 async def test_acm_gets_every_version_under_the_same_arn(tmp_path: Path) -> None:
     server = ThreadedMotoServer(LOOPBACK, 0, verbose=False)
     server.start()
-    loaded = "import boto3; boto3.Session().client('acm', region_name='eu-central-1')"
-    with preloaded(tmp_path, locate_shipped_plugin("destinations/aws-acm"), loaded) as acm, ExitStack() as stack:
+    acm = "aws-acm"
+    with ExitStack() as stack:
         stack.callback(server.stop)
         url = "http://{}:{}".format(*server.get_host_and_port())
-        env = {"AWS_REGION": "eu-central-1", "AWS_ENDPOINT_URL": url}
+        env = {"AWS_REGION": "eu-central-1", "AWS_ENDPOINT_URL": url, "AWS_EC2_METADATA_DISABLED": "true"}
         env |= {"AWS_ACCESS_KEY_ID": "id", "AWS_SECRET_ACCESS_KEY": "secret"}
         first, second = build_program_input("www.example.test"), build_program_input("www.example.test")
-        assert "under a new ARN" in (await run_destination_program(tmp_path, acm, "preview", first, **env))["would"]
+        preview = await make_program(acm, env).run_action("preview", **first)  # entirely inside the sandbox
+        assert "under a new ARN" in preview["would"]
+        env["PATH"] = build_preloaded_sdk_path(tmp_path, acm)
         assert "not been imported" in (await run_destination_program(tmp_path, acm, "verify", first, **env))["error"]
         imported = await run_destination_program(tmp_path, acm, "deploy", first, **env)
         assert await run_destination_program(tmp_path, acm, "verify", first, **env) == {}
@@ -173,10 +175,11 @@ async def test_acm_gets_every_version_under_the_same_arn(tmp_path: Path) -> None
         assert (await run_destination_program(tmp_path, acm, "deploy", first, **env))["cause"] == "unavailable"
 
 
-async def test_a_playbook_gets_the_files_and_fails_with_its_reason(tmp_path: Path) -> None:
+async def test_a_playbook_gets_the_files(tmp_path: Path) -> None:
     playbook, copied = tmp_path / "play.yml", tmp_path / "copied.pem"
     task = {"ansible.builtin.copy": {"src": "{{ fullchain_file }}", "dest": str(copied), "mode": "0600"}}
     play = {"hosts": "localhost", "connection": "local", "gather_facts": False, "tasks": [task]}
+    play["vars"] = {"ansible_python_interpreter": "{{ ansible_playbook_python }}", "ansible_pipelining": True}  # faster
     playbook.write_text(json.dumps([play]))
     payload = build_program_input("array.example.test")
     assert (
@@ -186,13 +189,19 @@ async def test_a_playbook_gets_the_files_and_fails_with_its_reason(tmp_path: Pat
     assert not copied.exists()
     assert await run_destination_program(tmp_path, "ansible", "deploy", payload, PLAYBOOK=str(playbook)) == {}
     assert copied.read_text() == payload["fullchain"]
-    play["hosts"] = "array"  # which no inventory has: Ansible does nothing, and is content
-    playbook.write_text(json.dumps([play]))
-    for inventory in ({}, {"INVENTORY": "/dev/null"}):
-        answer = await run_destination_program(
-            tmp_path, "ansible", "deploy", payload, PLAYBOOK=str(playbook), **inventory
-        )
-        assert "Could not match supplied host pattern" in answer["error"]
+
+
+@pytest.mark.parametrize(
+    "inventory",
+    [pytest.param({"INVENTORY": "/dev/null"}, id="empty"), pytest.param({}, id="none", marks=pytest.mark.long)],
+)
+async def test_playbook_for_a_host_that_no_inventory_has_fails(tmp_path: Path, inventory: dict[str, str]) -> None:
+    """By default, Ansible would do nothing and exit with 0."""
+    playbook = tmp_path / "play.yml"
+    playbook.write_text(json.dumps([{"hosts": "array", "connection": "local", "gather_facts": False, "tasks": []}]))
+    payload = build_program_input("array.example.test")
+    answer = await run_destination_program(tmp_path, "ansible", "deploy", payload, PLAYBOOK=str(playbook), **inventory)
+    assert "Could not match supplied host pattern" in answer["error"]
 
 
 ACME_SH = """

@@ -29,6 +29,7 @@ __all__ = ["host", "no_services"]
 # Only a variable names the target of these programs, so no change of an entry can move it. They have their own tests.
 NAMED_TARGETS = {"azure-key-vault", "google-certificate-manager", "windows"}
 PROGRAMS = sorted({path.name for path in locate_shipped_plugin("destinations/ssh").parent.iterdir()} - NAMED_TARGETS)
+THROUGH_EVERY_CHANGE_IN_CI = {"aws-acm", "acmesh"}  # the first finds its target by a tag, the second by the domain
 IMPORTS = {
     "aws-acm": "from tests.fakes.acm import replace_boto3; replace_boto3()",
     "redfish": "import redfish_utilities, time; time.sleep = lambda _: None",
@@ -128,7 +129,21 @@ async def dry_run(host, capsys):
     return capsys.readouterr().out
 
 
-@pytest.mark.parametrize("program", PROGRAMS)
+@pytest.mark.parametrize("program", [program for program in PROGRAMS if program not in THROUGH_EVERY_CHANGE_IN_CI])
+async def test_target_of_an_earlier_release_is_kept_for_another_domain(host, destination):
+    assert not await destination.deliver(SHOP)
+    drop_from_state_file(host, "targets")
+    assert not await destination.deliver(STORE)
+    assert list_holders(host, destination, STORE) == [True]
+
+
+@pytest.mark.parametrize(
+    "program",
+    [
+        pytest.param(program, marks=() if program in THROUGH_EVERY_CHANGE_IN_CI else pytest.mark.long)
+        for program in PROGRAMS
+    ],
+)
 async def test_target_of_an_earlier_release_is_kept_through_every_change(host, destination):
     assert not await destination.deliver(SHOP)
     drop_from_state_file(host, "targets")

@@ -13,7 +13,7 @@ import httpx
 import trio
 
 from acme_manager.agent.run.runner import INCOMPLETE
-from tests.integration.site import eventually, open_site
+from tests.integration.site import Site, case, eventually, open_site
 from tests.support.agent import agent_of
 from tests.support.cluster import open_cluster
 from tests.support.node import API_KEY, AS_ADMINISTRATOR, Node
@@ -35,12 +35,16 @@ async def press(node: Node, action: str) -> None:
         assert (await browser.post(f"/ui/{action}", data=form)).status_code == httpx.codes.SEE_OTHER
 
 
-async def test_a_bulk_replacement_is_finished_when_the_device_serves_the_new_certificate(tmp_path: Path) -> None:
-    async with (
-        open_site(tmp_path) as site,
-        device(tmp_path, "fw") as fw,
-        site.node.anonymous(**AS_ADMINISTRATOR) as client,
-    ):
+async def test_bulk_replacement_and_device_key(tmp_path: Path) -> None:
+    async with open_site(tmp_path) as site:
+        with case("a bulk replacement is finished when the device serves the new certificate"):
+            await check_bulk_replacement(site, tmp_path)
+        with case("a management board gets a certificate for a key that never leaves the board"):
+            await check_device_key(site, tmp_path)
+
+
+async def check_bulk_replacement(site: Site, tmp_path: Path) -> None:
+    async with device(tmp_path, "fw") as fw, site.node.anonymous(**AS_ADMINISTRATOR) as client:
         agent = agent_of(tmp_path, site.node.url, site.node.token)
         agent.content["destinations"] = [fw.entry(program_in(tmp_path))]
         agent.configure(WWW)
@@ -72,6 +76,39 @@ async def test_a_bulk_replacement_is_finished_when_the_device_serves_the_new_cer
         assert (await hosts())["fw"] == ["current"]
 
 
+async def check_device_key(site: Site, tmp_path: Path) -> None:
+    token = await site.node.new_token("bob")  # an owner without other certificates
+    with bmc(tmp_path, password=token_hex()) as board:
+        agent = agent_of(tmp_path, site.node.url, token)
+        env = {"REDFISH_URL": f"https://{board.at}", "REDFISH_USER": "acme", "REDFISH_PASSWORD": "wrong"}
+        env["PATH"] = f"{Path(sys.executable).parent}:{PATH}"
+        entry = {"name": "bmc", "program": "redfish", "env": env}
+        agent.content["destinations"] = [entry]
+        own = {"domain": "bmc.example.test", "issuer": "pebble", "destinations": ["bmc"], "device_key": True}
+        agent.configure(own)
+        assert (await agent.plan(), (await agent.once()).exit_code) == (
+            {"pebble/bmc.example.test": "create"},
+            INCOMPLETE,
+        )
+        env["REDFISH_PASSWORD"] = board.password
+        agent.configure(own)
+        assert (await agent.once()).problems == []
+        begin, key, *_ = (board.folder / "served.pem").read_text().splitlines()
+        assert "PRIVATE KEY" in begin
+        for word, is_shown in {"request": True, "deploy": True, key: False, board.password: False}.items():
+            assert any(word.encode() in line for line in board.command_lines) is is_shown
+        assert "PRIVATE KEY" not in str([path.read_text() for path in agent.folder.rglob("*") if path.is_file()])
+        async with site.node.client(token) as client:
+            (stored,) = (await client.get("/api/v1/certificate/metadata")).json()
+            assert stored["domain"] == "bmc.example.test"
+            assert (
+                await client.post(
+                    "/api/v1/certificate/renew", json={name: stored[name] for name in ("issuer", "domain")}
+                )
+            ).is_success
+        assert (await agent.once()).problems == []
+
+
 async def test_leader_failure_during_a_deployment_causes_no_duplicate_order(tmp_path: Path) -> None:
     async with open_cluster(tmp_path) as cluster, device(tmp_path, "fw") as fw:
         leader = await cluster.wait_for_leader()
@@ -96,36 +133,3 @@ async def test_leader_failure_during_a_deployment_causes_no_duplicate_order(tmp_
         assert (await agent.once()).problems == []
         assert fw.runs == ["deploy"]
         assert cluster.to_ca.count("POST /order-plz") == 1
-
-
-async def test_a_management_board_gets_a_certificate_for_a_key_that_never_leaves_it(tmp_path: Path) -> None:
-    async with open_site(tmp_path) as site:
-        with bmc(tmp_path, password=token_hex()) as board:
-            agent = agent_of(tmp_path, site.node.url, site.node.token)
-            env = {"REDFISH_URL": f"https://{board.at}", "REDFISH_USER": "acme", "REDFISH_PASSWORD": "wrong"}
-            env["PATH"] = f"{Path(sys.executable).parent}:{PATH}"
-            entry = {"name": "bmc", "program": "redfish", "env": env}
-            agent.content["destinations"] = [entry]
-            own = {"domain": "bmc.example.test", "issuer": "pebble", "destinations": ["bmc"], "device_key": True}
-            agent.configure(own)
-            assert (await agent.plan(), (await agent.once()).exit_code) == (
-                {"pebble/bmc.example.test": "create"},
-                INCOMPLETE,
-            )
-            env["REDFISH_PASSWORD"] = board.password
-            agent.configure(own)
-            assert (await agent.once()).problems == []
-            begin, key, *_ = (board.folder / "served.pem").read_text().splitlines()
-            assert "PRIVATE KEY" in begin
-            for word, is_shown in {"request": True, "deploy": True, key: False, board.password: False}.items():
-                assert any(word.encode() in line for line in board.command_lines) is is_shown
-            assert "PRIVATE KEY" not in str([path.read_text() for path in agent.folder.rglob("*") if path.is_file()])
-            async with site.node.client() as client:
-                (stored,) = (await client.get("/api/v1/certificate/metadata")).json()
-                assert stored["domain"] == "bmc.example.test"
-                assert (
-                    await client.post(
-                        "/api/v1/certificate/renew", json={name: stored[name] for name in ("issuer", "domain")}
-                    )
-                ).is_success
-            assert (await agent.once()).problems == []

@@ -47,7 +47,7 @@ http {{
     server {{ listen unix:{folder}/nginx.sock ssl; ssl_certificate {certificate}; ssl_certificate_key {key}; }}
 }}
 """
-INSTALLATIONS = 50  # while a server reloads
+INSTALLATIONS = [20, pytest.param(50, marks=pytest.mark.long)]  # while a server reloads
 NGINX_EVERY = 8  # every nth kill is also checked with nginx
 KILL_EVERY = 2  # the result of every nth kill is installed over, unless there is time for all
 
@@ -295,9 +295,10 @@ def installing(place: Place, versions: Sequence[Files]) -> Iterator[Callable[[],
         process.join()
 
 
-def test_a_server_that_reloads_meanwhile_never_fails_while_the_key_is_kept(tmp_path: Path) -> None:
+@pytest.mark.parametrize("count", INSTALLATIONS)
+def test_a_server_that_reloads_meanwhile_never_fails_while_the_key_is_kept(tmp_path: Path, count: int) -> None:
     key, place, loads = generate_private_key(KeyType.EC256), Place(tmp_path), 0
-    versions = [made(number, key, combined=True) for number in range(1, INSTALLATIONS + 1)]
+    versions = [made(number, key, combined=True) for number in range(1, count + 1)]
     place.write_plain(versions[0])
     while loads <= len(versions):  # a busy machine may have had no time for them
         with installing(place, versions) as goes_on:
@@ -306,15 +307,14 @@ def test_a_server_that_reloads_meanwhile_never_fails_while_the_key_is_kept(tmp_p
                 loads += 1
 
 
-def test_one_file_is_never_half_of_a_pair_when_each_version_has_a_key_of_its_own(tmp_path: Path) -> None:
+@pytest.mark.parametrize("count", INSTALLATIONS)
+def test_one_file_is_never_half_of_a_pair_when_each_version_has_a_key_of_its_own(tmp_path: Path, count: int) -> None:
     """Two files can't be opened at one instant: now and then a load of both has a switch in between, and fails.
 
     One file that is read once has no such instant. (OpenSSL's own loading of a combined file opens it twice.)
     """
     place, loads, straddled = Place(tmp_path), 0, 0
-    versions = [
-        made(number, generate_private_key(KeyType.EC256), combined=True) for number in range(1, INSTALLATIONS + 1)
-    ]
+    versions = [made(number, generate_private_key(KeyType.EC256), combined=True) for number in range(1, count + 1)]
     whole = {candidate["combined.pem"] for candidate in versions}
     place.install(versions[0])
     while loads <= len(versions):

@@ -15,9 +15,9 @@ from tests.support.fork_server import QUICK_PRESENCE
 from tests.support.mutual_tls import CLIENT_ISSUER, mutual_tls
 from tests.support.node import AS_ADMINISTRATOR
 
-pytestmark = pytest.mark.vault
-
 WORKER = {"issuer": CLIENT_ISSUER, "domain": "worker"}
+EACH_WAY_ONCE = [("delete", "superseded"), ("bulk", "superseded"), ("replace key", "keyCompromise")]
+OTHER_REASONS = [("delete", "keyCompromise"), ("bulk", "keyCompromise"), ("replace key", "superseded")]
 
 
 async def post(node, path, **body):
@@ -69,6 +69,7 @@ async def start_worker(site, tmp_path):
     return worker
 
 
+@pytest.mark.vault
 async def test_revocation_key_replacement_and_lockout_take_effect(tmp_path):
     path = f"/api/v1/certificate/{CLIENT_ISSUER}/worker"
     async with mutual_tls(tmp_path) as site:
@@ -112,46 +113,59 @@ async def test_revocation_key_replacement_and_lockout_take_effect(tmp_path):
             assert not await site.accepts(clients[-1])
 
 
-async def test_a_running_agent_replaces_its_key_without_waiting_for_its_next_run(tmp_path):
-    async with mutual_tls(tmp_path, common={"rate_limit_enabled": True, "rate_limit_max_requests": 1}) as site:
-        worker = agent_of(tmp_path, site.node.url, site.node.token)
-        worker.configure(WORKER)
-        key_file = worker.certificates / CLIENT_ISSUER / "worker.key"
+@pytest.mark.vault
+async def test_keys_are_replaced_at_once_despite_the_rate_limit(tmp_path):
+    common = {"rate_limit_enabled": True, "rate_limit_max_requests": 1, "server_managed_keys": True}
+    async with mutual_tls(tmp_path, common=common) as site:
+        with case("the server replaces a key that it has generated"):
+            await check_server_replaces_key(site)
+        with case("a running agent does not wait for its next run"):
+            await check_running_agent_replaces_key(site, tmp_path)
 
-        async def has_reported():
-            return (await site.api.get("/api/v1/certificate/reports", params=WORKER)).text.count('"current":true')
 
-        async def has_new_key():
-            return key_file.read_text() != old_key
+async def check_server_replaces_key(site):
+    request = {**WORKER, "domain": "batch"}
+    old = (await site.api.post("/api/v1/certificate", json=request)).raise_for_status().json()
+    assert (await site.api.post("/api/v1/certificate/renew", json=request)).status_code == 429
+    (await site.api.post("/api/v1/certificate/replace-key", json=request)).raise_for_status()
 
+    async def is_revoked():
+        await run(site.agent)
+        serial = int(old["serial"], 16)
+        return any(crl.get_revoked_certificate_by_serial_number(serial) is not None for crl in site.installed_crls())
+
+    await eventually(is_revoked)
+    new = (await site.api.get(f"/api/v1/certificate/{CLIENT_ISSUER}/batch")).json()
+    assert new["private_key"] != old["private_key"]
+
+
+async def check_running_agent_replaces_key(site, tmp_path):
+    token = await site.node.new_token("bob")  # an owner without other certificates
+    worker = agent_of(tmp_path, site.node.url, token)
+    worker.configure(WORKER)
+    key_file = worker.certificates / CLIENT_ISSUER / "worker.key"
+
+    async def has_reported():
+        return (await api.get("/api/v1/certificate/reports", params=WORKER)).text.count('"current":true')
+
+    async def has_new_key():
+        return key_file.read_text() != old_key
+
+    async with site.node.client(token) as api:
         with worker.serving(environ={QUICK_PRESENCE: "1"}):
             await eventually(has_reported)
             old_key = key_file.read_text()
-            (await site.api.post("/api/v1/certificate/replace-key", json=WORKER)).raise_for_status()
+            (await api.post("/api/v1/certificate/replace-key", json=WORKER)).raise_for_status()
             await eventually(has_new_key)
             await closing_check.run_now()
 
 
-async def test_the_server_replaces_a_key_that_it_generated_despite_the_rate_limit(tmp_path):
-    common = {"rate_limit_enabled": True, "rate_limit_max_requests": 1, "server_managed_keys": True}
-    async with mutual_tls(tmp_path, common=common) as site:
-        old = (await site.api.post("/api/v1/certificate", json=WORKER)).raise_for_status().json()
-        assert (await site.api.post("/api/v1/certificate/renew", json=WORKER)).status_code == 429
-        (await site.api.post("/api/v1/certificate/replace-key", json=WORKER)).raise_for_status()
-
-        async def is_revoked():
-            await run(site.agent)
-            serial = int(old["serial"], 16)
-            return any(
-                crl.get_revoked_certificate_by_serial_number(serial) is not None for crl in site.installed_crls()
-            )
-
-        await eventually(is_revoked)
-        new = (await site.api.get(f"/api/v1/certificate/{CLIENT_ISSUER}/worker")).json()
-        assert new["private_key"] != old["private_key"]
-
-
-async def test_an_agent_generates_a_new_key_after_every_way_of_revoking_at_an_acme_ca(tmp_path):
+@pytest.mark.parametrize(
+    "revocations",
+    [EACH_WAY_ONCE, pytest.param(OTHER_REASONS, marks=[pytest.mark.long, pytest.mark.vault])],
+    ids=["each way once", "other reasons"],
+)
+async def test_an_agent_generates_a_new_key_after_every_way_of_revoking_at_an_acme_ca(tmp_path, revocations):
     entry = {"issuer": "pebble", "domain": "www.example.test"}
     path = "/api/v1/certificate/pebble/www.example.test"
     async with open_site(tmp_path) as site, site.node.client() as api:
@@ -182,10 +196,10 @@ async def test_an_agent_generates_a_new_key_after_every_way_of_revoking_at_an_ac
             await eventually(partial(needs_new_key, api))
 
         keys = [(await installed()).public_key()]
-        ways = [(way, reason) for way in (delete, bulk, replace_key) for reason in ("superseded", "keyCompromise")]
-        for way, reason in (*ways, (earlier_version, "keyCompromise")):
-            with case(way.__name__, reason):
-                await way(reason)
+        ways = {"delete": delete, "bulk": bulk, "replace key": replace_key, "earlier version": earlier_version}
+        for way, reason in (*revocations, ("earlier version", "keyCompromise")):
+            with case(way, reason):
+                await ways[way](reason)
                 key = (await installed()).public_key()
                 assert key not in keys
                 keys.append(key)

@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from acme_manager.agent.files.install import validate_key_and_chain
 from acme_manager.agent.run.runner import COMMAND_FAILED, INCOMPLETE, OK, UNREACHABLE
-from tests.integration.site import eventually, open_site
+from tests.integration.site import Site, case, eventually, open_site
 from tests.support import closing_check
 from tests.support.agent import Agent, agent_of
 from tests.support.program import free_port
@@ -141,9 +141,17 @@ async def test_host_creates_keeps_updates_and_deletes_certificates(tmp_path: Pat
         assert (await client.get("/api/v1/certificate/metadata")).json() == []
 
 
-async def test_service_reacts_to_config_changes_and_signals_and_stops_cleanly(tmp_path: Path) -> None:
-    async with open_site(tmp_path) as site, site.node.client() as client:
-        agent, port = agent_of(tmp_path, site.node.url, site.node.token), free_port()
+async def test_service_and_killed_command(tmp_path: Path) -> None:
+    async with open_site(tmp_path) as site:
+        with case("a command that was killed with its agent runs again"):
+            await check_killed_command(agent_of(tmp_path, site.node.url, await site.node.new_token("bob")))
+        with case("the service reacts to configuration changes and signals, and stops cleanly"):
+            await check_service(site, agent_of(tmp_path, site.node.url, site.node.token))
+
+
+async def check_service(site: Site, agent: Agent) -> None:
+    async with site.node.client() as client:
+        port = free_port()
         agent.configure()
         with agent.serving(f"--server.listen-address=127.0.0.1:{port}", "--client.check-config-interval=1h") as service:
 
@@ -187,17 +195,17 @@ async def test_service_reacts_to_config_changes_and_signals_and_stops_cleanly(tm
             )
 
 
-async def test_a_command_that_was_killed_with_its_agent_runs_again(tmp_path: Path) -> None:
-    async with open_site(tmp_path) as site:
-        agent = agent_of(tmp_path, site.node.url, site.node.token)
-        hook_log = agent.folder / "told"
-        agent.configure(WWW, cmd_enabled=True, post_cmd_run="sh -c 'kill -9 $PPID'")
-        assert (await agent.run("--client.once")).returncode == -signal.SIGKILL
-        first = serial(agent)
-        agent.configure(WWW, post_cmd_run=f"sh -c 'echo \"$ACME_MANAGER_CHANGED\" >> {hook_log}'")
-        assert (await agent.run("--client.once")).returncode == OK
-        assert not hook_log.exists()  # the command may still run, as another agent's
-        for _ in range(2):
-            assert (await agent.once(forced=True)).exit_code == OK
-        assert hook_log.read_text() == "pebble/www.example.test\n"
-        assert serial(agent) == first
+async def check_killed_command(agent: Agent) -> None:
+    entry = {**WWW, "domain": "killed.example.test", "san": ""}
+    name = "pebble/killed.example.test"
+    hook_log = agent.folder / "told"
+    agent.configure(entry, cmd_enabled=True, post_cmd_run="sh -c 'kill -9 $PPID'")
+    assert (await agent.run("--client.once")).returncode == -signal.SIGKILL
+    first = serial(agent, name)
+    agent.configure(entry, post_cmd_run=f"sh -c 'echo \"$ACME_MANAGER_CHANGED\" >> {hook_log}'")
+    assert (await agent.run("--client.once")).returncode == OK
+    assert not hook_log.exists()  # the command may still run, as another agent's
+    for _ in range(2):
+        assert (await agent.once(forced=True)).exit_code == OK
+    assert hook_log.read_text() == f"{name}\n"
+    assert serial(agent, name) == first

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
-from itertools import product
+from itertools import cycle
 from pathlib import Path
 
 import attrs
@@ -125,9 +125,13 @@ EVENTS = [
 ]
 
 
+@pytest.mark.parametrize(
+    "turns", [("web", "mail"), pytest.param(("mail", "web"), marks=pytest.mark.long)], ids="-".join
+)
 async def test_trouble_with_one_service_never_repeats_the_hook_of_the_other(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, turns: tuple[str, str]
 ) -> None:
+    """The events affect the services in turns."""
     monkeypatch.setattr(verifier, "RELOAD_WAIT_SECONDS", 0)
     monkeypatch.setattr(sampling, "_HANDSHAKES_PER_SERVER", 1)  # each port has a single server
     places = AgentInstallation(tmp_path / "host")
@@ -135,7 +139,7 @@ async def test_trouble_with_one_service_never_repeats_the_hook_of_the_other(
         places.write_server_connection_settings(site.node.url, "", site.node.token, {})
         async with open_two_services(places.path, places.path / "certificates/www") as services:
             host = Host(site.node, places, services)
-            for (event, hook_runs), affected in product(EVENTS, services):
+            for (event, hook_runs), affected in zip(EVENTS, cycle(turns)):
                 with case(event, affected):
                     await host.set_up_both_services()
                     await event(host, services[affected])

@@ -33,10 +33,12 @@ from acme_manager.agent.cli import setup_host
 from acme_manager.agent.run import runner
 from acme_manager.agent.cli import subcommands
 from acme_manager.agent.host import listeners
+from acme_manager.common.cli import start
 from acme_manager.common.tls_probe import sampling
 from acme_manager.domain.certificates import chain
 from tests.support.fork_server import hide_machine_from_agent
 
+start.import_plainly()
 sampling._HANDSHAKES_PER_SERVER = 1  # each address has a single server
 chain._PBKDF2_ROUNDS = 1000  # the key derivation of PKCS#12 is slow on purpose
 hide_machine_from_agent()

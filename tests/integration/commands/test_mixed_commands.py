@@ -19,9 +19,17 @@ pytestmark = [
     MOUNTS,
 ]
 
+STEPS_ON_APACHE_IN_CI = 7  # nginx gets every action
+
 
 @pytest.mark.parametrize("seed", split_seeds(range(40), in_ci=2))
-async def test_served_certificates_are_renewed_and_the_undo_restores_the_sites(tmp_path: Path, seed: int) -> None:
+async def test_served_certificates_are_renewed_and_the_undo_restores_the_sites(
+    tmp_path: Path, seed: int, pytestconfig: pytest.Config
+) -> None:
+    web_server = APACHE if seed % 2 else NGINX
+    steps = deal_steps(seed)
+    if web_server is APACHE and not pytestconfig.getoption("--long"):
+        steps = steps[:STEPS_ON_APACHE_IN_CI]
     with case(f"seed {seed}"):
-        async with open_trial(tmp_path, APACHE if seed % 2 else NGINX) as trial:
-            await trial.run(deal_steps(seed))
+        async with open_trial(tmp_path, web_server) as trial:
+            await trial.run(steps)

@@ -37,7 +37,7 @@ async def paste_printed_commands(server: DevServer, home: Path) -> str:
 
 async def call_api(server: DevServer, method: str, path: str, body: object = None) -> dict[str, str]:
     headers = {"Authorization": f"Bearer {server.variables['TOKEN']}"}
-    async with httpx.AsyncClient(headers=headers, trust_env=False, timeout=TIMEOUT_SECONDS) as client:
+    async with httpx.AsyncClient(headers=headers, verify=False, trust_env=False, timeout=TIMEOUT_SECONDS) as client:
         response = await client.request(method, f"{server.variables['URL']}/api/v1/{path}", json=body)
     return response.raise_for_status().json()
 
@@ -110,16 +110,6 @@ async def test_data_folder_preserves_state_and_survives_taken_ports(
         nursery.cancel_scope.cancel()
 
 
-async def test_data_folder_of_an_early_release_is_converted(tmp_path: Path) -> None:
-    with ZipFile(FORMER_DATA) as former:
-        former.extractall(tmp_path / "data")
-    async with dev_server(tmp_path / "tmp", "--dev.data", str(tmp_path / "data"), "--dev.first-certificate=") as server:
-        await server.listen(until=READY)
-        assert (await read(server, "demo.example.test"))["domain"] == "demo.example.test"
-        assert (await issue(server))["domain"] == "www.example.test"
-        assert await server.stop() == 0
-
-
 def state_of(tmp_path: Path) -> str:
     return (tmp_path / "data" / "state.json").read_text()
 
@@ -154,13 +144,17 @@ async def test_a_signal_before_it_is_ready_ends_it_quietly(tmp_path: Path) -> No
     assert "Press Ctrl-C" not in server.output_text
 
 
-async def test_starts_with_self_signed_tls_and_invalid_first_certificate(
+async def test_starts_with_data_of_an_early_release_self_signed_tls_and_invalid_first_certificate(
     tmp_path: Path,
 ) -> None:
+    with ZipFile(FORMER_DATA) as former:
+        former.extractall(tmp_path / "data")
     certificate, key = self_signed(tmp_path)
-    flags = (f"--server.tls-cert-file={certificate}", f"--server.tls-key-file={key}")
+    flags = (f"--dev.data={tmp_path}/data", f"--server.tls-cert-file={certificate}", f"--server.tls-key-file={key}")
     async with dev_server(tmp_path / "tmp", *flags, "--dev.first-certificate=*.*.example.test") as server:
         await server.listen(until=READY)
         assert "The first certificate was not issued: POST /api/v1/certificate returned 400" in server.output_text
+        assert (await read(server, "demo.example.test"))["domain"] == "demo.example.test"
         assert "BEGIN CERTIFICATE" in await paste_printed_commands(server, tmp_path)
+        assert (await read(server, "www.example.test"))["domain"] == "www.example.test"
         assert await server.stop() == 0

@@ -20,6 +20,7 @@ from acme_manager.common.errors import EmbeddedStorageFailed
 from acme_manager.server.dev.folder import DevDataFolder, PersistedDevState, open_dev_data_folder
 from acme_manager.server.dev.run import RunningOpenBao, run_dev_openbao
 from tests.integration.dev.processes import alive, children, until_gone
+from tests.integration.site import case
 from tests.support.program import WAIT_TIMEOUT_SECONDS
 
 FORMER_DATA = Path(__file__).parents[2] / "data" / "dev-data-1.zip"
@@ -72,8 +73,47 @@ def read_cmdline_and_environ(pid: int) -> str:
     return Path(f"/proc/{pid}/cmdline").read_text() + Path(f"/proc/{pid}/environ").read_text()
 
 
-async def test_dev_openbao_provides_storage_and_acme_ca(tmp_path: Path) -> None:
-    async with running(tmp_path / "data") as (openbao, folder, state), store_of(openbao, state) as store:
+async def test_dev_openbao_serves_keeps_its_data_through_restarts_and_reports_a_failed_start(tmp_path: Path) -> None:
+    data = tmp_path / "data"
+    async with running(data) as (openbao, folder, state):
+        with case("storage and an ACME CA"):
+            await check_storage_and_acme_ca(openbao, folder, state)
+        root = folder.root_certificate.read_text()
+        processes = family(os.getpid())
+        with case("no secret is in the arguments or the environment"):
+            seen = "".join(map(read_cmdline_and_environ, processes))
+            for secret in (value for value in attrs.astuple(state) if isinstance(value, str) and value):
+                assert secret not in seen
+            assert "PATH=" not in seen
+    with case("no process is left behind"):
+        assert len(processes) == 2
+        await until_gone(*processes)
+
+    with case("a restart on another port"), socket.create_server(("127.0.0.1", openbao.port)):
+        async with running(data, openbao.port) as (moved, folder, state):
+            assert moved.port != openbao.port
+            async with store_of(moved, state) as store:
+                stored = await store.get("secret/data/certificates/me/one")
+                assert stored.json()["data"]["data"] == {"a": "b"}
+                assert (await store.get(moved.acme_directory_url)).json()["newOrder"].startswith(moved.url)
+            assert folder.root_certificate.read_text() == root
+
+    async with running(data, moved.port) as (again, _, state):
+        with case("a free port is reused"):
+            assert again.port == moved.port
+        with case("a restart after SIGKILL"):
+            os.kill(family(os.getpid())[0], signal.SIGKILL)
+            await wait_for_login(again, state)
+
+    with case("a failed start"):
+        (data / "unseal.key").write_bytes(b"too short")
+        with pytest.raises(EmbeddedStorageFailed, match=r"OpenBao exited \(status 1\).*key"):
+            async with running(data):
+                pass
+
+
+async def check_storage_and_acme_ca(openbao: RunningOpenBao, folder: DevDataFolder, state: PersistedDevState) -> None:
+    async with store_of(openbao, state) as store:
         put = await store.post("secret/data/certificates/me/one", json={"data": {"a": "b"}, "options": {"cas": 0}})
         assert put.status_code == 200, put.text
         listed = await store.request("LIST", "secret/metadata/certificates/")
@@ -85,18 +125,14 @@ async def test_dev_openbao_provides_storage_and_acme_ca(tmp_path: Path) -> None:
         assert folder.root_certificate.read_text().startswith("-----BEGIN CERTIFICATE-----")
 
 
-async def test_dev_openbao_restarts_with_its_data_on_another_port(tmp_path: Path) -> None:
-    async with running(tmp_path / "data") as (openbao, folder, state), store_of(openbao, state) as store:
-        await store.post("secret/data/certificates/me/one", json={"data": {"a": "b"}})
-        root = folder.root_certificate.read_text()
-    with socket.create_server(("127.0.0.1", openbao.port)):
-        async with running(tmp_path / "data", openbao.port) as (moved, folder, state):
-            assert moved.port != openbao.port
-            async with store_of(moved, state) as store:
-                stored = await store.get("secret/data/certificates/me/one")
-                assert stored.json()["data"]["data"] == {"a": "b"}
-                assert (await store.get(moved.acme_directory_url)).json()["newOrder"].startswith(moved.url)
-            assert folder.root_certificate.read_text() == root
+async def wait_for_login(openbao: RunningOpenBao, state: PersistedDevState) -> None:
+    with trio.fail_after(WAIT_TIMEOUT_SECONDS):
+        while True:
+            try:
+                async with store_of(openbao, state):
+                    return
+            except (httpx.HTTPError, KeyError):
+                await trio.sleep(0.2)
 
 
 async def test_the_data_of_earlier_releases_is_taken_over_with_their_ca(tmp_path: Path) -> None:
@@ -113,49 +149,6 @@ async def test_the_data_of_earlier_releases_is_taken_over_with_their_ca(tmp_path
 
 def contents(folder: Path) -> dict[str, bytes]:
     return {file.name: file.read_bytes() for file in folder.iterdir()}
-
-
-async def test_dev_openbao_reuses_its_port_if_free(tmp_path: Path) -> None:
-    async with running(tmp_path / "data") as (openbao, _, _):
-        pass
-    async with running(tmp_path / "data", openbao.port) as (again, _, _):
-        assert again.port == openbao.port
-
-
-async def test_no_secret_is_in_its_arguments_or_environment(tmp_path: Path) -> None:
-    async with running(tmp_path / "data") as (_, _, state):
-        seen = "".join(map(read_cmdline_and_environ, family(os.getpid())))
-        for secret in (value for value in attrs.astuple(state) if isinstance(value, str) and value):
-            assert secret not in seen
-        assert "PATH=" not in seen
-
-
-async def test_dev_openbao_leaves_no_process_behind(tmp_path: Path) -> None:
-    async with running(tmp_path / "data"):
-        processes = family(os.getpid())
-        assert len(processes) == 2
-    await until_gone(*processes)
-
-
-async def test_dev_openbao_restarts_after_sigkill(tmp_path: Path) -> None:
-    async with running(tmp_path / "data") as (openbao, _, state):
-        os.kill(family(os.getpid())[0], signal.SIGKILL)
-        with trio.fail_after(WAIT_TIMEOUT_SECONDS):
-            while True:
-                try:
-                    async with store_of(openbao, state):
-                        break
-                except (httpx.HTTPError, KeyError):
-                    await trio.sleep(0.05)
-
-
-async def test_startup_failure_is_reported(tmp_path: Path) -> None:
-    async with running(tmp_path / "data"):
-        pass
-    (tmp_path / "data" / "unseal.key").write_bytes(b"too short")
-    with pytest.raises(EmbeddedStorageFailed, match=r"OpenBao exited \(status 1\).*key"):
-        async with running(tmp_path / "data"):
-            pass
 
 
 async def test_dev_openbao_exits_with_killed_parent_and_releases_its_folder(tmp_path: Path) -> None:

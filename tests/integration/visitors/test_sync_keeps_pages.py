@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from random import Random
@@ -35,6 +35,7 @@ from tests.support.source_tree import THIS_CHECKOUT, extract_commit
 pytestmark = [
     pytest.mark.skipif(bool(why_no_hosts()), reason="the web servers need ports 80 and 443 of an isolated network"),
     MOUNTS,
+    pytest.mark.starts_first,
 ]
 
 SYNC = "acme-manager-client sync --yes"
@@ -47,11 +48,11 @@ Results = Mapping[Visit, Result]
 class Trial:
     """One host, on which sites are added and disabled. The methods raise AssertionError at the first fault."""
 
-    def __init__(self, server: Server, host: Host, visitor: Visitor, seed: int, folder: Path) -> None:
+    def __init__(self, server: Server, host: Host, visitor: Visitor, name: str, seed: int, folder: Path) -> None:
         self._server = server
         self._host = host
         self._visitor = visitor
-        self._name = f"seed{seed}"
+        self._name = name
         self._rng = Random(seed)
         self._web_server: WebServer = APACHE if seed % 2 else NGINX
         self._layout = Layout(self._web_server, self._rng, f"{self._name}.example.test")
@@ -231,33 +232,29 @@ def find_sites_without_redirect(sites: Sequence[Site], before: Results, output: 
             yield f"{name} has no redirect because of a loop that does not exist"
 
 
-async def run_trials(tmp_path: Path, seeds: range, run: Callable[[Trial], Awaitable[None]]) -> None:
+SCENARIOS = {"sites": Trial.run, "aliases": Trial.run_with_aliases, "wildcard": Trial.run_with_site_below_wildcard}
+
+
+def list_trials() -> Iterator[object]:
+    """Yield the scenarios and seeds that share a server and a host. Even seeds use nginx, and odd seeds use Apache."""
+    yield pytest.param([("sites", 0), ("sites", 1), ("aliases", 0), ("aliases", 1), ("wildcard", 0)], id="from0")
+    yield pytest.param([("wildcard", 1)], id="wildcard-apache", marks=pytest.mark.long)
+    for first in range(2, 42, 4):
+        trials = [("sites", seed) for seed in range(first, first + 4)]
+        yield pytest.param(trials, id=f"from{first}", marks=pytest.mark.long)
+
+
+@pytest.mark.parametrize("trials", list(list_trials()))
+async def test_visitors_keep_every_page_and_get_the_new_sites(
+    tmp_path: Path, trials: Sequence[tuple[str, int]]
+) -> None:
     source = extract_commit(AGENT_COMMIT, tmp_path / "source") if AGENT_COMMIT else THIS_CHECKOUT
     async with open_server(tmp_path, sections=TLS) as server, open_host(tmp_path, source) as host:
         roots = await read_roots(server)
         host.write_file(ROOTS_FILE, roots)
-        for seed in seeds:
+        for scenario, seed in trials:
+            name = f"{scenario}{seed}"
             reason = "the visitor judges the sites, some of which the layout hides at some addresses"
-            closing_check.allow("unseen", "old_served", "not_served", "alert", about=f"seed{seed}", reason=reason)
-            with case(f"seed {seed}"):
-                await run(Trial(server, host, Visitor(roots), seed, tmp_path))
-
-
-@pytest.mark.parametrize(
-    "seeds",
-    [range(2), *(pytest.param(range(first, first + 4), marks=pytest.mark.long) for first in range(2, 42, 4))],
-    ids=lambda seeds: f"from{seeds[0]}",
-)
-async def test_visitors_keep_every_page_and_a_disabled_site_is_gone(tmp_path: Path, seeds: range) -> None:
-    await run_trials(tmp_path, seeds, Trial.run)
-
-
-async def test_name_that_is_added_only_on_port_80_gets_its_site_on_https(tmp_path: Path) -> None:
-    await run_trials(tmp_path, range(2), Trial.run_with_aliases)
-
-
-@pytest.mark.parametrize(
-    "seeds", [range(1), pytest.param(range(1, 2), marks=pytest.mark.long)], ids=["nginx", "apache"]
-)
-async def test_site_below_a_wildcard_site_gets_its_own_pages_on_https(tmp_path: Path, seeds: range) -> None:
-    await run_trials(tmp_path, seeds, Trial.run_with_site_below_wildcard)
+            closing_check.allow("unseen", "old_served", "not_served", "alert", about=name, reason=reason)
+            with case(scenario, f"seed {seed}"):
+                await SCENARIOS[scenario](Trial(server, host, Visitor(roots), name, seed, tmp_path))
