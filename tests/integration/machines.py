@@ -33,19 +33,6 @@ cp {ROOT}/config/packages/files/*/etc/default/* /etc/default/
 systemd-sysusers {ROOT}/config/packages/files/acme-manager-server/usr/lib/sysusers.d/acme-manager.conf
 install -d -m 2750 -g acme-manager /etc/acme-manager
 """
-# A handshake with P-384 takes four times the CPU time, and the agent verifies each name with several handshakes.
-_SELECT_P256_SCRIPT = """
-if [ -d /etc/nginx/conf.d ]; then
-    echo 'ssl_ecdh_curve prime256v1;' >/etc/nginx/conf.d/key-exchange.conf
-fi
-if [ -d /etc/apache2/conf-enabled ]; then
-    cat >/etc/apache2/conf-enabled/key-exchange.conf <<END
-<IfModule mod_ssl.c>
-    SSLOpenSSLConfCmd Curves prime256v1
-</IfModule>
-END
-fi
-"""
 
 
 @attrs.define(eq=False)
@@ -129,7 +116,7 @@ def boot_machine(
     """Boot a machine in the network namespace of a place. `hosts_lines` go into /etc/hosts.
 
     `preloads_agent` saves the imports of the agent's commands, which then can't get another clock or release.
-    With `saves_cpu_time`, the machine lacks the public roots, and its web servers select P-256.
+    With `saves_cpu_time`, the machine lacks the public roots, and has a cheap key exchange.
     """
     options = [
         f"--machine={place.name}-{os.getpid()}",
@@ -142,5 +129,5 @@ def boot_machine(
         machine.run(f"rm -f /etc/hosts; echo '{hosts_lines}127.0.0.1 localhost' >/etc/hosts")
         machine.run(_INSTALL_SCRIPT)
         if saves_cpu_time:
-            machine.run(TRIM_ETC_SCRIPT + _SELECT_P256_SCRIPT)
+            machine.run(TRIM_ETC_SCRIPT)
         yield machine

@@ -50,7 +50,6 @@ class Site:
 async def open_site(
     folder: Path,
     *,
-    nonce_reject: int = 0,
     issuer: dict[str, Any] | None = None,
     storage_proxy: bool = False,
     **options: Any,
@@ -65,7 +64,7 @@ async def open_site(
         enter = stack.enter_async_context
         dns = await enter(bind(folder, ZONES, records=RECORDS))
         bao = await enter(openbao(folder))
-        ca = await enter(pebble(folder, dns=dns.at, http_port=http_port, nonce_reject=nonce_reject))
+        ca = await enter(pebble(folder, dns=dns.at, http_port=http_port))
         to_ca = await enter(fault_proxy(ca.directory.removesuffix("/dir")))
         to_bao = await enter(fault_proxy(bao.url)) if storage_proxy else None
         common = {

@@ -32,6 +32,7 @@ import trio
 
 from acme_manager.common.errors import ConfigInvalid
 from acme_manager.common.sandbox.run import become_subreaper
+from tests.support.key_exchange import OPENSSL_VARIABLES
 from tests.support.network_location import call_libc
 from tests.support.program import GO_VARIABLES, Process, Program, find_program
 from tests.support.template_cache import use_template_cache
@@ -139,7 +140,7 @@ class Zygote:
         self._control.settimeout(_TIMEOUT_SECONDS)
         with its:
             command = [sys.executable, "-m", __name__, str(its.fileno()), self.template_cache]
-            self._process = subprocess.Popen(command, cwd=_ROOT, env={}, pass_fds=[its.fileno()])
+            self._process = subprocess.Popen(command, cwd=_ROOT, env=OPENSSL_VARIABLES, pass_fds=[its.fileno()])
         return self._control
 
 

@@ -1,8 +1,12 @@
-"""A cheap key exchange for the TLS clients of tests that connect thousands of times."""
+"""A cheap key exchange for the TLS connections of tests. `scripts/test` selects openssl.cnf in this folder."""
 
 from __future__ import annotations
 
+import os
 import ssl
+
+OPENSSL_VARIABLES = {name: value for name, value in os.environ.items() if name == "OPENSSL_CONF"}
+"""For the programs that get an environment of their own."""
 
 
 def use_fast_key_exchange(context: ssl.SSLContext) -> ssl.SSLContext:

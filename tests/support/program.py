@@ -24,6 +24,7 @@ import dns.exception
 import httpx
 import trio
 
+from tests.support.key_exchange import OPENSSL_VARIABLES
 from tests.support.network_location import THIS_MACHINE, Place, here, trusting
 from tests.support.priority import set_session_niceness
 
@@ -115,7 +116,7 @@ class Program:
             raise ProgramFailed(f"{self.name} is running already")
         self.kill()
         binary = find_program(self.argv[0])
-        own = {"PATH": PATH, "HOME": str(self.folder), "TMPDIR": str(self.folder), **GO_VARIABLES}
+        own = {"PATH": PATH, "HOME": str(self.folder), "TMPDIR": str(self.folder), **GO_VARIABLES, **OPENSSL_VARIABLES}
         env = {**own, **self.env}
         with (self.folder / "log").open("ab") as log:
             self._process = self._launch(binary, env, log)

@@ -18,6 +18,7 @@ from tests.integration.agent.web_host import CLIENT
 from tests.integration.health.server import TIMEOUT_SECONDS
 from tests.integration.health.web_servers import WebServer
 from tests.support import closing_check
+from tests.support.key_exchange import OPENSSL_VARIABLES
 from tests.support.preloaded_script import preloaded
 from tests.support.program import PATH, Program, new_folder
 from tests.support.python_roots import list_trust_store_mounts
@@ -94,7 +95,7 @@ class Host:
         with trio.fail_after(TIMEOUT_SECONDS), TemporaryFile() as output:  # a daemon would keep a pipe open
             result = await trio.run_process(
                 [*_build_enter_command(self.init_pid), "sh", "-ec", script],
-                env={"PATH": f"{self.agent_program.parent}:{PATH}"},
+                env={"PATH": f"{self.agent_program.parent}:{PATH}", **OPENSSL_VARIABLES},
                 stdout=output,
                 stderr=subprocess.STDOUT,
                 start_new_session=True,
