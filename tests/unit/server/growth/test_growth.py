@@ -8,6 +8,7 @@ regular expression, is not counted.
 from __future__ import annotations
 
 import functools
+import string
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
@@ -173,6 +174,7 @@ def _drop_repeated_parameters(operations: Sequence[Operation]) -> list[Operation
     """Keep a parameter that takes a single value, such as `issuer`, only in the first query and the first body.
 
     All bulk operations select their certificates with the same code, so only the first keeps the selector's lists.
+    Fields that differ only in a number, such as the choice for each token of a user, count as one parameter.
     """
     seen = set[tuple[str, bool, bool]]()
     reduced = []
@@ -181,7 +183,8 @@ def _drop_repeated_parameters(operations: Sequence[Operation]) -> list[Operation
         is_bulk_operation = operation.path.startswith("/api/v1/operations/")
         for parameter in operation.parameters:
             is_single_value = parameter.kinds == DEFAULT_KINDS
-            identity = (parameter.name, parameter.is_in_query, is_bulk_operation and not is_single_value)
+            name = parameter.name.rstrip(string.digits)
+            identity = (name, parameter.is_in_query, is_bulk_operation and not is_single_value)
             is_shared = is_single_value or is_bulk_operation
             if not is_shared or identity not in seen:
                 parameters.append(parameter)
@@ -193,7 +196,7 @@ def _drop_repeated_parameters(operations: Sequence[Operation]) -> list[Operation
 @pytest.mark.parametrize(
     "max_bytes",
     [
-        pytest.param(0, id="sample without parameters"),
+        pytest.param(0, id="sample without parameters", marks=pytest.mark.guarantee),
         pytest.param(_DEFAULT_PARAMETER_BYTES, marks=pytest.mark.exhaustive),
         pytest.param(MAX_BODY_BYTES, marks=pytest.mark.long),
     ],
