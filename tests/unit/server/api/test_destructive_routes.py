@@ -74,22 +74,31 @@ async def test_every_destructive_route_names_a_preview_that_exists_and_changes_n
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("route", API_WRITES, ids=lambda route: route.rule)
-async def test_a_valid_write_with_a_field_that_it_would_ignore_changes_nothing(route, tmp_path):
-    """The access matrix has a valid request for every route. An ignored field would let that request succeed."""
+@pytest.mark.parametrize("given", dict.fromkeys(route.given for route in API_WRITES))
+async def test_a_valid_write_with_a_field_that_it_would_ignore_changes_nothing(given, tmp_path):
+    """The access matrix has a valid request for every route. An ignored field would let that request succeed.
+
+    These requests change nothing, so all routes with the same precondition share a node.
+    """
+    async with open_scene(tmp_path, given) as scene:
+        for route in API_WRITES:
+            if route.given is given:
+                await check_unknown_fields_are_refused(scene, route)
+
+
+async def check_unknown_fields_are_refused(scene, route):
     is_destructive = route.method == "DELETE" or DESTRUCTIVE_PATH.search(route.rule)
-    async with open_scene(tmp_path, route.given) as scene:
-        before = scene.snapshot()
-        for field in ("dry_run", "only_owner") if is_destructive else ("dry_run",):
-            body = {**({} if route.json is NO_BODY else route.json), field: "blog"}
-            path = route.path or route.rule.partition(" ")[2]
-            url = f"{fill_placeholders(path, scene.values)}?{urlencode(fill_placeholders(route.query, scene.values))}"
-            response = await scene.send(
-                Principal.ADMINISTRATOR, route.method, url, "json", fill_placeholders(body, scene.values)
-            )
-            assert response.status == 400, response.text
-            assert field in response.text or "takes no request body" in response.text
-        assert scene.snapshot() == before
+    before = scene.snapshot()
+    for field in ("dry_run", "only_owner") if is_destructive else ("dry_run",):
+        body = {**({} if route.json is NO_BODY else route.json), field: "blog"}
+        path = route.path or route.rule.partition(" ")[2]
+        url = f"{fill_placeholders(path, scene.values)}?{urlencode(fill_placeholders(route.query, scene.values))}"
+        response = await scene.send(
+            Principal.ADMINISTRATOR, route.method, url, "json", fill_placeholders(body, scene.values)
+        )
+        assert response.status == 400, (route.rule, response.text)
+        assert field in response.text or "takes no request body" in response.text, route.rule
+    assert scene.snapshot() == before, route.rule
 
 
 @pytest.mark.exhaustive

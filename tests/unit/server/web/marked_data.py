@@ -7,6 +7,7 @@ import re
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
 from datetime import timedelta
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
@@ -92,10 +93,15 @@ class OwnerData:
             "token": self.mark("token"),
             "machine": self.mark("machine"),
             "operation": "1",
-            "seen": str(extract_discovery_fields(self.stranger)["certificate"]),
+            "seen": self.discovered_certificate_id,
             "endpoint": self.endpoint.id,
             "alert": compute_subject_digest(host_key),
         }
+
+    @cached_property
+    def discovered_certificate_id(self) -> str:
+        """The ID of `stranger`. Cached, because every request of a sweep needs the ID, and signing is slow."""
+        return str(extract_discovery_fields(self.stranger)["certificate"])
 
     @property
     def endpoint(self) -> MonitoredEndpoint:

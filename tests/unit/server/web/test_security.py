@@ -5,9 +5,8 @@ These are security headers, no inline code, no external links, CSRF protection, 
 
 from __future__ import annotations
 
-import itertools
 import json
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Any
 from urllib.parse import urlencode
 
@@ -20,7 +19,7 @@ from tests.unit.server.api.harness import ADMIN
 from tests.unit.server.web.access.isolation import NONEXISTENT_NAMES, snapshot
 from tests.unit.server.web.browser import Browser, Page, administrator, owner
 from tests.unit.server.web.marked_data import ALICE, open_planted
-from tests.unit.server.web.routes import Role, address_of, fill_placeholders, get_routes, post_routes
+from tests.unit.server.web.routes import Get, Role, address_of, fill_placeholders, get_routes, post_routes
 from tests.unit.server.web.security_checks import check_headers, check_link, check_markup
 
 pytestmark = [pytest.mark.usefixtures("reused_alert_count"), pytest.mark.exhaustive]
@@ -42,26 +41,33 @@ def check_file(page: Page) -> None:
     assert "html" not in page.headers["Content-Type"]
 
 
-async def test_pages_have_security_headers_and_no_inline_code() -> None:
+def check_response(page: Page, route: Get) -> None:
+    check_headers(page)
+    if page.status == 303:
+        check_link(page.root, page.goes_to)
+    elif page.status == 200 and not route.html:
+        check_file(page)
+    else:
+        check_markup(page)
+
+
+async def test_pages_have_security_headers_and_no_inline_code(take_turns, pytestconfig: pytest.Config) -> None:
     assert dict(part.split(" ", 1) for part in SECURITY_HEADERS["Content-Security-Policy"].split("; ")) == POLICY
     assert (SECURITY_HEADERS["X-Content-Type-Options"], SECURITY_HEADERS["Cache-Control"]) == ("nosniff", "no-store")
     async with open_planted() as api:
         viewers = [await administrator(api), await owner(api), Browser(api)]
-        for viewer in viewers:
-            for path, route in get_routes(api):
-                if path == "events":
-                    continue  # tests/unit/server/web/rendering/test_live.py
-                for places in (ALICE.place, NONEXISTENT_NAMES):
-                    page = await viewer.get(address_of(path, route, places))
-                    check_headers(page)
-                    if page.status == 303:
-                        check_link(page.root, page.goes_to)
-                    elif page.status == 200 and not route.html:
-                        check_file(page)
-                    else:
-                        check_markup(page)
-                program = await viewer.json(address_of(path, route, ALICE.place))
-                check_headers(program)
+        for path, route in get_routes(api):
+            if path == "events":
+                continue  # tests/unit/server/web/rendering/test_live.py
+            address = address_of(path, route, ALICE.place)
+            address_of_missing_object = address_of(path, route, NONEXISTENT_NAMES)
+            for viewer in viewers:
+                check_response(await viewer.get(address), route)
+            for viewer in take_turns(viewers):
+                check_headers(await viewer.json(address))
+            if address_of_missing_object != address:
+                for viewer in viewers if pytestconfig.getoption("--long") else viewers[:1]:
+                    check_response(await viewer.get(address_of_missing_object), route)
         for address in ("nothing-here", "static/nothing", "//evil.example", "..%2f..%2fetc%2fpasswd"):
             page = await viewers[0].get(address)
             check_headers(page)
@@ -81,22 +87,24 @@ async def test_forms_require_the_csrf_token_of_the_same_session(take_turns) -> N
         for path, form in post_routes(api):
             viewer, token, foreign = (admin, theirs, own) if form.who is Role.ADMIN else (alice, own, other)
             fields = fill_placeholders(form.fields, ALICE.place)
-            wrong_tokens = (foreign, *take_turns(("", "x", token[:-1])))
-            for invalid in ({}, *({"form_token": wrong_token} for wrong_token in wrong_tokens)):
+            malformed_tokens = ({}, {"form_token": ""}, {"form_token": "x"}, {"form_token": token[:-1]})
+            for invalid in ({"form_token": foreign}, *take_turns(malformed_tokens)):
                 page = await viewer.post(path, fields | invalid)
                 assert page.status == 403, (path, invalid)
                 assert "PRIVATE" not in page.body
                 check_headers(page)
             sent = urlencode(fields | {"form_token": token})
-            for site in take_turns(("cross-site", "same-site", "nonsense")):
-                assert await _status(viewer, path, sent, {"Sec-Fetch-Site": site}) == 403, (path, site)
-            # The token is not accepted in the URL, and a body that is not a form has no fields.
-            assert await _status(viewer, f"{path}?{sent}", "", {}) == 403
-            assert (
-                await _status(viewer, path, json.dumps({"form_token": token}), {"Content-Type": "application/json"})
-                == 403
+            requests_with_valid_token = (
+                (path, sent, {"Sec-Fetch-Site": "cross-site"}),
+                (path, sent, {"Sec-Fetch-Site": "same-site"}),
+                (path, sent, {"Sec-Fetch-Site": "nonsense"}),
+                # The token is not accepted in the URL, and a body that is not a form has no fields.
+                (f"{path}?{sent}", "", {}),
+                (path, json.dumps({"form_token": token}), {"Content-Type": "application/json"}),
             )
-            for program in (ADMIN, api.token()):
+            for address, body, headers in take_turns(requests_with_valid_token):
+                assert await _status(viewer, address, body, headers) == 403, (address, headers)
+            for program in take_turns((ADMIN, api.token())):
                 assert await _status(Browser(api), path, sent, program) == 401, path
         assert snapshot(api) == before
         assert (await alice.get()).status == (await admin.get()).status == 200
@@ -117,22 +125,6 @@ BOMBS = (
     b"\0" * 1000,
     b"form_token=" + "ä".encode() * 1000,
 )
-
-
-@pytest.fixture
-def take_turns(pytestconfig: pytest.Config) -> Callable[[Sequence[Any]], Sequence[Any]]:
-    """A function that selects the next of some bad inputs at each call, or all of them in a long run.
-
-    The routes share the code that parses forms and parameters, so most combinations of route and input are redundant.
-    """
-    turns = itertools.count()
-
-    def select_inputs(inputs: Sequence[Any]) -> Sequence[Any]:
-        if pytestconfig.getoption("--long"):
-            return inputs
-        return [inputs[next(turns) % len(inputs)]]
-
-    return select_inputs
 
 
 async def test_malformed_form_body_is_refused_without_server_error(take_turns) -> None:

@@ -83,7 +83,7 @@ _LIMIT = 0.05  # seconds of CPU on the reference machine of tests/bench/machine.
 _RUNS = 3  # a VM stall counts as CPU time, but only code that really blocks the loop is slow in every run
 
 
-@pytest.mark.parametrize("certificates", [1000, pytest.param(100_000, marks=pytest.mark.long)])
+@pytest.mark.parametrize("certificates", [500, pytest.param(100_000, marks=pytest.mark.long)])
 def test_nothing_holds_the_event_loop_for_long(certificates: int) -> None:
     """Garbage collection is left to `scripts/bench`: its time depends on the size of the heap, not on a step's code."""
     measure = partial(measure_event_loop_stalls, certificates, with_garbage_collection=False)

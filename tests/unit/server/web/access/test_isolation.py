@@ -106,7 +106,7 @@ async def test_admins_see_all_markers_except_secrets() -> None:
         assert "PRIVATE KEY" not in seen
 
 
-async def test_owner_sees_no_data_of_other_owners_with_any_query() -> None:
+async def test_owner_sees_no_data_of_other_owners_with_any_query(take_turns) -> None:
     async with open_planted() as api:
         alice, theirs = await owner(api), places(BOB.place)
         for path, route in get_routes(api):
@@ -115,8 +115,11 @@ async def test_owner_sees_no_data_of_other_owners_with_any_query() -> None:
             own = fill_placeholders(route.query, places(ALICE.place))
             turned = () if route.who is Role.ADMIN else TURNED if route.about_one else ASKED
             queries = [urlencode(own | fill_placeholders(texts, theirs)) for texts in (route.query, *turned)]
-            more = VARIANTS if turned is ASKED else ()
-            for ask, asked in ((alice.get, [*queries, *more]), (alice.json, [queries[0], *more])):
+            json_queries = [queries[0]]
+            if turned is ASKED:
+                queries += VARIANTS
+                json_queries += take_turns(VARIANTS)
+            for ask, asked in ((alice.get, queries), (alice.json, json_queries)):
                 for query in asked:
                     page = await ask(f"{path}?{query}")
                     leaked = find_marker_words(dump_response(page)) - find_marker_words(query)
@@ -148,7 +151,7 @@ async def test_owner_cannot_change_data_of_other_owners() -> None:
         for path, form in post_routes(api):
             if path in {"logout", "login-owner", "findings-add"}:  # the form is not about an existing object
                 continue
-            for placeholders in (BOB.place, NONEXISTENT_NAMES):
+            for placeholders in (BOB.place, NONEXISTENT_NAMES) if form.fields else (BOB.place,):
                 fields = fill_placeholders(form.fields, placeholders)
                 page = await alice.post(path, fields | {"form_token": token})
                 assert page.status == (403 if form.who is Role.ADMIN else 404), (path, page.status)
@@ -201,9 +204,9 @@ async def test_public_access_is_limited_to_viewing_certificates() -> None:
         for path, route in get_routes(api):
             if path == "events" or path.startswith("login"):
                 continue
-            for placeholders in (ALICE.place, BOB.place):
+            for address in dict.fromkeys(address_of(path, route, data.place) for data in (ALICE, BOB)):
                 for ask in (stranger.get, stranger.json):
-                    page = await ask(address_of(path, route, placeholders))
+                    page = await ask(address)
                     refused = route.who in {Role.OWNER, Role.SCOPED, Role.ADMIN}
                     assert (page.status in {303, 401, 403}) == refused, (path, page.status)
                     assert "BEGIN CERTIFICATE" not in page.body

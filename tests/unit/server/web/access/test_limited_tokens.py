@@ -96,8 +96,12 @@ WRITES: tuple[tuple[str, str, dict[str, str] | None], ...] = (
 )
 
 
-@pytest.mark.parametrize("by", ["token", "group"])
-async def test_hidden_certificates_are_indistinguishable_from_missing_ones(by: str) -> None:
+@pytest.mark.parametrize(
+    ("by", "skipped_role"),
+    [("token", Role.ADMIN), ("group", None), pytest.param("token", None, marks=pytest.mark.long)],
+    ids=["token without admin routes", "group", "token"],
+)
+async def test_hidden_certificates_are_indistinguishable_from_missing_ones(by: str, skipped_role: Role | None) -> None:
     async with open_planted(OWN, OTHER) as api:
         fields = {"domains": ("mine*",), "limits_reading": True}
         alice, headers = await (member(api) if by == "group" else owner(api, **fields)), api.token(**fields)
@@ -105,7 +109,7 @@ async def test_hidden_certificates_are_indistinguishable_from_missing_ones(by: s
         await api.harness.base.collections.flush()
         before = snapshot(api)
         for path, route in get_routes(api):
-            if route.query and not path.startswith("login"):
+            if route.query and not path.startswith("login") and route.who is not skipped_role:
                 for ask in (alice.get, alice.json):
                     pages = [
                         normalize_response(await ask(address_of(path, route, placeholders)), placeholders)
@@ -113,7 +117,7 @@ async def test_hidden_certificates_are_indistinguishable_from_missing_ones(by: s
                     ]
                     assert pages[0] == pages[1], path
         for path, form in post_routes(api):
-            if path != "logout":
+            if path != "logout" and form.who is not skipped_role:
                 for placeholders in (OTHER.place, NOTHING):
                     page = await alice.post(path, fill_placeholders(form.fields, placeholders) | {"form_token": token})
                     pages = [*pages[-1:], normalize_response(page, placeholders)]
