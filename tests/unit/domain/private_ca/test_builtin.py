@@ -36,12 +36,13 @@ def certificate(authority: str) -> x509.Certificate:
 
 
 @pytest.mark.exhaustive
-def test_signing_intermediate_is_published_a_week_early_and_outlives_its_certificates() -> None:
+@pytest.mark.parametrize("step_days", [90, pytest.param(30, marks=pytest.mark.long)])
+def test_signing_intermediate_is_published_a_week_early_and_outlives_its_certificates(step_days: int) -> None:
     bundle = ""
     first_seen = dict[str, datetime]()
     signers = list[str]()
     roots = set[str]()
-    for day in range(0, 35 * 365, 30):
+    for day in range(0, 35 * 365, step_days):
         now = START + day * DAY
         bundle = rotate_ca_bundle_if_due(bundle, now)
         root = split_ca_bundle(bundle)[0]

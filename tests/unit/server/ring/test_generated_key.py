@@ -178,10 +178,12 @@ def in_lab(scenario: Any, folder: Path | None, seed: int = 1) -> None:
 @pytest.mark.parametrize("storage_outage_seconds", [0, 200])
 def test_new_nodes_agree_on_a_key_and_never_use_plaintext(tmp_path: Path, storage_outage_seconds: int) -> None:
     async def scenario(lab: Lab) -> None:
+        ping_interval_seconds = 0.02
+
         async def keep_pinging() -> None:
             while True:
                 lab.send_plaintext_pings()
-                await trio.sleep(0.02)
+                await trio.sleep(ping_interval_seconds)
 
         lab.storage.away = bool(storage_outage_seconds)
         async with trio.open_nursery() as pings:
@@ -189,7 +191,11 @@ def test_new_nodes_agree_on_a_key_and_never_use_plaintext(tmp_path: Path, storag
             async with trio.open_nursery() as starts:
                 for number in (1, 2, 3):
                     starts.start_soon(lab.start, number)
-            await trio.sleep(storage_outage_seconds)
+            if storage_outage_seconds:
+                ping_interval_seconds = 1.0  # frequent pings matter only while the nodes start or get the key
+                await trio.sleep(storage_outage_seconds - 2)
+                ping_interval_seconds = 0.02
+                await trio.sleep(2)
             lab.storage.away = False
             await lab.wait_until_whole(10)
             await lab.start(4)
@@ -299,8 +305,19 @@ def test_node_rejoins_with_its_copy_while_storage_is_down(tmp_path: Path) -> Non
     in_lab(scenario, tmp_path)
 
 
-@pytest.mark.parametrize("disk", ["none", "unwritable", "damaged"])
-def test_node_without_a_usable_copy_is_silent_until_storage_returns(tmp_path: Path, disk: str) -> None:
+@pytest.mark.parametrize(
+    ("disk", "outage_seconds"),
+    [
+        ("none", 20),
+        ("unwritable", 20),
+        ("damaged", 200),
+        pytest.param("none", 200, marks=pytest.mark.long),
+        pytest.param("unwritable", 200, marks=pytest.mark.long),
+    ],
+)
+def test_node_without_a_usable_copy_is_silent_until_storage_returns(
+    tmp_path: Path, disk: str, outage_seconds: int
+) -> None:
     (tmp_path / "file").touch()
     folder = {"none": None, "unwritable": tmp_path / "file" / "data", "damaged": tmp_path / "n1"}[disk]
 
@@ -312,7 +329,7 @@ def test_node_without_a_usable_copy_is_silent_until_storage_returns(tmp_path: Pa
         (tmp_path / "n1" / "gossip-key.json").write_text('{"key": "AAAA", "step": 4}')
         lab.storage.away = True
         node = await lab.start(1, data_folder=folder)
-        await trio.sleep(200)
+        await trio.sleep(outage_seconds)
         assert await lab.list_hosts_that_accept_plaintext() == set()
         assert node.transport.traffic.packets_out == node.transport.traffic.streams_out == 0
         lab.storage.away = False

@@ -54,7 +54,7 @@ def is_there(text: str) -> bool:
     return any(line in text for line in KEY.splitlines()[1:-1]) or base64.b64encode(KEY.encode()).decode()[:60] in text
 
 
-async def test_private_key_in_any_text_field_is_rejected_and_not_stored() -> None:
+async def test_private_key_in_any_text_field_is_rejected_and_not_stored(take_turns) -> None:
     async with open_api() as api, audited(api):
         request_count = 0
         shapes = list_body_classes(api)
@@ -65,8 +65,9 @@ async def test_private_key_in_any_text_field_is_rejected_and_not_stored() -> Non
                     if not schema:
                         continue
                     shape = shapes[schema["schema"]["$ref"].rpartition("/")[2]]
-                    for text in (KEY, base64.b64encode(KEY.encode()).decode()):
-                        for where, body in bodies(shape, text):
+                    encoded_key = base64.b64encode(KEY.encode()).decode()
+                    for bodies_of_field in zip(bodies(shape, KEY), bodies(shape, encoded_key), strict=True):
+                        for where, body in take_turns(bodies_of_field):
                             response = await api.client.open(
                                 path, method=method.upper(), json=body, headers=api.token() | ADMIN
                             )

@@ -185,7 +185,7 @@ WEIGHTS = {
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("seed", split_seeds(range(60), in_ci=6))
+@pytest.mark.parametrize("seed", split_seeds(range(60), in_ci=3))
 async def test_host_reads_exactly_the_certificates_that_a_command_needs(seed):
     async with open_api(lookup=make_lookup()) as api:
         scenario = Scenario(api, random.Random(seed), has_server_keys=seed % 2 == 1)

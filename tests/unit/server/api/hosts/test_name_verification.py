@@ -224,12 +224,15 @@ async def test_port_443_is_unknown_if_the_server_does_not_check_it(tmp_path, sta
 
 @needs_root
 @pytest.mark.exhaustive
-async def test_host_with_200_names_can_verify_a_dozen_times_in_a_row(tmp_path, monkeypatch):
+@pytest.mark.parametrize("name_count", [50, pytest.param(200, marks=pytest.mark.long)])
+async def test_host_with_200_names_can_verify_a_dozen_times_in_a_row(name_count, tmp_path, monkeypatch):
+    """The token's rate limit is scaled down with the number of names."""
+    monkeypatch.setattr(name_verifier, "NAME_BURST_PER_TOKEN", name_verifier.NAME_BURST_PER_TOKEN * name_count // 200)
     # This test runs with a low priority, so a busy machine can hold it back for longer than the usual timeouts.
     monkeypatch.setattr(name_verifier, "_TIMEOUT_SECONDS", 600)
     monkeypatch.setattr("acme_manager.server.http01.ca_request._TIMEOUT_SECONDS", 600)
     monkeypatch.setattr("acme_manager.server.http01.ca_request._CONNECT_TIMEOUT_SECONDS", 600)
-    names = [f"site{number}.test" for number in range(200)]
+    names = [f"site{number}.test" for number in range(name_count)]
     lookup = MemoryLookup({f"{name} A": [ADDRESS] for name in names})
     async with open_api(lookup=lookup) as api, open_network(api, tmp_path):
         host = Host(api)

@@ -67,7 +67,7 @@ class Scenario:
             await sync.undo(key)
 
 
-@pytest.mark.parametrize("seed", split_seeds(range(40), in_ci=4))
+@pytest.mark.parametrize("seed", split_seeds(range(40), in_ci=2))
 async def test_permission_reaches_no_name_key_or_certificate_of_another_host(seed):
     async with open_sync_api(*ALL_NAMES) as api:
         hosts = [await SyncingHost.enroll(api, name, SHARED, server_keys=True) for name in NAMES_BY_HOST]

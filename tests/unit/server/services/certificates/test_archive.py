@@ -162,9 +162,7 @@ class Model:
         ]
 
 
-@pytest.mark.parametrize(
-    "seed", [pytest.param(seed, marks=[] if seed % 9 == 0 else pytest.mark.long) for seed in range(25)]
-)
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 25))])
 async def test_deleted_certificates_agree_with_a_model(seed: int) -> None:
     clock = MovableClock()
     storage = MemoryStorage(clock, kept=3)

@@ -69,7 +69,7 @@ class Scenario:
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("has_old_copies", [False, True])
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 4))])
 async def test_random_sequence_agrees_with_the_cas(seed, has_old_copies, monkeypatch, autojump_clock):
     if has_old_copies:  # earlier releases kept the version number of the former path
         relocate = revocation._relocate

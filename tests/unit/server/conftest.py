@@ -1,4 +1,4 @@
-"""Fixtures of the web UI's tests."""
+"""Fixtures of the server's unit tests."""
 
 import itertools
 from collections.abc import Callable, Sequence
