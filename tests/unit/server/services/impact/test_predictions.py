@@ -102,7 +102,7 @@ def get_outages_by_host(impact):
     }
 
 
-@pytest.mark.parametrize("seed", split_seeds(range(40), in_ci=3))
+@pytest.mark.parametrize("seed", split_seeds(range(40), in_ci=2))
 @pytest.mark.parametrize("action", ["delete", "revoke", "revoke_earlier", "token", "narrow", "bulk"])
 async def test_predicted_hosts_and_outages_are_those_that_the_action_causes(action, seed):
     async with open_api(clock=MovableClock()) as api:

@@ -214,9 +214,12 @@ async def yields_version(way, fault, issuer_type):
         return False
 
 
-@pytest.mark.parametrize("issuer_type", ["acme", "vault-pki"])
+@pytest.mark.parametrize("rotation", [0, pytest.param(1, marks=pytest.mark.long)])
 @pytest.mark.parametrize("way", PASSING)
-async def test_bad_candidate_becomes_current_only_if_accepted_or_no_worse(autojump_clock, way, issuer_type):
-    harmless = {"none", "added name"} if issuer_type == "acme" else {"none"}
-    passed = {fault for fault in FAULTS if await yields_version(way, fault, issuer_type)}
-    assert passed == PASSING[way] | harmless
+async def test_bad_candidate_becomes_current_only_if_accepted_or_no_worse(autojump_clock, way, rotation):
+    """Every way meets every fault. The issuer types take turns, and the two rotations together cover both types."""
+    for turn, fault in enumerate(FAULTS, start=list(PASSING).index(way) + rotation):
+        issuer_type = ("acme", "vault-pki")[turn % 2]
+        harmless = {"none", "added name"} if issuer_type == "acme" else {"none"}
+        is_expected_to_pass = fault in PASSING[way] | harmless
+        assert await yields_version(way, fault, issuer_type) == is_expected_to_pass, (fault, issuer_type)

@@ -104,7 +104,7 @@ class Sequence:
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("seed", [*range(8), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(8, 100))])
+@pytest.mark.parametrize("seed", [*range(4), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(4, 100))])
 async def test_only_a_reported_compromise_revokes_other_certificates_or_blocks_a_kept_key(seed):
     async with open_harness(ca=Boulder()) as harness:
         sequence = Sequence(harness, seed)
