@@ -31,7 +31,6 @@ EXEMPT = {
     "name_verification.verify_host_names",
     "syncing_agents.examine_host_sync",
     "discovery.submit_discovered_certificates",
-    "findings.submit_legacy_discovery",
     "endpoint_checks.submit_check_result",
     "acme.get_order",
     "acme.list_account_orders",
@@ -269,6 +268,7 @@ async def test_no_secret_gets_into_an_entry_or_a_line_of_the_log() -> None:
             assert planted not in text
 
 
+@pytest.mark.exhaustive
 async def test_leader_records_source_of_forwarded_request() -> None:
     async with open_server() as leader, audited(leader.api):
         follower = Follower(leader.url)

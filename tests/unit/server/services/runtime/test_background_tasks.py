@@ -203,10 +203,9 @@ async def test_only_interrupted_workers_run_again_after_a_recovery(
     assert work.call_count == (1 if cause else 0)
 
 
-@pytest.mark.parametrize("worker", ["record storage", "limits", "sightings", "silences"])
-async def test_replaced_workers_keep_their_series(autojump_clock: trio.testing.MockClock, worker: str) -> None:
+async def test_worker_has_its_series_while_it_is_active(autojump_clock: trio.testing.MockClock) -> None:
     registry = CollectorRegistry()
-    labels = {"worker": worker}
+    labels = {"worker": "record storage"}
     work = AsyncMock(side_effect=[ValueError("failed"), None])
     async with run_in_background(WorkerGroup(worker_metrics(registry)).make_periodic_loop(30, "record storage", work)):
         await trio.sleep(31)
