@@ -58,6 +58,7 @@ TEAM_NARROWING = operation(1, Action.PUT_TEAM, {"names": ("a",)})
 REQUEST = operation(0, Action.REQUEST_APPROVAL, shown={"status": "pending"})
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("restriction", [REVOKE, NARROWING, ROTATE])
 @pytest.mark.parametrize(
     ("action", "start", "expected"),
@@ -238,6 +239,7 @@ def test_report_shows_the_first_wrong_response_and_the_changes_before_it():
     ]
 
 
+@pytest.mark.exhaustive
 def test_workload_and_checker_import_nothing_from_the_product():
     program = "import sys, tests.consistency.workload; sys.exit('acme_manager' in sys.modules)"
     subprocess.run([sys.executable, "-c", program], cwd=Path(__file__).parents[2], check=True, timeout=120)

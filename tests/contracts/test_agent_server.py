@@ -27,6 +27,8 @@ from tests.support.agent_node import open_agent_node
 from tests.unit.agent.fake_server import Server
 from tests.unit.server.services.harness import ALICE, MovableClock
 
+pytestmark = pytest.mark.exhaustive
+
 REQUEST = {"issuer": "test", "domain": "www.example.com"}
 
 

@@ -25,6 +25,8 @@ from tests.support.servers.knot import knot
 from tests.support.servers.powerdns import powerdns
 from tests.unit.server.dns.fakes import MemoryProvider
 
+pytestmark = pytest.mark.exhaustive
+
 ZONE = "example.test"
 NAME = "_acme-challenge.www.example.test"
 # acme-dns can't remove a value, and keeps only the latest two. tests/unit/plugins/test_acmedns.py tests that plugin.
@@ -83,7 +85,6 @@ async def test_put_and_remove_are_idempotent(zone: Zone) -> None:
         assert await zone.values(NAME) == set()
 
 
-@pytest.mark.exhaustive
 async def test_other_values_of_the_name_stay(zone: Zone) -> None:
     await zone.provider.put_txt(NAME, "theirs")
     await zone.provider.put_txt(NAME, "ours")
@@ -92,7 +93,6 @@ async def test_other_values_of_the_name_stay(zone: Zone) -> None:
     assert await zone.values(NAME) == {"theirs"}
 
 
-@pytest.mark.exhaustive
 async def test_concurrent_changes_all_succeed(zone: Zone) -> None:
     rate_limiter = DnsProviderRateLimiter()  # a provider may reject some changes temporarily
 

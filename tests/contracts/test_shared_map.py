@@ -39,6 +39,7 @@ async def node(request: pytest.FixtureRequest) -> AsyncIterator[SingleNode | Rin
             yield ring
 
 
+@pytest.mark.exhaustive
 async def test_value_is_readable_until_removed(node: SingleNode | Ring, autojump_clock: MockClock) -> None:
     node.put("certificate/a", b"1")
     node.put("certificate/b", b"2")

@@ -28,6 +28,8 @@ from tests.support.servers.bind import bind
 from tests.support.servers.memcached import memcached
 from tests.support.servers.s3 import BUCKET, S3Server
 
+pytestmark = pytest.mark.exhaustive
+
 Getter = Callable[[str], Awaitable[str | None]]
 
 
@@ -176,7 +178,6 @@ async def test_two_challenges_for_one_name_coexist(stage: SolverHarness) -> None
         assert await stage.visible(first)
 
 
-@pytest.mark.exhaustive
 async def test_stored_records_suffice_for_idempotent_cleanup(stage: SolverHarness) -> None:
     challenge = stage.challenge("a", "one")
     records = [dict(record) for record in await stage.solver.plan_records([challenge])]

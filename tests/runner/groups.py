@@ -51,8 +51,8 @@ SELECTIONS = {
     "usual": Selection(
         folders=("tests/integration/api", "tests/contracts", "tests/consistency", "tests/unit"),
         markers="not exhaustive",
-        groups=(Group("default", ("tests",), workers=5, max_workers=5),),
-        max_function_cpu_seconds=0.15,
+        groups=(Group("default", ("tests",), workers=3, max_workers=3),),
+        max_function_cpu_seconds=0.1,
     ),
     # Servers and polls use CPU time for as long as their test lasts, so those tests must not be slowed down. Four such
     # tests nearly fill two cores, and the other groups get the time that is left.

@@ -22,6 +22,8 @@ from tests.support.tls import authority, client_context, server_files
 from tests.unit.server.api.socket_server import SOON, Recorder, open_server, serving
 from tests.unit.server.services.harness import ALICE, certificate_params
 
+pytestmark = pytest.mark.exhaustive
+
 CHALLENGE = "/.well-known/acme-challenge/"
 UPGRADE = "Connection: Upgrade, HTTP2-Settings\r\nUpgrade: h2c\r\nHTTP2-Settings: AAMAAABkAAQAAP__\r\n"
 PATH_TRAVERSALS = (
@@ -84,7 +86,6 @@ async def ask(at: str, *requests: str) -> str:
     return received.decode("latin-1")
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("proxy", ["nginx", "apache", "haproxy", "caddyfile"])
 async def test_challenge_proxy_exposes_no_other_path(proxy: str, tmp_path: Path) -> None:
     at, host = f"{LOOPBACK}:{free_port()}", "Host: 127.0.0.1\r\n"
@@ -133,7 +134,6 @@ async def test_tls_terminating_proxy_causes_no_redirect_loop(proxy: str, tmp_pat
             assert (answer.status_code, answer.json()["type"]) == (400, "/problems/needs-tls")
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("proxy", ["nginx", "apache", "haproxy", "caddyfile"])
 async def test_nodes_without_tls_send_keys_through_a_proxy_that_terminates_tls(proxy: str, tmp_path: Path) -> None:
     async with (
@@ -151,7 +151,6 @@ async def test_nodes_without_tls_send_keys_through_a_proxy_that_terminates_tls(p
             assert "PRIVATE KEY" in response.raise_for_status().json()["private_key"]
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("proxy", ["nginx", "apache", "haproxy", "caddyfile"])
 async def test_ui_and_api_reach_the_running_node_through_a_proxy(proxy: str, tmp_path: Path) -> None:
     async with (
@@ -177,7 +176,6 @@ async def test_ui_and_api_reach_the_running_node_through_a_proxy(proxy: str, tmp
         assert (await browser.get("/api/v1/issuers", headers={"X-API-Key": "admin"})).status_code == 200
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("proxy", list(COMPRESSING))
 async def test_etag_from_compressing_proxy_is_accepted(proxy: str, tmp_path: Path) -> None:
     at = f"{LOOPBACK}:{free_port()}"

@@ -23,6 +23,8 @@ from tests.unit.server.api.hosts.long_polls import EMPTY_LIST_DIGEST, EVENTS, st
 from tests.unit.server.api.socket_server import SOON, open_server
 from tests.unit.server.http_server.listener.raw_http import build_request_head
 
+pytestmark = pytest.mark.exhaustive
+
 BUFFERING = {"gzip off;": "proxy_buffering on; proxy_ignore_headers X-Accel-Buffering;"}
 SO_ATTACH_FILTER = 26
 DROP_ALL_PACKETS = struct.pack("HBBI", 0x06, 0, 0, 0)  # the BPF instruction `ret #0`
@@ -34,7 +36,6 @@ async def wait_until(condition):
             await trio.sleep(0.01)
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("proxy", "changes"), [("nginx", {}), ("haproxy", {}), ("apache", {}), ("caddyfile", {}), ("nginx", BUFFERING)]
 )

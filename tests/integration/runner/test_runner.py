@@ -177,7 +177,7 @@ def test_default_selection_lists_the_functions_whose_cases_exceed_the_limit(tmp_
     source = f"""
         from tests.bench.machine import sample_baseline
 
-        def compute(sample_count):  # the limit is about ten samples on any machine
+        def compute(sample_count):  # the limit is about seven samples on any machine
             for _ in range(sample_count):
                 sample_baseline()
 

@@ -15,6 +15,8 @@ from acme_manager.admin_cli.single_file import build_from_installation
 from tests.support.program import WAIT_TIMEOUT_SECONDS
 from tests.unit.admin_cli.declarative.site import open_site
 
+pytestmark = pytest.mark.exhaustive
+
 FILE = b"version: 1\ncertificates: [{owner: web, issuer: test, domain: www.example.com}]\n"
 DRAW_WITH_RICH = """
 import sys
@@ -32,7 +34,6 @@ async def run_bare_python(*arguments, **options):
         return (await trio.run_process(command, capture_stdout=True, **options)).stdout
 
 
-@pytest.mark.exhaustive
 async def test_downloaded_file_applies_yaml_and_draws_on_a_terminal(tmp_path):
     program = tmp_path / "acme-manager"
     async with open_site() as site:

@@ -28,6 +28,8 @@ from acme_manager.common.tls_probe.leaf import LeafCertificate
 from tests.support.program import WAIT_TIMEOUT_SECONDS
 from tests.unit.agent.harness import Host, host
 
+pytestmark = pytest.mark.exhaustive
+
 __all__ = ["host"]
 
 WWW: dict[str, Any] = {"domain": "www.example.com", "issuer": "ca"}
@@ -57,7 +59,6 @@ async def test_unreadable_files_are_reported(host: Host) -> None:
     await incomplete(host, "the installed files can't be read", pull_only=True)
 
 
-@pytest.mark.exhaustive
 async def test_inaccessible_certificate_does_not_block_the_others(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     def source(paths: CertificatePaths, public: Path) -> Path:
         if public.name.startswith("other"):
@@ -103,7 +104,6 @@ async def test_a_backup_that_is_due_does_not_hide_files_that_can_not_be_read(hos
     await incomplete(host, "the installed files can't be read")
 
 
-@pytest.mark.exhaustive
 async def test_rolled_back_version_is_reported(host: Host) -> None:
     rolling = {**WWW, "rollback": True}
     host.configure(rolling)
@@ -115,7 +115,6 @@ async def test_rolled_back_version_is_reported(host: Host) -> None:
     await incomplete(host, "rolled back because post_cmd_run failed")
 
 
-@pytest.mark.exhaustive
 async def test_exceeded_deletion_limit_is_reported_unless_deletion_is_disabled(host: Host) -> None:
     host.configure(WWW, OTHER, STAYS)
     await host.run()
@@ -125,7 +124,6 @@ async def test_exceeded_deletion_limit_is_reported_unless_deletion_is_disabled(h
     assert len(host.server.stored) == 3
 
 
-@pytest.mark.exhaustive
 async def test_exceeded_cleanup_limit_is_reported(host: Host) -> None:
     host.configure(WWW, OTHER, backup=True)
     await host.run()
@@ -137,7 +135,6 @@ async def test_exceeded_cleanup_limit_is_reported(host: Host) -> None:
     assert (host.folder / "puller" / f"{NAME}.crt").exists()
 
 
-@pytest.mark.exhaustive
 async def test_nothing_is_deleted_while_its_replacement_is_blocked(host: Host) -> None:
     host.configure(WWW, STAYS)
     await host.run()
@@ -146,7 +143,6 @@ async def test_nothing_is_deleted_while_its_replacement_is_blocked(host: Host) -
     assert NAME in host.server.stored
 
 
-@pytest.mark.exhaustive
 async def test_certificate_referenced_or_served_by_a_service_is_not_deleted(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -180,7 +176,6 @@ async def test_certificate_referenced_or_served_by_a_service_is_not_deleted(
     assert (NAME in host.server.stored, (host.certificates / f"{NAME}.crt").exists()) == (False, False)
 
 
-@pytest.mark.exhaustive
 async def test_served_certificate_of_another_entry_does_not_hold_back_a_deletion(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -198,7 +193,6 @@ async def test_served_certificate_of_another_entry_does_not_hold_back_a_deletion
     assert not (host.certificates / "renamed.crt").exists()
 
 
-@pytest.mark.exhaustive
 async def test_certificate_missing_on_the_server_is_reported_in_pull_mode(
     host: Host, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -230,7 +224,6 @@ async def test_names_that_only_the_configuration_has_in_pull_mode_are_in_the_pla
     assert step.reason.startswith("up to date, but the certificate lacks new.example.com: ")
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("edit", [{}, {"san": "new.example.com"}])
 async def test_lost_key_of_an_imported_certificate_is_reported_until_the_next_import(
     host: Host, edit: dict[str, str]
@@ -249,7 +242,6 @@ async def test_lost_key_of_an_imported_certificate_is_reported_until_the_next_im
     assert (await host.run()).exit_code == OK
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("new_name", ["a", "z"])
 async def test_old_and_new_files_of_a_certificate_renamed_without_uid_are_reported_once(
     host: Host, monkeypatch: pytest.MonkeyPatch, new_name: str

@@ -11,6 +11,8 @@ from acme_manager.agent.files.install import validate_key_and_chain
 from acme_manager.agent.run.runner import OK
 from tests.unit.agent.harness import Host, host
 
+pytestmark = pytest.mark.exhaustive
+
 __all__ = ["host"]
 
 IGNORED = (".issuer", ".ocsp", ".sctl", ".key")

@@ -39,6 +39,7 @@ async def run_actions(host: Host, **flags: Any) -> list[str]:
     return [step_result.step.action for step_result in result.step_results]
 
 
+@pytest.mark.exhaustive
 async def test_agent_has_both_kinds_and_removes_only_the_files_of_an_install_entry(host: Host) -> None:
     pem = issue(host)
     host.configure(OWN, INSTALL, revoke_on_delete=True)
@@ -130,6 +131,7 @@ async def test_host_that_asks_for_no_bundle_has_the_chain_file(host: Host, entri
         host.lose("shared.ca.crt")
 
 
+@pytest.mark.exhaustive
 async def test_installed_bundle_gets_its_chain_file_with_the_next_version(host: Host) -> None:
     issue(host, bundle=True)
     host.configure(REQUEST | {"bundle": True})  # the files that earlier releases wrote for every bundle
@@ -239,6 +241,7 @@ async def test_move_to_a_covering_certificate_is_no_error(
     assert (await host.run()).exit_code == INCOMPLETE
 
 
+@pytest.mark.exhaustive
 async def test_files_follow_the_replacement_of_a_renamed_certificate(host: Host) -> None:
     host.configure(INSTALL)
     for name, uid in (("shared", "1"), ("renamed", "1"), ("renamed", "2")):
@@ -249,6 +252,7 @@ async def test_files_follow_the_replacement_of_a_renamed_certificate(host: Host)
     assert not (host.certificates / "renamed.crt").exists()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("entries", [[INSTALL], []])
 async def test_both_ids_during_a_rename_get_one_set_of_files(host: Host, entries: list[dict[str, str]]) -> None:
     issue(host, name="renamed")
@@ -304,6 +308,7 @@ async def test_reported_command_retires_a_deleted_certificate(
     assert len(host.server.reports[-1].get("certificates", ())) == len(others)
 
 
+@pytest.mark.exhaustive
 async def test_nothing_is_deleted_if_another_entry_depends_on_the_entry(host: Host) -> None:
     formats = ["fullchain"]  # written as an anchor and an alias
     host.configure({**REQUEST, "formats": formats}, {**OWN, "formats": formats})

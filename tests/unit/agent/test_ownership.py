@@ -11,6 +11,8 @@ from acme_manager.agent.run.runner import INCOMPLETE, OK
 from acme_manager.agent.server.errors import ServerRejectedRequest, ServerUnavailable
 from tests.unit.agent.harness import Host, host
 
+pytestmark = pytest.mark.exhaustive
+
 __all__ = ["host"]
 
 WWW: dict[str, Any] = {"domain": "www.example.com", "issuer": "ca"}
@@ -32,7 +34,6 @@ async def remove_from_configuration(host: Host, **common: Any) -> None:
     assert (await host.run()).exit_code == OK
 
 
-@pytest.mark.exhaustive
 async def test_a_certificate_shared_through_the_backup_is_deleted_only_by_the_host_that_created_it(host: Host) -> None:
     sharing = another(host)
     for agent_host in (host, sharing, sharing):
@@ -49,7 +50,6 @@ async def test_a_certificate_shared_through_the_backup_is_deleted_only_by_the_ho
     assert list(host.server.stored) == [STAYING]
 
 
-@pytest.mark.exhaustive
 async def test_certificates_of_a_lost_state_file_are_never_deleted(host: Host) -> None:
     host.configure(WWW, STAYS, backup=True)
     await host.run()
@@ -61,7 +61,6 @@ async def test_certificates_of_a_lost_state_file_are_never_deleted(host: Host) -
     assert NAME in host.server.stored
 
 
-@pytest.mark.exhaustive
 async def test_certificate_is_owned_even_if_the_response_was_lost(host: Host) -> None:
     host.configure(WWW, STAYS, backup=True)
     host.server.losing_answers = True
@@ -72,7 +71,6 @@ async def test_certificate_is_owned_even_if_the_response_was_lost(host: Host) ->
     assert list(host.server.stored) == [STAYING]
 
 
-@pytest.mark.exhaustive
 async def test_certificate_of_the_go_agent_is_owned_even_after_a_renewal(host: Host) -> None:
     host.configure(WWW, STAYS, backup=True)
     await host.run()
@@ -88,7 +86,6 @@ async def test_certificate_of_the_go_agent_is_owned_even_after_a_renewal(host: H
     assert list(host.server.stored) == [STAYING]
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("others", "reason"),
     [
@@ -120,7 +117,6 @@ async def test_certificate_stays_while_another_host_may_use_it(host: Host, other
     assert list(host.server.stored) == [STAYING]
 
 
-@pytest.mark.exhaustive
 async def test_cloned_host_reports_which_host_owns_its_certificate(host: Host) -> None:
     host.configure(WWW)
     await host.run()
@@ -134,7 +130,6 @@ async def test_cloned_host_reports_which_host_owns_its_certificate(host: Host) -
     assert f"lists '{STAYING}' in its place" in problem
 
 
-@pytest.mark.exhaustive
 async def test_only_names_that_another_host_has_taken_over_are_not_changed_back(host: Host) -> None:
     host.configure(WWW, revoke_on_update=True, verify=False)
     await host.run()
@@ -167,7 +162,6 @@ async def test_conflict_with_another_host_reports_the_names_that_both_need(host:
     assert "web1 uses the old certificate, and can only get the new key if certificate_backup" in step.reason
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("changed", [{"key_type": "ec384"}, {"labels": "host=web1"}, {"san": "api.example.com"}])
 async def test_hosts_with_conflicting_configs_do_not_keep_replacing_a_certificate(
     host: Host, changed: dict[str, str]

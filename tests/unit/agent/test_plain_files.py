@@ -17,6 +17,8 @@ from tests.unit.agent.files.helpers import install_files
 from tests.unit.agent.format_1_host import configure, move_in
 from tests.unit.agent.harness import Host, host
 
+pytestmark = pytest.mark.exhaustive
+
 __all__ = ["host"]
 
 WWW: dict[str, Any] = {"domain": "www.example.com", "issuer": "ca", "formats": ["combined"]}
@@ -48,7 +50,6 @@ async def actions(host: Host) -> set[str]:
     return {str(result.step.action) for result in outcome.step_results}
 
 
-@pytest.mark.exhaustive
 async def test_renewal_rewrites_the_files_in_place(host: Host) -> None:
     host.configure(WWW, certificate_plain_files=True)
     await host.run()
@@ -62,7 +63,6 @@ async def test_renewal_rewrites_the_files_in_place(host: Host) -> None:
     assert await actions(host) == {"keep"}
 
 
-@pytest.mark.exhaustive
 async def test_links_become_plain_files_and_plain_files_links(host: Host) -> None:
     move_in(host)
     assert await actions(host) == {"keep"}
@@ -73,7 +73,6 @@ async def test_links_become_plain_files_and_plain_files_links(host: Host) -> Non
         assert await actions(host) == {"keep"}
 
 
-@pytest.mark.exhaustive
 async def test_version_is_rolled_back_when_the_command_fails(host: Host) -> None:
     host.configure({**WWW, "rollback": True}, certificate_plain_files=True)
     await host.run()
@@ -108,7 +107,6 @@ async def test_manually_edited_file_is_replaced_and_kept_for_rollback(host: Host
     assert (at.certificate.read_text(), at.key.read_text()) == ("by hand", "one .key")
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("plain", [True, False])
 async def test_empty_files_are_placeholders_for_mounts(host: Host, plain: bool) -> None:
     (host.certificates / "ca").mkdir(parents=True)
@@ -127,7 +125,6 @@ def no_links(target: object, link: object, *_: object) -> None:
     raise OSError(errno.EPERM, "Operation not permitted", target, None, link)
 
 
-@pytest.mark.exhaustive
 async def test_plain_files_need_no_links(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "symlink", no_links)
     host.configure({**WWW, "rollback": True}, certificate_plain_files=True)

@@ -15,6 +15,8 @@ from acme_manager.domain.certificates.keys import hash_pem_text
 from tests.unit.agent.harness import Host, host
 from tests.unit.agent.sample_certificate import NAME, WWW, read_installed_pair
 
+pytestmark = pytest.mark.exhaustive
+
 __all__ = ["host"]
 
 
@@ -32,7 +34,6 @@ async def _replaced(host: Host, *, new_key: bool) -> tuple[str, str]:
     return read_installed_pair(host)
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("change", "new_key"),
     [
@@ -64,7 +65,6 @@ async def test_a_newer_certificate_is_kept_until_the_server_has_another_for_the_
     assert "renew" not in host.server.calls[calls:]
 
 
-@pytest.mark.exhaustive
 async def test_pull_mode_keeps_a_newer_certificate_until_the_server_renews(host: Host) -> None:
     host.configure(WWW, backup=True)
     await host.run()
@@ -79,7 +79,6 @@ async def test_pull_mode_keeps_a_newer_certificate_until_the_server_renews(host:
     assert read_installed_pair(host)[0] == latest
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("pull_only", [False, True])
 async def test_newer_imported_certificate_is_kept_with_the_advice_to_import_it(host: Host, *, pull_only: bool) -> None:
     host.configure(WWW, backup=True)
@@ -92,7 +91,6 @@ async def test_newer_imported_certificate_is_kept_with_the_advice_to_import_it(h
     assert host.server.calls == []
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(("days", "forced"), [(0, True), (85, False)])
 async def test_lost_name_is_kept_until_a_reload_or_shortly_before_expiry(
     host: Host, days: int, *, forced: bool
@@ -123,7 +121,6 @@ async def test_lost_move_is_reported_instead_of_renewing_at_the_former_issuer(ho
     assert read_installed_pair(host)[0] == moved.cert
 
 
-@pytest.mark.exhaustive
 async def test_expired_certificate_does_not_replace_a_valid_one(host: Host) -> None:
     host.configure(WWW)
     await host.run()
@@ -144,7 +141,6 @@ async def test_expired_certificate_does_not_replace_a_valid_one(host: Host) -> N
     assert read_installed_pair(host)[0] == old.cert
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("trigger", ["fetch", "labels", "names", "unknown certificate", "lost key"])
 async def test_server_in_the_past_causes_no_expired_files_and_no_repeated_orders(host: Host, trigger: str) -> None:
     host.configure(WWW)
@@ -190,7 +186,6 @@ async def test_a_server_whose_clock_was_ahead_can_still_replace_a_certificate(ho
     assert host.server.calls == ["create"]
 
 
-@pytest.mark.exhaustive
 async def test_host_restored_with_an_earlier_key_gets_a_matching_certificate_in_time(host: Host) -> None:
     host.configure(WWW, revoke_on_update=True, verify=False)
     await host.run()
@@ -214,7 +209,6 @@ async def test_host_restored_with_an_earlier_key_gets_a_matching_certificate_in_
     assert (host.server.calls, host.server.revoked) == (["create", "update", "update"], [])
 
 
-@pytest.mark.exhaustive
 async def test_file_restored_from_a_backup_is_rewritten(host: Host) -> None:
     host.configure({**WWW, "formats": ["fullchain", "combined", "der", "pkcs12", "jks"], "format_password": "secret"})
     await host.run()

@@ -17,6 +17,8 @@ from acme_manager.domain.hosts.service_snippets import (
 )
 from tests.unit.agent.harness import Host, host
 
+pytestmark = pytest.mark.exhaustive
+
 __all__ = ["host"]
 
 

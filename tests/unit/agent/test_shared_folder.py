@@ -18,6 +18,8 @@ from acme_manager.domain.certificates.chain import PemBundle
 from tests.fakes.crl_ca import CrlCa
 from tests.unit.agent.harness import Host, host
 
+pytestmark = pytest.mark.exhaustive
+
 __all__ = ["host"]
 
 WWW: dict[str, Any] = {"domain": "www.example.com", "issuer": "ca"}
@@ -48,7 +50,6 @@ def run_host(host: Host, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Any]:
     return run_on
 
 
-@pytest.mark.exhaustive
 async def test_each_host_reloads_once_after_another_host_changed_the_files(
     host: Host, run_host: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -74,7 +75,6 @@ async def test_each_host_reloads_once_after_another_host_changed_the_files(
     ]
 
 
-@pytest.mark.exhaustive
 async def test_failed_command_is_retried_only_on_its_host(host: Host, run_host: Callable[..., Any]) -> None:
     await run_host("a")
     await run_host("b")
@@ -89,7 +89,6 @@ async def test_renamed_host_resumes_pending_commands(host: Host, run_host: Calla
     assert [await run_host("container2"), await run_host("container3")] == [(OK, "container2"), (OK, "")]
 
 
-@pytest.mark.exhaustive
 async def test_services_reload_after_another_host_rolls_back(
     host: Host, run_host: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -109,7 +108,6 @@ async def test_services_reload_after_another_host_rolls_back(
     assert [await run_host("a"), await run_host("a")] == [(INCOMPLETE, "a"), (INCOMPLETE, "")]
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("late", [False, True], ids=["after it", "when both install"])
 async def test_second_installation_of_the_same_version_leaves_the_first_intact(
     host: Host, run_host: Callable[..., Any], monkeypatch: pytest.MonkeyPatch, late: bool
@@ -139,7 +137,6 @@ async def test_second_installation_of_the_same_version_leaves_the_first_intact(
     assert CertificateFiles(common=view.context.config.common, identity=NAME).read_previous_certificate() == old
 
 
-@pytest.mark.exhaustive
 async def test_old_version_is_revoked_after_all_hosts_have_reloaded(host: Host, run_host: Callable[..., Any]) -> None:
     await run_host("a")
     await run_host("b")

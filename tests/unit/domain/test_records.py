@@ -9,6 +9,7 @@ from pkgutil import walk_packages
 
 import attrs
 import msgspec
+import pytest
 
 from acme_manager import domain
 from acme_manager.domain.request_bodies import RevocationReason
@@ -21,6 +22,7 @@ def iter_domain_classes() -> Iterator[type]:
             yield kind
 
 
+@pytest.mark.exhaustive
 def test_numeric_fields_default_to_zero() -> None:
     defaults = {}
     for kind in iter_domain_classes():

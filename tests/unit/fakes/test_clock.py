@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import time
 
+import pytest
 import trio
+
+pytestmark = pytest.mark.exhaustive
 
 
 async def test_a_thread_that_computes_for_long_takes_no_virtual_time(autojump_clock: object) -> None:

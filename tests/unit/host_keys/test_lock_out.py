@@ -8,6 +8,8 @@ from tests.unit.server.api.harness import ADMIN
 from tests.unit.server.api.hosts.migrating_host import BLOG, SHOP, propose
 from tests.unit.server.api.hosts.syncing_host import NEWS, SyncingHost, open_sync_api
 
+pytestmark = pytest.mark.exhaustive
+
 
 @pytest.mark.parametrize("case", ["uncollected", "released", "revoked token"])
 async def test_lock_out_covers_a_host_key_that_no_report_or_binding_names(case):

@@ -36,6 +36,8 @@ from tests.unit.server.api.hosts.migrating_host import (
 from tests.unit.server.api.hosts.syncing_host import NEWS, PERMISSION, SyncingHost, open_sync_api
 from tests.unit.server.web.access.helpers import configure_common
 
+pytestmark = pytest.mark.exhaustive
+
 ID = f"alice/{IDENTITY}"
 SHOP_FIELDS = {"issuer": "test", "domain": SHOP}
 ADVICE = f"acme-manager certificate move-key {ID} --to server"

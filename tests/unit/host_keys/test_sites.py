@@ -13,6 +13,8 @@ from tests.unit.host_keys.world import open_world
 from tests.unit.server.api.harness import ADMIN
 from tests.unit.server.api.hosts.migrating_host import SHOP, MigratingHost, propose, read_json
 
+pytestmark = pytest.mark.exhaustive
+
 
 @pytest.fixture
 async def world(tmp_path):

@@ -124,6 +124,7 @@ def upload() -> None:
     main.upload("1.2.3", REGISTRY, key=None)
 
 
+@pytest.mark.exhaustive
 def test_published_files_match_their_checksums_and_name_the_published_images(remotes, tmp_path):
     upload()
     assert remotes.is_draft is False
@@ -148,6 +149,7 @@ def test_published_files_match_their_checksums_and_name_the_published_images(rem
         upload()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("failing_command", "tag_count"), [("skopeo inspect", 0), ("gh release upload", 0), ("gh release edit", 4)]
 )
@@ -162,6 +164,7 @@ def test_failed_upload_shows_no_release_and_can_be_repeated(remotes, failing_com
     assert remotes.is_draft is False
 
 
+@pytest.mark.exhaustive
 def test_tag_with_other_content_is_not_overwritten(remotes):
     reference = f"{REGISTRY}/charts/acme-manager:1.2.3"
     remotes.manifests[reference] = "{}"
@@ -171,6 +174,7 @@ def test_tag_with_other_content_is_not_overwritten(remotes):
     assert remotes.tagged_references == {reference}
 
 
+@pytest.mark.exhaustive
 def test_draft_with_a_file_of_another_build_is_not_published(remotes):
     remotes.is_draft = True
     remotes.assets["old.deb"] = b"old"
@@ -179,6 +183,7 @@ def test_draft_with_a_file_of_another_build_is_not_published(remotes):
     assert remotes.is_draft
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("command", "error"),
     [

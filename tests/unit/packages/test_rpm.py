@@ -9,6 +9,8 @@ import pytest
 from scripts.packages import rpm
 from scripts.packages.package import Package
 
+pytestmark = pytest.mark.exhaustive
+
 PACKAGE = Package(
     name="acme-manager-client",
     version="0.1.0+17.g1a2b3c4d",
@@ -52,7 +54,6 @@ def test_an_rpm_keeps_what_an_administrator_writes_and_owns_only_our_folders(tmp
     ]
 
 
-@pytest.mark.exhaustive
 def test_two_builds_of_an_rpm_have_the_same_content_unless_a_script_differs(tmp_path: Path) -> None:
     for name in ("one", "two", "three"):
         (tmp_path / name).mkdir()

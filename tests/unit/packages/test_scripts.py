@@ -164,6 +164,7 @@ RESTARTING_SCRIPTS = {
 MISREAD_CONFIG = CLEAN.replace("secret_id: secret", "secret_id: ${SECRET_ID}")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("script", RESTARTING_SCRIPTS.values(), ids=RESTARTING_SCRIPTS)
 def test_upgrade_keeps_a_server_running_whose_configuration_is_refused(
     script: tuple[str, ...], tmp_path: Path, capfd: pytest.CaptureFixture[str]
@@ -178,6 +179,7 @@ def test_upgrade_keeps_a_server_running_whose_configuration_is_refused(
     assert len(list_restarts(tmp_path, AGENT, *script)) == 1, "the server's file is not the agent's"
 
 
+@pytest.mark.exhaustive
 def test_upgrade_restarts_a_server_that_is_valid_or_has_failed(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:

@@ -42,6 +42,7 @@ def query_file_type(folder: Path, path: str, file_class: str = "file") -> str:
     return run_tool("matchpathcon", "-n", "-f", folder / "file_contexts", "-m", file_class, path).split(":")[2]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("program", PROGRAMS, ids=lambda program: program.role)
 def test_each_package_labels_its_own_programs(program: Program, tmp_path: Path) -> None:
     paths = [f"/usr/lib/{program.package}/bin/{command}" for command in program.commands]

@@ -53,6 +53,7 @@ async def test_the_account_that_the_alias_points_to_is_used(server: Server, spel
     await good("acmedns", "cleanup", f"{target}.", VALUE, "auth.test.", env=server.env())
 
 
+@pytest.mark.exhaustive
 async def test_new_domain_registers_an_account_and_prints_the_cname_record(server: Server) -> None:
     first = await run("acmedns", "present", NAME, VALUE, env=server.env(ACME_DNS_ALLOWLIST="192.0.2.0/24, ::1/128"))
     (account,) = server.api.accounts.values()
@@ -94,6 +95,7 @@ async def test_disabled_registration_is_reported(server: Server) -> None:
     assert not server.file.exists()
 
 
+@pytest.mark.exhaustive
 async def test_rejected_password_is_reported_but_not_shown(server: Server) -> None:
     target = server.register_account("www.example.test")
     accounts = json.loads(server.file.read_text())
@@ -105,6 +107,7 @@ async def test_rejected_password_is_reported_but_not_shown(server: Server) -> No
     assert "another-secret-word" not in outcome.error
 
 
+@pytest.mark.exhaustive
 async def test_a_failing_server_is_unavailable(server: Server) -> None:
     target = server.register_account("www.example.test")
     server.at.plan(Answer(500, (), b'{"error": "db_error"}'))

@@ -12,6 +12,8 @@ from tests.support.faults import Answer, FaultProxy
 from tests.support.servers.dns_apis import Cloudflare, cloudflare
 from tests.unit.plugins.helpers import NAME, VALUE, Zones, good, run
 
+pytestmark = pytest.mark.exhaustive
+
 
 @attrs.frozen
 class Server:
@@ -44,7 +46,6 @@ async def test_a_token_in_curly_quotes_works(server: Server) -> None:
     assert server.txt_values != []
 
 
-@pytest.mark.exhaustive
 async def test_a_value_is_added_beside_others_and_removed_alone(server: Server) -> None:
     await good("cloudflare", "present", NAME, VALUE, "example.test.", env=server.env(CLOUDFLARE_TTL="300"))
     await good("cloudflare", "present", NAME, "w" * 43, "example.test.", env=server.env())
@@ -57,7 +58,6 @@ async def test_a_value_is_added_beside_others_and_removed_alone(server: Server) 
     assert server.txt_values == [f'"{"w" * 43}"']
 
 
-@pytest.mark.exhaustive
 async def test_a_zone_is_found_although_cloudflare_has_its_name_in_unicode(server: Server) -> None:
     name = "_acme-challenge.www.xn--mnchen-3ya.test"
     for hint in ("xn--mnchen-3ya.test.", ""):
@@ -67,7 +67,6 @@ async def test_a_zone_is_found_although_cloudflare_has_its_name_in_unicode(serve
         assert server.dns.records == {}
 
 
-@pytest.mark.exhaustive
 async def test_present_and_cleanup_are_idempotent(server: Server) -> None:
     for action, left in (("present", [f'"{VALUE}"']), ("cleanup", [])):
         for _ in range(2):
@@ -75,7 +74,6 @@ async def test_present_and_cleanup_are_idempotent(server: Server) -> None:
         assert server.txt_values == left
 
 
-@pytest.mark.exhaustive
 async def test_a_record_costs_two_requests_and_its_zone_one_more(server: Server) -> None:
     env = server.env()
     for value in ("a" * 43, "b" * 43):
@@ -103,7 +101,6 @@ async def test_invalid_zone_hint_does_not_affect_other_names(server: Server) -> 
     assert sorted(server.dns.records) == ["_acme-challenge.other.test", NAME.rstrip(".")]
 
 
-@pytest.mark.exhaustive
 async def test_requests_are_spread_when_little_of_the_quota_is_left(server: Server) -> None:
     env = server.env()
     server.api.left = 1000
@@ -131,7 +128,6 @@ async def test_nothing_is_cached_without_a_private_folder(server: Server) -> Non
     assert [path.name for path in server.memory.iterdir()] == [f"acme-manager-cloudflare-{os.getuid()}"]
 
 
-@pytest.mark.exhaustive
 async def test_a_value_on_a_later_page_is_found(server: Server) -> None:
     values = [letter * 43 for letter in "abcde"]
     for value in values:
@@ -142,7 +138,6 @@ async def test_a_value_on_a_later_page_is_found(server: Server) -> None:
     assert server.txt_values == [f'"{value}"' for value in values[:-1]]
 
 
-@pytest.mark.exhaustive
 async def test_concurrent_identical_change_is_not_an_error(server: Server) -> None:
     await good("cloudflare", "present", NAME, VALUE, "example.test.", env=server.env())
     await good("cloudflare", "present", NAME, VALUE, "example.test.", env=server.env())
@@ -153,7 +148,6 @@ async def test_concurrent_identical_change_is_not_an_error(server: Server) -> No
     assert server.at.count("^DELETE") >= 1
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("hint", ["", "test.", "elsewhere.test."])
 async def test_without_a_good_hint_the_zone_is_looked_for(server: Server, hint: str) -> None:
     await good("cloudflare", "present", NAME, VALUE, hint, env=server.env())
@@ -171,7 +165,6 @@ async def test_zones_may_be_looked_up_with_another_token(server: Server) -> None
     await good("cloudflare", "present", NAME, VALUE, "example.test.", env=env)
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("names", [("CLOUDFLARE_EMAIL", "CLOUDFLARE_API_KEY"), ("CF_API_EMAIL", "CF_API_KEY")])
 async def test_email_and_global_api_key_are_accepted(server: Server, names: tuple[str, str]) -> None:
     env = server.bare() | dict(zip(names, (server.api.email, server.api.key), strict=True))
@@ -200,14 +193,12 @@ async def test_rejected_token_is_reported(server: Server, token: str, words: str
     assert words in outcome.error
 
 
-@pytest.mark.exhaustive
 async def test_token_without_write_permission_is_reported(server: Server) -> None:
     outcome = await run("cloudflare", "present", NAME, VALUE, "example.test.", env=server.env("zone"))
     assert (outcome.code, outcome.cause) == (1, "credentials")
     assert "Authentication error (10000); check that the token is active" in outcome.error
 
 
-@pytest.mark.exhaustive
 async def test_rate_limit_error_has_retry_after(server: Server) -> None:
     body = b'{"success": false, "errors": [{"code": 971, "message": "Please wait."}]}'
     server.at.plan(Answer(429, ((b"Retry-After", b"42"),), body))
@@ -215,7 +206,6 @@ async def test_rate_limit_error_has_retry_after(server: Server) -> None:
     assert (outcome.cause, outcome.response["retry_after"]) == ("unavailable", 42)
 
 
-@pytest.mark.exhaustive
 async def test_missing_credentials_error_names_the_variables(server: Server) -> None:
     outcome = await run("cloudflare", "present", NAME, VALUE, env=server.bare())
     assert (outcome.code, outcome.cause) == (1, "input")

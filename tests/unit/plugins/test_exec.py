@@ -23,6 +23,7 @@ def script(tmp_path: Path) -> Path:
     return path
 
 
+@pytest.mark.exhaustive
 async def test_the_program_gets_legos_arguments_and_its_output_is_for_the_log(script: Path) -> None:
     env = {"EXEC_PATH": str(script), "EXTRA": "word", "PATH": "/usr/bin:/bin"}
     for action in ("present", "cleanup"):

@@ -9,6 +9,8 @@ from tests.support.faults import Answer, FaultProxy
 from tests.support.servers.dns_apis import HttpReq, httpreq
 from tests.unit.plugins.helpers import NAME, VALUE, Zones, good, run
 
+pytestmark = pytest.mark.exhaustive
+
 MADE_FROM = {"domain": "www.example.test", "key_authorization": "the-token.the-thumbprint"}
 
 
@@ -48,13 +50,11 @@ async def test_raw_mode_without_challenge_data_is_rejected(server: Server) -> No
     assert "HTTPREQ_MODE=RAW requires domain and key_authorization" in outcome.error
 
 
-@pytest.mark.exhaustive
 async def test_non_ascii_password_works(server: Server) -> None:
     server.api.password = "pässwörter 'n' more"
     await good("httpreq", "present", NAME, VALUE, env=server.env())
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(("status", "cause"), [(401, "credentials"), (400, "input"), (500, "unavailable")])
 async def test_rejection_is_reported_with_only_its_status(server: Server, status: int, cause: str) -> None:
     server.at.plan(Answer(status, (), b"<html>long story</html>"))
@@ -63,7 +63,6 @@ async def test_rejection_is_reported_with_only_its_status(server: Server, status
     assert outcome.error.endswith(f"responded with HTTP status {status}")
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("variable", "value"), [("HTTPREQ_ENDPOINT", ""), ("HTTPREQ_ENDPOINT", "ftp://x"), ("HTTPREQ_MODE", "raw")]
 )

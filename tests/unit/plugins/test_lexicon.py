@@ -15,6 +15,8 @@ from urllib3.util import connection
 from acme_manager import shipped_plugin
 from acme_manager.common.plugin_runner import locate_shipped_plugin
 
+pytestmark = pytest.mark.exhaustive
+
 OURS = {"type": "TXT", "name": "_acme-challenge", "data": "ours"}
 OTHER = OURS | {"data": "other"}
 GODADDY_PATH = "/v1/domains/example.com/records/TXT/_acme-challenge"
@@ -56,7 +58,6 @@ def test_cleanup_at_godaddy_writes_only_the_challenge_name(monkeypatch, records,
     assert list_writes(monkeypatch, "cleanup", {"LEXICON_PROVIDER": "godaddy"}, records) == writes
 
 
-@pytest.mark.exhaustive
 def test_ttl_is_sent_as_a_number(monkeypatch):
     variables = {
         "LEXICON_PROVIDER": "gandi",

@@ -93,6 +93,7 @@ def record(value: str, *, disabled: bool = False) -> dict[str, Any]:
     return {"content": f'"{value}"', "disabled": disabled}
 
 
+@pytest.mark.exhaustive
 async def test_existing_values_are_preserved(server: Server) -> None:
     server.api.records = [record("theirs"), record("asleep", disabled=True)]
     await good("pdns", "present", NAME, "ours", "example.test.", env=server.env(PDNS_TTL="60"))
@@ -220,6 +221,7 @@ async def test_silent_server_times_out(server: Server) -> None:
     assert "webserver-allow-from in pdns.conf allow connections from this host" in outcome.error
 
 
+@pytest.mark.exhaustive
 async def test_the_key_goes_to_the_address_of_the_configuration_only(server: Server) -> None:
     async with faulty_server(server.api.answer) as elsewhere:
         server.at.plan(Answer(302, ((b"Location", elsewhere.url.encode()),)))
@@ -254,6 +256,7 @@ async def test_lexicon_trusts_the_same_cas(server: Server, tmp_path: Path) -> No
         await good("lexicon", "present", NAME, "ours", "example.test.", env=env)
 
 
+@pytest.mark.exhaustive
 async def test_a_proxy_is_used_except_for_this_host(server: Server) -> None:
     env = server.env(PDNS_API_URL="http://ns.invalid", http_proxy=server.at.url)
     await good("pdns", "present", NAME, "ours", env=env)

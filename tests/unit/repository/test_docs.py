@@ -28,6 +28,7 @@ def anchors(page: Path) -> set[str]:
     return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("page", REPOSITORY_PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 def test_links_of_pages_outside_the_manual_lead_to_a_file_and_heading(page: Path) -> None:
     """The build of the manual's website checks the links of its own pages."""
@@ -43,6 +44,7 @@ def test_contributing_links_every_page_of_the_internals() -> None:
     assert [page.name for page in INTERNALS if f"(docs/internals/{page.name})" not in text] == []
 
 
+@pytest.mark.exhaustive
 def test_every_python_file_in_the_pages_for_contributors_exists() -> None:
     files = [str(file) for folder in ("acme_manager", "scripts", "tests") for file in (ROOT / folder).rglob("*.py")]
     pages = [ROOT / "CONTRIBUTING.md", *CODE_READMES, *INTERNALS]
@@ -53,6 +55,7 @@ def test_every_python_file_in_the_pages_for_contributors_exists() -> None:
     assert missing <= {"acme_tiny.py", "tests/unit/server/services/collections/samples/notes.py"}
 
 
+@pytest.mark.exhaustive
 def test_every_page_referenced_in_code_exists() -> None:
     places = [file for folder in ("acme_manager", "config", "plugins") for file in (ROOT / folder).rglob("*.*")]
     texts = (
@@ -65,6 +68,7 @@ def test_every_page_referenced_in_code_exists() -> None:
     assert {name for name in named if not (ROOT / "docs" / name).is_file()} == set()
 
 
+@pytest.mark.exhaustive
 def test_every_python_file_referenced_in_code_exists() -> None:
     texts = {file: file.read_text(encoding="utf-8") for file in ROOT.glob("acme_manager/**/*.py")}
     existing = "\n".join(map(str, [*texts, *ROOT.glob("tests/**/*.py")]))
@@ -73,6 +77,7 @@ def test_every_python_file_referenced_in_code_exists() -> None:
     assert {name for name in named if not re.search(rf"/{name}$", existing, re.MULTILINE)} == set()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("page", reference_tables.TABLES)
 def test_generated_tables_are_up_to_date(page: str) -> None:
     text = (ROOT / page).read_text(encoding="utf-8")
@@ -112,6 +117,7 @@ def test_ca_page_lists_every_ca_that_init_offers() -> None:
     } == set()
 
 
+@pytest.mark.exhaustive
 def test_every_installation_is_from_a_lock_file_or_a_path() -> None:
     """Otherwise, pip could install a package of the same name from any publisher."""
     places = [
@@ -126,6 +132,7 @@ def test_every_installation_is_from_a_lock_file_or_a_path() -> None:
     assert [command for command in commands if not allowed.match(command)] == []
 
 
+@pytest.mark.exhaustive
 def test_every_protection_in_the_threat_model_names_existing_tests() -> None:
     page = (ROOT / "docs/reference/threat-model.md").read_text()
     rows = "".join(re.findall(r"\| Test \|\n\|---\|---\|\n((?:\|.*\n)+)", page)).splitlines()

@@ -6,9 +6,13 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
+import pytest
+
 from acme_manager.agent.cli.commands import AGENT
 from acme_manager.common.cli.commands import CliCommand, ParsedCommandLine
 from acme_manager.server.cli.commands import SERVER
+
+pytestmark = pytest.mark.exhaustive
 
 ROOT = Path(__file__).parents[3]
 FOLDERS = ("acme_manager", "docs", "config/examples", "config/systemd")

@@ -44,6 +44,7 @@ def locked(file: str) -> dict[str, set[str]]:
     return versions
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("file", REQUIREMENTS_BY_LOCK_FILE)
 def test_lock_file_has_its_requirements_in_the_common_version(file: str) -> None:
     locked_versions = locked(file)

@@ -18,6 +18,7 @@ def places():
     return find_names()
 
 
+@pytest.mark.exhaustive
 def test_serialized_names_match_the_snapshot(places):
     snapshot = read_snapshot()
     problems = [explain_missing(line, snapshot, places) for line in find_missing(snapshot, places)]
@@ -27,6 +28,7 @@ def test_serialized_names_match_the_snapshot(places):
         pytest.fail("\n".join([*problems, advice]), pytrace=False)
 
 
+@pytest.mark.exhaustive
 def test_each_prefix_of_the_shared_map_belongs_to_one_module(places):
     migration = {"acme_manager.server.storage_upgrade.kept_entries"}
     owners = {line: set(modules) - migration for line, modules in places.items() if line.startswith("shared-map ")}

@@ -87,6 +87,7 @@ def test_scan_finds_private_uses(statement: str) -> None:
     assert find_private_names(f"self._own = 1\n{statement}\n") == {"_hidden"}
 
 
+@pytest.mark.exhaustive
 def test_list_of_private_names_is_complete_and_current() -> None:
     plugins = [path for path in ROOT.glob("plugins/**/*") if path.is_file() and not path.suffix]
     sources = {path: path.read_text() for path in (*ROOT.glob("acme_manager/**/*.py"), *plugins)}
@@ -100,6 +101,7 @@ def test_list_of_private_names_is_complete_and_current() -> None:
     assert [name for name in listed_names if not any(name in source for source in sources.values())] == []
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("library", PRIVATE_NAMES_BY_LIBRARY)
 def test_upper_bound_excludes_the_next_breaking_release(library: str) -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]

@@ -126,6 +126,7 @@ async def test_a_lost_port_is_tried_again_and_other_failures_are_not(tmp_path: P
     assert not outcomes
 
 
+@pytest.mark.exhaustive
 def test_free_ports_and_those_after_them_are_given_once() -> None:
     ports = [*free_ports(20), free_port()]
     assert len({near for port in ports for near in (port, port + 1)}) == 42

@@ -172,6 +172,7 @@ async def test_damaged_context_file_is_reported(tmp_path):
     assert "is damaged" in (await run_cli("status", environ={"ACME_MANAGER_CONFIG_DIR": str(tmp_path)})).stderr
 
 
+@pytest.mark.exhaustive
 async def test_client_certificate_and_proxy(tmp_path):
     async with open_tls_server(tmp_path, require_client_certificate=True) as (server, files, pin):
         tunnels = []

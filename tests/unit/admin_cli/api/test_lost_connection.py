@@ -9,6 +9,8 @@ import pytest
 from acme_manager.admin_cli.api.connection import Connection
 from tests.unit.admin_cli.declarative.site import open_site
 
+pytestmark = pytest.mark.exhaustive
+
 RESOURCES = """
 version: 1
 teams: [{owner: first}, {owner: second}]

@@ -15,10 +15,11 @@ from tests.unit.admin_cli.cli import open_cli, work_in_empty_folder  # noqa: F40
 from tests.unit.server.access import harness
 from tests.unit.server.api.socket_server import open_server
 
+pytestmark = pytest.mark.exhaustive
+
 REQUEST = "certificate request default/nas.example.com b.example.com --issuer test"
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("is_manual", [True, False])
 async def test_removed_name_is_an_outage_only_for_scripts(monkeypatch, is_manual):
     for module in ("api.client", "commands.certificates.download"):
@@ -59,7 +60,6 @@ async def test_webhook_gets_a_signing_secret_and_keeps_it(tmp_path: Path):
         assert (secrets["generated"], secrets["piped"]) == (created["signing_secret"], SECRET)
 
 
-@pytest.mark.exhaustive
 async def test_missing_certificate_has_a_next_step():
     async with open_cli() as cli:
         await cli.run(f"certificate delete {harness.DOMAIN} --yes")
@@ -92,7 +92,6 @@ async def test_search_omits_the_default_owner():
         assert not re.search("'detail': '[^']*default", str(await cli.json("search nas.example.com")))
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "command",
     ["", "login", "search", "audit list", "host add", "endpoint add", "receiver update", "dns update"]

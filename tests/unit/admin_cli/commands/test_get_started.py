@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.unit.admin_cli.cli import open_cli
+
+pytestmark = pytest.mark.exhaustive
 
 
 async def test_open_step_is_shown_with_its_command_until_dismissed(tmp_path, monkeypatch):

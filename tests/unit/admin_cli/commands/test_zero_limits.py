@@ -9,6 +9,7 @@ from tests.unit.admin_cli.cli import build_api, open_cli, work_in_empty_folder  
 from tests.unit.server.web.browser import administrator
 
 
+@pytest.mark.exhaustive
 async def test_team_form_refuses_zero_and_an_empty_field_lifts_the_limit():
     async with open_cli() as cli:
         await cli.run("team create lab --max-certificates 5 --max-orders-per-week 6 --max-token-days 7")
@@ -27,6 +28,7 @@ async def test_team_form_refuses_zero_and_an_empty_field_lifts_the_limit():
         assert await read_limits() == [0, 0, 0]
 
 
+@pytest.mark.exhaustive
 async def test_token_and_issuer_forms_refuse_zero():
     async with open_cli() as cli:
         token = await cli.json("token create shop/ci --scope read --rate-limit-max-requests 2")
@@ -42,6 +44,7 @@ async def test_token_and_issuer_forms_refuse_zero():
             assert "leave the field empty" in page.wrong()[field]
 
 
+@pytest.mark.exhaustive
 async def test_flags_refuse_zero_and_name_the_way_to_remove_the_limit():
     async with open_cli() as cli:
         await cli.run("team create lab")

@@ -18,6 +18,8 @@ from acme_manager.domain.certificates.certificate import Certificate, encode_quo
 from tests.unit.admin_cli.declarative.site import open_site
 from tests.unit.server.services.harness import MovableClock, token_params
 
+pytestmark = pytest.mark.exhaustive
+
 FILE = """\
 version: 1
 teams:
@@ -62,7 +64,6 @@ certificates:
 """
 
 
-@pytest.mark.exhaustive
 async def test_apply_is_idempotent_and_its_export_reproduces_the_server(monkeypatch):
     async with open_site() as first, open_site() as second:
         preview = await first.run("diff", FILE, ACME_MANAGER_API_KEY="auditor")
@@ -88,7 +89,6 @@ async def test_apply_is_idempotent_and_its_export_reproduces_the_server(monkeypa
         assert (await second.run("export")).stdout == exported
 
 
-@pytest.mark.exhaustive
 async def test_updates_keep_secrets_and_certificates_unless_the_plan_says_otherwise():
     clock = MovableClock()
     async with open_site(clock=clock) as site:
@@ -119,7 +119,6 @@ async def test_updates_keep_secrets_and_certificates_unless_the_plan_says_otherw
         site.services.access.tokens.authenticate((await site.apply(edited))["shop/ci"]["token"])
 
 
-@pytest.mark.exhaustive
 async def test_prune_deletes_only_what_the_format_describes():
     async with open_site() as site:
         await site.apply(FILE)
@@ -203,7 +202,6 @@ certificates:
         assert "<stdin>:4: teams[0].contact: " in (await site.run("diff", pasted_key)).stderr
 
 
-@pytest.mark.exhaustive
 async def test_new_secret_survives_failures(tmp_path, monkeypatch):
     async def refuse_order(_name):
         raise IssuanceFailed("the CA refused the order")

@@ -11,6 +11,8 @@ from msgspec.structs import replace
 from tests.unit.admin_cli.declarative.site import open_site
 from tests.unit.server.api.harness import ADMIN
 
+pytestmark = pytest.mark.exhaustive
+
 FRAGMENTS = [
     *(
         "",
@@ -62,7 +64,6 @@ def generate_requests(generator, number):
     yield "POST", f"/certificate{query}", {"issuer": "test", "domain": f"N{number}.example", **certificate}
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.long)])
 async def test_every_export_matches_its_server(seed):
     generator = random.Random(seed)

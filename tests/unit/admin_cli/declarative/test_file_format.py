@@ -153,6 +153,7 @@ certificates:
         assert message in mistake.message
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("text", "line", "message"),
     [

@@ -9,6 +9,8 @@ from acme_manager.admin_cli.messages.errors import ApiError
 from tests.unit.admin_cli.declarative.sample_host import FILE, report_host
 from tests.unit.admin_cli.declarative.site import open_site
 
+pytestmark = pytest.mark.exhaustive
+
 WITHOUT_CERTIFICATE = "version: 1\ncertificates: []\n"
 DISRUPTIVE_FILES = {
     "delete certificate web/www": WITHOUT_CERTIFICATE,
@@ -18,7 +20,6 @@ DISRUPTIVE_FILES = {
 }
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("title", DISRUPTIVE_FILES)
 async def test_change_that_cuts_off_a_host_needs_the_flag(title):
     text = DISRUPTIVE_FILES[title] + "---\nversion: 1\nteams: [{owner: other}]\n"
@@ -39,7 +40,6 @@ async def test_change_that_cuts_off_a_host_needs_the_flag(title):
         assert await site.apply(text, "--prune", "--allow-in-use")
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(("old", "new"), [("30d", "20d"), ("30d", "30d, domains: [typo.example]")])
 async def test_an_update_that_affects_a_host_is_announced_but_needs_no_flag(old, new):
     async with open_site() as site:
@@ -61,7 +61,6 @@ async def test_update_that_loses_a_name_in_use_needs_the_flag():
         assert (await site.apply(text, "--allow-in-use"))["web/www"]["status"] == "applied"
 
 
-@pytest.mark.exhaustive
 async def test_harmless_changes_of_resources_in_use_need_no_flag():
     async with open_site() as site:
         await report_host(site, (await site.apply(FILE))["web/agent"]["token"])
@@ -83,7 +82,6 @@ async def test_saved_plan_is_outdated_once_a_further_host_is_affected(tmp_path):
         assert site.list_certificates() == ["web/www"]
 
 
-@pytest.mark.exhaustive
 async def test_unknown_impact_is_not_taken_for_no_impact(monkeypatch):
     def fail(*_arguments, **_objects):
         raise ApiError(503, {}, server_url="")

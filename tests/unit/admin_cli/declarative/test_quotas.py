@@ -10,6 +10,8 @@ from acme_manager.common.errors import IssuanceFailed
 from tests.unit.admin_cli.cli import SHOP, open_cli, work_in_empty_folder  # noqa: F401
 from tests.unit.admin_cli.declarative.site import open_site
 
+pytestmark = pytest.mark.exhaustive
+
 
 def declare(name, owner="web", **keys):
     return {"owner": owner, "name": name, "issuer": "test", "domain": f"{name}.example", **keys}
@@ -20,7 +22,6 @@ def format_file(*certificates, **limits):
     return json.dumps({"version": 1, "teams": teams, "certificates": certificates})
 
 
-@pytest.mark.exhaustive
 async def test_team_at_its_quota_swaps_a_certificate():
     async with open_site() as site:
         await site.apply(format_file(declare("kept"), declare("old"), declare("other", "shop")))
@@ -43,7 +44,6 @@ async def test_team_at_its_quota_swaps_a_certificate():
         assert site.list_certificates() == ["web/only"]
 
 
-@pytest.mark.exhaustive
 async def test_failed_swap_restores_the_pruned_certificate():
     async def refuse(_step):
         raise IssuanceFailed("the CA refuses")
@@ -56,7 +56,6 @@ async def test_failed_swap_restores_the_pruned_certificate():
         assert site.list_certificates() == ["web/a", "web/b"]
 
 
-@pytest.mark.exhaustive
 async def test_transfers_free_and_take_quota():
     async with open_site() as site:
         await site.apply(format_file(declare("a"), declare("b")))
@@ -76,7 +75,6 @@ async def test_token_swaps_an_endpoint_at_the_limit(monkeypatch):
             assert [endpoint.requested_name for endpoint in endpoints] == [address]
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("domain", ["new.example", "old.example"])
 async def test_swap_that_needs_approval_deletes_nothing(domain):
     def format_swap(**settings):
@@ -96,7 +94,6 @@ async def test_swap_that_needs_approval_deletes_nothing(domain):
         assert ("web/old can't be restored" in changes["web/new"]["note"]) == (domain == "new.example")
 
 
-@pytest.mark.exhaustive
 async def test_swaps_must_fit_the_weekly_order_limit_together():
     async with open_site() as site:
         await site.apply(format_file(declare("a"), declare("b"), max_orders_per_week=3))

@@ -14,6 +14,8 @@ from tests.unit.admin_cli.declarative.site import open_site
 from tests.unit.server.api.audit.helpers import audited, entries
 from tests.unit.server.api.harness import ADMIN
 
+pytestmark = pytest.mark.exhaustive
+
 TEAMS = "version: 1\nteams: [{owner: web, max_certificates: 1}, {owner: shop}]\n"
 
 
@@ -27,7 +29,6 @@ async def read_key_and_serial(site, key):
     return stored.private_key, stored.certificate.serial
 
 
-@pytest.mark.exhaustive
 async def test_certificate_keeps_its_key_and_stays_revocable_through_renames():
     async with open_site() as site, audited(site.server.api):
         api = site.server.api
@@ -54,7 +55,6 @@ async def test_certificate_keeps_its_key_and_stays_revocable_through_renames():
         assert len(api.harness.ca.revoked) == len(api.harness.ca.placed) == 2
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("failing_operation", ["put", "purge"])
 async def test_interrupted_rename_loses_nothing_and_is_completed(failing_operation, monkeypatch):
     async def deny(key, *_arguments, **_options):
@@ -77,7 +77,6 @@ async def test_interrupted_rename_loses_nothing_and_is_completed(failing_operati
         assert await site.apply(text, "--prune") == {}
 
 
-@pytest.mark.exhaustive
 async def test_name_changes_only_with_the_new_version(monkeypatch):
     async with open_site() as site:
         await site.apply(describe("owner: web, name: old"))
@@ -94,7 +93,6 @@ async def test_name_changes_only_with_the_new_version(monkeypatch):
         assert await site.apply(text, "--prune") == {}
 
 
-@pytest.mark.exhaustive
 async def test_rename_and_reissue_fit_into_a_full_quota():
     async with open_site() as site:
         await site.apply(describe("owner: web, name: old"))
@@ -103,7 +101,6 @@ async def test_rename_and_reissue_fit_into_a_full_quota():
         assert await site.apply(text, "--prune") == {}
 
 
-@pytest.mark.exhaustive
 async def test_impossible_renames_are_refused_before_any_change():
     async with open_site() as site:
         await site.apply(describe("owner: web, name: www", "owner: shop, name: a", "owner: shop, name: b"))
@@ -162,7 +159,6 @@ async def test_renamed_token_keeps_its_secret_and_its_owner():
         assert "both exist" in (await site.run("diff", text)).stderr
 
 
-@pytest.mark.exhaustive
 async def test_token_installs_a_certificate_through_a_rename():
     async with open_site() as site:
         await site.apply(describe("owner: web, name: www"))
@@ -178,7 +174,6 @@ async def test_token_installs_a_certificate_through_a_rename():
         assert site.services.access.tokens.get_token(token.id).installs == ("front",), result.stderr
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("only_installs", [False, True])
 async def test_rename_needs_no_flag_if_the_hosts_follow(only_installs):
     async with open_site() as site:
@@ -192,7 +187,6 @@ async def test_rename_needs_no_flag_if_the_hosts_follow(only_installs):
         assert site.list_certificates() == ["web/new" if only_installs else "web/www"]
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("keys", ["owner: web", "owner: web, name: www"])
 async def test_plan_says_how_to_keep_an_imported_certificate_that_renews_automatically(keys):
     async with open_site() as site:

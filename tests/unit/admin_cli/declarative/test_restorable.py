@@ -4,7 +4,11 @@ from __future__ import annotations
 
 import shlex
 
+import pytest
+
 from tests.unit.admin_cli.declarative.site import open_site
+
+pytestmark = pytest.mark.exhaustive
 
 
 def declare(*names):

@@ -10,6 +10,8 @@ from acme_manager.common.storage import keys
 from acme_manager.server.ring.storage_guard.identity import StorageIdentity, identity_to_json
 from tests.unit.admin_cli.declarative.site import open_site
 
+pytestmark = pytest.mark.exhaustive
+
 BEFORE = """\
 version: 1
 teams: [{owner: web, contact: a}]
@@ -39,7 +41,6 @@ async def save_plan(site, path):
     return created
 
 
-@pytest.mark.exhaustive
 async def test_saved_plan_has_no_secrets_and_is_applied_once(tmp_path):
     path = tmp_path / "plan.json"
     async with open_site() as site:
@@ -56,7 +57,6 @@ async def test_saved_plan_has_no_secrets_and_is_applied_once(tmp_path):
         assert (await site.run("apply", None, "--plan", str(path), "--yes")).exit_code == 1
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("case", CONCURRENT_CHANGES)
 async def test_outdated_plan_changes_nothing(tmp_path, case):
     async with open_site() as site:
@@ -69,7 +69,6 @@ async def test_outdated_plan_changes_nothing(tmp_path, case):
         assert await site.run("export") == exported
 
 
-@pytest.mark.exhaustive
 async def test_plan_is_refused_by_another_server(tmp_path):
     options = ("--plan", str(tmp_path / "plan.json"), "--dry-run")
 

@@ -8,6 +8,8 @@ import trio
 from acme_manager.server.services.issuer_settings.validation import IssuerSettingsValidator
 from tests.unit.admin_cli.declarative.site import open_site
 
+pytestmark = pytest.mark.exhaustive
+
 SECRET = "c2VjcmV0LXRoYXQtaXMtbmV2ZXItc2hvd24tYWdhaW4h"
 FILE = """
 version: 1
@@ -34,7 +36,6 @@ def secret_dir(tmp_path):
     return f"--secret-dir={tmp_path}"
 
 
-@pytest.mark.exhaustive
 async def test_one_file_creates_and_prunes_everything_in_dependency_order(secret_dir):
     async with open_site() as site:
         settings = site.services.settings
@@ -61,7 +62,6 @@ async def test_one_file_creates_and_prunes_everything_in_dependency_order(secret
         assert (list(settings.issuers), settings.config.dns_credentials) == (["test", "bare"], {})
 
 
-@pytest.mark.exhaustive
 async def test_existing_certificate_moves_to_an_issuer_of_the_same_plan(secret_dir):
     async with open_site() as site:
         await site.apply("version: 1\ncertificates: [{owner: web, name: wildcard, issuer: test, domain: lab.example}]")
@@ -79,7 +79,6 @@ async def test_plan_warns_before_it_opens_a_private_ca(monkeypatch):
         assert "can get any name" in (await site.run("diff", f"{issuer}  restricted: false\n")).stdout
 
 
-@pytest.mark.exhaustive
 async def test_mistakes_change_nothing(secret_dir):
     async with open_site() as site:
         for text, options, message in (
@@ -94,7 +93,6 @@ async def test_mistakes_change_nothing(secret_dir):
             assert (result.exit_code, site.services.settings.config.dns_credentials) == (2, {})
 
 
-@pytest.mark.exhaustive
 async def test_credentials_are_in_use_unless_the_plan_deletes_their_certificates(secret_dir):
     text = FILE.replace(", dns_challenge: lab, fallback: [spare]", "")
     async with open_site() as site:
@@ -105,7 +103,6 @@ async def test_credentials_are_in_use_unless_the_plan_deletes_their_certificates
         assert not site.services.settings.config.dns_credentials
 
 
-@pytest.mark.exhaustive
 async def test_apply_saves_only_the_secrets_that_the_plan_names(secret_dir):
     def get_stored_secret():
         return site.services.settings.config.dns_credentials["lab"].env["RFC2136_TSIG_SECRET"]
@@ -126,7 +123,6 @@ async def test_apply_saves_only_the_secrets_that_the_plan_names(secret_dir):
         assert get_stored_secret() == other_secret
 
 
-@pytest.mark.exhaustive
 async def test_default_issuer_changes_only_if_a_file_says_so():
     def declare(first="", second=""):
         url = "ca_dir_url: 'https://ca.test/dir'"
@@ -146,7 +142,6 @@ async def test_default_issuer_changes_only_if_a_file_says_so():
         assert not site.services.settings.chosen_default_issuer
 
 
-@pytest.mark.exhaustive
 async def test_commands_confirm_what_successors_inherit():
     issuer = "version: 1\nissuers: [{name: a, ca_dir_url: 'https://ca.test/dir', restricted: true}]"
     team = "version: 1\nteams: [{owner: web, issuers: [a]}]"
@@ -170,7 +165,6 @@ async def test_commands_confirm_what_successors_inherit():
         assert site.services.access.teams.get_team("web").groups == ("other",)
 
 
-@pytest.mark.exhaustive
 async def test_omitted_key_never_opens_a_private_ca(monkeypatch, tmp_path):
     monkeypatch.setattr(IssuerSettingsValidator, "_check_private_ca", lambda *_: ())  # requires embedded storage
     omitted = "version: 1\nissuers: [{name: private, type: vault-pki, role: servers}]"
@@ -186,7 +180,6 @@ async def test_omitted_key_never_opens_a_private_ca(monkeypatch, tmp_path):
         assert await site.apply(omitted) == {}  # as exported by an earlier release
 
 
-@pytest.mark.exhaustive
 async def test_restoring_a_deleted_issuer_reissues_no_certificate(secret_dir):
     async with open_site() as site:
         await site.apply(FILE, secret_dir)
@@ -196,7 +189,6 @@ async def test_restoring_a_deleted_issuer_reissues_no_certificate(secret_dir):
         assert "Plan: 1 to create." in (await site.run("diff", exported)).stdout
 
 
-@pytest.mark.exhaustive
 async def test_default_profile_is_applied_exported_and_removed():
     file = "version: 1\nissuers:\n  - name: main\n    ca_dir_url: https://ca.test/main\n"
     async with open_site() as site:

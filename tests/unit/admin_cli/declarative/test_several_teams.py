@@ -109,6 +109,7 @@ async def test_team_changes_and_prunes_only_its_own_resources(tmp_path):
         assert f"{tmp_path}/web.yml:2: teams[0]: the team web is declared twice, first at <stdin>:2" in twice.stderr
 
 
+@pytest.mark.exhaustive
 async def test_no_token_outlives_its_pruned_team():
     async with open_site() as site:
         await site.apply(describe_team("web", "ci"))

@@ -11,6 +11,8 @@ from tests.unit.admin_cli.cli import SHOP, open_cli, work_in_empty_folder  # noq
 from tests.unit.server.access.harness import DOMAIN, HOST
 from tests.unit.server.access.principals import Principal
 
+pytestmark = pytest.mark.exhaustive
+
 NEW = {"owner": "shop", "name": "new", "issuer": "test", "domain": "new.shop.example"}
 EXISTING = {"owner": "shop", "issuer": "test", "domain": DOMAIN}
 ENDPOINT = {"owner": "shop", "address": "new.shop.example", "agent": HOST}
@@ -20,7 +22,6 @@ def format_file(**sections):
     return json.dumps({"version": 1, **sections})
 
 
-@pytest.mark.exhaustive
 async def test_team_plans_applies_and_prunes_only_its_own_resources():
     async with open_cli() as cli:
         await cli.run("certificate request kept.blog.example --issuer test", Principal.OTHER_TOKEN)
@@ -41,7 +42,6 @@ async def test_team_plans_applies_and_prunes_only_its_own_resources():
         assert "sections that this export lacks" in await cli.text("export -o all.yml", SHOP)
 
 
-@pytest.mark.exhaustive
 async def test_administrator_applies_a_teams_plan_only_to_that_team():
     async with open_cli() as cli:
         await cli.run("certificate request kept.blog.example --issuer test", Principal.OTHER_TOKEN)
@@ -50,7 +50,6 @@ async def test_administrator_applies_a_teams_plan_only_to_that_team():
         assert "Plan: 1 to create." in await cli.text("apply --plan plan.json --yes")
 
 
-@pytest.mark.exhaustive
 async def test_token_gets_no_rights_from_a_file():
     async with open_cli() as cli:
         before = cli.scene.snapshot()

@@ -41,6 +41,7 @@ def test_fields_of_a_certificate(names):
     )
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("parse", [parse_certificate, extract_public_key])
 def test_damaged_certificate_raises_only_value_errors(parse):
     der = make_certificate(KEY, "a").public_bytes(Encoding.DER)
@@ -72,6 +73,7 @@ def test_no_file_with_a_key_passes_as_a_csr():
             check_csr(content)
 
 
+@pytest.mark.exhaustive
 def test_key_matches_only_its_own_certificate(tmp_path):
     keys = [KEY, ec.derive_private_key(2, ec.SECP256R1()), ec.derive_private_key(1, ec.SECP384R1())]
     keys += [rsa.generate_private_key(65537, 1024) for _ in range(2)]

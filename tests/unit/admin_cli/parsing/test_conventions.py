@@ -73,6 +73,7 @@ def test_output_format_means_the_same_in_every_command():
                 command.make_context(title, [*required, "-o", output_format], obj=Session())
 
 
+@pytest.mark.exhaustive
 async def test_secret_goes_to_a_file_named_json_only_by_its_path(tmp_path):
     async with open_cli() as cli:
         create = "token create --owner shop --scope read -o"
@@ -120,6 +121,7 @@ async def test_window_in_days_is_stored_as_every_release_reads_it():
         assert (await cli.json("token show ci"))["rate_limit_window"] == "168h"
 
 
+@pytest.mark.exhaustive
 async def test_redeploy_explains_that_an_ordinary_host_is_no_destination():
     async with open_cli() as cli:
         reports = cli.scene.services.hosts.reports
@@ -217,6 +219,7 @@ async def test_login_tries_the_default_port_only_for_a_bare_host(monkeypatch, ty
     assert connect.call_args.args[0] == expected
 
 
+@pytest.mark.exhaustive
 async def test_login_reads_no_secret_for_another_website(monkeypatch):
     async with open_cli() as cli:
         assert not await trio.to_thread.run_sync(login._is_other_website, cli.url)

@@ -18,6 +18,8 @@ from tests.unit.server.access import harness
 from tests.unit.server.access.harness import DOMAIN, HOST
 from tests.unit.server.api.socket_server import open_server
 
+pytestmark = pytest.mark.exhaustive
+
 UNWANTED_WORDS = re.compile(r"owner|\bteam\b|leader|default/|'default'", re.IGNORECASE)
 NAME_BY_PLACEHOLDER = {"CERTIFICATE": DOMAIN, "HOST": HOST, "ENDPOINT": f"{DOMAIN}:8443", "TOKEN": "ci"}
 REQUIRED_OPTIONS = {
@@ -32,7 +34,6 @@ REQUIRED_OPTIONS = {
 }
 
 
-@pytest.mark.exhaustive
 async def test_every_command_takes_a_name_with_or_without_its_owner(monkeypatch):
     """The first change that a command sends is recorded instead, and must not depend on the form of the name."""
     send = ApiClient.request
@@ -73,7 +74,6 @@ async def test_every_command_takes_a_name_with_or_without_its_owner(monkeypatch)
         assert len(tested) > 25
 
 
-@pytest.mark.exhaustive
 async def test_id_never_selects_another_certificate_with_that_domain():
     async with open_cli() as cli:
         await cli.run(f"certificate request other.shop.example --name shop/{DOMAIN} --issuer test")
@@ -95,7 +95,6 @@ async def test_only_a_terminal_omits_the_column_of_a_chosen_owner(monkeypatch):
         assert "OWNER" not in await cli.text("certificate list", SHOP)
 
 
-@pytest.mark.exhaustive
 async def test_unclear_owner_changes_nothing():
     async with open_cli() as cli:
         await cli.run("token create second/ci --scope read")
@@ -113,7 +112,6 @@ async def test_unclear_owner_changes_nothing():
         assert cli.scene.snapshot() == before
 
 
-@pytest.mark.exhaustive
 async def test_sole_owner_is_never_needed_or_mentioned(tmp_path):
     with capture_logs():
         async with open_server() as server:

@@ -11,6 +11,8 @@ from tests.support.tls import authority
 from tests.unit.agent.certbot_files import write
 from tests.unit.agent.cli.migrating_host import MigratingHost
 
+pytestmark = pytest.mark.exhaustive
+
 
 @pytest.fixture
 def host(tmp_path, monkeypatch, capsys):

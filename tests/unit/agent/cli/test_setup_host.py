@@ -44,6 +44,8 @@ from tests.unit.agent.cli.fake_comparison import FakeComparison
 from tests.unit.agent.setup.nginx_site import use_nginx_site
 from tests.unit.agent.setup.recorded_changes import apply_recorded_edits
 
+pytestmark = pytest.mark.exhaustive
+
 CODE = "gwu7-a3ub-vcgi-tric-gj2g-yvjm"
 Setup = Callable[..., tuple[int, str]]
 
@@ -138,7 +140,6 @@ def test_summary_says_who_renews_the_certificate(
     assert f"is installed and {promise}." in setup("--web-server=none")[1]
 
 
-@pytest.mark.exhaustive
 def test_replacing_a_certificate_of_certbot_leaves_its_renewal_running(
     setup: Setup, nginx_site: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -172,7 +173,6 @@ def test_replacing_a_certificate_of_certbot_leaves_its_renewal_running(
     assert {file.read_text() for file in renewal.iterdir()} == {"[renewalparams]\n"}
 
 
-@pytest.mark.exhaustive
 @pytest.mark.skipif(os.geteuid() != 0, reason="the rule applies only to root")
 def test_hook_without_systemd_runs_no_web_server_that_another_user_controls(
     setup: Setup, nginx_site: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
@@ -195,7 +195,6 @@ def test_hook_without_systemd_runs_no_web_server_that_another_user_controls(
     assert f"chmod go-w {nginx_site}" in "".join(capsys.readouterr())
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(("web_server", "check"), [("nginx", None), ("caddy", "127.0.0.1:443")])
 def test_entry_gets_a_check_only_if_the_agent_cannot_read_the_sites(
     setup: Setup, nginx_site: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, web_server: str, check: str | None
@@ -216,7 +215,6 @@ def offer_to_enrolled_host(monkeypatch, root, name):
     monkeypatch.setattr(HostEnroller, "submit_enrollment_token", lambda *_: enrollment)
 
 
-@pytest.mark.exhaustive
 @pytest.mark.usefixtures("nginx_site")
 @pytest.mark.parametrize("new_pin", ["", "sha256//old=", "sha256//new="])
 def test_new_install_command_corrects_the_server_address_and_undo_keeps_the_correction(
@@ -241,7 +239,6 @@ def test_new_install_command_corrects_the_server_address_and_undo_keeps_the_corr
     assert not places.defaults.exists()
 
 
-@pytest.mark.exhaustive
 @pytest.mark.usefixtures("nginx_site")
 @pytest.mark.parametrize(
     "settings",
@@ -266,7 +263,6 @@ def test_manual_connection_settings_stay_and_the_command_fails_if_they_reach_no_
     assert str(places.defaults) in output
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("old_hook", "is_running", "is_replaced"),
     [
@@ -304,7 +300,6 @@ def read_left_out_names(root: Path) -> set[str]:
     return {name for known in evidence.values() for name in known.left_out_names}
 
 
-@pytest.mark.exhaustive
 def test_failed_setup_is_rolled_back_and_retried_without_an_enrollment_token(
     setup: Setup, nginx_site: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -338,7 +333,6 @@ def test_generated_file_gets_the_lines_to_add(
     assert "post_cmd_run" in AgentInstallation(tmp_path).config.read_text()
 
 
-@pytest.mark.exhaustive
 def test_undo_to_an_expired_certificate_needs_force(
     setup: Setup, nginx_site: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -364,7 +358,6 @@ def fixture_without_verification(tmp_path: Path) -> None:
     places.config.write_text(yaml.safe_dump({"common": common}))
 
 
-@pytest.mark.exhaustive
 @pytest.mark.usefixtures("without_verification")
 def test_displaced_certificate_is_no_longer_checked_and_the_other_key_type_stays(
     setup: Setup, nginx_site: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -381,7 +374,6 @@ def test_displaced_certificate_is_no_longer_checked_and_the_other_key_type_stays
     assert {entry["install"]: "check" in entry for entry in entries} == {"old": False, "ecc": True, "new": True}
 
 
-@pytest.mark.exhaustive
 @pytest.mark.usefixtures("without_verification")
 def test_plan_names_the_changed_default_site_and_the_wildcard_keeps_its_check(
     setup: Setup, nginx_site: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -398,7 +390,6 @@ def test_plan_names_the_changed_default_site_and_the_wildcard_keeps_its_check(
     assert ["check" in entry for entry in entries] == [True, True]
 
 
-@pytest.mark.exhaustive
 @pytest.mark.usefixtures("nginx_site")
 def test_undo_removes_the_certificate_list_that_the_setup_created(
     setup: Setup, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -474,7 +465,6 @@ def test_an_agent_whose_commands_are_switched_off_stays_as_it_is(
         setup("--yes", "--web-server=none")
 
 
-@pytest.mark.exhaustive
 def test_a_web_server_that_could_not_serve_tls_stays_as_it_is(
     setup: Setup, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -520,7 +510,6 @@ def test_missing_write_permission_does_not_consume_the_enrollment_token(
     assert output.endswith("can't be written to: run this as root, or mount it writable\n")
 
 
-@pytest.mark.exhaustive
 def test_the_web_server_stays_as_it_is_if_the_certificate_does_not_arrive(
     setup: Setup, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -546,7 +535,6 @@ def test_certificate_name_cannot_inject_web_server_directives(setup: Setup, monk
     assert "Request a certificate with a simpler name" in output
 
 
-@pytest.mark.exhaustive
 def test_configuration_that_no_running_instance_reads_is_not_edited(
     setup: Setup, nginx_site: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -563,7 +551,6 @@ def test_configuration_that_no_running_instance_reads_is_not_edited(
     assert setup("--retry", "--yes")[0] == 0
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("name", "uid", "renamed_to", "expected"),
     [
@@ -620,7 +607,6 @@ def test_setup_fails_if_the_agent_installs_another_certificate(
     assert "installs alice/old instead of alice/www" in output
 
 
-@pytest.mark.exhaustive
 def test_replace_moves_a_site_to_the_wildcard_and_can_be_undone(
     setup: Setup, nginx_site: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -652,7 +638,6 @@ def test_replace_is_refused_if_haproxy_needs_the_exact_certificate_for_another_n
     assert f"would still serve {own}" in output
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("own_edit", ["", "# edited between two setups\n"])
 def test_host_can_be_retired_after_certificates_were_merged(
     setup: Setup, nginx_site: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, own_edit: str
@@ -691,7 +676,6 @@ def test_host_can_be_retired_after_certificates_were_merged(
     assert not places.journal.exists()
 
 
-@pytest.mark.exhaustive
 def test_apex_of_a_shared_wildcard_needs_no_site(
     setup: Setup, nginx_site: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -706,7 +690,6 @@ def test_apex_of_a_shared_wildcard_needs_no_site(
     assert output.endswith("is installed.\n  www.a.test: served by nginx on port 443\n")
 
 
-@pytest.mark.exhaustive
 def test_undo_does_not_reload_a_stopped_web_server(
     setup: Setup, nginx_site: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -720,7 +703,6 @@ def test_undo_does_not_reload_a_stopped_web_server(
     assert (setup("--undo", "--yes")[0], commands) == (0, [["nginx", "-t"]])
 
 
-@pytest.mark.exhaustive
 @pytest.mark.usefixtures("nginx_site")
 def test_wildcard_replaces_the_file_in_list_lines_whose_filters_it_covers(
     setup: Setup, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -741,7 +723,6 @@ def test_wildcard_replaces_the_file_in_list_lines_whose_filters_it_covers(
     assert f"  shop.a.test: not served: the configuration still selects {old}" in output
 
 
-@pytest.mark.exhaustive
 @pytest.mark.usefixtures("nginx_site")
 @pytest.mark.parametrize(("port", "exit_code", "left_out"), [(80, 3, {"admin.a.test"}), (8081, 0, set())])
 def test_plain_haproxy_frontend_needs_the_wildcard_only_on_port_80(
@@ -759,7 +740,6 @@ def test_plain_haproxy_frontend_needs_the_wildcard_only_on_port_80(
     assert {name for known in evidence.values() for name in known.misrouted_names} == left_out
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(("address", "exit_code"), [("unix:/run/site.sock", 0), ("443", 3)])
 def test_unverified_site_is_a_success_only_without_a_tcp_port(
     setup: Setup, nginx_site: Path, monkeypatch: pytest.MonkeyPatch, address: str, exit_code: int
@@ -772,7 +752,6 @@ def test_unverified_site_is_a_success_only_without_a_tcp_port(
     assert output.splitlines()[-1].startswith("  a.test: not verified")
 
 
-@pytest.mark.exhaustive
 def test_web_server_is_restored_if_the_agent_cannot_start(
     setup: Setup, nginx_site: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -786,7 +765,6 @@ def test_web_server_is_restored_if_the_agent_cannot_start(
     assert "the unit is masked\nThe previous configuration of nginx is restored" in output
 
 
-@pytest.mark.exhaustive
 def test_new_certificate_is_verified_only_after_the_site_is_edited(
     setup: Setup, nginx_site: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -803,7 +781,6 @@ def test_new_certificate_is_verified_only_after_the_site_is_edited(
     assert (setup("--yes")[0], runs) == (0, [(False, "new"), (True,)])
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("lines", "has_warning"),
     [
@@ -818,7 +795,6 @@ def test_plan_warns_only_about_new_problems(setup: Setup, nginx_site: Path, line
     assert ("Warning" in setup("--dry-run")[1]) == has_warning
 
 
-@pytest.mark.exhaustive
 def test_undo_does_not_list_a_name_that_keeps_https_at_another_address(
     setup: Setup, nginx_site: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

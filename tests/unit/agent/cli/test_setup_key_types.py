@@ -13,6 +13,8 @@ from acme_manager.agent.server.client import HostEnrollment
 from acme_manager.agent.setup.enrollment.enroller import HostEnroller
 from tests.unit.agent.cli.installing_host import InstallingHost
 
+pytestmark = pytest.mark.exhaustive
+
 
 @pytest.fixture(name="host")
 def fixture_host(tmp_path, monkeypatch, capsys):

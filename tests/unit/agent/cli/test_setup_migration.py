@@ -38,6 +38,8 @@ from acme_manager.domain.hosts.migration import MigrationState, OrderState
 from tests.unit.agent.certbot_files import write
 from tests.unit.agent.cli.migrating_host import DEAD_NAME, FakeServer, MigratingHost
 
+pytestmark = pytest.mark.exhaustive
+
 NAMES = ("a.test", "b.test", "new.test")
 EVENTS = [
     *("POST ", "POST ", "POST /status"),
@@ -71,7 +73,6 @@ def expect_undo(host, files):
     assert not list(host.places.journal.rglob("*.json"))
 
 
-@pytest.mark.exhaustive
 def test_all_certificates_share_each_reload_and_one_undo(host):
     files = host.read_files()
     assert host.migrate() == 0, host.output
@@ -85,7 +86,6 @@ def test_all_certificates_share_each_reload_and_one_undo(host):
     assert set(host.server.results.values()) == {"undone"}
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("step", ["route", "route check", "order", "approval", "installation", "switch"])
 def test_failed_certificate_stays_with_certbot_and_holds_back_no_other(host, step):
     files = host.read_files()
@@ -107,7 +107,6 @@ def test_failed_certificate_stays_with_certbot_and_holds_back_no_other(host, ste
     expect_undo(host, files)
 
 
-@pytest.mark.exhaustive
 def test_host_is_not_enrolled_if_every_certificate_fails(host):
     host.rejected_text = "/le/"
     assert host.migrate() == 3
@@ -176,7 +175,6 @@ def test_nothing_is_ordered_unless_all_sites_of_a_certificate_can_be_switched(em
     assert "another program generates" in host.output
 
 
-@pytest.mark.exhaustive
 def test_order_that_a_restart_of_the_server_has_lost_is_repeated(host):
     host.server.order_states["b.test"] = OrderState.NOT_ORDERED
     assert (host.migrate(), host.server.ordered) == (0, [*NAMES, "b.test"])
@@ -205,7 +203,6 @@ def test_run_that_is_killed_at_any_step_can_be_continued_or_undone(host, tmp_pat
         expect_undo(host, files)
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("event_count", [3, 4, 6, 8, 9])
 def test_ctrl_c_leaves_the_sites_with_certbot_until_the_retry(host, event_count):
     host.on_event = lambda: len(host.events) == event_count and signal.raise_signal(signal.SIGINT)
@@ -220,7 +217,6 @@ def test_ctrl_c_leaves_the_sites_with_certbot_until_the_retry(host, event_count)
     host.expect_migrated(*NAMES)
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(("decision", "retry_code"), [(MigrationState.PROPOSED, 0), (MigrationState.DECLINED, 1)])
 def test_nothing_changes_without_a_confirmation(host, decision, retry_code):
     files = host.read_files()
@@ -252,7 +248,6 @@ def test_dry_run_shows_the_edits_and_submits_nothing(host):
     assert not host.places.config.parent.exists()
 
 
-@pytest.mark.exhaustive
 def test_names_in_advance_need_a_confirmation_only_to_stop_a_renewal(host):
     host.add_lineage("b.test", authenticator="standalone")
     host.server.status = replace(host.server.status, given_names=(("b.test",),))
@@ -263,7 +258,6 @@ def test_names_in_advance_need_a_confirmation_only_to_stop_a_renewal(host):
     host.expect_migrated("new.test", "shop.test")
 
 
-@pytest.mark.exhaustive
 def test_host_without_the_relay_gets_the_lines_before_any_order(host):
     host.relay_obstacle = "the relay needs systemd"
     assert (host.migrate(), host.server.ordered) == (3, [])
@@ -271,7 +265,6 @@ def test_host_without_the_relay_gets_the_lines_before_any_order(host):
     assert (host.setup("--retry"), host.list_sockets()) == (0, [])
 
 
-@pytest.mark.exhaustive
 def test_certbot_renews_until_postfix_has_left_a_certificate_that_nginx_shares(host):
     configure_postfix(host, host.root / "etc/letsencrypt/live/b.test/fullchain.pem")
     assert host.migrate() == 3
@@ -303,7 +296,6 @@ def test_migration_of_dovecot_is_complete_only_without_the_old_lines(empty_host)
     assert host.setup("--retry") == 0, host.output
 
 
-@pytest.mark.exhaustive
 def test_postfix_and_dovecot_get_only_the_lines_for_their_own_certificates(empty_host):
     host = empty_host
     configure_postfix(host, host.add_lineage("smtp.test"))
@@ -315,7 +307,6 @@ def test_postfix_and_dovecot_get_only_the_lines_for_their_own_certificates(empty
         assert re.findall(f"{setting}(.*)/privkey.pem", host.output) == [str(export.folder)]
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("selected_names", [("a.test", "b.test"), ("b.test",)])
 def test_mail_program_with_two_certificates_gets_no_lines_for_all_names(empty_host, selected_names):
     host = empty_host
@@ -328,7 +319,6 @@ def test_mail_program_with_two_certificates_gets_no_lines_for_all_names(empty_ho
     assert host.output.count("Point dovecot") == len(selected_names)
 
 
-@pytest.mark.exhaustive
 def test_other_service_needs_the_new_files_and_a_reload_command(host):
     write(host.root, {"etc/app/app.conf": f"cert = {host.root}/etc/letsencrypt/live/b.test/fullchain.pem\n"})
     assert (host.migrate(), "Point app" in host.output) == (3, True)
@@ -343,7 +333,6 @@ def test_other_service_needs_the_new_files_and_a_reload_command(host):
     host.expect_migrated(*NAMES)
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("has_other_certificate", [False, True])
 def test_relay_keeps_port_80_only_if_no_other_renewal_needs_it(empty_host, has_other_certificate):
     host = empty_host
@@ -363,7 +352,6 @@ def test_relay_keeps_port_80_only_if_no_other_renewal_needs_it(empty_host, has_o
     assert (host.setup("--undo", "--yes"), host.list_sockets(), host.list_stopped_renewals()) == (0, [], set())
 
 
-@pytest.mark.exhaustive
 def test_script_gets_no_key_and_keeps_certbot_renewing(host):
     write(host.root, {"etc/cron.d/copy": f"@daily root rsync -L {host.root}/etc/letsencrypt/live/b.test/ nas:\n"})
     assert (host.migrate(), host.list_stopped_renewals()) == (0, set())
@@ -400,7 +388,6 @@ def test_proposal_names_the_file_of_a_site_without_tls(host):
     assert f"Used by: nginx ({host.root}/etc/nginx/blog)" in host.output
 
 
-@pytest.mark.exhaustive
 def test_repeated_command_omits_a_renewal_that_the_user_has_stopped(empty_host):
     host = empty_host
     folder = host.root / "root/.acme.sh/a.test"
@@ -414,7 +401,6 @@ def test_repeated_command_omits_a_renewal_that_the_user_has_stopped(empty_host):
     assert "run: mv " in host.output.splitlines()[-1]
 
 
-@pytest.mark.exhaustive
 def test_agent_forgets_the_certificates_that_return_to_certbot(host):
     host.rejected_text = "le/b.test"
     assert host.migrate() == 3
@@ -426,7 +412,6 @@ def test_agent_forgets_the_certificates_that_return_to_certbot(host):
     assert (host.setup("--undo", "--yes"), list(trio.run(open_state_file, common).entries)) == (0, [])
 
 
-@pytest.mark.exhaustive
 def test_undo_refuses_expired_files(host):
     assert host.migrate() == 0
     host.add_lineage("b.test", not_after=datetime(2020, 1, 1, tzinfo=UTC))
@@ -435,7 +420,6 @@ def test_undo_refuses_expired_files(host):
     assert "expired" in host.output
 
 
-@pytest.mark.exhaustive
 def test_removal_and_undo_restore_renamed_copied_and_edited_sites(host):
     def edit(text):
         return text.replace(".test;\n", ".test;\n  gzip on;\n")
@@ -460,7 +444,6 @@ def test_removal_and_undo_restore_renamed_copied_and_edited_sites(host):
     assert unloaded_copy.read_text() == migrated
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("old", "new", "marker", "reason"),
     [
@@ -488,7 +471,6 @@ def test_undo_and_removal_need_force_for_a_site_that_cannot_be_restored(host, ol
     assert "le/a.test.fullchain" not in host.sites.read_text()
 
 
-@pytest.mark.exhaustive
 def test_undo_needs_force_after_an_incomplete_search(host, monkeypatch):
     original = host.read_files()
     assert host.migrate() == 0
@@ -503,7 +485,6 @@ def test_undo_needs_force_after_an_incomplete_search(host, monkeypatch):
     assert "Warning: it is unknown whether" in host.output
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("is_server_gone", [False, True])
 def test_undo_without_the_server_restores_the_host_and_stays_pending(host, is_server_gone):
     def refuse_requests():
@@ -525,7 +506,6 @@ def test_undo_without_the_server_restores_the_host_and_stays_pending(host, is_se
         assert set(host.server.results.values()) == {"undone"}
 
 
-@pytest.mark.exhaustive
 def test_one_certificate_can_be_given_back(host, monkeypatch):
     files = host.read_files()
     assert host.migrate() == 0
@@ -541,7 +521,6 @@ def test_one_certificate_can_be_given_back(host, monkeypatch):
     expect_undo(host, files)
 
 
-@pytest.mark.exhaustive
 def test_everything_can_be_undone_after_a_returned_certificate_was_deleted(host):
     files = host.read_files()
     assert host.migrate() == 0
@@ -549,7 +528,6 @@ def test_everything_can_be_undone_after_a_returned_certificate_was_deleted(host)
     assert (host.setup("--undo", "--all", "--yes"), host.read_files()) == (0, files)
 
 
-@pytest.mark.exhaustive
 def test_undo_of_all_migrations_removes_the_routes_that_they_share(empty_host, monkeypatch):
     host = empty_host
     host.add_site("a.test", "added.test", file=host.add_lineage("a.test"))
@@ -568,7 +546,6 @@ def test_undo_of_all_migrations_removes_the_routes_that_they_share(empty_host, m
     assert "acme-manager host remove HOST" in host.output
 
 
-@pytest.mark.exhaustive
 def test_removed_mail_certificate_leaves_port_80_to_certbot(empty_host):
     host = empty_host
     host.http_server = None

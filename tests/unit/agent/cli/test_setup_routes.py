@@ -7,6 +7,8 @@ import pytest
 from acme_manager.agent.server.client import RenewalFailure
 from tests.unit.agent.cli.installing_host import InstallingHost
 
+pytestmark = pytest.mark.exhaustive
+
 INCLUDE_LINE = "include acme-manager/challenge-route*.conf;"
 NOT_REACHED = RenewalFailure("http-01", "192.0.2.1 does not forward the request", "run an install command")
 
@@ -37,7 +39,6 @@ def test_each_undo_restores_the_files_and_the_last_stops_the_relay(host):
     assert host.read_files() == original
 
 
-@pytest.mark.exhaustive
 def test_route_stays_until_the_last_certificate_of_its_site_is_removed(host):
     original = host.sites.read_text()
     host.install("a.test")
@@ -53,7 +54,6 @@ def test_route_stays_until_the_last_certificate_of_its_site_is_removed(host):
     assert (host.sites.read_text(), host.list_sockets()) == (original, [])
 
 
-@pytest.mark.exhaustive
 def test_include_line_of_the_user_survives_an_undo(host):
     old_files = "  ssl_certificate /old.pem;\n  ssl_certificate_key /old.key;\n"
     tls_site = f"server {{\n  listen 443 ssl;\n  server_name a.test;\n{old_files}}}\n"
@@ -65,7 +65,6 @@ def test_include_line_of_the_user_survives_an_undo(host):
     assert host.read_files() == original
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("cause", ["another challenge", "no web server on port 80", "only files"])
 def test_host_gets_no_route_and_no_relay(host, cause):
     if cause == "no web server on port 80":
@@ -75,7 +74,6 @@ def test_host_gets_no_route_and_no_relay(host, cause):
     assert (host.list_routed_sites(), host.list_sockets()) == (set(), [])
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("relay_obstacle", ["", "the HTTP-01 relay needs systemd"])
 def test_manual_lines_are_printed_only_if_the_renewal_test_needs_them(host, relay_obstacle):
     host.relay_obstacle = relay_obstacle
@@ -97,7 +95,6 @@ def test_manual_lines_are_printed_only_if_the_renewal_test_needs_them(host, rela
     assert host.list_routed_sites() == {"a.test"}
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("is_migration", [False, True])
 @pytest.mark.parametrize("failures", [{"a.test": [NOT_REACHED]}, None])
 def test_failure_behind_a_working_route_is_only_a_warning(host, failures, is_migration):
@@ -108,7 +105,6 @@ def test_failure_behind_a_working_route_is_only_a_warning(host, failures, is_mig
     assert NOT_REACHED.remedy not in host.output
 
 
-@pytest.mark.exhaustive
 def test_migration_routes_a_name_that_reaches_the_server_through_another_host(host):
     original = host.read_files()
     host.server.reachable_names = {"a.test", "b.test"}
@@ -118,7 +114,6 @@ def test_migration_routes_a_name_that_reaches_the_server_through_another_host(ho
     assert host.read_files() == original
 
 
-@pytest.mark.exhaustive
 def test_removal_of_migrated_sites_removes_their_routes(host):
     original = host.sites.read_text()
     assert host.migrate() == 0, host.output
@@ -128,7 +123,6 @@ def test_removal_of_migrated_sites_removes_their_routes(host):
     assert (host.sites.read_text(), host.list_sockets()) == (original, [])
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("is_migration", [False, True])
 def test_include_line_is_not_advised_for_a_site_that_it_would_break(host, is_migration):
     site = "server {\n  listen 80;\n  server_name ~^(a)[.]test$;\n  return 301 https://$1.test/;\n}\n"

@@ -22,6 +22,8 @@ from acme_manager.common.tls_probe.leaf import LeafCertificate
 from tests.support.program import WAIT_TIMEOUT_SECONDS
 from tests.unit.agent.harness import Host, host
 
+pytestmark = pytest.mark.exhaustive
+
 __all__ = ["host"]
 
 NAME = "ca/www.example.com"
@@ -43,7 +45,6 @@ def serve_installed_version(host: Host, monkeypatch: pytest.MonkeyPatch, port: i
     monkeypatch.setattr(verifier, "RELOAD_WAIT_SECONDS", 0)
 
 
-@pytest.mark.exhaustive
 async def test_outdated_certificate_has_exit_code_4_and_its_remedy_below_the_table(host: Host, monkeypatch, capsys):
     host.configure(WWW, OTHER)
     await host.run()
@@ -72,7 +73,6 @@ async def test_outdated_certificate_has_exit_code_4_and_its_remedy_below_the_tab
     reload.assert_not_called()
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("command", "failed_step", "advice"),
     [
@@ -111,7 +111,6 @@ async def test_failed_reload_is_explained_without_its_output_or_advice_to_restar
         assert "restart" not in text
 
 
-@pytest.mark.exhaustive
 async def test_installed_certificate_that_has_expired_in_use_is_a_problem(host: Host, monkeypatch, capsys):
     host.configure(WWW)
     await host.run()
@@ -124,7 +123,6 @@ async def test_installed_certificate_that_has_expired_in_use_is_a_problem(host: 
     assert (code, json.loads(output)[0]["verification"]) == (INCOMPLETE, "expired")
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(("entry", "pull_only"), [({"install": NAME}, False), (WWW, True)])
 async def test_host_that_only_installs_is_not_advised_to_run_renew(host: Host, monkeypatch, capsys, entry, pull_only):
     host.configure(WWW)
@@ -139,7 +137,6 @@ async def test_host_that_only_installs_is_not_advised_to_run_renew(host: Host, m
         assert "acme-manager-client renew" not in text
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("damage", ["damaged", "wrong key"])
 async def test_unusable_key_has_exit_code_4_until_the_repair(host: Host, capsys, damage: str):
     host.configure(WWW, OTHER)

@@ -73,6 +73,7 @@ async def test_status_shows_the_last_run_and_a_stopped_timer(
     assert f"{ran}, and no further run is scheduled: start the agent" in " ".join(capsys.readouterr().out.split())
 
 
+@pytest.mark.exhaustive
 async def test_files_stay_until_the_service_config_references_the_replacement(
     host: Host, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -128,12 +129,14 @@ async def test_entry_stays_while_a_service_reads_its_export(host: Host, capsys: 
     assert NAME in host.server.stored
 
 
+@pytest.mark.exhaustive
 async def test_links_of_the_agent_below_etc_are_no_readers(host: Host) -> None:
     host.configure(WWW, certificate_dir=str(host.folder / "etc/certificates"))
     await host.run()
     assert await host.delete(NAME) == OK
 
 
+@pytest.mark.exhaustive
 async def test_delete_accepts_several_names_and_revokes_if_configured(
     host: Host, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -146,6 +149,7 @@ async def test_delete_accepts_several_names_and_revokes_if_configured(
     assert f"still lists {NAME}: remove the entry" in output
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("settings", "call"), [({}, "revoke"), ({"revoke_on_delete": False}, "delete")])
 async def test_delete_revokes_a_client_certificate_unless_declined(
     host: Host, capsys: pytest.CaptureFixture[str], settings: dict[str, bool], call: str
@@ -158,6 +162,7 @@ async def test_delete_revokes_a_client_certificate_unless_declined(
     assert ("revoked and deleted" in capsys.readouterr().out) is (call == "revoke")
 
 
+@pytest.mark.exhaustive
 async def test_run_does_not_revoke_a_client_certificate_that_it_cleans_up(host: Host) -> None:
     host.server.issues_client_certificates = True
     host.configure(WWW, OTHER)
@@ -167,6 +172,7 @@ async def test_run_does_not_revoke_a_client_certificate_that_it_cleans_up(host: 
     assert host.server.calls[2:] == ["delete"]
 
 
+@pytest.mark.exhaustive
 async def test_json_output_is_one_document_separate_from_messages(
     host: Host, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -190,6 +196,7 @@ async def test_json_output_is_one_document_separate_from_messages(
     assert (out, err.partition(".")[0]) == ("", "no certificates to show")
 
 
+@pytest.mark.exhaustive
 async def test_nothing_is_deleted_without_confirmation_or_with_a_wrong_name(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -210,6 +217,7 @@ async def test_nothing_is_deleted_without_confirmation_or_with_a_wrong_name(
     assert list(host.server.stored) == [NAME]
 
 
+@pytest.mark.exhaustive
 async def test_certificate_missing_on_the_server_is_deleted_locally_in_pull_mode(host: Host) -> None:
     host.configure(WWW, backup=True)
     await host.run()
@@ -246,6 +254,7 @@ async def test_delete_keeps_unmanaged_files(host: Host, capsys: pytest.CaptureFi
     assert f"{certificate} was not deleted" in output
 
 
+@pytest.mark.exhaustive
 async def test_a_command_that_fails_afterwards_shows_in_the_exit_code(host: Host) -> None:
     host.configure(WWW, OTHER)
     await host.run()

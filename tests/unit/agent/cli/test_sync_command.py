@@ -21,6 +21,8 @@ from acme_manager.domain.hosts.migration import MigrationState, OrderState
 from acme_manager.domain.hosts.sync import GrantStatus, NameResult, NameStatus
 from tests.unit.agent.cli.syncing_host import SyncingHost
 
+pytestmark = pytest.mark.exhaustive
+
 
 @pytest.fixture(name="host")
 def fixture_host(tmp_path, monkeypatch, capsys):
@@ -227,7 +229,6 @@ def test_rejected_configuration_is_an_error(host, has_new_site):
     assert (host.read_files(), host.requests) == (files, {})
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "statuses",
     [
@@ -343,7 +344,6 @@ def test_names_of_a_failed_early_check_are_checked_again(host, monkeypatch):
     assert [notice["subjects"] for notice in host.sync()["notices"]] == [["a.test"], ["www.a.test"]]
 
 
-@pytest.mark.exhaustive
 def test_undo_of_all_commands_resumes_no_renewal_of_a_removed_site(host):
     assert host.setup("--stop-old-client", "--yes") == 0
     host.remove_site("a.test")

@@ -43,6 +43,7 @@ def fail_at(host, failing_path: str, failing_number: int, error: BaseException) 
     host.on_request = check
 
 
+@pytest.mark.exhaustive
 def test_all_parts_share_two_reloads_and_one_undo(host):
     files = host.read_files()
     assert (list_states(host.sync()), host.events.count("reload")) == (["done"] * 5, 2)
@@ -52,6 +53,7 @@ def test_all_parts_share_two_reloads_and_one_undo(host):
     assert list_outcomes(host) == [["undone"] * 2, ["undone"]]
 
 
+@pytest.mark.exhaustive
 def test_orders_stop_after_a_part_without_a_certificate(host):
     host.order_states.update(dict.fromkeys(NAMES[2:4], OrderState.FAILED))
     result = host.sync()
@@ -60,6 +62,7 @@ def test_orders_stop_after_a_part_without_a_certificate(host):
     assert list_states(host.sync()) == ["done"] * 3
 
 
+@pytest.mark.exhaustive
 def test_refused_part_leaves_the_host_its_earlier_certificates(host):
     fail_at(host, "", 2, TooManyRequests("too many syncs"))
     assert list_states(host.sync()) == ["done"] * 2 + ["failed"] * 3
@@ -71,6 +74,7 @@ def test_refused_part_leaves_the_host_its_earlier_certificates(host):
     assert all(request.results.keys() == request.candidates.keys() for request in requests)
 
 
+@pytest.mark.guarantee
 @pytest.mark.parametrize(
     ("path", "command", "outcomes"),
     [
@@ -91,6 +95,7 @@ def test_next_command_closes_each_part_of_an_interrupted_sync(host, path, comman
     assert list_outcomes(host)[: len(outcomes)] == outcomes
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("has_permission", [True, False])
 def test_proposal_is_one_request(host, has_permission):
     host.has_permission = has_permission

@@ -12,6 +12,8 @@ from acme_manager.agent.setup.web_servers import nginx
 from acme_manager.agent.web_config.files import ConfigFiles
 from tests.unit.agent.cli.syncing_host import SyncingHost
 
+pytestmark = pytest.mark.exhaustive
+
 
 def count_calls(root, capsys, site_count: int) -> Counter[str]:
     """Return how often one `sync` for some new sites does each kind of work for an unchanged site."""

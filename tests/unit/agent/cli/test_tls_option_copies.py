@@ -15,6 +15,8 @@ from acme_manager.agent.web_config.files import ConfigFiles
 from tests.unit.agent.certbot_files import write
 from tests.unit.agent.cli.migrating_host import MigratingHost
 
+pytestmark = pytest.mark.exhaustive
+
 OPTION_FILES = {"options-ssl-nginx.conf": "ssl_protocols TLSv1.3;\n", "ssl-dhparams.pem": "parameters\n"}
 
 

@@ -34,6 +34,7 @@ def warnings_for(folder, common, entry, *, pull=False, **sections):
     return {warning.where: warning.message for warning in warnings if "without access to" not in warning.message}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("common", "entry", "where", "remedy"),
     [

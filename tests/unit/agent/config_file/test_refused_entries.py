@@ -60,6 +60,7 @@ def read_files(host: Host) -> dict[str, dict[Path, bytes]]:
     return {name: {file: file.read_bytes() for file in files} for name, files in groups.items()}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("old", "new", "where", "stopped"),
     [
@@ -121,6 +122,7 @@ async def test_only_affected_entries_stop(host: Host, old: str, new: str, where:
     assert "undone" not in host.server.reports[-1]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("old", "new"), [("cmd_enabled: true", "cmd_enabled: false"), ("password: other", "password: 'a${b}c'")]
 )
@@ -131,6 +133,7 @@ async def test_deliberate_settings_are_valid(host: Host, old: str, new: str) -> 
     assert all(read_files(host).values())
 
 
+@pytest.mark.exhaustive
 async def test_hook_of_a_refused_entry_waits(host: Host) -> None:
     await configure(host, VALID.replace("cmd_enabled: true", "cmd_enabled: false"))
     await host.run()
@@ -144,6 +147,7 @@ async def test_hook_of_a_refused_entry_waits(host: Host) -> None:
     assert (host.folder / "app-hook").exists()
 
 
+@pytest.mark.exhaustive
 async def test_refused_destination_is_not_contacted_but_its_certificate_is_installed(host: Host) -> None:
     program = host.folder / "deliver"
     program.write_text(f"#!/bin/sh\ntouch {host.folder}/contacted\necho {{}}\n")
@@ -183,6 +187,7 @@ def test_trust_export_is_refused_only_for_its_own_settings(tmp_path: Path) -> No
     assert set(load_agent_config(path, {}).config.refused.exports) == {"/radius"}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("release", ["0.4.0", "0.5.0", "0.6.0", "0.7.0"])
 def test_files_that_released_setups_wrote_are_valid(tmp_path: Path, release: str) -> None:
     path = tmp_path / "client-config.yml"

@@ -139,6 +139,7 @@ def test_zero_is_a_valid_user_but_not_a_valid_password(written: Path) -> None:
     assert "as the number 0, not as text" in refused["certificate[0].format_password"]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("common", "certificates", "where", "reason"),
     [
@@ -237,6 +238,7 @@ async def test_private_key_is_never_sent_to_the_server(host: Host) -> None:
     assert not any(line in f"{outcome.problems}{logs}" for line in PASTED.splitlines())
 
 
+@pytest.mark.exhaustive
 async def test_invalid_setting_that_stops_no_entry_fails_the_run_and_is_reported(host: Host) -> None:
     host.configure({**A, "name": "shop"}, certificate_file_ext="pem")
     assert (await host.run()).exit_code == INCOMPLETE
@@ -276,6 +278,7 @@ async def test_certificate_for_another_owner_is_not_ordered_without_root(host: H
     assert host.server.calls == []
 
 
+@pytest.mark.exhaustive
 async def test_unknown_file_owner_does_not_stop_renewals(host: Host) -> None:
     host.configure(A)
     await host.run()

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
 from structlog.testing import capture_logs
 
 from tests.unit.agent.harness import Host, host
+
+pytestmark = pytest.mark.exhaustive
 
 __all__ = ["host"]
 

@@ -12,6 +12,8 @@ import trustme
 
 from acme_manager.common.plugin_runner import locate_shipped_plugin
 
+pytestmark = pytest.mark.exhaustive
+
 LEAF = trustme.CA().issue_cert("nas.example.test")
 CERTIFICATE = LEAF.cert_chain_pems[0].bytes().decode()
 KEY = LEAF.private_key_pem.bytes().decode()
@@ -56,7 +58,6 @@ FOREIGN = {
 }
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("kind", FOREIGN)
 def test_file_with_other_content_stops_the_whole_delivery(tmp_path: Path, kind: str) -> None:
     (tmp_path / "file").write_text(FOREIGN[kind])
@@ -65,7 +66,6 @@ def test_file_with_other_content_stops_the_whole_delivery(tmp_path: Path, kind: 
     assert not (tmp_path / "key").exists()
 
 
-@pytest.mark.exhaustive
 def test_output_of_real_tools_is_overwritten(tmp_path: Path) -> None:
     file = tmp_path / "file"
     file.write_text(KEY + CERTIFICATE)
@@ -85,7 +85,6 @@ def test_output_of_real_tools_is_overwritten(tmp_path: Path) -> None:
     assert (tmp_path / "file.new").read_text() == "staged by someone else"
 
 
-@pytest.mark.exhaustive
 def test_keys_that_the_delivery_does_not_replace_are_kept(tmp_path: Path) -> None:
     file = tmp_path / "file"
     file.write_text(KEY + CERTIFICATE)

@@ -73,6 +73,7 @@ async def test_key_is_restored_from_the_backup(backup: VaultKeyBackup, name: str
     assert await backup.load(stored.certificate) == FIRST
 
 
+@pytest.mark.exhaustive
 async def test_the_servers_own_secret_is_never_written(backup: VaultKeyBackup, storage: MemoryStorage) -> None:
     stored = issued(FIRST)
     for secret in (

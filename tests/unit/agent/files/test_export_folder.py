@@ -75,6 +75,7 @@ async def test_changed_settings_apply_at_once(host):
     assert (key.stat().st_uid, read_file_permissions(key).mode) == (GUEST, 0o600)
 
 
+@pytest.mark.exhaustive
 async def test_file_that_any_user_could_have_created_passes_on_no_owner(host):
     key = await run_agent(host)
     key.parent.chmod(0o777)

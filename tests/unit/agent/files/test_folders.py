@@ -77,6 +77,7 @@ async def test_folder_with_unmanaged_files_is_left_unchanged(host: Host) -> None
     assert (host.certificates / "ca").stat().st_mode & 0o777 == 0o755
 
 
+@pytest.mark.exhaustive
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root gives files away")
 async def test_service_that_cannot_traverse_the_folders_is_reported(host: Host, open_folder: Path) -> None:
     host.folder = open_folder

@@ -115,6 +115,7 @@ def test_file_that_replaced_a_link_is_overwritten_and_kept_for_rollback(tmp_path
     assert (at.certificate.read_text(), at.key.read_text()) == ("by hand", "one .key")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("plain", [False, True], ids=["links", "plain files"])
 @pytest.mark.parametrize("inner_only", [False, True], ids=["all links followed", "only links to folders followed"])
 def test_a_copy_without_its_links_is_renewed_like_the_original(
@@ -263,6 +264,7 @@ def test_key_certificate_and_chain_must_belong_together() -> None:
         validate_key_and_chain(leaf, ca, "no key")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("plain", [False, True])
 def test_concurrent_installations_are_serialized(tmp_path: Path, plain: bool) -> None:
     at = get_certificate_paths(CommonSection(certificate_dir=tmp_path, certificate_plain_files=plain), "ca/example.com")

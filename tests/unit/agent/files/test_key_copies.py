@@ -13,6 +13,8 @@ from acme_manager.agent.files.permissions import apply_file_permissions, read_fi
 from acme_manager.agent.run.runner import OK
 from tests.unit.agent.harness import host
 
+pytestmark = pytest.mark.exhaustive
+
 __all__ = ["host"]
 
 WWW = {"name": "www", "domain": "www.example.com", "issuer": "ca"}
@@ -25,7 +27,6 @@ def key_copies(host):
     return files
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("plain", [False, True])
 async def test_tightened_mode_reaches_earlier_versions_and_dropped_formats(host, plain):
     host.configure(WWW | {"formats": ["pkcs12"]}, certificate_keyfile_perm="0666", certificate_plain_files=plain)
@@ -44,7 +45,6 @@ async def test_new_owner_and_group_reach_earlier_versions(host):
     assert {(path.stat().st_uid, path.stat().st_gid) for path in key_copies(host)} == {(1002, 1003)}
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("plain", [False, True])
 async def test_manual_change_reaches_stored_copies_without_a_new_version(host, plain):
     host.configure(WWW, certificate_plain_files=plain)

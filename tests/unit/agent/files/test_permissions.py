@@ -18,6 +18,8 @@ from tests.unit.agent.files.shared_folder import open_folder
 from tests.unit.agent.format_1_host import FOLDER, move_in
 from tests.unit.agent.harness import Host, host
 
+pytestmark = pytest.mark.exhaustive
+
 __all__ = ["host", "open_folder"]
 
 WWW: dict[str, Any] = {"domain": "www.example.com", "issuer": "ca", "formats": ["combined", "pkcs12", "der"]}
@@ -49,7 +51,6 @@ def write_plain(host: Host) -> None:
         left.rmdir() if left.is_dir() and not left.is_symlink() else left.unlink()
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("before", ["links", "plain files"])
 async def test_manual_permissions_survive_renewals(host: Host, before: str) -> None:
     host.configure(WWW)
@@ -76,7 +77,6 @@ async def test_manual_permissions_survive_renewals(host: Host, before: str) -> N
     assert {folder.stat().st_mode & 0o7777 for folder in folders} == {0o2751}
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("plain_files", [False, True])
 async def test_key_inherits_no_access_for_others(host: Host, plain_files: bool) -> None:
     host.configure({**WWW, "formats": []}, certificate_plain_files=plain_files)
@@ -129,7 +129,6 @@ async def test_new_file_inherits_the_group_of_a_setgid_folder(host: Host) -> Non
     assert {permissions.gid for permissions in rights(host).values()} == {GUEST}
 
 
-@pytest.mark.exhaustive
 async def test_format_version_1_folder_is_unchanged_and_keeps_working(host: Host) -> None:
     move_in(host)
     before = changed_at(host.certificates)
@@ -146,7 +145,6 @@ async def test_format_version_1_folder_is_unchanged_and_keeps_working(host: Host
     }  # fmt: skip
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("mode", [0o600, 0o640])
 async def test_a_configured_mode_holds_where_files_inherit_an_acl(host: Host, mode: int) -> None:
     host.certificates.mkdir(mode=0o700)
@@ -174,7 +172,6 @@ def can_read(path: Path, *, user: int = 1, group: int = 1) -> bool:
     return not subprocess.run(argv, capture_output=True, check=False).returncode
 
 
-@pytest.mark.exhaustive
 @as_root
 @pytest.mark.usefixtures("as_anybody")
 @pytest.mark.parametrize(
@@ -207,7 +204,6 @@ async def test_services_keep_read_access_when_the_agent_is_not_root(
             assert not can_read(path)
 
 
-@pytest.mark.exhaustive
 @as_root
 @pytest.mark.usefixtures("as_anybody")
 @pytest.mark.parametrize("plain", [False, True])

@@ -113,6 +113,7 @@ async def test_idle_client_gets_the_longer_timeout_until_it_begins_a_request(for
         assert await stream.receive_some() == b""
 
 
+@pytest.mark.exhaustive
 async def test_client_that_reads_nothing_does_not_delay_the_shutdown() -> None:
     registry = CollectorRegistry()
     Gauge("large", "x" * 20_000_000, registry=registry)

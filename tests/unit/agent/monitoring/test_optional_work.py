@@ -94,6 +94,7 @@ async def test_failed_discovery_neither_stops_verification_nor_empties_the_inven
     assert host.server.discovery_report == {}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("replacement", "reason"), [(crash, "error"), (hang, "timeout")])
 async def test_failed_report_does_not_fail_the_run(host: Host, monkeypatch, replacement, reason) -> None:
     monkeypatch.setattr(Server, "send_host_report", replacement)

@@ -268,6 +268,7 @@ def test_config_entries_are_suggested_for_unconfigured_certificates(
     assert "by Some CA, valid until 2027-02-12" in text
 
 
+@pytest.mark.exhaustive
 def test_suggested_entries_are_valid_with_a_single_issuer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     lineages = [("a.example", "b.example"), ("a.example", "c.example"), ("a.example",), ("*.a.example",)]
     lineages += [("lan",), ("lan.ca",), ("www.example.com", "example.com")]

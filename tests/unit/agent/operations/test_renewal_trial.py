@@ -12,6 +12,8 @@ from tests.unit.agent.certbot_files import NEW, NOW, certbot
 from tests.unit.agent.fake_server import START
 from tests.unit.agent.harness import Host, host
 
+pytestmark = pytest.mark.exhaustive
+
 __all__ = ["host"]
 
 WWW = {"domain": "example.com", "san": "www.example.com", "issuer": "ca"}
@@ -51,7 +53,6 @@ async def test_preflight_failure_requires_yes(moved: Host) -> None:
     assert await renew(moved, yes=True) == OK
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(("fault", "words"), [("failing", "the CA is away"), ("slow", "still issuing")])
 async def test_failed_trial_changes_nothing_and_is_not_retried(moved: Host, fault: str, words: str) -> None:
     setattr(moved.server, fault, True)

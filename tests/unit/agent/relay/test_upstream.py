@@ -48,6 +48,7 @@ async def open_responder(file, **flags):
         yield server, fetcher
 
 
+@pytest.mark.exhaustive
 async def test_one_node_with_the_challenge_is_enough_and_its_404_is_unchanged(file, monkeypatch):
     async with open_responder(file) as (server, fetcher), open_server() as isolated, server.client() as client:
         with socket.create_server(("127.0.0.1", 0)) as frozen:
@@ -74,6 +75,7 @@ async def test_pages_other_than_the_responders_are_not_passed_on(file):
         assert (await fetcher.fetch(TOKEN)).status == 502
 
 
+@pytest.mark.exhaustive
 async def test_running_relay_follows_the_agents_pin_and_ca(file, tmp_path):
     files = server_files(tmp_path)
     pin = compute_public_key_pin(encode_public_key_info(x509.load_pem_x509_certificate(files.chain.read_bytes())))

@@ -121,6 +121,7 @@ async def test_edit_ends_the_backoff_of_one_service_and_a_signal_that_of_all(hos
     assert await list_restarts("mail") == ["web", "mail"]
 
 
+@pytest.mark.exhaustive
 async def test_run_failures_are_reported_until_a_run_succeeds(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     host.configure(WWW)
     agent, record = agent_of(host), host.certificates / STATE_FILE_NAME

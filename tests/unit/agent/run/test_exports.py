@@ -15,6 +15,8 @@ from acme_manager.agent.run.runner import COMMAND_FAILED, INCOMPLETE, OK
 from acme_manager.common.errors import ConfigInvalid
 from tests.unit.agent.harness import Host, host
 
+pytestmark = pytest.mark.exhaustive
+
 __all__ = ["host"]
 
 
@@ -31,7 +33,6 @@ def count_reloads(folder: Path) -> int:
     return len(folder.with_suffix(".reloads").read_text())
 
 
-@pytest.mark.exhaustive
 async def test_service_is_reloaded_once_for_each_change(host: Host) -> None:
     folder = host.folder / "app"
     for reloads, password in ((1, "first"), (1, "first"), (2, "second")):
@@ -44,7 +45,6 @@ async def test_service_is_reloaded_once_for_each_change(host: Host) -> None:
     assert len((await plan_hook_trial(host.runner(), ["www"])).identities_by_command) == 1
 
 
-@pytest.mark.exhaustive
 async def test_failed_hook_is_repeated_and_holds_back_no_other_export(host: Host) -> None:
     fixed = host.folder / "fixed"
     configure(host, export_to(host.folder / "broken", post_cmd_run=f"rm {fixed}"), export_to(host.folder / "app"))
@@ -54,7 +54,6 @@ async def test_failed_hook_is_repeated_and_holds_back_no_other_export(host: Host
     assert count_reloads(host.folder / "app") == 1
 
 
-@pytest.mark.exhaustive
 async def test_full_disk_keeps_the_previous_files(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     folder = host.folder / "app"
     configure(host, export_to(folder))

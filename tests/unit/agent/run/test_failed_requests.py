@@ -7,12 +7,13 @@ import pytest
 from acme_manager.agent.run.runner import INCOMPLETE, OK
 from tests.unit.agent.harness import Host, host
 
+pytestmark = pytest.mark.exhaustive
+
 __all__ = ["host"]
 
 WWW = {"domain": "www.example.com", "issuer": "ca"}
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("mistake", [[{**WWW, "san": ["typo.test"]}], [WWW, {**WWW, "domain": "typo.test"}]])
 async def test_request_is_dismissed_once_after_the_mistake_is_undone(host: Host, mistake: list[dict]) -> None:
     host.configure(WWW)

@@ -26,6 +26,8 @@ from acme_manager.domain.certificates.keys import hash_pem_text
 from tests.unit.agent.fake_server import Server
 from tests.unit.agent.harness import Host, fill, host
 
+pytestmark = pytest.mark.exhaustive
+
 __all__ = ["host"]
 
 WWW: dict[str, Any] = {"domain": "www.example.com", "issuer": "ca"}
@@ -39,7 +41,6 @@ def noting(file: Path, *, then: str = "true") -> str:
     return f"sh -c 'echo $ACME_MANAGER_CHANGED >> {file}; {then}'"
 
 
-@pytest.mark.exhaustive
 async def test_a_command_that_failed_runs_again_until_it_succeeds(host: Host) -> None:
     common, own, broken = (host.folder / name for name in ("common", "own", "broken"))
     broken.touch()
@@ -64,7 +65,6 @@ async def test_a_command_that_failed_runs_again_until_it_succeeds(host: Host) ->
     assert own.read_text() == f"{NAME}\n"  # it succeeded the first time
 
 
-@pytest.mark.exhaustive
 async def test_a_command_that_succeeds_while_the_disk_is_full_is_not_repeated(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -143,7 +143,6 @@ async def test_skipped_command_runs_once_when_commands_are_enabled(host: Host) -
     assert not hook_log.exists()
 
 
-@pytest.mark.exhaustive
 async def test_a_version_whose_installation_was_interrupted_is_rolled_back_once(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -160,7 +159,6 @@ async def test_a_version_whose_installation_was_interrupted_is_rolled_back_once(
     assert {result.step.action for result in (await host.run()).step_results} == {StepAction.KEEP}
 
 
-@pytest.mark.exhaustive
 async def test_the_command_for_a_deleted_certificate_runs_again_too(host: Host) -> None:
     hook_log = host.folder / "told"
     host.configure(WWW, OTHER)
@@ -180,7 +178,6 @@ async def test_no_command_runs_if_nothing_could_be_installed(host: Host) -> None
     assert not hook_log.exists()
 
 
-@pytest.mark.exhaustive
 async def test_a_rollback_ends_the_retries_only_for_the_certificates_that_were_rolled_back(host: Host) -> None:
     hook_log = host.folder / "told"
     rolling = {**WWW, "rollback": True}
@@ -194,7 +191,6 @@ async def test_a_rollback_ends_the_retries_only_for_the_certificates_that_were_r
     assert set(json.loads(host.text(RECORD))["commands"]) == {OTHERS_NAME}
 
 
-@pytest.mark.exhaustive
 async def test_a_version_that_was_rolled_back_is_tried_again_after_a_day(host: Host) -> None:
     rolling = {**WWW, "rollback": True}
     host.configure(rolling)
@@ -213,7 +209,6 @@ async def test_a_version_that_was_rolled_back_is_tried_again_after_a_day(host: H
     assert host.text(f"{NAME}.crt") == new
 
 
-@pytest.mark.exhaustive
 async def test_new_version_stays_if_the_command_also_fails_with_the_previous_version(host: Host) -> None:
     rolling, tried = {**WWW, "rollback": True}, host.folder / "tried"
     host.configure(rolling)
@@ -231,7 +226,6 @@ async def test_new_version_stays_if_the_command_also_fails_with_the_previous_ver
     assert host.counted("local_certificate_rollbacks_total") == 0
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("clock_fault", ["no clock", "the host's clock"])
 async def test_no_rollback_to_a_certificate_that_expires_before_the_next_attempt(host: Host, clock_fault: str) -> None:
     rolling = {**WWW, "rollback": True}
@@ -257,7 +251,6 @@ async def test_identical_commands_run_once_for_all_certificates(host: Host) -> N
     assert own.read_text() == "shop\n"
 
 
-@pytest.mark.exhaustive
 async def test_command_that_kills_the_agent_is_retried_with_backoff(host: Host) -> None:
     hook_log = host.folder / "told"
     host.configure(WWW, cmd_enabled=True, post_cmd_run=noting(hook_log, then="sleep 100"))
@@ -288,7 +281,6 @@ async def test_command_that_kills_the_agent_is_retried_with_backoff(host: Host) 
     assert hook_log.read_text() == f"{NAME}\n" * 4
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("revocation_known", [True, False])
 async def test_no_rollback_to_a_revoked_certificate(host: Host, revocation_known: bool) -> None:
     """If the server can't report revocations, a version that the configuration revokes counts as revoked."""
@@ -305,7 +297,6 @@ async def test_no_rollback_to_a_revoked_certificate(host: Host, revocation_known
     assert host.text(f"{NAME}.crt") == new
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("reason", ["revoked", "expires"])
 async def test_rollback_is_undone_once_the_previous_version_is_unusable(host: Host, reason: str) -> None:
     rolling = {**WWW, "rollback": True}
@@ -328,7 +319,6 @@ async def test_rollback_is_undone_once_the_previous_version_is_unusable(host: Ho
     assert host.text(f"{NAME}.crt") == new
 
 
-@pytest.mark.exhaustive
 async def test_replaced_certificate_is_revoked_after_the_commands_succeed(host: Host) -> None:
     entry, broken = {**WWW, "rollback": True}, host.folder / "broken"
     host.configure(entry)
@@ -349,7 +339,6 @@ async def test_replaced_certificate_is_revoked_after_the_commands_succeed(host: 
     assert host.server.revoked == ["www.example.com"]
 
 
-@pytest.mark.exhaustive
 async def test_nothing_is_revoked_before_the_service_was_reloaded(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     host.configure(WWW)
     await host.run()
@@ -368,7 +357,6 @@ async def test_nothing_is_revoked_before_the_service_was_reloaded(host: Host, mo
     assert host.server.revoked == ["www.example.com"]
 
 
-@pytest.mark.exhaustive
 async def test_key_of_a_rolled_back_version_is_not_mistaken_for_a_new_key(host: Host) -> None:
     entry = {**WWW, "rollback": True, "key_renewal": "renew"}
     host.configure(entry)

@@ -15,6 +15,8 @@ from acme_manager.agent.state import state_file
 from acme_manager.domain.hosts.sync import MAX_SYNCED_CERTIFICATES
 from tests.unit.agent.harness import Host, host
 
+pytestmark = pytest.mark.exhaustive
+
 __all__ = ["host"]
 
 DOMAINS = [f"site{number}.example.com" for number in range(8)]

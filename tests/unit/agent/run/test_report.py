@@ -147,6 +147,7 @@ async def test_rejected_report_is_harmless(error: Exception, sent: int, lines: i
     assert (len(server.taken), len(logs)) == (sent, lines)
 
 
+@pytest.mark.exhaustive
 async def test_oversized_report_is_sent_without_services() -> None:
     for count, name_length, has_services in ((1, 250, True), (110, 250, False), (1000, 1, False)):
         services = [told.ReportedService(name="x" * name_length)] * MAX_SERVICES

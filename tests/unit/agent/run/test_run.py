@@ -38,6 +38,8 @@ from tests.unit.agent.files.jks import read_jks
 from tests.unit.agent.harness import Host, host
 from tests.unit.agent.sample_certificate import NAME, WWW, read_installed_pair
 
+pytestmark = pytest.mark.exhaustive
+
 __all__ = ["host"]
 
 OTHER: dict[str, Any] = {"domain": "other.example.com", "issuer": "ca"}
@@ -97,7 +99,6 @@ async def test_key_survives_a_lost_create_response(host: Host) -> None:
     assert host.server.calls == ["create"]
 
 
-@pytest.mark.exhaustive
 async def test_new_key_survives_a_lost_update_response(host: Host) -> None:
     host.configure(WWW)
     await host.run()
@@ -142,7 +143,6 @@ async def test_slow_ca_is_not_a_failure(host: Host) -> None:
     read_installed_pair(host)
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("runs", "attempts"),
     [
@@ -178,7 +178,6 @@ async def test_nothing_changes_while_the_server_is_down(host: Host) -> None:
     assert host.counted("client_server_unreachable") == 1
 
 
-@pytest.mark.exhaustive
 async def test_mass_deletion_requires_a_higher_limit(host: Host) -> None:
     host.configure(WWW, OTHER, STAYS)
     await host.run()
@@ -192,7 +191,6 @@ async def test_mass_deletion_requires_a_higher_limit(host: Host) -> None:
     assert host.counted("local_certificate_deleted_total") == 2
 
 
-@pytest.mark.exhaustive
 async def test_nothing_is_deleted_until_its_replacement_exists(host: Host) -> None:
     host.configure(WWW, STAYS)
     await host.run()
@@ -232,7 +230,6 @@ async def test_certificates_of_other_hosts_and_of_a_lost_state_file_are_kept(hos
     assert (host.certificates / f"{RECORD}.unreadable").read_text() == "{"
 
 
-@pytest.mark.exhaustive
 async def test_delayed_deletion_is_cancelled_when_the_certificate_is_configured_again(host: Host) -> None:
     host.configure(WWW, STAYS)
     await host.run()
@@ -247,7 +244,6 @@ async def test_delayed_deletion_is_cancelled_when_the_certificate_is_configured_
     assert list(host.server.stored) == ["ca/stays.example.com"]
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("days", [365, -365])
 async def test_a_clock_that_is_wrong_for_a_minute_deletes_nothing_and_delays_nothing(host: Host, days: int) -> None:
     host.configure(WWW, STAYS)
@@ -267,7 +263,6 @@ async def test_a_clock_that_is_wrong_for_a_minute_deletes_nothing_and_delays_not
     assert NAME not in host.server.stored
 
 
-@pytest.mark.exhaustive
 async def test_certificate_from_a_ca_with_a_fast_clock_is_installed_once_valid(host: Host) -> None:
     host.configure(WWW)
     await host.run()
@@ -293,7 +288,6 @@ async def test_certificate_from_a_ca_with_a_fast_clock_is_installed_once_valid(h
     assert read_installed_pair(host) != before
 
 
-@pytest.mark.exhaustive
 async def test_version_with_a_rollback_time_in_the_future_is_retried(host: Host) -> None:
     host.configure({**WWW, "rollback": True})
     await host.run()
@@ -309,7 +303,6 @@ async def test_version_with_a_rollback_time_in_the_future_is_retried(host: Host)
     assert read_installed_pair(host) != before
 
 
-@pytest.mark.exhaustive
 async def test_files_of_the_go_agent_are_recognized_and_unchanged(host: Host) -> None:
     host.configure(WWW)
     await host.run()
@@ -330,7 +323,6 @@ async def test_files_of_the_go_agent_are_recognized_and_unchanged(host: Host) ->
     assert host.server.calls == ["create"]
 
 
-@pytest.mark.exhaustive
 async def test_version_is_rolled_back_after_a_command_failure_until_a_forced_run(host: Host) -> None:
     tried = host.folder / "tried"
     host.configure({**WWW, "rollback": True})
@@ -361,7 +353,6 @@ async def test_without_rollback_the_new_version_stays_and_is_reported(host: Host
     read_installed_pair(host)
 
 
-@pytest.mark.exhaustive
 async def test_failed_pre_command_blocks_server_changes_but_not_renewals(host: Host) -> None:
     host.configure(WWW, STAYS)
     await host.run()
@@ -385,7 +376,6 @@ async def test_commands_run_for_what_was_installed_though_something_else_failed(
     assert hook_log.read_text() == f"{NAME}\n"
 
 
-@pytest.mark.exhaustive
 async def test_hosts_sharing_a_certificate_do_not_keep_replacing_it(host: Host) -> None:
     host.configure(WWW)
     host.server.others = {"theirs": ""}
@@ -408,7 +398,6 @@ async def test_hosts_sharing_a_certificate_do_not_keep_replacing_it(host: Host) 
     read_installed_pair(host)
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("rebuilt", [False, True])
 async def test_manually_placed_key_gets_one_certificate(host: Host, rebuilt: bool) -> None:
     host.configure(WWW)
@@ -424,7 +413,6 @@ async def test_manually_placed_key_gets_one_certificate(host: Host, rebuilt: boo
     assert host.server.calls == ["create", "update"]
 
 
-@pytest.mark.exhaustive
 async def test_a_lost_key_comes_back_from_the_backup_also_in_pull_mode(host: Host) -> None:
     host.configure(WWW, backup=True)
     await host.run()
@@ -463,7 +451,6 @@ async def test_file_name_collisions_are_reported_in_pull_mode(host: Host) -> Non
     assert (host.folder / "puller/shop.cer.crt").read_text() == host.server.stored["shop.cer"].cert
 
 
-@pytest.mark.exhaustive
 async def test_cleanup_removes_only_files_written_by_the_agent(host: Host, capsys: pytest.CaptureFixture[str]) -> None:
     host.configure(WWW, OTHER, backup=True)
     await host.run()
@@ -482,7 +469,6 @@ async def test_cleanup_removes_only_files_written_by_the_agent(host: Host, capsy
     assert foreign.exists()
 
 
-@pytest.mark.exhaustive
 async def test_fingerprint_mismatch_is_installed_once_and_reported(host: Host) -> None:
     hook_log = host.folder / "told"
     host.configure(WWW, cmd_enabled=True, post_cmd_run=f"sh -c 'echo x >> {hook_log}'")
@@ -529,7 +515,6 @@ async def test_file_extension_may_equal_that_of_a_format(host: Host) -> None:
         assert host.text(f"{NAME}.fullchain.pem") == host.server.stored[NAME].cert
 
 
-@pytest.mark.exhaustive
 async def test_keystores_are_rebuilt_when_their_settings_change(host: Host) -> None:
     formats = {"formats": ["pkcs12", "jks"]}
     host.configure({**WWW, **formats})
@@ -556,7 +541,6 @@ async def test_keystores_are_rebuilt_when_their_settings_change(host: Host) -> N
         assert (b"pbeWithSHA1And3-KeyTripleDES-CBC" in process.stderr) is ("pkcs12_legacy" in changed)
 
 
-@pytest.mark.exhaustive
 async def test_existing_key_format_is_preserved(host: Host) -> None:
     old, new = "-----BEGIN EC PRIVATE KEY-----", "-----BEGIN PRIVATE KEY-----"
     entry = {**WWW, "formats": ["combined"], "key_renewal": "renew"}
@@ -597,7 +581,6 @@ async def test_files_created_by_root_belong_to_the_unprivileged_agent(host: Host
     assert {(status.st_uid, status.st_gid) for status in stats} == {(4711, 4712)}
 
 
-@pytest.mark.exhaustive
 async def test_metrics_of_unconfigured_certificates_are_removed(host: Host) -> None:
     nas = {"name": "nas", "program": "/bin/false", "checksum": "0" * 64}
     host.configure(WWW, OTHER)
@@ -634,7 +617,6 @@ async def test_backup_only_mode_stores_the_key_despite_interruptions(host: Host)
     assert host.server.calls == ["create"]
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("by_an_earlier_release", [False, True])
 async def test_installed_certificates_are_backed_up_when_backups_are_enabled(
     host: Host, *, by_an_earlier_release: bool
@@ -685,7 +667,6 @@ async def test_each_run_reports_the_installed_certificates(host: Host) -> None:
     assert len(host.server.reports) == len(changes)
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("flags", [{"max_deletions": "0"}, {}])
 async def test_certificate_lost_by_the_server_is_requested_again(host: Host, flags: dict[str, Any]) -> None:
     host.configure(WWW)
@@ -712,7 +693,6 @@ async def test_imported_certificate_follows_the_config_until_it_is_ordered(host:
     assert host.server.calls == []
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("plain", [False, True])
 async def test_another_file_extension_renames_the_files_and_costs_no_order(host: Host, plain: bool) -> None:
     host.configure(WWW, certificate_plain_files=plain)
@@ -738,7 +718,6 @@ async def test_another_file_extension_renames_the_files_and_costs_no_order(host:
     assert (host.text(f"{NAME}.pem"), host.server.calls) == (key, ["create"])
 
 
-@pytest.mark.exhaustive
 async def test_renewals_arrive_though_a_change_of_the_certificate_fails(host: Host) -> None:
     host.configure(OTHER)
     await host.run()
@@ -751,7 +730,6 @@ async def test_renewals_arrive_though_a_change_of_the_certificate_fails(host: Ho
         assert host.text("ca/other.example.com.crt") == host.server.stored["ca/other.example.com"].cert
 
 
-@pytest.mark.exhaustive
 async def test_lost_state_file_is_rebuilt_from_the_installed_files(host: Host) -> None:
     host.configure(WWW)
     await host.run()
@@ -773,7 +751,6 @@ async def test_lost_state_file_is_rebuilt_from_the_installed_files(host: Host) -
     assert host.server.revoked == ["www.example.com"]
 
 
-@pytest.mark.exhaustive
 async def test_replaced_certificate_is_revoked_after_a_crash_before_the_state_was_saved(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -121,6 +121,7 @@ async def test_only_a_loaded_change_starts_a_run(service, autojump_clock):
     assert await service.count_runs(1) == 1
 
 
+@pytest.mark.exhaustive
 async def test_name_that_has_waited_for_weeks_starts_a_run_soon_after_it_points_here(service, autojump_clock):
     record = PendingNameRecord(
         state=PendingNameState.WAITS_FOR_DNS, since=service.unix_now, last_status=NameStatus.MISSING
@@ -132,6 +133,7 @@ async def test_name_that_has_waited_for_weeks_starts_a_run_soon_after_it_points_
     assert await service.count_runs(16 * 60) == 1
 
 
+@pytest.mark.exhaustive
 async def test_decided_proposal_and_due_retry_each_start_one_run(service, autojump_clock):
     service.update_state(proposal=MigrationCredentials(id="id", secret="secret"))
     assert await service.count_runs(HOUR) == 0

@@ -206,6 +206,7 @@ async def ask(url: str, pins: str) -> int:
         return (await client.get(f"{url}/health")).status_code
 
 
+@pytest.mark.exhaustive
 async def test_pinned_key_identifies_the_server_regardless_of_its_certificate() -> None:
     settings = TlsConfig(secret=bytes(32))
     pin, other = ServerIdentity(bytes(32)).pin, ServerIdentity(bytes(31)).pin

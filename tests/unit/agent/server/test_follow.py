@@ -87,6 +87,7 @@ async def test_lagging_node_is_polled_until_it_has_the_change(autojump_clock: Mo
     assert scene.polls[-1][1] == compute_certificates_digest(NEW)
 
 
+@pytest.mark.exhaustive
 async def test_consecutive_renewals_wake_the_agent_at_a_limited_rate(
     autojump_clock: MockClock,
 ) -> None:

@@ -99,6 +99,7 @@ def test_different_edits_of_one_directive_need_a_person(host, remedy):
     assert host.follow() == []
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "remaining",
     [

@@ -21,6 +21,7 @@ def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ApacheHost:
     return host
 
 
+@pytest.mark.exhaustive
 def test_default_site_stays_first_whichever_sites_are_disabled(host: ApacheHost) -> None:
     host.write(**{name: plain_site(f"{name}.test") for name in ("alpha", "blog", "wiki")})
     for name in ("alpha", "blog", "wiki"):
@@ -33,6 +34,7 @@ def test_default_site_stays_first_whichever_sites_are_disabled(host: ApacheHost)
     assert host.list_https_files() == ["blog", "wiki"]
 
 
+@pytest.mark.exhaustive
 def test_files_can_be_copied_disabled_and_enabled_again(host: ApacheHost) -> None:
     shop = plain_site("shop.test", *host.tls_lines("shop.test"), address="*:443")
     (host.sites / "ssl.conf").unlink()
@@ -51,6 +53,7 @@ def test_plan_predicts_the_certificate_of_a_copy_in_its_own_file(host: ApacheHos
     assert host.plan("blog.test").newly_covered_names == ["blog.test"]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("edit", ["", "# edited\n"])
 @pytest.mark.parametrize(("first", "second"), [("alpha", "blog"), ("blog", "alpha")])
 def test_undo_in_any_order_keeps_the_default_and_leaves_no_line(
@@ -66,6 +69,7 @@ def test_undo_in_any_order_keeps_the_default_and_leaves_no_line(
     assert host.read() == {name: edit + text for name, text in original.items()}
 
 
+@pytest.mark.exhaustive
 def test_copy_in_the_default_sites_file_is_still_recognized_and_undone(host: ApacheHost) -> None:
     host.write(alpha=plain_site("alpha.test"), blog=plain_site("blog.test"))
     original = host.read()
@@ -90,6 +94,7 @@ def test_wildcard_copy_follows_the_sites_that_it_would_hide(host: ApacheHost) ->
     assert host.list_https_files() == ["ssl", "tshop", "a"]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("port", "last_line"), [("", ""), (":80", "    ServerName wiki.test\n")])
 def test_copy_keeps_the_include_that_has_its_names(host: ApacheHost, port: str, last_line: str) -> None:
     snippet = host.folder / "wiki.inc"
@@ -109,6 +114,7 @@ def test_copy_gets_the_variables_of_its_source(host: ApacheHost) -> None:
     assert host.read()["web"].split("Define dir b")[0].count("ServerName a.test") == 2
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("obstacle", ["variable", "fixed include"])
 def test_site_is_refused_if_its_copy_cannot_follow_the_default_site(host: ApacheHost, obstacle: str) -> None:
     host.write(blog="Define dir blog\n" + plain_site("blog.test", "DocumentRoot /${dir}"))
@@ -131,6 +137,7 @@ def test_site_is_refused_if_a_wildcard_in_an_earlier_file_would_hide_it(host: Ap
         host.plan("blog.a.test")
 
 
+@pytest.mark.exhaustive
 def test_default_site_with_the_agents_certificate_stays_the_default(host: ApacheHost) -> None:
     (host.sites / "ssl.conf").unlink()
     host.write(**{name: plain_site(f"{name}.test") for name in ("alpha", "blog", "wiki")})

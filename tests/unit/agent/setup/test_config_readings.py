@@ -33,6 +33,7 @@ def write_sites(folder: Path, names: list[str], chance: random.Random) -> None:
             sites.write(f"server {{\n    {lines}\n}}\n")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("has_marked_lines", [False, True])
 @pytest.mark.parametrize("seed", range(3))
 def test_shared_readings_change_no_plan(tmp_path, monkeypatch, seed, has_marked_lines):

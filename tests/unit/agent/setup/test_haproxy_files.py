@@ -39,6 +39,7 @@ def main_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path / "haproxy.cfg"
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("main", "added"), [(FRONTEND, BACKEND), (BACKEND, FRONTEND)])
 def test_frontend_gets_the_route_and_certificates_in_its_own_file(main_file: Path, main: str, added: str) -> None:
     folder = main_file.parent
@@ -72,6 +73,7 @@ def test_route_is_indented_like_its_frontend(main_file: Path, indentation: str) 
     assert are_routes_in_place(haproxy.WEB_SERVER, ["a.test"])
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("option", ["", "strict-sni"])
 def test_full_bind_line_is_refused_until_it_has_a_certificate_list(main_file: Path, option: str) -> None:
     folder = main_file.parent

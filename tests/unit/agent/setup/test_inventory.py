@@ -144,6 +144,7 @@ ACME_SH_FILE = "root/.acme.sh/a.test/a.test.conf"
 LEGO_JOB = "0 3 * * * root lego --path ROOT/tls -d a.test --http renew"
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("files", "expected"),
     [
@@ -216,6 +217,7 @@ def test_candidate_that_release_0_5_0_has_stored_is_readable(reason: str) -> Non
     assert msgspec.json.decode(stored, type=Candidate).names == ["a.test"]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "files",
     [
@@ -397,6 +399,7 @@ def test_link_in_the_folder_of_a_service_is_a_use(host: Host) -> None:
     assert "a.cert: cockpit reads" in host.stop()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("main_cf", "master_cf", "is_read"),
     [

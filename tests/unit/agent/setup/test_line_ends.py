@@ -10,6 +10,8 @@ from acme_manager.agent.setup.web_servers.key_types import NewCertificate
 from tests.integration.agent.web_server import KINDS, WebServer
 from tests.unit.agent.setup.web_server_changes import pem
 
+pytestmark = pytest.mark.exhaustive
+
 PLAIN_SITES = {
     "nginx": "http {\n  server {\n    listen 80;\n    server_name a.test;\n  }\n}\n",
     "apache2": "<VirtualHost *:80>\n  ServerName a.test\n</VirtualHost>\n",

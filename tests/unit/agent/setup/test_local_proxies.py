@@ -7,6 +7,8 @@ import pytest
 from acme_manager.agent.setup.web_servers import apache, change, nginx
 from acme_manager.agent.setup.web_servers.key_types import NewCertificate
 
+pytestmark = pytest.mark.exhaustive
+
 NGINX = """http {
 upstream local { server 127.0.0.1; }
 upstream app { server 127.0.0.1:3000; }

@@ -98,6 +98,7 @@ def describe_plans(plans: Sequence[SiteSwitch]) -> object:
     )
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("kind", WEB_SERVERS)
 def test_narrow_plans_equal_full_plans(kind, tmp_path):
     narrow_count = 0
@@ -112,6 +113,7 @@ def test_narrow_plans_equal_full_plans(kind, tmp_path):
     assert narrow_count > 15
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("kind", WEB_SERVERS)
 def test_work_for_a_further_new_site_does_not_depend_on_the_other_sites(kind, tmp_path):
     def count_visited_sites(other_count: int, new_count: int) -> int:
@@ -140,6 +142,7 @@ def test_work_for_a_further_new_site_does_not_depend_on_the_other_sites(kind, tm
     assert count_for_ten_further_sites(40, 20) == count_for_ten_further_sites(4, 2)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("kind", WEB_SERVERS)
 def test_further_new_site_looks_up_no_path_of_the_earlier_plans(kind, tmp_path):
     def count_lookups(new_count: int) -> int:
@@ -162,6 +165,7 @@ def test_further_new_site_looks_up_no_path_of_the_earlier_plans(kind, tmp_path):
     assert count_lookups(70) - count_lookups(60) < 1.1 * (count_lookups(20) - count_lookups(10))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("kind", WEB_SERVERS)
 def test_check_of_the_routes_compares_no_site_with_every_edited_file(kind, tmp_path):
     def count_comparisons(site_count: int) -> int:

@@ -44,6 +44,7 @@ def describe(folder: Path, web_server: str, names=("a.test",)) -> list[str]:
     return [line.replace(str(folder), "").replace(AGENT_FILES, "NEW").strip() for line in lines[1:]]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("http_lines", "lines", "is_switched"),
     [

@@ -97,6 +97,7 @@ def test_one_rule_finds_the_readers_of_both_kinds_of_files(
     assert host.list_places(host.find(host_survey, only_direct=True)) == direct
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("before", "after", "places"),
     [

@@ -240,6 +240,7 @@ CADDY_CASES = {
 CASES = {"nginx": NGINX_CASES, "apache": APACHE_CASES, "haproxy": HAPROXY_CASES, "caddy": CADDY_CASES}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("web_server", "case"), [(name, case) for name in CASES for case in CASES[name]])
 def test_sites_get_their_original_state_and_keep_later_edits(web_server: str, case: str) -> None:
     records, now, expected = CASES[web_server][case]

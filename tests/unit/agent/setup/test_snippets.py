@@ -14,6 +14,8 @@ from acme_manager.agent.setup.web_servers.key_types import NewCertificate
 from tests.integration.agent.web_server import WebServer
 from tests.support.self_signed import write_certificate
 
+pytestmark = pytest.mark.exhaustive
+
 NAMES = ["a.test", "*.a.test"]
 CA = trustme.CA()
 

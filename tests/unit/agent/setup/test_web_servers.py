@@ -64,6 +64,7 @@ def test_haproxy_adds_tls_beside_port_80_and_later_replaces_the_certificate(
         plan(haproxy, ["www.example.com"], [str(old)])
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("lines", "new_name", "affected_name"),
     [
@@ -107,6 +108,7 @@ def predict_undo_rejections(module, setup: WebServerConfigChange) -> list[str]:
     return [rejection.split()[0] for rejection in rejections]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("option", ["", "strict-sni"])
 @pytest.mark.parametrize("rule", ["", "use_backend www if { hdr(host) www.example.com }"])
 def test_undo_warns_about_a_name_that_loses_its_haproxy_certificate(

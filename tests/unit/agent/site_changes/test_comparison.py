@@ -127,6 +127,7 @@ ADDITIONS = {
 }
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("blocks", "expected"), ADDITIONS.values(), ids=ADDITIONS)
 def test_additions(blocks: list[SiteBlock], expected: list[str]) -> None:
     assert summarize_changes(compare(blocks, [A, B, WILDCARD])) == expected

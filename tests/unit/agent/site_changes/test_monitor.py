@@ -30,6 +30,8 @@ from acme_manager.domain.hosts.sites import SYNC_COMMAND
 from tests.support.self_signed import write_certificate
 from tests.unit.agent.harness import Host, host
 
+pytestmark = pytest.mark.exhaustive
+
 __all__ = ["host"]
 
 BOTH = "a.test www.a.test"
@@ -125,7 +127,6 @@ async def test_leftover_file_is_discovered_while_a_site_serves_it(
     assert len(web.runner.verifier.prober.discovered) == 1
 
 
-@pytest.mark.exhaustive
 async def test_name_that_an_own_certificate_lacks_is_reported_and_shown(
     web: WebHost, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -121,6 +121,7 @@ async def test_agent_with_a_revoked_token_still_installs_new_crls(host, ca, fold
     assert ((folder / "crl.pem").read_text(), count_reloads(host)) == (host.server.trust_bundle[1], 2)
 
 
+@pytest.mark.exhaustive
 async def test_failed_reload_outlasts_a_new_crl(host, ca, folder):
     configure(host, folder, "openvpn")
     (host.folder / "broken").touch()

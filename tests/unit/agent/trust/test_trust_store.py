@@ -94,6 +94,7 @@ async def test_command_runs_after_a_run_that_found_the_disk_full(host, ca, monke
     assert reloaded.exists()
 
 
+@pytest.mark.exhaustive
 async def test_crl_of_an_issuer_that_is_no_longer_configured_is_updated_and_watched(host, ca, monkeypatch):
     await host.run()
     host.configure(cmd_enabled=True)
@@ -140,6 +141,7 @@ async def test_damaged_installed_crl_is_replaced(host, ca):
     assert host.text(CRL) == host.server.trust_bundle[1]
 
 
+@pytest.mark.exhaustive
 async def test_crl_is_installed_only_once_it_is_valid_by_the_hosts_clock(host, ca):
     first = publish(host, ca, ahead=HOUR)
     assert (await host.run()).exit_code == INCOMPLETE
@@ -225,6 +227,7 @@ async def test_crl_that_gains_or_loses_its_key_id_must_keep_its_revocations(host
     assert host.text(CRL) == complete
 
 
+@pytest.mark.exhaustive
 async def test_missing_crl_is_kept_while_its_root_is_trusted(host, ca):
     await host.run()
     root_crl = host.text(CRL)
@@ -241,6 +244,7 @@ async def test_missing_crl_is_kept_while_its_root_is_trusted(host, ca):
     assert host.text(CRL) == successor_crl
 
 
+@pytest.mark.exhaustive
 async def test_another_signature_of_the_same_crl_is_not_installed(host, ca):
     installed = publish(host, ca, [1], number=5)
     await host.run()

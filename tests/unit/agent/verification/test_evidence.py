@@ -26,6 +26,8 @@ from acme_manager.common.tls_probe.starttls import ProbeInconclusive, TlsHandsha
 from tests.unit.agent.harness import Host, host
 from tests.unit.domain.discovery.samples import make_certificate
 
+pytestmark = pytest.mark.exhaustive
+
 __all__ = ["host"]
 
 NAME = "ca/www.example.com"
@@ -99,7 +101,6 @@ def machine(host: Host, monkeypatch: pytest.MonkeyPatch) -> Machine:
     return machine
 
 
-@pytest.mark.exhaustive
 async def test_failure_with_a_pending_command_retry_gives_its_advice_once(machine: Machine) -> None:
     await machine.start_services(cmd_enabled=True, post_cmd_run="true")
     await machine.renew_and_reload_web()
@@ -108,7 +109,6 @@ async def test_failure_with_a_pending_command_retry_gives_its_advice_once(machin
     assert problem.count("check the service's log") == 1
 
 
-@pytest.mark.exhaustive
 async def test_failure_on_an_uncommon_port_ends_only_with_a_good_answer(machine: Machine, monkeypatch) -> None:
     await machine.start_services()
     await machine.renew_and_reload_web()
@@ -125,7 +125,6 @@ async def test_failure_on_an_uncommon_port_ends_only_with_a_good_answer(machine:
     assert await machine.verify() == "deployed"
 
 
-@pytest.mark.exhaustive
 async def test_stopped_service_no_longer_counts_but_is_verified_when_it_returns(machine: Machine) -> None:
     await machine.start_services()
     await machine.renew_and_reload_web()
@@ -137,7 +136,6 @@ async def test_stopped_service_no_longer_counts_but_is_verified_when_it_returns(
     assert await machine.verify() == "deployed"
 
 
-@pytest.mark.exhaustive
 async def test_stopped_web_server_is_a_failure_but_a_moved_site_is_not(machine: Machine) -> None:
     machine.web_program = "nginx"
     await machine.start_services()
@@ -193,7 +191,6 @@ async def test_web_server_that_stays_down_wakes_the_agent_once(machine: Machine)
     assert not await is_woken_by_next_poll(runner, seconds_later=600)
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("answers", [True, False])
 async def test_start_of_a_web_server_wakes_the_agent_once(machine: Machine, answers: bool) -> None:
     runner = await stop_nginx(machine)
@@ -217,7 +214,6 @@ async def test_name_that_gets_the_certificate_of_another_site_stays_a_failure(ma
     assert [await machine.verify(), await machine.verify(minutes_later=60)] == ["failure", "failure"]
 
 
-@pytest.mark.exhaustive
 async def test_each_address_of_a_service_is_verified(machine: Machine) -> None:
     await machine.start_services()
     machine.answers["::1", 443] = [machine.installed]
@@ -226,7 +222,6 @@ async def test_each_address_of_a_service_is_verified(machine: Machine) -> None:
     assert await machine.verify() == "failure"
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("with_check", [False, True])
 async def test_one_outdated_process_of_two_is_always_a_failure(machine: Machine, with_check: bool) -> None:
     await machine.start_services()
@@ -271,7 +266,6 @@ async def test_check_sends_the_proxy_header_that_a_local_site_expects(machine: M
     assert await machine.verify() == "deployed"
 
 
-@pytest.mark.exhaustive
 async def test_revocation_needs_every_known_service_to_serve_the_new_certificate(machine: Machine) -> None:
     await machine.start_services(revoke_on_update=True)
     outdated = machine.installed
@@ -287,7 +281,6 @@ async def test_revocation_needs_every_known_service_to_serve_the_new_certificate
     assert machine.host.server.revoked == ["www.example.com"]
 
 
-@pytest.mark.exhaustive
 async def test_certificate_of_a_known_service_is_not_deleted(machine: Machine) -> None:
     await machine.start_services()
     other = {"domain": "other.test", "issuer": "ca"}
@@ -323,7 +316,6 @@ async def drop_name(machine: Machine, monkeypatch: pytest.MonkeyPatch, site_name
     assert "api.example.com" not in machine.installed.names
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("fix", ["retire the name", "add the name", "another certificate", "delete the results"])
 async def test_dropped_name_of_a_configured_site_is_a_failure_until_fixed(machine: Machine, monkeypatch, fix) -> None:
     site_names = {"www.example.com", "api.example.com"}
@@ -353,7 +345,6 @@ async def test_dropped_name_of_a_configured_site_is_a_failure_until_fixed(machin
     assert await machine.verify() == "deployed"
 
 
-@pytest.mark.exhaustive
 async def test_hook_without_effect_is_repeated_until_the_site_serves_the_certificate(
     machine: Machine, tmp_path
 ) -> None:
@@ -371,7 +362,6 @@ async def test_hook_without_effect_is_repeated_until_the_site_serves_the_certifi
     assert log.read_text().count("ran") == 2
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("key_renewal", ["renew", "keep"])
 async def test_tlsa_record_has_a_warning_if_renewals_replace_the_key(machine: Machine, capsys, key_renewal) -> None:
     await machine.start_services()
@@ -395,7 +385,6 @@ async def test_report_and_tlsa_record_have_the_port_of_a_verified_site(machine: 
     assert machine.host.server.reports[-1]["certificates"][0]["check"] == "127.0.0.1:8443"
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("with_check", [False, True])
 async def test_failure_from_an_earlier_release_keeps_its_sites_until_a_good_answer(machine: Machine, with_check):
     await machine.start_services()
@@ -411,7 +400,6 @@ async def test_failure_from_an_earlier_release_keeps_its_sites_until_a_good_answ
     assert await machine.verify() == "deployed"
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("settings", "repeated_hooks"),
     [({"check": "127.0.0.1:5349"}, ["export"]), ({"service": "daemon"}, ["export"]), ({}, [])],

@@ -21,6 +21,8 @@ from acme_manager.domain.hosts.sites import SYNC_COMMAND
 from tests.unit.agent.harness import Host, host
 from tests.unit.domain.discovery.samples import make_certificate
 
+pytestmark = pytest.mark.exhaustive
+
 __all__ = ["host"]
 
 NAME = "www.example.com"
@@ -90,7 +92,6 @@ def web(host: Host, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> WebHost:
     return web
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("program", "domain", "other_sites"),
     [
@@ -114,7 +115,6 @@ async def test_overwritten_site_fails_from_the_reload_until_the_repair(web, prog
     await web.deploy(domain=domain)
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("other_sites", "was_lost"),
     [
@@ -134,7 +134,6 @@ async def test_deleted_site_is_no_failure(web: WebHost, other_sites: list[str], 
     assert [await web.verify(), await web.verify(days_later=1)] == ["not seen", "not seen"]
 
 
-@pytest.mark.exhaustive
 async def test_overwritten_default_site_fails_until_the_evidence_is_deleted(web: WebHost) -> None:
     await web.deploy(site_name="_")
     web.write_sites(tls=[], plain=["_"])
@@ -174,7 +173,6 @@ async def test_second_nginx_does_not_hide_a_stopped_nginx(web: WebHost) -> None:
     assert "start nginx" in await web.verify(days_later=1)
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("machine_ids", "is_rename"),
     [(["a", "a"], True), (["", "a", "a"], True), (["a.1", "a.2"], False), (["", ""], False)],

@@ -89,6 +89,7 @@ async def test_stopped_clients_are_told_from_clients_that_renew(host, write) -> 
     assert not any(old.get("renews") for old in reported)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("days_newer", "code"), [(-1, "outdated"), (1, "wrong_certificate")])
 async def test_site_that_returns_to_the_old_files_gets_the_fix(host, write, monkeypatch, days_newer, code) -> None:
     await host.run()

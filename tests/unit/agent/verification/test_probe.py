@@ -118,6 +118,7 @@ async def test_probe_failure_gives_the_reason(protocol: str, script: Script, rea
     assert served.not_after is None
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("protocol", "script", "reason"),
     [

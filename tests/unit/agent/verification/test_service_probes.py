@@ -301,6 +301,7 @@ async def conclude(host: Host, ours: LeafCertificate, **others: LeafCertificate)
     return "outage" if result.is_rejected or result.status in {None, "expired"} else "at risk", text
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("answer", "expected"),
     [

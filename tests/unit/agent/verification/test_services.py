@@ -45,6 +45,7 @@ async def test_unverifiable_certificate_is_neither_served_nor_unserved(host: Hos
         assert "421 too many connections" in reported["unseen"]
 
 
+@pytest.mark.exhaustive
 async def test_outdated_service_is_reported_in_every_output(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     place = TcpListener(LocalServiceId(session=7), "dovecot", "127.0.0.1", 993, frozenset())
     served: list[str] = []

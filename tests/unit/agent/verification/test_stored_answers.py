@@ -17,6 +17,8 @@ from acme_manager.common.tls_probe import sampling
 from acme_manager.common.tls_probe.leaf import LeafCertificate
 from tests.unit.agent.harness import Host, host
 
+pytestmark = pytest.mark.exhaustive
+
 __all__ = ["host"]
 
 NAMES = [f"site{number}.example.com" for number in range(4)]

@@ -51,6 +51,7 @@ def test_macros_and_variables_give_the_names_that_apache_reports(host: ApacheHos
     assert sorted(name for _, names in sites.plain for name in names) == sorted(expected)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("listen", "addresses", "lines", "has_tls"),
     [

@@ -37,6 +37,7 @@ def run_until_exit(program, words, capsys):
     return exited.value.code, *capsys.readouterr()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("program", [SERVER, AGENT], ids=["server", "agent"])
 def test_every_command_has_its_own_help_with_valid_examples(program, capsys):
     for names, command in command_paths(program):

@@ -7,6 +7,7 @@ import pytest
 from acme_manager.common.config import dotenv
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("text", "value"),
     [

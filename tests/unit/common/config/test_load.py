@@ -157,6 +157,7 @@ def test_values_in_quotes_are_checked_against_others_like_any(file: File) -> Non
     assert {"issuer.le.kid", "issuer.le.hmac", "common.http_client_retry_wait_min"} == set(file.validation_errors())
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "path", ["", "/", "/v1", "/v1/secret/data/x", "/ui", "/ui/", "/ui/vault/secrets?namespace=a#top"]
 )

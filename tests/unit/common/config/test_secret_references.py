@@ -120,6 +120,7 @@ def test_values_that_resemble_references_keep_their_meaning(tmp_path):
     assert config.ui.oidc.client_secret == "file:/etc/hostname"
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("reference", "expected"),
     [

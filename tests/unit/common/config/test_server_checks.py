@@ -39,6 +39,7 @@ def test_plain_http_is_accepted_on_this_host_and_elsewhere_if_configured(tmp_pat
     assert read(tmp_path, "url: https://vault.example.com", new).warnings == ()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("old", "new", "where", "expected_message"),
     [

@@ -111,6 +111,7 @@ async def test_idle_connections_are_closed_during_other_requests(mock_clock: Moc
         assert (server.connections, server.closed_connections) == (3, 2)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("scheme", ["http", "https"])
 async def test_cancellation_at_any_step_loses_no_connection(scheme: str) -> None:
     async def cancel_after(steps: int, scope: trio.CancelScope) -> None:
@@ -237,6 +238,7 @@ OK = b"HTTP/1.1 200 OK\r\n"
 CHUNKED = OK + b"Transfer-Encoding: chunked\r\n\r\n"
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("response", "message"),
     [
@@ -259,6 +261,7 @@ async def test_malformed_response_is_rejected_without_quoting_it(response, messa
     assert "hush" not in "".join(traceback.format_exception(caught.value))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("method", "response", "reusable"),
     [

@@ -122,12 +122,14 @@ async def test_endless_stdout_terminates_the_program(tmp_path: Path) -> None:
         await run_sandboxed_program(script(tmp_path / "p", "exec yes"), [], env={}, output_limit=4096)
 
 
+@pytest.mark.exhaustive
 async def test_endless_stderr_is_bounded_until_the_timeout(tmp_path: Path) -> None:
     with nothing_left(), trio.move_on_after(0.3) as scope:
         await run_sandboxed_program(script(tmp_path / "p", "exec yes >&2"), [], env={})
     assert scope.cancelled_caught
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "body",
     [

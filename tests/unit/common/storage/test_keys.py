@@ -92,6 +92,7 @@ def test_certificate_path_round_trips(prefix: str, owner: str, issuer: str, doma
     keys.validate_storage_path(order)
 
 
+@pytest.mark.exhaustive
 @given(prefixes, owners, elements)
 def test_named_certificate_and_token_paths_round_trip(prefix: str, owner: str, name: str) -> None:
     named = CertificateId(owner, name=name)
@@ -101,6 +102,7 @@ def test_named_certificate_and_token_paths_round_trip(prefix: str, owner: str, n
     assert keys.parse_token_path(prefix, keys.build_token_path(prefix, owner, name)) == (owner, name)
 
 
+@pytest.mark.exhaustive
 @given(prefixes, owners, elements, elements, elements)
 def test_the_old_layout_of_named_certificates_is_recognized(
     prefix: str, owner: str, issuer: str, domain: str, name: str

@@ -32,6 +32,7 @@ async def start_server(nursery, verify_mode):
     return ProbeTarget(host="127.0.0.1", port=listener.transport_listener.socket.getsockname()[1])
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("version", TLS_VERSIONS.values(), ids=TLS_VERSIONS)
 async def test_request_for_a_client_certificate_counts_only_for_its_own_connection(nursery, version):
     asking = await start_server(nursery, ssl.CERT_OPTIONAL)

@@ -200,6 +200,7 @@ def test_certificate_and_key_options_read_every_format_and_explain_unusable_file
         load(chain, saved(tmp_path, "other key", ROOT_CA.private_key_pem.bytes()))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", CERTIFICATE_FORMATS)
 def test_import_and_discovery_read_every_format(name, tmp_path):
     file = saved(tmp_path, "chain", CERTIFICATE_FORMATS[name]([LEAF, INTERMEDIATE]))
@@ -284,6 +285,7 @@ def test_damaged_files_never_raise_an_unexpected_error(rounds):
     assert 0 < unreadable < rounds
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", sorted(CERTIFICATE_FORMATS.keys() - {"PKCS#12"}))
 def test_cli_reads_the_same_certificates(tmp_path, name):
     path = str(saved(tmp_path, name, CERTIFICATE_FORMATS[name]([INTERMEDIATE, ROOT])))
@@ -296,6 +298,7 @@ def test_cli_reads_the_same_certificates(tmp_path, name):
             read_pem_blocks(path, "CERTIFICATE", needs_order=True)
 
 
+@pytest.mark.exhaustive
 def test_pkcs7_with_indefinite_lengths_is_read():
     start = bytes.fromhex("3080 06092a864886f70d010702 a080 3080 020101 3100 3080 06092a864886f70d010701 0000 a080")
     content = start + ROOT.public_bytes(Encoding.DER)

@@ -252,6 +252,7 @@ def test_renewable_token_round_trips_without_secrets() -> None:
 Visits = Sequence[tuple[int, int, bool]]
 
 
+@pytest.mark.exhaustive
 @given(st.lists(st.tuples(st.integers(0, 3), st.integers(0, 44), st.booleans()), max_size=40))
 def test_hosts_that_renew_in_time_are_never_rejected(visits: Visits) -> None:
     """Four copies of a host renew in any order, each at least every half lifetime. Some responses are lost."""

@@ -112,6 +112,7 @@ def test_incomplete_or_unknown_command_is_not_accepted(command):
     assert not is_accepted(command)
 
 
+@pytest.mark.exhaustive
 def test_commands_of_the_runbook_parse():
     assert [step.command for step in list_runbook_steps() if step.command and not is_accepted(step.command)] == []
 

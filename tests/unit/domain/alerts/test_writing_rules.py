@@ -76,6 +76,7 @@ def conditions() -> list[CertificateCondition]:
     return results
 
 
+@pytest.mark.exhaustive
 def test_titles_and_summaries_have_no_setting_names_or_chains_of_colons(conditions):
     texts = {text for entry in load_runbook_entries().values() for text in (entry.title, entry.summary)}
     texts |= {split_off_error(condition.sentence)[0] for condition in conditions}

@@ -211,6 +211,7 @@ def test_a_domain_in_latin_1_is_named_as_the_reason() -> None:
         parse_csr(_pem64(der.replace(b"\x82\x0ebucher", b"\x87\x0ebucher")))
 
 
+@pytest.mark.exhaustive
 def test_a_request_signed_by_another_key_is_refused() -> None:
     der = bytearray(
         x509.load_pem_x509_csr(
@@ -414,6 +415,7 @@ def test_re_signed_csr_has_same_signed_content() -> None:
     assert extract_csr_signed_content("") == ""
 
 
+@pytest.mark.exhaustive
 def test_rsa_key_is_validated_only_once() -> None:
     pem = key_to_pem(rsa.generate_private_key(65537, 2048))
     with mock.patch.object(serialization, "load_pem_private_key", wraps=load_pem_private_key) as load:

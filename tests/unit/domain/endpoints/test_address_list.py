@@ -40,6 +40,7 @@ def test_column_with_the_most_different_hosts_is_read_and_named(text, column):
     assert address_list.column == column
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("heading", ["Host", "Hostname", "Host name / IP", "FQDN", "URL", "Server", "ip_address"])
 @pytest.mark.parametrize("other", ["File", "User", "Domain user", "Server certificate file"])
 def test_heading_wins_over_a_column_that_only_looks_like_host_names(heading, other):

@@ -38,6 +38,7 @@ def refused_csr(detail: str) -> errors.IssuanceFailed:
     return errors.IssuanceFailed(detail, errors.AcmeProblemDocument("urn:ietf:params:acme:error:badCSR", detail))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("error", "name", "recovery"),
     [

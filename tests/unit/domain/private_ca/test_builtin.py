@@ -61,6 +61,7 @@ def test_signing_intermediate_is_published_a_week_early_and_outlives_its_certifi
     assert (len(roots), 15 < len(signers) < 19) == (3, True)
 
 
+@pytest.mark.exhaustive
 def test_intermediate_created_with_fast_clock_leaves_no_gap() -> None:
     bundle = rotate_ca_bundle_if_due(rotate_ca_bundle_if_due("", START), START + 1200 * DAY)
     for now in (START + day * DAY for day in range(0, 1800, 30)):

@@ -54,6 +54,7 @@ def has_test(target: Target) -> bool:
     return bool(re.search(rf"""(["'=]|program: |destinations/)({names})\b""", source))
 
 
+@pytest.mark.exhaustive
 def test_every_label_has_a_test() -> None:
     assert [target.id for target in load_targets() if (target.tested != "no") != has_test(target)] == []
 

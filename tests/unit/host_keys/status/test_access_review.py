@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.unit.host_keys.status.site import SHOP
 from tests.unit.server.api.audit.helpers import audited
 from tests.unit.server.api.harness import ADMIN
 from tests.unit.server.api.hosts.migrating_host import read_json
+
+pytestmark = pytest.mark.exhaustive
 
 
 async def list_keys(site, subject):

@@ -7,6 +7,8 @@ import pytest
 from tests.unit.host_keys.status.site import HOST_NAME, SHOP
 from tests.unit.server.api.harness import ADMIN
 
+pytestmark = pytest.mark.exhaustive
+
 
 async def get_only_alert(site):
     (alert,) = await site.list_alerts()

@@ -15,6 +15,8 @@ from acme_manager.server.services.runtime import jobs
 from tests.unit.host_keys.status.site import HOST_NAME, QUERY, SHOP, WWW, wait_until
 from tests.unit.server.web.browser import administrator
 
+pytestmark = pytest.mark.exhaustive
+
 
 def forbid_server_keys(site):
     settings = site.api.services.settings

@@ -18,6 +18,8 @@ from tests.unit.server.api.audit.helpers import audited, entries
 from tests.unit.server.api.harness import ADMIN
 from tests.unit.server.api.hosts.migrating_host import read_json
 
+pytestmark = pytest.mark.exhaustive
+
 
 async def export_to_file(site, **changes):
     (certificate,) = yaml.safe_load((await site.run_cli("export")).stdout)["certificates"]

@@ -12,6 +12,8 @@ from tests.unit.server.api.harness import ADMIN
 from tests.unit.server.api.hosts.migrating_host import read_json
 from tests.unit.server.web.browser import administrator
 
+pytestmark = pytest.mark.exhaustive
+
 
 async def post(site, path, expect, **body):
     return await read_json(await site.api.client.post(f"/api/v1/{path}", json=body, headers=ADMIN), expect)

@@ -11,6 +11,8 @@ from tests.unit.host_keys.steps import accept_server_key
 from tests.unit.host_keys.world import IDENTITY
 from tests.unit.server.web.browser import administrator
 
+pytestmark = pytest.mark.exhaustive
+
 
 async def revoke_host_token(site):
     await site.cli(f"token revoke {site.world.certificate.key_token} --yes")

@@ -19,6 +19,8 @@ from tests.unit.server.services.harness import certificate_params, token_params
 from tests.unit.server.services.stored_data import build_storage_with
 from tests.unit.server.web.browser import administrator
 
+pytestmark = pytest.mark.exhaustive
+
 RECORDED = json.loads((Path(__file__).parents[3] / "data" / "agent-tokens-34.json").read_text())
 AGENT = {"username": "shop", "machine": "agent", "scope": ["read"]}
 WIKI = ["wiki.example.com"]
@@ -82,7 +84,6 @@ async def test_new_token_needs_a_pattern_for_all_names():
         assert "for all names" in str(await send(api, "POST", AGENT | {"scope": ["create", "read"]}, 400))
 
 
-@pytest.mark.exhaustive
 async def test_only_an_ordinary_token_gains_access_by_losing_its_last_name():
     async with open_shop() as api:
         for before, after in (("agent", "agent"), ("agent", ""), ("", "agent"), ("", "")):
@@ -107,7 +108,6 @@ async def test_token_of_an_install_command_gets_nothing_without_its_names():
         assert not await can_download(api, bearer)
 
 
-@pytest.mark.exhaustive
 async def test_edit_form_removes_the_last_name():
     async with open_shop() as api:
         token = await send(api, "POST", AGENT | {"domains": WIKI}, 201)
@@ -121,7 +121,6 @@ async def test_edit_form_removes_the_last_name():
         assert not await can_download(api, token["token"])
 
 
-@pytest.mark.exhaustive
 async def test_tokens_of_0_4_0_keep_their_rights_through_edits_hand_over_and_rotation():
     async with open_shop(storage=await build_storage_with(RECORDED["storage"])) as api:
         tokens = api.harness.tokens
@@ -137,7 +136,6 @@ async def test_tokens_of_0_4_0_keep_their_rights_through_edits_hand_over_and_rot
             assert tokens.get_token(stored.id).write_access == stored.write_access
 
 
-@pytest.mark.exhaustive
 async def test_tokens_of_0_4_0_are_exported_with_a_pattern_and_match_old_and_new_files():
     async with open_shop(storage=await build_storage_with(RECORDED["storage"])) as api, open_commands(api) as run:
         exported = yaml.safe_load((await run("export")).stdout)["tokens"]
@@ -162,7 +160,6 @@ async def test_tokens_of_0_4_0_are_exported_with_a_pattern_and_match_old_and_new
         assert not await can_download(api, RECORDED["bearers"]["report"])
 
 
-@pytest.mark.exhaustive
 async def test_declared_token_applies_again_and_a_refusal_precedes_all_changes():
     proxy = {"owner": "shop", "name": "proxy", "scope": ["read", "report"], "machine": "agent"}
     async with open_shop() as api, open_commands(api) as run:

@@ -24,6 +24,8 @@ from tests.unit.server.access.principals import ADMINISTRATOR, Principal
 from tests.unit.server.api.audit.helpers import audited
 from tests.unit.server.services.harness import certificate_params
 
+pytestmark = pytest.mark.exhaustive
+
 CERTIFICATE = {"issuer": "test", "domain": DOMAIN}
 OF_SHOP = f"owner=shop&issuer=test&domain={DOMAIN}"
 
@@ -41,7 +43,6 @@ async def failing_ca(scene):
     await trio.testing.wait_all_tasks_blocked()
 
 
-@pytest.mark.exhaustive
 async def test_administrator_manages_any_certificate_without_getting_its_key(tmp_path):
     async with open_scene(tmp_path) as scene, audited(scene):
         admin = Caller(scene)
@@ -76,7 +77,6 @@ async def test_administrator_manages_any_certificate_without_getting_its_key(tmp
         assert (await admin.get("/audit?action=key.read&actor=API"))["entries"] == []
 
 
-@pytest.mark.exhaustive
 async def test_search_filters_sorts_and_pages(tmp_path):
     async with open_scene(tmp_path) as scene:
         admin = Caller(scene)
@@ -123,7 +123,6 @@ async def test_search_filters_sorts_and_pages(tmp_path):
         assert await Caller(scene, Principal.OTHER_TOKEN).get("/certificates?owner=shop") == []
 
 
-@pytest.mark.exhaustive
 async def test_details_and_downloads(tmp_path):
     async with open_scene(tmp_path, harness.given_renewal) as scene, audited(scene):
         admin = Caller(scene)
@@ -150,7 +149,6 @@ async def test_details_and_downloads(tmp_path):
         assert (download["object"], download["status"]) == (scene.certificate.key, 200)
 
 
-@pytest.mark.exhaustive
 async def test_alert_actions_resolve_the_alert(tmp_path):
     async with open_scene(tmp_path) as scene:
         admin = Caller(scene)
@@ -186,7 +184,6 @@ async def test_alert_actions_resolve_the_alert(tmp_path):
         await admin.send("POST", f"/alerts/{dead_node['id']}/retry", status=409)
 
 
-@pytest.mark.exhaustive
 async def test_host_is_enrolled_listed_and_removed(tmp_path):
     async with open_scene(tmp_path) as scene:
         admin = Caller(scene)
@@ -217,7 +214,6 @@ async def test_host_is_enrolled_listed_and_removed(tmp_path):
         await admin.get(f"/token/{unreported['token_id']}", 404)
 
 
-@pytest.mark.exhaustive
 async def test_discovered_certificate_is_imported_reported_and_ignored(tmp_path):
     async with open_scene(tmp_path, harness.given_discovered_certificate) as scene:
         admin = Caller(scene)

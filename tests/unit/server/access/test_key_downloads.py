@@ -24,6 +24,8 @@ from tests.unit.server.services.harness import ALICE, certificate_params
 from tests.unit.server.web.access.helpers import configure_common
 from tests.unit.server.web.browser import administrator
 
+pytestmark = pytest.mark.exhaustive
+
 CERTIFICATE = {"issuer": "test", "domain": "example.com"}
 PAGE = "certificate?owner=alice&issuer=test&domain=example.com"
 KEY = "/api/v1/certificates/key?owner=alice"
@@ -53,7 +55,6 @@ async def try_every_download(api, owner, certificate):
     return statuses
 
 
-@pytest.mark.exhaustive
 async def test_menu_offers_the_key_or_names_the_setting():
     async with open_site() as (api, stored):
         browser = await administrator(api)
@@ -93,7 +94,6 @@ async def list_keys_of_ben(api):
     return review["downloadable_keys"]["ids"], review["deleted_certificates"]["ids"]
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("has_csr", [False, True])
 async def test_review_tells_a_deleted_certificate_from_its_successor(has_csr):
     async with open_site() as (api, stored):
@@ -118,7 +118,6 @@ async def test_review_lists_each_deleted_certificate_of_one_id():
         assert await list_keys_of_ben(api) == ([], [stored.certificate.key] * 2)
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("next_key", ["reused", "generated", "csr"])
 async def test_review_follows_a_download_through_new_versions_and_ids(next_key):
     async with open_site() as (api, stored):
@@ -143,7 +142,6 @@ async def import_shared_key(api, owner, name):
     )
 
 
-@pytest.mark.exhaustive
 async def test_review_and_key_replacement_name_other_certificates_with_the_key():
     async with open_site() as (api, _):
         await import_shared_key(api, "alice", "old")
@@ -168,7 +166,6 @@ async def test_imported_certificate_is_listed_while_its_earlier_version_is_valid
         assert await list_keys_of_ben(api) == (["alice/shop"], [])
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("is_old_format", [False, True])
 async def test_replaced_and_revoked_key_is_listed_only_for_an_entry_without_the_key(is_old_format):
     async with open_site() as (api, stored):
@@ -179,7 +176,6 @@ async def test_replaced_and_revoked_key_is_listed_only_for_an_entry_without_the_
         assert await list_keys_of_ben(api) == ([stored.certificate.key] if is_old_format else [], [])
 
 
-@pytest.mark.exhaustive
 async def test_review_that_cannot_compare_keys_warns_and_lists_the_downloaded_certificate(monkeypatch):
     async def fail(*_):
         raise StorageUnavailable("storage is down")
@@ -193,7 +189,6 @@ async def test_review_that_cannot_compare_keys_warns_and_lists_the_downloaded_ce
         assert "Not all keys were compared" in page.text
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("way", ["download", "read", "renewal"])
 async def test_key_that_a_token_has_obtained_stays_listed_after_the_token_is_narrowed(way):
     async with open_site() as (api, stored):
@@ -232,7 +227,6 @@ async def test_download_that_an_earlier_release_has_logged_is_found_by_id(monkey
         assert await list_keys_of_ben(api) == ([stored.certificate.key], [])
 
 
-@pytest.mark.exhaustive
 async def test_no_key_is_sent_before_its_audit_entry_is_stored(monkeypatch):
     async def fail():
         raise StorageUnavailable("storage accepts no writes")
@@ -266,7 +260,6 @@ async def test_own_key_stays_on_the_server():
         assert "acme_server.url" in (await response.get_json())["detail"]
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(("role", "status", "listed_keys"), [("administrator", 200, 1), ("viewer", 403, 0)])
 async def test_invited_user_gets_keys_only_as_an_administrator(role, status, listed_keys):
     async with open_site() as (api, _):

@@ -37,6 +37,7 @@ async def test_every_route_has_a_row_in_the_matrix(packages):
     assert not listed - served, f"remove the rows of {sorted(listed - served)} from routes.py"
 
 
+@pytest.mark.guarantee
 @pytest.mark.parametrize("given", dict.fromkeys(route.given for route in ROUTES))
 @pytest.mark.parametrize(
     "principals",

@@ -19,6 +19,8 @@ from tests.unit.server.api.hosts.migrating_host import BLOG, DEAD, SHOP, Migrati
 from tests.unit.server.services.harness import MovableClock
 from tests.unit.server.web.browser import administrator
 
+pytestmark = pytest.mark.exhaustive
+
 PROTECTED = PROTECTED_CERTIFICATE["domain"]
 
 
@@ -53,7 +55,6 @@ async def open_confirmed_migration():
             yield site, host
 
 
-@pytest.mark.exhaustive
 async def test_approvals_names_and_quota_of_the_team_apply():
     async with open_confirmed_migration() as (site, host):
         results = await host.order(SHOP, PROTECTED)
@@ -71,7 +72,6 @@ async def test_approvals_names_and_quota_of_the_team_apply():
         assert site.api.harness.tokens.authenticate(host.bearer).creator == "oidc bob"
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("user", ["ann", "bob"])
 @pytest.mark.parametrize("is_enrolled", [False, True])
 async def test_offboarding_of_either_person_revokes_the_token(user, is_enrolled):
@@ -99,7 +99,6 @@ async def test_limits_of_the_team_are_known_before_the_confirmation():
         assert (await host.client.post("/api/v1/migrations", json=body, headers=host.admin_headers)).status_code == 400
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("method", "path", "body", "status"),
     [
@@ -121,7 +120,6 @@ async def test_confirmation_ends_with_the_rights_of_the_person(method, path, bod
         assert {certificate["status"] for certificate in shown["certificates"]} == {"Stopped"}
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("query", ["", "?inherit=true"])
 async def test_new_team_inherits_no_migration_of_a_deleted_team(query):
     async with open_confirmed_migration() as (site, confirmed_by_member):
@@ -144,7 +142,6 @@ async def test_new_team_inherits_no_migration_of_a_deleted_team(query):
         assert (await new_host.order(SHOP))[SHOP]["order"] == "issued"
 
 
-@pytest.mark.exhaustive
 async def test_member_finds_the_open_migrations_of_only_the_team():
     async with open_confirmed_migration() as (site, confirmed):
         waiting = await MigratingHost.create(site.api.client, owner=TEAM, issuer=ISSUER)
@@ -158,7 +155,6 @@ async def test_member_finds_the_open_migrations_of_only_the_team():
         assert re.findall(r"host-migration\?id=([\w-]+)", page.body) == [waiting.id, confirmed.id]
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(("limit", "value"), [("MAX_MEMBER_PROPOSALS", 2), ("MAX_MEMBER_PROPOSAL_BYTES", 3000)])
 async def test_members_can_store_only_a_limited_amount_of_proposals(monkeypatch, limit, value):
     monkeypatch.setattr(store, limit, value)
@@ -182,7 +178,6 @@ async def test_members_can_store_only_a_limited_amount_of_proposals(monkeypatch,
         await later.submit(proposed)
 
 
-@pytest.mark.exhaustive
 async def test_lists_read_only_the_proposals_that_they_show(monkeypatch):
     async with open_confirmed_migration() as (site, own):
         foreign = [await MigratingHost.create(site.api.client, issuer=ISSUER) for _ in range(3)]
@@ -206,7 +201,6 @@ async def test_lists_read_only_the_proposals_that_they_show(monkeypatch):
         assert await list_read_ids(admin.get("install-commands")) == {own.id, foreign[1].id, foreign[2].id}
 
 
-@pytest.mark.exhaustive
 async def test_listed_proposal_stays_listed_after_its_confirmation_until_it_expires():
     async with open_confirmed_migration() as (site, _):
         host = await MigratingHost.create(site.api.client, issuer=ISSUER)

@@ -36,6 +36,7 @@ async def find_alert(api):
     return text if "get private keys or backups without TLS" in text else ""
 
 
+@pytest.mark.guarantee
 @pytest.mark.parametrize("route", [route for route in ROUTES if route.sends_keys], ids=lambda route: route.rule)
 async def test_no_route_sends_keys_to_another_machine_over_plain_http(route, tmp_path):
     """The access matrix fails for a route that sends a key and lacks `sends_keys`."""
@@ -82,6 +83,7 @@ async def test_connection_decides_whether_the_key_is_sent():
             assert response.status_code == (200 if is_sent else 400)
 
 
+@pytest.mark.exhaustive
 async def test_requests_without_a_key_in_the_response_need_no_tls():
     async with open_api() as api:
         bearer = api.token()
@@ -146,6 +148,7 @@ async def test_key_access_check_explains_the_refusal():
         assert "plain HTTP" in access["reason"]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("allowing_node", ["leader", "follower"])
 async def test_node_that_the_client_has_reached_decides(allowing_node):
     async with (

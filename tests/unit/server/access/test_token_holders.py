@@ -13,6 +13,8 @@ from acme_manager.server.storage_upgrade.records.tokens import convert_token
 from tests.unit.server.access.credential_model import bearer_headers
 from tests.unit.server.services.features.endpoints.monitoring import SHOP, issue_chain, open_monitor
 
+pytestmark = pytest.mark.exhaustive
+
 CERTIFICATE = {"name": "shop", "domain": SHOP, "issuer": "test"}
 RESULT = {"addresses": [{"address": "127.0.0.1", "chain": issue_chain()}]}
 REQUESTS = {
@@ -56,7 +58,6 @@ async def list_due(monitor, bearer, host):
     )
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("purpose", ["Shop web server", "host web", "host inventory script"])
 @pytest.mark.parametrize("holder", TokenHolder)
 async def test_holder_decides_rotation_expiry_removal_and_hand_over(holder, purpose):
@@ -86,7 +87,6 @@ async def test_holder_decides_rotation_expiry_removal_and_hand_over(holder, purp
         assert {behavior for behavior, applies in observed.items() if applies} == BEHAVIORS[holder]
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("holder", "other_holder"),
     [
@@ -111,7 +111,6 @@ async def test_reported_name_gives_no_access_to_the_endpoints_of_another_host(ho
         await monitor.send("POST", path, RESULT, headers=bearer_headers(bearer), status=204)
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("holder", [TokenHolder.MANUAL_AGENT, TokenHolder.SCRIPT])
 async def test_expired_token_leaves_the_endpoints_of_its_host_to_the_next_token(holder):
     async with open_monitor() as monitor:

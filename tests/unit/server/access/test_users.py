@@ -102,6 +102,7 @@ async def test_colleague_is_added_promoted_and_removed_in_the_browser():
         assert address.partition("code=")[2] not in stored
 
 
+@pytest.mark.exhaustive
 async def test_removal_ends_tokens_and_links_and_names_the_invitees():
     async with open_api() as api:
         invitation = await invite(api, "anna")
@@ -138,6 +139,7 @@ async def test_review_lists_the_invitees_of_a_removed_invitee():
         assert "dora" in page.id("unused-invitations").text
 
 
+@pytest.mark.exhaustive
 async def test_offboarding_page_leads_to_removed_invited_users():
     async with open_api() as api, audited(api):
         await accept(api, await invite(api, "anna"))
@@ -168,6 +170,7 @@ async def test_inviter_is_no_second_person_after_a_new_link_from_another_key():
         await call(api, "POST", f"/approvals/{approval['id']}/approve", {}, key="other")
 
 
+@pytest.mark.exhaustive
 async def test_applicant_learns_who_can_approve():
     async with open_api() as api:
         annas_key = await accept(api, await invite(api, "anna"))
@@ -189,6 +192,7 @@ async def test_applicant_learns_who_can_approve():
         await call(api, "POST", "/certificate?owner=web", body, status=201)
 
 
+@pytest.mark.exhaustive
 async def test_review_warns_of_the_entries_that_a_restore_has_lost(autojump_clock, capsys):
     async with open_api() as api:
         await invite(api, "anna")
@@ -203,6 +207,7 @@ async def test_review_warns_of_the_entries_that_a_restore_has_lost(autojump_cloc
         assert "(storage was restored)" in (await (await administrator(api)).get("user-offboard?api_key=anna")).text
 
 
+@pytest.mark.exhaustive
 async def test_removal_ends_acme_access_to_the_token_of_another_person():
     async with open_acme_test_server(serve=False) as server:
         api = Api(harness=server.harness, services=server.harness.services, app=server.http.app)

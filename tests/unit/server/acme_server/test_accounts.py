@@ -41,6 +41,7 @@ async def test_accounts_support_all_key_algorithms(key: Any) -> None:
         assert (await client.post(client.account))[1] == account
 
 
+@pytest.mark.exhaustive
 async def test_account_is_deleted_a_year_after_its_token_is_revoked() -> None:
     clock = MovableClock()
     async with open_acme_test_server(clock=clock) as server:
@@ -109,6 +110,7 @@ async def test_accounts_of_an_owner_share_a_limit_for_open_orders(monkeypatch: p
         assert (await second.order("c.example.com"))[0].status_code == 201
 
 
+@pytest.mark.exhaustive
 async def test_an_account_is_changed_and_deactivated() -> None:
     async with open_acme_test_server() as server:
         client = await server.registered()
@@ -141,6 +143,7 @@ async def test_registering_key_of_another_owner_is_rejected() -> None:
         assert (again.status_code, client.account) == (200, original_url)
 
 
+@pytest.mark.exhaustive
 async def test_after_a_key_change_only_the_new_key_works() -> None:
     async with open_acme_test_server() as server:
         client = await server.registered()
@@ -208,6 +211,7 @@ async def test_an_account_moves_to_the_successor_of_its_token() -> None:
         assert (await client.order("www.example.org"))[0].status_code == 201
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("change", ["key", "token"])
 async def test_node_with_stale_account_falls_back_to_storage(change: str) -> None:
     async with open_acme_test_server() as server:

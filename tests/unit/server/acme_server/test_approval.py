@@ -58,6 +58,7 @@ def id_of(client: Client) -> str:
     return client.account.rpartition("/")[2]
 
 
+@pytest.mark.exhaustive
 async def test_client_without_eab_can_order_after_approval() -> None:
     clock = MovableClock()
     async with open_audited(clock=clock, approval=True) as server:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509 import load_pem_x509_certificate
 
@@ -33,6 +34,7 @@ async def test_account_approval_is_audited_for_owner() -> None:
         assert entry.object == payload["account"]
 
 
+@pytest.mark.exhaustive
 async def test_actor_filter_finds_acme_orders_by_token_name() -> None:
     async with open_audited() as server:
         client = await server.registered(token_name="ingress")
@@ -58,6 +60,7 @@ async def test_order_with_revoked_token_is_audited_as_invalid_token() -> None:
         assert (entry.actor, entry.owner) == (f"invalid token {token.id}", "alice")
 
 
+@pytest.mark.exhaustive
 async def test_filters_find_acme_orders_by_token_id() -> None:
     async with open_audited() as server:
         token = await server.token()
@@ -71,6 +74,7 @@ async def test_filters_find_acme_orders_by_token_id() -> None:
             assert [entry["names"] for entry in (await response.get_json())["entries"]] == ["www.example.com"], query
 
 
+@pytest.mark.exhaustive
 async def test_history_has_the_order_and_no_entry_has_a_provisional_id() -> None:
     async with open_audited() as server:
         client = await server.registered()
@@ -95,6 +99,7 @@ async def test_each_denied_order_has_its_names() -> None:
         assert sorted(entry.object for entry in recorded if entry.refused) == names
 
 
+@pytest.mark.exhaustive
 async def test_denied_revocation_has_the_serial_but_not_the_id_of_another_owner() -> None:
     async with open_audited() as server:
         _, chain = await (await server.registered()).certificate("www.example.com")

@@ -146,6 +146,7 @@ async def test_node_that_lags_behind_asks_the_client_to_retry(
         assert "can't look up the order" in problem["detail"]
 
 
+@pytest.mark.exhaustive
 async def test_order_without_a_profile_gets_the_default_of_the_issuer() -> None:
     async with open_acme_test_server() as server:
         change_issuer(server, default_profile="tlsserver")
@@ -179,6 +180,7 @@ async def test_directory_with_unknown_profiles_is_withheld_from_clients_that_kee
         assert await read_profiles(server) == (200, None)
 
 
+@pytest.mark.exhaustive
 async def test_cert_manager_moves_to_another_token_after_its_token_was_revoked() -> None:
     async with open_acme_test_server() as server:
         old_token = await server.token()

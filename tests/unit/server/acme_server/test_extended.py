@@ -13,6 +13,8 @@ from tests.unit.server.acme_server.harness import AcmeTestServer, csr_for, open_
 from tests.unit.server.acme_server.helpers import list_validity_at_ca, revoke
 from tests.unit.server.services.harness import MovableClock
 
+pytestmark = pytest.mark.exhaustive
+
 WWW = "www.example.com"
 SHOP = "shop.example.com"
 
@@ -54,7 +56,6 @@ async def test_certificate_superseded_by_one_with_more_names_is_removed_but_revo
         assert list_validity_at_ca(server, old, new) == [False, True]
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("new", ["on another host", "with another kind of key", "renewed before", "with other names"])
 async def test_a_certificate_that_may_be_in_use_is_reported_as_late(new: str) -> None:
     async with open_acme_test_server(clock=(clock := MovableClock())) as server:
@@ -80,7 +81,6 @@ async def test_a_certificate_that_may_be_in_use_is_reported_as_late(new: str) ->
         assert (await client_late_metric(server))[WWW] == "1"
 
 
-@pytest.mark.exhaustive
 async def test_certificates_follow_their_token_to_another_owner_as_clients_renew_them() -> None:
     async with open_acme_test_server(clock=(clock := MovableClock())) as server:
         server.harness.ca.now = clock.now

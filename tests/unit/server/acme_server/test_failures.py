@@ -8,6 +8,8 @@ from acme_manager.common.errors import AcmeProblemDocument, IssuanceFailed
 from tests.unit.server.acme_server.harness import csr_for, open_acme_test_server
 from tests.unit.server.acme_server.helpers import problem_type
 
+pytestmark = pytest.mark.exhaustive
+
 
 @pytest.mark.parametrize(("code", "status"), [("caa", 403), ("badCSR", 400), ("serverInternal", 403)])
 async def test_ca_error_is_returned_on_finalize_and_stored_in_order(code: str, status: int) -> None:

@@ -15,6 +15,8 @@ from tests.unit.server.acme_server.harness import AcmeTestServer, Client, csr_fo
 from tests.unit.server.acme_server.helpers import ari_id_of, bearer, leaf, list_validity_at_ca, replace_all, revoke
 from tests.unit.server.services.harness import MovableClock
 
+pytestmark = pytest.mark.exhaustive
+
 WWW = "www.example.com"
 SHOP = "shop.example.com"
 
@@ -30,7 +32,6 @@ async def window_ends(server: AcmeTestServer, chain: str) -> datetime:
     return datetime.fromisoformat((await response.get_json())["suggestedWindow"]["end"])
 
 
-@pytest.mark.exhaustive
 async def test_certificates_with_different_key_types_are_renewed_separately() -> None:
     async with open_acme_test_server(clock=(clock := MovableClock())) as server:
         client = await server.registered()
@@ -48,7 +49,6 @@ async def test_certificates_with_different_key_types_are_renewed_separately() ->
         assert await window_ends(server, new) > clock.at
 
 
-@pytest.mark.exhaustive
 async def test_changing_key_type_with_replaces_reuses_the_record() -> None:
     async with open_acme_test_server() as server:
         client = await server.registered()
@@ -58,7 +58,6 @@ async def test_changing_key_type_with_replaces_reuses_the_record() -> None:
         assert (record.encryption, int(record.serial, 16)) == ("ECDSA-256", leaf(new).serial_number)
 
 
-@pytest.mark.exhaustive
 async def test_order_with_unrelated_predecessor_leaves_it_unchanged() -> None:
     async with open_acme_test_server() as server:
         client = await server.registered()
@@ -71,7 +70,6 @@ async def test_order_with_unrelated_predecessor_leaves_it_unchanged() -> None:
         assert list_validity_at_ca(server, www, shop) == [True, False]
 
 
-@pytest.mark.exhaustive
 async def test_renewal_moves_to_new_issuer_when_old_issuer_is_removed() -> None:
     async with open_acme_test_server() as server:
         client = await server.registered()
@@ -95,7 +93,6 @@ async def finalized(client: Client, *names: str, order: dict[str, str]) -> None:
     assert ended["status"] == "valid"
 
 
-@pytest.mark.exhaustive
 async def test_a_certificate_that_is_split_becomes_two() -> None:
     async with open_acme_test_server() as server:
         client = await server.registered()
@@ -106,7 +103,6 @@ async def test_a_certificate_that_is_split_becomes_two() -> None:
         assert inventory(server) == [(SHOP, ""), (WWW, "")]
 
 
-@pytest.mark.exhaustive
 async def test_re_added_names_get_a_separate_record() -> None:
     async with open_acme_test_server() as server:
         client = await server.registered()
@@ -116,7 +112,6 @@ async def test_re_added_names_get_a_separate_record() -> None:
         assert inventory(server) == [(WWW, ""), (WWW, SHOP)]
 
 
-@pytest.mark.exhaustive
 async def test_other_names_get_a_record_of_their_own_while_another_host_uses_the_old_ones() -> None:
     async with open_acme_test_server() as server:
         client = await server.registered()
@@ -127,7 +122,6 @@ async def test_other_names_get_a_record_of_their_own_while_another_host_uses_the
         assert [(await window_ends(server, chain)).year for chain in (other_host, this_host, more)] == [2027] * 3
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("how", ["a dry run", "a lost answer"])
 async def test_installed_certificate_keeps_renewal_info_after_a_later_order(how: str) -> None:
     async with open_acme_test_server(clock=(clock := MovableClock())) as server:
@@ -140,7 +134,6 @@ async def test_installed_certificate_keeps_renewal_info_after_a_later_order(how:
         assert await window_ends(server, installed) <= clock.at
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("by", ["its owner", "an administrator", "its client"])
 async def test_renewal_info_is_due_after_revocation(by: str) -> None:
     async with open_acme_test_server(clock=(clock := MovableClock())) as server:

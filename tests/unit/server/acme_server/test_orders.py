@@ -69,6 +69,7 @@ async def test_a_client_gets_a_certificate_without_solving_a_challenge() -> None
         assert [*map(count, ended)] == [1, 0]
 
 
+@pytest.mark.exhaustive
 async def test_a_renewal_is_the_next_version_of_the_same_record() -> None:
     async with open_acme_test_server() as server:
         client = await server.registered()
@@ -132,6 +133,7 @@ async def test_download_waits_until_finalize_is_replicated() -> None:
         assert response.status_code == 200, chain
 
 
+@pytest.mark.exhaustive
 async def test_the_same_csr_again_gets_the_same_certificate() -> None:
     async with open_acme_test_server() as server:
         client = await server.registered()
@@ -170,6 +172,7 @@ async def test_requested_lifetime_is_used_if_ca_supports_it(identity: str, days:
         assert [request.days for request in server.harness.ca.requests] == [days, 0]
 
 
+@pytest.mark.exhaustive
 async def test_order_does_not_expire_when_clock_jumps_ahead() -> None:
     async with open_acme_test_server(clock=(clock := MovableClock())) as server:
         client = await server.registered()
@@ -243,6 +246,7 @@ async def test_stopping_node_releases_waiting_requests() -> None:
                 stopping.set()
 
 
+@pytest.mark.exhaustive
 async def test_two_accounts_have_two_certificates_for_one_name() -> None:
     async with open_acme_test_server() as server:
         token = await server.token()
@@ -411,6 +415,7 @@ async def test_hosts_with_one_account_get_a_certificate_each_at_the_same_time(au
         assert len(server.harness.ca.placed) == 3
 
 
+@pytest.mark.exhaustive
 async def test_a_client_that_comes_back_with_a_new_key_takes_over_the_order(autojump_clock: object) -> None:
     reached = trio.Event()
     resume = trio.Event()
@@ -478,6 +483,7 @@ async def test_order_with_other_names_does_not_replace_csr_of_running_order() ->
         assert [len(names_in(issued.chain)) for issued in ca.issued.values()] == [1, 1, 2]
 
 
+@pytest.mark.exhaustive
 async def test_an_order_of_a_dead_leader_is_finalized_with_the_key_of_the_next_attempt() -> None:
     async def dies(step: str) -> None:
         if step == "validate" and first:

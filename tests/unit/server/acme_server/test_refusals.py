@@ -63,6 +63,7 @@ async def test_error_names_the_identifier_that_token_may_not_request() -> None:
         assert "Replay-Nonce" in response.headers
 
 
+@pytest.mark.exhaustive
 async def test_order_for_a_protected_name_succeeds_after_approval() -> None:
     async with open_acme_test_server() as server:
         client = await server.registered()
@@ -83,6 +84,7 @@ async def test_order_for_a_protected_name_succeeds_after_approval() -> None:
         assert (await again.order("www.example.com"))[0].status_code == 403
 
 
+@pytest.mark.exhaustive
 async def test_weekly_order_limit_does_not_block_renewals() -> None:
     async with open_acme_test_server() as server:
         client = await server.registered()
@@ -93,6 +95,7 @@ async def test_weekly_order_limit_does_not_block_renewals() -> None:
         assert (response.status_code, problem_type(problem)) == (429, "rateLimited")
 
 
+@pytest.mark.exhaustive
 async def test_a_csr_of_an_old_certbot_is_accepted() -> None:
     csr = encode_base64url(old_csr("www.example.com"))
     async with open_acme_test_server() as server:
@@ -102,6 +105,7 @@ async def test_a_csr_of_an_old_certbot_is_accepted() -> None:
         assert order["status"] == "valid"
 
 
+@pytest.mark.exhaustive
 async def test_revoking_token_disables_its_accounts_immediately() -> None:
     async with open_acme_test_server() as server:
         client = await server.registered()
@@ -184,6 +188,7 @@ async def test_renewal_uses_the_issuer_that_certificate_was_moved_to() -> None:
         assert len(second.placed) == 2
 
 
+@pytest.mark.exhaustive
 async def test_renewal_keeps_its_issuer_when_default_issuer_changes() -> None:
     second = MemoryCa()
     async with open_acme_test_server(fallback={"second": second}) as server:

@@ -15,6 +15,8 @@ from tests.unit.server.acme_server.harness import AcmeTestServer, Client, csr_fo
 from tests.unit.server.acme_server.helpers import Program, ari_id_of, bearer, problem_type
 from tests.unit.server.services.harness import MovableClock, with_limits
 
+pytestmark = pytest.mark.exhaustive
+
 NAME = "www.example.com"
 MAX_ORDERS = 12
 
@@ -38,7 +40,6 @@ async def is_reported(server: AcmeTestServer, owner: str = "alice") -> bool:
     return get_runbook_entry("renewal loop").advice in await response.get_data(as_text=True)
 
 
-@pytest.mark.exhaustive
 async def test_loop_is_slowed_down_and_reported_to_its_owner_until_it_ends() -> None:
     clock = MovableClock()
     async with open_acme_test_server(clock=clock) as server:
@@ -61,7 +62,6 @@ async def test_loop_is_slowed_down_and_reported_to_its_owner_until_it_ends() -> 
         assert not list(server.harness.cluster.items("acme-early-renewal/"))
 
 
-@pytest.mark.exhaustive
 async def test_endless_loop_leaves_a_spare_certificate_at_lets_encrypt() -> None:
     clock = MovableClock()
     ca = LetsEncrypt()
@@ -77,7 +77,6 @@ async def test_endless_loop_leaves_a_spare_certificate_at_lets_encrypt() -> None
         assert len(server.harness.ca.placed) == 10
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("distinct", ["account", "address"])
 async def test_hosts_that_order_the_same_names_once_are_no_loop(distinct: str) -> None:
     async with open_acme_test_server() as server:
@@ -92,7 +91,6 @@ async def test_hosts_that_order_the_same_names_once_are_no_loop(distinct: str) -
         assert not await is_reported(server)
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(("limits", "expected_count"), [("letsencrypt", 4), ("none", MAX_ORDERS)])
 async def test_restarts_with_new_accounts_are_a_loop_only_at_a_ca_with_a_limit(limits, expected_count) -> None:
     clock = MovableClock()
@@ -110,7 +108,6 @@ async def test_restarts_with_new_accounts_are_a_loop_only_at_a_ca_with_a_limit(l
         assert await is_reported(server) == (expected_count < MAX_ORDERS)
 
 
-@pytest.mark.exhaustive
 async def test_simultaneous_orders_and_the_renewals_of_their_certificates_are_no_loop() -> None:
     async with open_acme_test_server() as server:
         with_limits(server.harness.services.settings, "letsencrypt")
@@ -126,7 +123,6 @@ async def test_simultaneous_orders_and_the_renewals_of_their_certificates_are_no
         assert not await is_reported(server)
 
 
-@pytest.mark.exhaustive
 async def test_certificate_with_another_key_type_hides_no_loop() -> None:
     clock = MovableClock()
     async with open_acme_test_server(clock=clock) as server:

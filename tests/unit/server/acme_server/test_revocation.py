@@ -46,6 +46,8 @@ from tests.unit.server.acme_server.helpers import (
 from tests.unit.server.services.harness import MovableClock
 from tests.unit.server.services.monitoring.alerts.receivers import compute_notified_alerts
 
+pytestmark = pytest.mark.exhaustive
+
 WWW = "www.example.com"
 
 
@@ -58,7 +60,6 @@ async def listed(server: AcmeTestServer, headers: Mapping[str, str]) -> list[dic
     return list(await (await server.http.get("/api/v1/certificate/metadata", headers=headers)).get_json())
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("by_key", [False, True])
 @pytest.mark.parametrize("named", [0, 1, 2])
 async def test_only_the_certificate_that_was_named_is_revoked(named: int, by_key: bool) -> None:
@@ -74,7 +75,6 @@ async def test_only_the_certificate_that_was_named_is_revoked(named: int, by_key
         assert list_validity_at_ca(server, *chains) == [False] * 3
 
 
-@pytest.mark.exhaustive
 async def test_same_serial_at_two_cas_is_revoked_at_the_right_ca() -> None:
     async with open_acme_test_server(fallback={"other": (other := MemoryCa())}) as server:
         server.harness.ca.next_serial = other.next_serial = lambda: 3
@@ -85,7 +85,6 @@ async def test_same_serial_at_two_cas_is_revoked_at_the_right_ca() -> None:
         assert (list_validity_at_ca(server, first), other.revoked) == ([False], [])
 
 
-@pytest.mark.exhaustive
 async def test_revoking_current_certificate_promotes_other_hosts_certificate() -> None:
     async with open_acme_test_server() as server:
         client = await server.registered()
@@ -100,7 +99,6 @@ async def test_revoking_current_certificate_promotes_other_hosts_certificate() -
         assert await listed(server, headers) == []
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("with_replaces", [False, True])
 async def test_replaced_certificate_is_not_promoted_after_revocation(with_replaces: bool) -> None:
     async with open_acme_test_server(clock=(clock := MovableClock())) as server:
@@ -117,7 +115,6 @@ async def test_replaced_certificate_is_not_promoted_after_revocation(with_replac
         assert await revoke(client, old) == (200, "")
 
 
-@pytest.mark.exhaustive
 async def test_other_accounts_need_delete_permission_to_revoke() -> None:
     async with open_acme_test_server() as server:
         _, chain = await (await server.registered()).certificate(WWW)
@@ -131,7 +128,6 @@ async def test_other_accounts_need_delete_permission_to_revoke() -> None:
         assert await revoke(await server.registered(), chain) == (200, "")
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("later", [timedelta(), timedelta(days=10)])
 @pytest.mark.parametrize("by_key", [False, True])
 @pytest.mark.parametrize("record_change", ["deleted", "more names", "other names", "twelve renewals"])
@@ -161,7 +157,6 @@ async def test_a_valid_certificate_can_be_revoked_whatever_became_of_its_record(
         assert list_validity_at_ca(server, chain) == [False]
 
 
-@pytest.mark.exhaustive
 async def test_already_revoked_follows_the_ca() -> None:
     async with open_acme_test_server(clock=(clock := MovableClock())) as server:
         client = await server.registered()
@@ -178,7 +173,6 @@ async def test_already_revoked_follows_the_ca() -> None:
         assert await revoke(client, by_owner) == (404, "malformed")  # no record of the certificate remains
 
 
-@pytest.mark.exhaustive
 async def test_revocation_covers_versions_beyond_storage_retention() -> None:
     async with open_acme_test_server() as server:
         headers = await bearer(server)
@@ -224,7 +218,6 @@ class Case:
     advice: str
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "case",
     [
@@ -301,7 +294,6 @@ async def test_key_holder_can_revoke_and_owner_is_alerted(case: Case) -> None:
         assert server.harness.ca.has_revoked(old) is False
 
 
-@pytest.mark.exhaustive
 async def test_compromised_key_is_rejected_in_new_orders() -> None:
     async with open_acme_test_server() as server:
         client = await server.registered()
@@ -314,7 +306,6 @@ async def test_compromised_key_is_rejected_in_new_orders() -> None:
         await client.certificate(WWW)
 
 
-@pytest.mark.exhaustive
 async def test_bulk_replacement_spares_and_reports_possibly_used_certificates() -> None:
     async with open_acme_test_server(clock=(clock := MovableClock())) as server:
         client = await server.registered()
@@ -338,7 +329,6 @@ async def test_bulk_replacement_spares_and_reports_possibly_used_certificates() 
         assert list_validity_at_ca(server, rsa, ecdsa, new) == [False, False, True]
 
 
-@pytest.mark.exhaustive
 async def test_key_compromise_revokes_current_certificate_without_replaces() -> None:
     async with open_acme_test_server(clock=(clock := MovableClock())) as server:
         client = await server.registered()
@@ -351,7 +341,6 @@ async def test_key_compromise_revokes_current_certificate_without_replaces() -> 
         assert (await server.harness.operations.get_progress(server.harness.operations.get_operation(id))).spared == 1
 
 
-@pytest.mark.exhaustive
 async def test_bulk_revocation_revokes_all_versions() -> None:
     async with open_acme_test_server(clock=(clock := MovableClock())) as server:
         client = await server.registered()
@@ -379,7 +368,6 @@ async def test_after_an_account_was_deactivated_a_certificate_is_revoked_with_it
         assert list_validity_at_ca(server, chain) == [False]
 
 
-@pytest.mark.exhaustive
 async def test_a_forged_certificate_with_the_serial_number_of_a_real_one_revokes_nothing() -> None:
     """Anyone who sees a certificate knows its serial number and names, and can sign a lookalike."""
     async with open_acme_test_server() as server:

@@ -18,6 +18,7 @@ async def can_order(client: Client) -> bool:
     return response.status_code == 201
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("method", "path", "keep_secret", "keeps_accounts"),
     [
@@ -41,6 +42,7 @@ async def test_new_secret_from_the_api(method: str, path: str, keep_secret: bool
         assert await can_order(client)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("action", "changes", "keeps_accounts"),
     [

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from datetime import timedelta
 
+import pytest
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from acme_manager.domain.access.filter import ALL_CERTIFICATES
@@ -34,6 +35,7 @@ async def test_complete_scan_replaces_the_discovered_certificates():
         assert not await api.services.features.discovery.list_visible_certificates(ALL_CERTIFICATES)
 
 
+@pytest.mark.exhaustive
 async def test_uploaded_file_stays_until_it_expires_and_is_found_by_its_expiry():
     async with open_monitor() as node:
         await node.send("POST", "discovery/import", {"text": issue_chain(end=NOW + timedelta(days=190))})
@@ -49,6 +51,7 @@ async def test_uploaded_file_stays_until_it_expires_and_is_found_by_its_expiry()
         assert not await node.send("GET", "discovery")
 
 
+@pytest.mark.exhaustive
 async def test_assigned_owner_gets_the_alerts_of_a_renewal_but_cannot_delete_the_reports_of_others():
     async with open_monitor() as node:
         scanner = node.api.token(username="security")

@@ -135,6 +135,7 @@ async def test_failing_renewal_worker_and_long_ca_backoff_are_forecast(
     assert (await forecast(api, api.token()))["reason"] == "The server will not be able to renew the certificate"
 
 
+@pytest.mark.exhaustive
 async def test_long_rate_limit_wait_is_forecast_for_each_affected_owner(api: Api) -> None:
     store_certificates(api, *(issued(f"{number}.example", age=60, owner="bob") for number in range(40)))
     store_certificates(api, issued("last.example", age=59))

@@ -57,6 +57,7 @@ async def test_rate_limit_response_matches_go_version() -> None:
         }
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("headers", [{}, {"X-API-Key": "guess"}, {"Authorization": "Bearer guess"}])
 async def test_rate_limits_are_hidden_from_other_callers(headers: dict[str, str]) -> None:
     async with open_api() as api:

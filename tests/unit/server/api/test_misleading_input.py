@@ -8,8 +8,9 @@ from acme_manager.domain.access.team import Team
 from acme_manager.domain.access.token import Scope
 from tests.unit.server.api.harness import ADMIN, open_api
 
+pytestmark = pytest.mark.exhaustive
 
-@pytest.mark.exhaustive
+
 @pytest.mark.parametrize(
     ("name", "advice"),
     [
@@ -43,7 +44,6 @@ async def test_purpose_of_an_approval_request_is_one_printable_line():
         assert purposes == ["Checkout. Details: elsewhere"] * 2
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("path", ["/api/v1/audit", "/api/v1/audit/export", "/ui/audit", "/ui/audit-csv"])
 async def test_audit_log_needs_the_scope_read(path):
     async with open_api() as api:

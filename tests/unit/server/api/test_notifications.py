@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import json
 
+import pytest
 from structlog.testing import capture_logs
 
 from acme_manager.common.config.model import CommonConfig, NotificationReceiver
 from tests.support.servers.mailbox import SECRET, mailbox
 from tests.unit.server.api.audit.helpers import audited, entries
 from tests.unit.server.api.harness import ADMIN, open_api
+
+pytestmark = pytest.mark.exhaustive
 
 RECEIVERS = "/api/v1/receivers"
 

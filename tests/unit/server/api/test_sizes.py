@@ -123,6 +123,7 @@ async def test_oversized_values_from_earlier_version_may_remain(tmp_path: Path) 
         assert longer.status_code == 400
 
 
+@pytest.mark.exhaustive
 async def test_certificate_with_too_many_stored_labels_stays_usable() -> None:
     labels = ",".join(f"l{number}=old" for number in range(2 * MAX_LABELS_PER_CERTIFICATE))
     async with open_api() as api:

@@ -61,6 +61,7 @@ async def test_a_server_that_answers_is_healthy(kind: str, tmp_path: Path, capsy
     assert capsys.readouterr().out.splitlines()[-1].startswith("healthy: 127.0.0.1:")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("strict", [False, True])
 async def test_server_with_tls_from_its_config_file_is_healthy(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], *, strict: bool

@@ -222,6 +222,7 @@ def test_config_check_refuses_flags_with_which_a_server_does_not_start(
     assert "\ncommon.ring_members: " in capsys.readouterr().out
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("old", "new", "variables", "message"),
     [

@@ -199,6 +199,7 @@ def test_responses_are_ignored(zones: InMemoryDnsZones) -> None:
     assert zones.respond_to_dns_message(response.to_wire()) is None
 
 
+@pytest.mark.exhaustive
 @given(st.binary(max_size=600))
 def test_arbitrary_bytes_raise_no_exception(wire: bytes) -> None:
     answer = InMemoryDnsZones(KEY).respond_to_dns_message(wire, 512)

@@ -96,6 +96,7 @@ class Site:
         return await dns_actions.write_test_record("corp", "example.com", "")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("provider", "settings", "seconds"),
     [("route53", {}, 60), ("cloudflare", {}, 60), ("route53", {"wait": 5}, 5), ("rfc2136", {}, 0), ("exec", {}, 0)],
@@ -215,6 +216,7 @@ async def test_orders_take_turns_where_a_change_replaces_all_values(autojump_clo
     assert (site.max_record_count, site.record_count) == (1, 0)
 
 
+@pytest.mark.exhaustive
 async def test_waiting_processes_are_limited_and_large_orders_complete(autojump_clock):
     site = Site("ovh", local_lag=0, ca_lag=60)
     orders = [[f"host{number}.of{size}.example.com" for number in range(size)] for size in (40, 10, 9, 1)]

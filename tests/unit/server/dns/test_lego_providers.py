@@ -38,6 +38,7 @@ def test_there_are_more_than_200_providers_and_no_name_is_used_twice() -> None:
     assert len({provider.name for provider in table.values()}) > 200
 
 
+@pytest.mark.exhaustive
 def test_provider_table_matches_lego_names_and_required_variables() -> None:
     names = sorted(set(load_lego_providers()) - NEEDS_NETWORK)
     command = [sys.executable, "-I", "-c", PROBE]
@@ -164,6 +165,7 @@ def test_a_provider_waits_as_long_as_lego_would() -> None:
         read_propagation_timing(load_lego_providers()["ovh"], {"OVH_PROPAGATION_TIMEOUT": "soon"})
 
 
+@pytest.mark.exhaustive
 def test_lego_uses_only_the_stable_abi_so_that_one_package_serves_all_pythons() -> None:
     library = lego.installed()
     position = library.index(b"PyModule_Create2\0")  # in the string table of the dynamic symbols

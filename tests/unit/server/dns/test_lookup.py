@@ -42,6 +42,7 @@ def test_no_resolver_at_all_is_an_error_that_names_the_variable(monkeypatch: pyt
         _ = DnsLookup(DnsConfig()).get_resolvers("example.com")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("name", "targets"),
     [

@@ -17,6 +17,8 @@ from acme_manager.server.dns.sources.builtin import BuiltInProviderSource
 from tests.fakes.zones import ServedLookup
 from tests.unit.server.dns.fakes import MemoryProvider
 
+pytestmark = pytest.mark.exhaustive
+
 OURS = DnsServer("192.0.2.1", 53, "ns.provider.test")
 OURS_RENAMED = DnsServer("192.0.2.1", 53, "ns.b.test")
 FOREIGN = DnsServer("192.0.2.2", 53, "ns.rival.test")

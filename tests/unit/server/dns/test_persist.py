@@ -35,6 +35,7 @@ def challenge(name: str, *, wildcard: bool = False, issuers: tuple[str, ...] = G
     )
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("grant", "value", "granted"),
     [
@@ -70,6 +71,7 @@ def test_record_value_grants_authorization(grant: DnsPersistGrant, value: str, g
     assert grant.is_granted_by(value, AT) is granted
 
 
+@pytest.mark.exhaustive
 @given(value=st.text())
 def test_arbitrary_text_grants_nothing(value: str) -> None:
     assert GRANT.is_granted_by(value, AT) is False

@@ -82,6 +82,7 @@ async def test_failed_zone_lookup_does_not_prevent_writing(tmp_path: Path) -> No
     assert zone_file.read_text() == ""
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("body", "message", "cause", "retry_after"),
     [

@@ -63,6 +63,7 @@ async def api(status: int, requests: list[str]) -> AsyncIterator[str]:
         yield f"http://127.0.0.1:{listener.socket.getsockname()[1]}"
 
 
+@pytest.mark.exhaustive
 async def test_dns_example_calls_api_and_reports_error_statuses(tmp_path: Path) -> None:
     requests: list[str] = []
     async with api(200, requests) as url:

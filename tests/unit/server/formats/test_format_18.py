@@ -5,8 +5,12 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+import pytest
+
 from tests.unit.server.api.harness import ADMIN, open_api
 from tests.unit.server.services.stored_data import build_storage_with
+
+pytestmark = pytest.mark.exhaustive
 
 FORMAT_18 = json.loads((Path(__file__).parents[3] / "data" / "format-18.json").read_text())
 TOKEN = {"Authorization": f"Bearer {FORMAT_18['bearer']}"}

@@ -7,6 +7,8 @@ import re
 from contextlib import asynccontextmanager
 from pathlib import Path
 
+import pytest
+
 from acme_manager.domain.audit.entries import TYPED_FIELDS
 from acme_manager.domain.certificates.certificate import CertificateId
 from tests.fakes.storage import MemoryStorage
@@ -52,6 +54,7 @@ async def test_grants_usage_and_history_are_read():
         assert deletion["object"] == "shop/www"
 
 
+@pytest.mark.exhaustive
 async def test_fields_of_format_28_are_added_by_changes():
     async with open_old_data() as api:
         await send(api, "POST /certificate/rename", 200, {"id": "shop/www", "new_id": "shop/front"})

@@ -6,10 +6,14 @@ import json
 from contextlib import asynccontextmanager
 from pathlib import Path
 
+import pytest
+
 from tests.fakes.single_node import SingleNode
 from tests.fakes.storage import MemoryStorage
 from tests.unit.server.api.harness import open_api
 from tests.unit.server.services.harness import FixedClock
+
+pytestmark = pytest.mark.exhaustive
 
 FORMAT_37 = json.loads((Path(__file__).parents[3] / "data" / "format-37.json").read_text())
 

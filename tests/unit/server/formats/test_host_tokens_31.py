@@ -35,6 +35,7 @@ async def list_accepted(api):
     return accepted
 
 
+@pytest.mark.exhaustive
 async def test_only_hosts_with_the_default_end_date_outlast_it():
     clock = MovableClock()
     storage = await build_storage_with(RECORDED["storage"])
@@ -59,6 +60,7 @@ async def test_team_settings_extend_no_further_tokens(team, changed):
         assert await migrate(api) == changed
 
 
+@pytest.mark.exhaustive
 async def test_extension_readmits_expired_hosts_but_no_superseded_secret():
     clock = MovableClock()
     clock.at += timedelta(days=200)

@@ -74,6 +74,7 @@ async def test_result_describes_the_responding_server(network, response, ok, fau
     assert "CNAME" not in result.remedy
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("status", "location", "ok", "expected_text"),
     [
@@ -141,6 +142,7 @@ def validate_as_lets_encrypt(responses):
     return response == OWN_RESPONSE
 
 
+@pytest.mark.exhaustive
 async def test_check_never_passes_where_lets_encrypt_fails_and_passes_where_all_open_ports_work(network):
     sockets = [(IPV6, 80), (IPV6, 443), (IPV4, 80), (IPV4, 443)]
     for combination in itertools.product([None, b"", respond(404), TO_PORT_443, OWN_RESPONSE], repeat=len(sockets)):

@@ -169,6 +169,7 @@ async def _issued(ca: FakeCa, **fields: Any) -> Any:
         return await issue(issuer, make_request(**fields))
 
 
+@pytest.mark.exhaustive
 async def test_order_includes_replaces_only_if_ca_supports_ari(
     autojump_clock: MockClock,
 ) -> None:
@@ -182,6 +183,7 @@ async def test_order_includes_replaces_only_if_ca_supports_ari(
     assert [order.get("replaces") for order in other.placed] == [None] * 3
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("refused", "tries"),
     [

@@ -45,6 +45,7 @@ def registrations(ca: FakeCa) -> int:
     return ca.requests.count(("POST", "/newAccount"))
 
 
+@pytest.mark.exhaustive
 async def test_each_ca_keeps_its_account_when_url_changes_and_reverts(
     autojump_clock: MockClock, tmp_path: Path
 ) -> None:
@@ -106,6 +107,7 @@ async def test_account_is_found_at_new_directory_url_of_same_ca(autojump_clock: 
     assert await issue_and_get_account(ca, storage, **REAL, **OLD) == first
 
 
+@pytest.mark.exhaustive
 async def test_new_eab_credentials_get_a_separate_account(autojump_clock: MockClock, tmp_path: Path) -> None:
     storage = new_storage()
     ca = FakeCa()

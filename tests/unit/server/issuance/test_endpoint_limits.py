@@ -20,6 +20,7 @@ def few_revocations(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(rate_limits._REQUEST_RATES_BY_HOST, "ca.test", CaRequestRates(100, 100, {"revokeCert": 2}))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.usefixtures("few_revocations")
 async def test_revocations_keep_to_their_limit_and_orders_go_on_meanwhile(autojump_clock: MockClock) -> None:
     ca = FakeCa()

@@ -97,6 +97,7 @@ async def test_ca_that_retries_the_validation_itself_is_waited_for(autojump_cloc
     assert (len(ca.placed), ca.answered) == (1, 1)
 
 
+@pytest.mark.exhaustive
 async def test_failure_ends_an_order_that_continues_in_the_background(autojump_clock: MockClock) -> None:
     async def remove_deadline(_seconds: float) -> None:
         scope.deadline = math.inf

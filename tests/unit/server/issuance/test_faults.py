@@ -283,6 +283,7 @@ async def test_redirect_is_reported_and_not_followed(tmp_path: Path, autojump_cl
             await issuer.check_account()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("body", [b"", b"<html>", b"[]", b"{", b"[" * 100_000, b'{"status": 7}', b"\xff"])
 async def test_invalid_response_body_is_a_ca_error(tmp_path: Path, autojump_clock: MockClock, body: bytes) -> None:
     ca = FakeCa()

@@ -7,6 +7,7 @@ from pathlib import Path
 from unittest.mock import MagicMock
 
 import attrs
+import pytest
 
 from acme_manager.common.config.model import CommonConfig, IssuerConfig
 from acme_manager.common.config.stored_issuer import IssuerParams
@@ -36,6 +37,7 @@ class RecordingCommonConfig:
         return getattr(CommonConfig(), key)
 
 
+@pytest.mark.exhaustive
 def test_every_common_key_that_issuers_read_is_compared_at_a_reload():
     used_keys = {
         node.attr

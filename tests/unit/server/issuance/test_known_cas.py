@@ -68,6 +68,7 @@ async def test_account_and_certificate_lifecycle_at_each_ca(autojump_clock: Mock
         assert ca.accounts == 0
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("name", "settings", "advice"),
     [
@@ -159,6 +160,7 @@ async def test_urls_in_headers_may_be_relative(autojump_clock: MockClock) -> Non
         await issue(issuer)
 
 
+@pytest.mark.exhaustive
 async def test_lets_encrypt_rate_limit_is_reported_with_retry_after(autojump_clock: MockClock) -> None:
     ca = FakeCa.like("Let's Encrypt")
     async with open_test_issuer(ca, **CONTACT) as issuer:
@@ -171,6 +173,7 @@ async def test_lets_encrypt_rate_limit_is_reported_with_retry_after(autojump_clo
         await issue(issuer, make_request("other.example.org"))
 
 
+@pytest.mark.exhaustive
 async def test_concurrent_orders_respect_ca_request_rate(autojump_clock: MockClock) -> None:
     ca = FakeCa.like("ZeroSSL")
     issued = []

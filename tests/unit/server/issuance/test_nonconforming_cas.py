@@ -47,6 +47,7 @@ def finalized(ca: FakeCa) -> int:
     return [path for _, path in ca.requests].count("/finalize/1")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "response",
     [
@@ -237,6 +238,7 @@ async def test_slow_ca_is_polled_and_finalized_once(
     assert polls <= 100
 
 
+@pytest.mark.exhaustive
 async def test_an_hour_of_errors_ends_polling_but_keeps_the_order(autojump_clock: MockClock) -> None:
     ca = FakeCa(quirks=CaQuirks(processing=10**9))
     placed = list[PlacedOrder]()

@@ -85,6 +85,7 @@ async def test_old_challenge_records_are_removed_even_if_new_order_fails(
     assert solver.visible == []
 
 
+@pytest.mark.exhaustive
 async def test_the_account_is_registered_once_more_when_the_ca_has_forgotten_it(
     tmp_path: Path, autojump_clock: MockClock
 ) -> None:
@@ -149,6 +150,7 @@ async def test_directory_meta_requires_eab_and_tolerates_invalid_profiles(
             await issuer.check_account()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("response", "outcome"),
     [

@@ -24,6 +24,7 @@ async def fail_order(ca, request=None):
     return caught.value
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("name", "code", "status", "detail", "addition"),
     [

@@ -59,6 +59,7 @@ async def test_foreign_response_means_that_the_ca_was_not_reached(autojump_clock
             assert ca.accounts == 1
 
 
+@pytest.mark.exhaustive
 async def test_health_check_fails_if_a_gateway_answers_signed_requests(autojump_clock):
     ca = FakeCa()
     async with open_test_issuer(ca) as issuer:

@@ -114,12 +114,14 @@ def test_email_goes_to_exactly_the_given_addresses(recipients: str, addresses: l
     assert [address for _, address in parse_url(f"{EMAIL}&to={recipients}").targets] == addresses
 
 
+@pytest.mark.exhaustive
 def test_every_address_field_keeps_an_apostrophe() -> None:
     address = "o'neil@example.com"
     service = parse_url(f"mailto://mail.example.com?from={address}&cc={address}&bcc={address}&reply={address}")
     assert {service.from_addr[1]} == service.cc == service.bcc == service.reply_to == {address}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("option", ["", "&smtp=%5B%3A%3A1%5D"])
 def test_mail_server_can_have_an_ipv6_address(option: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("socket.getfqdn", lambda: "acme.example.com")

@@ -10,6 +10,8 @@ import trio
 from acme_manager.common.errors import StorageUnavailable
 from tests.unit.server.ring.harness import Harness, Running, until, virtually
 
+pytestmark = pytest.mark.exhaustive
+
 HEARTBEAT_SECONDS = 6.2  # with the latency of storage
 
 
@@ -22,7 +24,6 @@ async def start_idle_node(harness: Harness) -> Running:
     return node
 
 
-@pytest.mark.exhaustive
 def test_unknown_server_on_the_same_storage_never_leads() -> None:
     async def scenario(harness: Harness) -> None:
         first = await start_idle_node(harness)
@@ -35,7 +36,6 @@ def test_unknown_server_on_the_same_storage_never_leads() -> None:
     virtually(scenario)
 
 
-@pytest.mark.exhaustive
 def test_storage_that_fails_only_writes_is_noticed_by_the_next_heartbeat(monkeypatch) -> None:
     async def scenario(harness: Harness) -> None:
         node = await start_idle_node(harness)
@@ -60,7 +60,6 @@ def test_rollback_is_noticed_by_the_next_heartbeat() -> None:
     virtually(scenario)
 
 
-@pytest.mark.exhaustive
 def test_second_node_joins_without_a_leader_change() -> None:
     async def scenario(harness: Harness) -> None:
         first = await start_idle_node(harness)

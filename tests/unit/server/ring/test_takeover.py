@@ -9,6 +9,8 @@ from acme_manager.common.errors import NoQuorum, NotLeader
 from acme_manager.domain.cluster import formats
 from tests.unit.server.ring.harness import Harness, until, virtually
 
+pytestmark = pytest.mark.exhaustive
+
 TAKEN_OVER = 75.0
 
 
@@ -27,7 +29,6 @@ async def cluster(harness: Harness, size: int) -> None:
     await until(lambda: all(node.ring.get_data_format() == formats.NEWEST for node in harness.nodes.values()), 20)
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("order", [("n1", "n2", "n3"), ("n3", "n1", "n2"), ("n2", "n3", "n1")])
 def test_any_node_leads_immediately_after_graceful_stop_of_all_nodes(order: tuple[str, ...]) -> None:
     async def scenario(harness: Harness) -> None:
@@ -55,7 +56,6 @@ def test_any_node_recovers_cluster_after_simultaneous_stop() -> None:
     virtually(scenario)
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("size", [1, 2, 3])
 def test_last_node_takes_over_and_reports_when(size: int) -> None:
     async def scenario(harness: Harness) -> None:
@@ -76,7 +76,6 @@ def test_last_node_takes_over_and_reports_when(size: int) -> None:
     virtually(scenario)
 
 
-@pytest.mark.exhaustive
 def test_the_last_node_takes_over_even_if_the_first_leader_died_at_once() -> None:
     async def scenario(harness: Harness) -> None:
         nodes = [await harness.start(number) for number in (1, 2, 3)]
@@ -89,7 +88,6 @@ def test_the_last_node_takes_over_even_if_the_first_leader_died_at_once() -> Non
     virtually(scenario)
 
 
-@pytest.mark.exhaustive
 def test_a_minority_stays_read_only_as_long_as_a_majority_has_a_leader() -> None:
     async def scenario(harness: Harness) -> None:
         await cluster(harness, 3)
@@ -110,7 +108,6 @@ def test_a_minority_stays_read_only_as_long_as_a_majority_has_a_leader() -> None
     virtually(scenario)
 
 
-@pytest.mark.exhaustive
 def test_isolated_leader_never_reports_itself_unreachable() -> None:
     async def scenario(harness: Harness) -> None:
         await cluster(harness, 3)
@@ -125,7 +122,6 @@ def test_isolated_leader_never_reports_itself_unreachable() -> None:
     virtually(scenario)
 
 
-@pytest.mark.exhaustive
 def test_node_cut_off_from_leader_knows_the_leader_name() -> None:
     async def scenario(harness: Harness) -> None:
         await cluster(harness, 3)

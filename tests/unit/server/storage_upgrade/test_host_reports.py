@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+import pytest
 from msgspec.structs import replace
 
 from acme_manager.domain.hosts.facts import ManualStepCode
@@ -38,6 +39,7 @@ def test_recorded_probes_keep_their_meaning():
         assert installed.lacks_chain == recorded["lacks_chain"], recorded["why"]
 
 
+@pytest.mark.exhaustive
 def test_derived_facts_never_make_a_report_too_large():
     encoded = encode_report(WRONG_CERTIFICATE.ljust(400, "."), count=1000)
     host = HOST_REPORTS.parse("alice/web", encoded)

@@ -60,6 +60,7 @@ async def replace_decision_and_add_fact(storage):
     return await read_entries(storage)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("batch_size", [1000, 2], ids=["format 25", "format 26"])
 async def test_every_kind_moves(batch_size):
     assert {key.partition("/")[0] + "/" for key in ALL_KINDS} == set(kept_entries._PREFIXES)
@@ -70,6 +71,7 @@ async def test_every_kind_moves(batch_size):
             assert {key: (harness.cluster.get(key) or b"").decode() for key in ALL_KINDS} == ALL_KINDS
 
 
+@pytest.mark.guarantee
 @pytest.mark.parametrize("fault", ["refused", "lost response", "late"])
 async def test_move_can_fail_at_each_write(storage, fault):
     snapshot = storage.take_snapshot()
@@ -147,6 +149,7 @@ async def test_damaged_mark_does_not_empty_the_collections(storage, text):
     assert await read_entries(storage) == OLD
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("path", [RECORD_PATH, f"{BATCH_FOLDER}/2"])
 async def test_cold_start_reports_unreadable_facts_until_they_are_repaired(storage, path):
     readable = (await storage.get(path)).value

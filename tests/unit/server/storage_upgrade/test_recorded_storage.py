@@ -26,6 +26,8 @@ from tests.unit.server.api.issuers.issuer_settings import send
 from tests.unit.server.services.backup.helpers import STORAGE_PREFIXES, read
 from tests.unit.server.services.harness import FixedClock
 
+pytestmark = pytest.mark.exhaustive
+
 DATA = Path(__file__).parents[3] / "data"
 RESPONSES = json.loads((DATA / "responses-0.6.0.json").read_text())
 RESPONSES["format-37"] = json.loads((DATA / "format-37.json").read_text())["responses"]

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
+
 from acme_manager.domain.access.token import Scope
 from tests.unit.server.api.harness import open_api
 from tests.unit.server.web.browser import Browser, administrator, owner
+
+pytestmark = pytest.mark.exhaustive
 
 
 async def test_browser_logs_in_and_out_and_shows_the_user() -> None:

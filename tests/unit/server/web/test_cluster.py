@@ -169,6 +169,7 @@ async def test_owner_sees_members_and_leader_but_no_node_internals() -> None:
         assert set(admin) == {*record, "rates", "workers", "parts", "configurations", "warned"}
 
 
+@pytest.mark.exhaustive
 async def test_member_is_forgotten_after_typed_confirmation() -> None:
     async with open_api(replaced={"cluster": (cluster := ThreeNodeCluster())}) as api:
         admin = await administrator(api)

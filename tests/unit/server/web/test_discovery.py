@@ -159,6 +159,7 @@ async def test_expired_certificate_is_marked_and_found_by_key_type():
         assert "No matching certificates" in (await alice.get("findings?q=RSA+2048")).text
 
 
+@pytest.mark.exhaustive
 async def test_import_says_that_expired_certificates_were_skipped():
     expired = make_certificate("old.example.com", "old.example.com", by="Other CA", ends=NOW - timedelta(days=3))
     text = pem(SHOP) + pem(expired)
@@ -170,6 +171,7 @@ async def test_import_says_that_expired_certificates_were_skipped():
         assert await response.get_json() == {"certificates": 1, "expired": 1}
 
 
+@pytest.mark.exhaustive
 async def test_certificate_that_this_server_has_revoked_is_marked():
     async with open_api() as api:
         alice = await owner(api)
@@ -184,6 +186,7 @@ async def test_certificate_that_this_server_has_revoked_is_marked():
         assert "Revocation status Revoked" in (await alice.get(f"finding?id={revoked['id']}")).text
 
 
+@pytest.mark.exhaustive
 async def test_empty_list_has_no_filters_and_import_error_refers_to_the_pasted_text() -> None:
     async with open_api() as api:
         admin = await administrator(api)

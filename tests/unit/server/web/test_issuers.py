@@ -21,6 +21,8 @@ from tests.unit.server.services.limits.nodes import record_issuance
 from tests.unit.server.services.monitoring.catalogue.harness import certificate
 from tests.unit.server.web.browser import Browser, Element, Page, administrator, owner
 
+pytestmark = pytest.mark.exhaustive
+
 
 def settings_of(api: Api) -> Settings:
     return api.harness.base.context.settings
@@ -36,7 +38,6 @@ async def open_issuer_page(browser: Browser, name: str) -> Element:
     return (await browser.get(row.one("th").one("a")["href"])).root.one("main")
 
 
-@pytest.mark.exhaustive
 async def test_page_shows_status_and_features_of_each_issuer() -> None:
     async with open_api() as api:
         api.harness.state.publish_certificate(certificate("a.example", issuer="test"))
@@ -54,7 +55,6 @@ async def test_page_shows_status_and_features_of_each_issuer() -> None:
         assert (link["href"], link.text) == ("certificates?issuer=test", "1")
 
 
-@pytest.mark.exhaustive
 async def test_private_ca_has_root_and_crl_downloads_and_no_acme_settings() -> None:
     async with open_api() as api:
         config, admin = settings_of(api).config, await administrator(api)
@@ -119,7 +119,6 @@ async def test_remaining_capacity_and_backoff_show_recovery_time() -> None:
         assert records == await (await api.client.get("/api/v1/issuers", headers={"X-API-Key": "admin"})).get_json()
 
 
-@pytest.mark.exhaustive
 async def test_token_sees_allowed_issuers_and_own_counts() -> None:
     async with open_api() as api:
         api.harness.state.publish_certificate(certificate("a.example", issuer="test"))

@@ -36,6 +36,7 @@ async def test_fullest_window_is_first_and_shows_reset_time() -> None:
         assert [row.one("svg")["aria-label"] for row in (first, second)] == ["2 of 2 orders used", "1 of 2 orders used"]
 
 
+@pytest.mark.exhaustive
 async def test_owners_see_own_windows_and_search_filters() -> None:
     async with open_api(common=LIMITED) as api:
         await order(api, "alice", "a.example")

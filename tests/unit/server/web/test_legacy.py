@@ -61,6 +61,7 @@ async def test_tokens_json_requires_api_key_and_omits_hashes() -> None:
         assert (await api.client.get("/tokens", headers=JSON | bearer)).status_code == 403
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("path", ["/certificates", "/tokens"])
 async def test_anonymous_callers_get_a_problem_document(path: str) -> None:
     async with open_api() as api:

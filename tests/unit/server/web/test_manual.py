@@ -14,6 +14,8 @@ from scripts.support import website
 from tests.unit.server.api.harness import open_api
 from tests.unit.server.web.browser import Browser, administrator
 
+pytestmark = pytest.mark.exhaustive
+
 LINK = re.compile(r"manual/([\w/-]+\.html)(?:#([\w-]+))?")
 
 
@@ -22,7 +24,6 @@ def site():
     return website.build() / "site"
 
 
-@pytest.mark.exhaustive
 def test_every_page_and_anchor_that_the_program_links_to_exists(site):
     sources = [
         path for path in website.ROOT.glob("acme_manager/**/*") if path.suffix in {".py", ".html", ".sh", ".toml"}
@@ -34,7 +35,6 @@ def test_every_page_and_anchor_that_the_program_links_to_exists(site):
     assert {(page, anchor) for page, anchor in anchors if f'id="{anchor}"' not in (site / page).read_text()} == set()
 
 
-@pytest.mark.exhaustive
 def test_all_code_blocks_are_rendered_and_nothing_is_loaded_from_other_hosts(site):
     for page in site.rglob("*.html"):
         html = page.read_text()
@@ -42,13 +42,11 @@ def test_all_code_blocks_are_rendered_and_nothing_is_loaded_from_other_hosts(sit
         assert not re.search(r'<(link|script|img)\b[^>]*(href|src)="(\w+:)?/', html), page
 
 
-@pytest.mark.exhaustive
 def test_help_has_no_pages_for_contributors(site):
     assert not (site / "internals").exists()
     assert not (site.parent / "docs/internals").exists()
 
 
-@pytest.mark.exhaustive
 def test_links_are_adapted_to_the_website():
     places = {"docs/a/b.md": "a/b.md", "CHANGELOG.md": "changelog.md"}
     text = "[log](../../CHANGELOG.md#fixes) [`LICENSE`](../../LICENSE) [gone](gone.md) `[code](../../LICENSE)`"
@@ -57,7 +55,6 @@ def test_links_are_adapted_to_the_website():
     assert website.prepare_page("[b](docs/a/b.md)", "CHANGELOG.md", places) == "[b](a/b.md)"
 
 
-@pytest.mark.exhaustive
 async def test_help_opens_the_matching_page_without_a_login(site):
     async with open_api() as api:
         admin = await administrator(api)
@@ -83,7 +80,6 @@ async def test_folder_redirects_relatively_to_the_first_page():
             assert (response.status_code, response.headers["Location"]) == (303, target)
 
 
-@pytest.mark.exhaustive
 async def test_files_are_compressed_cached_and_restricted_to_their_own_scripts(site):
     async with open_api() as api:
         page = await api.client.get("/ui/manual/index.html", headers={"Accept-Encoding": "gzip"})

@@ -115,6 +115,7 @@ async def test_results_and_suggestions_respect_permissions() -> None:
         assert (await Browser(api).get("find?q=wiki")).goes_to == "login?next=find%3Fq%3Dwiki"
 
 
+@pytest.mark.exhaustive
 async def test_a_certificate_is_found_by_the_fingerprint_that_browsers_show() -> None:
     async with open_api() as api:
         issued_record = await api.harness.certificates.request(ALICE, certificate_params())

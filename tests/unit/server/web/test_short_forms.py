@@ -10,10 +10,11 @@ from acme_manager.domain.access.token import Scope
 from tests.unit.server.api.harness import open_api
 from tests.unit.server.web.browser import administrator
 
+pytestmark = pytest.mark.exhaustive
+
 FORMS = ("certificate-request", "certificate-import", "csr-create", "endpoint-form", "token-create")
 
 
-@pytest.mark.exhaustive
 async def test_owner_field_is_folded_until_there_are_several_owners() -> None:
     async with open_api() as api:
         browser = await administrator(api)

@@ -17,6 +17,8 @@ from acme_manager.server.workers.garbage_collection import (
     limit_gc_pauses,
 )
 
+pytestmark = pytest.mark.exhaustive
+
 MANY_TASKS = 3000
 
 
@@ -63,7 +65,6 @@ async def test_many_connections_keep_young_generations_small_and_suspend_full_co
         assert gc.get_threshold() == thresholds
 
 
-@pytest.mark.exhaustive
 async def test_old_garbage_is_collected_once_the_heap_has_doubled(
     autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -28,6 +28,7 @@ async def test_a_leader_waits_a_while_and_then_cleans_up_each_interval(autojump_
             assert await cleaning.destroyed() == [1]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("ago", "waits"),
     [

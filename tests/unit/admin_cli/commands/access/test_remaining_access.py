@@ -15,12 +15,13 @@ from tests.unit.server.web.access.helpers import configure_common, copyable_text
 from tests.unit.server.web.browser import Browser, administrator
 from tests.unit.server.web.hosts.enrollment import enroll_machine
 
+pytestmark = pytest.mark.exhaustive
+
 
 def find_advised_command(output: str) -> str:
     return re.search(r": acme-manager (.+)", output)[1]
 
 
-@pytest.mark.exhaustive
 async def test_viewer_has_access_without_keys():
     async with open_cli() as cli:
         api = build_api(cli)
@@ -73,7 +74,6 @@ async def test_pruning_revokes_the_tokens(option, is_kept):
         assert (token_id in await cli.text("token list")) is is_kept
 
 
-@pytest.mark.exhaustive
 async def test_host_removal_revokes_a_shared_token_only_by_choice(monkeypatch):
     monkeypatch.setattr("acme_manager.admin_cli.local_io.output.can_prompt", lambda: True)
     monkeypatch.setattr("click.confirm", lambda *_, **__: True)
@@ -90,7 +90,6 @@ async def test_host_removal_revokes_a_shared_token_only_by_choice(monkeypatch):
         assert (await cli.json("host show production"))["refused"]
 
 
-@pytest.mark.exhaustive
 async def test_review_of_an_sso_name_points_to_the_api_key():
     async with open_cli() as cli:
         api = build_api(cli)
@@ -107,7 +106,6 @@ async def test_review_of_an_sso_name_points_to_the_api_key():
         assert "not of a known SSO user" in await cli.text("user offboard zoe --yes", expect=1)
 
 
-@pytest.mark.exhaustive
 async def test_pages_name_tokens_and_revoked_versions():
     async with open_cli() as cli:
         admin = await administrator(build_api(cli))

@@ -15,10 +15,11 @@ from tests.unit.server.access.principals import Principal
 from tests.unit.server.web.access.helpers import copyable_texts
 from tests.unit.server.web.browser import administrator
 
+pytestmark = pytest.mark.exhaustive
+
 VIEW = Principal.VIEW_TOKEN
 
 
-@pytest.mark.exhaustive
 async def test_view_token_monitors_and_never_gets_a_key():
     async with open_cli() as cli:
         assert "--scope view" in await cli.text("token create --help")
@@ -41,7 +42,6 @@ async def test_view_token_monitors_and_never_gets_a_key():
         assert DOMAIN not in await cli.text("certificate list", VIEW)
 
 
-@pytest.mark.exhaustive
 async def test_form_creates_an_expiring_view_token():
     async with open_cli() as cli:
         admin = await administrator(build_api(cli))
@@ -52,7 +52,6 @@ async def test_form_creates_an_expiring_view_token():
         assert (token.scope, token.duration) == ((Scope.VIEW,), "90d")
 
 
-@pytest.mark.exhaustive
 async def test_revocation_succeeds_if_the_first_use_is_recorded_during_the_question(monkeypatch):
     questions = []
     async with open_cli() as cli:

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.unit.admin_cli.cli import open_cli
 from tests.unit.server.access.harness import DOMAIN, given_running_order
+
+pytestmark = pytest.mark.exhaustive
 
 
 async def test_running_order_is_cancelled_once(tmp_path, monkeypatch):

@@ -9,8 +9,9 @@ from tests.unit.admin_cli.cli import open_cli, work_in_empty_folder  # noqa: F40
 from tests.unit.server.access.principals import Principal
 from tests.unit.server.services.features.imports.buyer import OWN_CSR, OWN_KEY
 
+pytestmark = pytest.mark.exhaustive
 
-@pytest.mark.exhaustive
+
 async def test_purchase_from_a_pkcs12_file_to_automatic_renewal(tmp_path):
     bundle = PemBundle(certificate=sign_csr(OWN_CSR).decode(), chain=CA_BUNDLE.decode(), key=OWN_KEY.decode())
     (tmp_path / "shop.pfx").write_bytes(build_pkcs12(bundle, "shop", "secret"))
@@ -66,7 +67,6 @@ async def test_import_that_breaks_a_host_needs_allow_in_use_and_can_be_undone(tm
         assert restored["settings"]["serial"] == original["settings"]["serial"]
 
 
-@pytest.mark.exhaustive
 async def test_lock_out_does_not_promise_to_revoke_an_imported_certificate(tmp_path):
     (tmp_path / "shop.pem").write_bytes(sign_csr(OWN_CSR) + CA_BUNDLE + OWN_KEY)
     async with open_cli() as cli:

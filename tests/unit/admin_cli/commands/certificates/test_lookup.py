@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import pytest
 from msgspec.structs import replace
 
 from tests.support.admin_cli import run_cli
 from tests.unit.server.api.cluster.forecasts import issued
 from tests.unit.server.api.harness import ADMIN, open_api
 from tests.unit.server.api.socket_server import serving
+
+pytestmark = pytest.mark.exhaustive
 
 
 async def test_server_certificate_does_not_make_the_domain_of_a_site_ambiguous() -> None:

@@ -19,6 +19,8 @@ from acme_manager.server.services.monitoring.alerts.rules import recovery
 from tests.unit.admin_cli.cli import SHOP, open_cli, work_in_empty_folder  # noqa: F401 an autouse fixture
 from tests.unit.server.services.monitoring.alerts.receivers import compute_notified_alerts
 
+pytestmark = pytest.mark.exhaustive
+
 REQUEST = "certificate request mx.shop.example --name mx --owner shop --issuer test"
 MX = CertificateId("shop", name="mx")
 
@@ -49,7 +51,6 @@ async def show(cli):
     return listed["health"]["level"], {deployment["host"]: deployment["status_label"] for deployment in deployments}
 
 
-@pytest.mark.exhaustive
 async def test_revocation_ends_the_grace_period_of_hosts(monkeypatch):
     async with open_cli() as cli:
         await cli.run(REQUEST)
@@ -71,7 +72,6 @@ async def test_revocation_ends_the_grace_period_of_hosts(monkeypatch):
         assert "Revoked on host" in await cli.text("host show mx1")
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("is_outdated", [False, True])
 async def test_key_replacement_names_the_hosts_that_keep_the_revoked_certificate(monkeypatch, is_outdated):
     monkeypatch.setattr(certificate_revocation, "_DEPLOYMENT_TIMEOUT_SECONDS", 0)
@@ -103,7 +103,6 @@ async def test_key_replacement_names_the_hosts_that_keep_the_revoked_certificate
         assert "still have the revoked certificate and its key: mx1." in output
 
 
-@pytest.mark.exhaustive
 async def test_untrusted_certificate_is_critical_until_it_is_renewed():
     async with open_cli() as cli:
         await cli.run(REQUEST)
@@ -143,7 +142,6 @@ async def test_revoked_certificate_on_a_host_is_not_offered_for_restoring():
         assert "serves the revoked certificate mx" in await cli.text("health")
 
 
-@pytest.mark.exhaustive
 async def test_alert_lists_revoked_and_outdated_certificates_apart(monkeypatch):
     monkeypatch.setattr(recovery, "_MAX_DEPLOYMENT_TIME", timedelta(0))
     async with open_cli() as cli:
@@ -158,7 +156,6 @@ async def test_alert_lists_revoked_and_outdated_certificates_apart(monkeypatch):
         assert "Clients of mx.shop.example get errors if they check revocation. Clients of www.shop.example " in status
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("event", ["revocation", "expiry"])
 async def test_alert_about_an_outdated_host_escalates_once_when_clients_are_affected(event):
     async with open_cli() as cli:

@@ -28,6 +28,8 @@ from tests.unit.server.services.features.imports.buyer import OWN_CSR, OWN_KEY
 from tests.unit.server.services.harness import certificate_params
 from tests.unit.server.web.browser import administrator
 
+pytestmark = pytest.mark.exhaustive
+
 
 @asynccontextmanager
 async def open_site():
@@ -39,7 +41,6 @@ async def open_site():
             yield site
 
 
-@pytest.mark.exhaustive
 @in_both_interfaces
 @pytest.mark.parametrize(
     ("port_80", "dns_works", "expected"),
@@ -71,7 +72,6 @@ async def test_dns_credentials_replace_unreachable_http01(monkeypatch, interface
             assert await order_server_certificate(site.api) == expected
 
 
-@pytest.mark.exhaustive
 async def test_dns_faults_are_shown_with_their_fixes(monkeypatch):
     get_provider = mock.AsyncMock(return_value=object())
     monkeypatch.setattr("acme_manager.server.dns.solver.Dns01Solver.get_provider_for_binding", get_provider)
@@ -107,7 +107,6 @@ async def test_dns_faults_are_shown_with_their_fixes(monkeypatch):
         assert set(site.api.services.issuer_settings.dns_status.get_failures_by_zone("org")) == {"example.org"}
 
 
-@pytest.mark.exhaustive
 async def test_deleted_certificates_omit_the_only_owner():
     async with open_site() as site:
         await site.request("cli", DOMAIN)
@@ -150,7 +149,6 @@ async def test_both_interfaces_warn_about_a_local_invitation_link():
         assert "works only on the server itself" in (await browser.submit(form, name="ben")).text
 
 
-@pytest.mark.exhaustive
 async def test_removal_of_a_user_uses_plain_names():
     async with open_site() as site:
         site.configure(common=attrs.evolve(site.api.services.settings.common, admin_key_downloads=True))
@@ -169,7 +167,6 @@ async def test_removal_of_a_user_uses_plain_names():
         assert "default/" not in output
 
 
-@pytest.mark.exhaustive
 @in_both_interfaces
 async def test_names_choose_between_acme_and_private_ca(interface):
     class ServerRoleEngine(RootOnlyEngine):
@@ -186,7 +183,6 @@ async def test_names_choose_between_acme_and_private_ca(interface):
         assert "issuer set-default" in refusal
 
 
-@pytest.mark.exhaustive
 async def test_form_orders_a_name_without_address_only_after_confirmation():
     async with open_site() as site:
         browser = await administrator(site.api)
@@ -210,7 +206,6 @@ async def test_cli_stops_on_a_terminal_and_warns_a_script(monkeypatch):
         await site.run("certificate request unknown.example.org")
 
 
-@pytest.mark.exhaustive
 async def test_cli_checks_an_edit_like_a_request(monkeypatch):
     typo = f"certificate update {DOMAIN} --add-domain wwww.example.org"
     async with open_site() as site:
@@ -230,7 +225,6 @@ async def test_cli_checks_an_edit_like_a_request(monkeypatch):
         assert len(site.api.harness.ca.placed) == 3
 
 
-@pytest.mark.exhaustive
 async def test_edit_form_and_renewal_test_find_a_name_without_address():
     async with open_site() as site:
         await site.request("ui", DOMAIN)
@@ -245,7 +239,6 @@ async def test_edit_form_and_renewal_test_find_a_name_without_address():
         assert len(site.api.harness.ca.placed) == 2
 
 
-@pytest.mark.exhaustive
 async def test_cli_warns_that_zero_renewal_days_is_no_pause():
     async with open_site() as site:
         assert "To stop renewals" in await site.run(f"certificate request {DOMAIN} --renewal-days 0")
@@ -263,7 +256,6 @@ async def test_terminal_asks_before_ordering_covered_names(monkeypatch):
         await site.run(f"certificate request {DOMAIN} --name second --skip-checks")
 
 
-@pytest.mark.exhaustive
 async def test_form_reports_a_duplicate_once():
     async with open_site() as site:
         await site.request("ui", DOMAIN)
@@ -275,7 +267,6 @@ async def test_form_reports_a_duplicate_once():
             assert "checks passed" not in page.text
 
 
-@pytest.mark.exhaustive
 async def test_cli_renames_and_undoes_without_an_order():
     async with open_site() as site:
         await site.request("cli", DOMAIN)
@@ -287,7 +278,6 @@ async def test_cli_renames_and_undoes_without_an_order():
         assert len(site.api.harness.ca.placed) == 1
 
 
-@pytest.mark.exhaustive
 async def test_pause_is_shown_and_undone_in_both_interfaces(tmp_path):
     async with open_site() as site, audited(site.api):
         await site.request("cli", DOMAIN)
@@ -316,7 +306,6 @@ async def test_pause_is_shown_and_undone_in_both_interfaces(tmp_path):
             assert [entry.object for entry in entries] == [site.find().key] * 2
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("scope", ["read", "update"])
 async def test_token_shows_its_downloads_and_last_use(scope):
     async with open_site() as site:
@@ -334,7 +323,6 @@ async def test_token_shows_its_downloads_and_last_use(scope):
             assert "around 20" in text.lower()
 
 
-@pytest.mark.exhaustive
 async def test_edit_form_renames_without_an_order():
     async with open_site() as site:
         await site.request("ui", DOMAIN)
@@ -349,7 +337,6 @@ async def test_edit_form_renames_without_an_order():
         assert len(site.api.harness.ca.placed) == 1
 
 
-@pytest.mark.exhaustive
 @in_both_interfaces
 async def test_import_and_host_need_no_owner(tmp_path, interface):
     bought = sign_csr(OWN_CSR) + CA_BUNDLE + OWN_KEY
@@ -369,7 +356,6 @@ async def test_import_and_host_need_no_owner(tmp_path, interface):
         assert '"default/shop"' in await site.run("host list-install-commands --json")
 
 
-@pytest.mark.exhaustive
 async def test_renewal_of_several_certificates_continues_after_a_failure(tmp_path):
     (tmp_path / "bought.pem").write_bytes(sign_csr(OWN_CSR) + CA_BUNDLE + OWN_KEY)
     async with open_site() as site:
@@ -383,7 +369,6 @@ async def test_renewal_of_several_certificates_continues_after_a_failure(tmp_pat
         assert site.find().renewal_count == before.renewal_count + 1
 
 
-@pytest.mark.exhaustive
 async def test_rsa_certificate_is_downloaded_to_a_new_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     async with open_site() as site:
@@ -396,7 +381,6 @@ async def test_rsa_certificate_is_downloaded_to_a_new_folder(tmp_path, monkeypat
         assert (tmp_path / f"nas/tls/{DOMAIN}.crt").is_file()
 
 
-@pytest.mark.exhaustive
 async def test_requests_and_filters_accept_the_same_key_type_spellings():
     async with open_site() as site:
         await site.run(f"certificate request {DOMAIN} --key-type P-384")

@@ -18,11 +18,12 @@ from tests.unit.admin_cli.cli import SHOP, open_cli, work_in_empty_folder  # noq
 from tests.unit.server.services.certificates.helpers import csr_for
 from tests.unit.server.services.harness import ALICE, certificate_params
 
+pytestmark = pytest.mark.exhaustive
+
 REQUEST = "certificate request mx.shop.example --name mx --owner shop --issuer test --reuse-key"
 MX = CertificateId("shop", name="mx")
 
 
-@pytest.mark.exhaustive
 async def test_previews_warn_exactly_if_a_pinned_key_is_replaced():
     assert DEFAULT_KEY_TYPE.lower() == impact.DEFAULT_KEY_TYPE
     async with open_cli() as cli:
@@ -40,7 +41,6 @@ async def test_previews_warn_exactly_if_a_pinned_key_is_replaced():
             assert ("pinned key of shop/mx" in await cli.text(f"{command} --dry-run")) == is_replaced, command
 
 
-@pytest.mark.exhaustive
 async def test_revocation_previews_name_the_other_certificates_that_the_caller_may_see():
     async with open_cli() as cli:
         certificates = cli.scene.services.certificates.actions
@@ -57,7 +57,6 @@ async def test_revocation_previews_name_the_other_certificates_that_the_caller_m
         assert "twin" not in await cli.text("certificate revoke shop/mx --dry-run", SHOP)
 
 
-@pytest.mark.exhaustive
 async def test_deleted_certificate_is_revoked_while_another_certificate_has_its_id():
     async with open_cli() as cli:
         await cli.run(REQUEST)
@@ -71,7 +70,6 @@ async def test_deleted_certificate_is_revoked_while_another_certificate_has_its_
         assert [cert for cert, _ in cli.scene.harness.ca.revoked] == [deleted.cert]
 
 
-@pytest.mark.exhaustive
 async def test_upgrade_step_revokes_the_deleted_certificate_that_a_rename_has_left_behind():
     async with open_cli() as cli:
         certificates = cli.scene.services.certificates.actions
@@ -92,7 +90,6 @@ async def test_upgrade_step_revokes_the_deleted_certificate_that_a_rename_has_le
                 await certificates.request(ALICE, certificate_params(name="twin", csr=csr))
 
 
-@pytest.mark.exhaustive
 async def test_key_replacement_is_refused_while_the_certificate_is_on_hold():
     async with open_cli() as cli:
         services = cli.scene.services
@@ -115,7 +112,6 @@ async def test_a_plan_warns_if_the_file_omits_reuse_key(tmp_path):
         assert "pinned key of shop/mx" in await cli.text(f"apply -f {tmp_path}/mx.yml --dry-run")
 
 
-@pytest.mark.exhaustive
 async def test_updates_show_the_lists_that_they_replace():
     async with open_cli() as cli:
         await cli.run(f"{REQUEST} --label tier=gold")
@@ -124,7 +120,6 @@ async def test_updates_show_the_lists_that_they_replace():
         assert "old.blog.example" in (await cli.run("team update blog --protect-name new.blog.example")).stderr
 
 
-@pytest.mark.exhaustive
 async def test_output_omits_the_default_owner():
     async with open_cli() as cli:
         await cli.run("certificate request blog.example --name blog --owner default --issuer test --reuse-key")

@@ -27,6 +27,8 @@ from tests.unit.server.services.harness import ALICE, certificate_params, open_h
 from tests.unit.server.services.orders.fallback_ca import second_ca
 from tests.unit.server.web.browser import Browser, administrator, owner
 
+pytestmark = pytest.mark.exhaustive
+
 NEW_DOMAIN = "shop.example.org"
 ROOT_WARNING = "may use another root"
 
@@ -53,7 +55,6 @@ async def edit(site, **fields):
     return page
 
 
-@pytest.mark.exhaustive
 @in_both_interfaces
 async def test_move_warns_keeps_the_id_and_can_be_undone(interface):
     async with open_site() as site:
@@ -83,7 +84,6 @@ async def test_refused_move_changes_nothing():
         assert harness.state.certificates.get(before.key) == before
 
 
-@pytest.mark.exhaustive
 @in_both_interfaces
 async def test_primary_domain_and_issuer_change_in_one_step(interface):
     async with open_site() as site:
@@ -105,7 +105,6 @@ async def test_primary_domain_and_issuer_change_in_one_step(interface):
         assert not site.find()
 
 
-@pytest.mark.exhaustive
 @in_both_interfaces
 async def test_order_that_the_ca_refuses_keeps_the_id(interface, monkeypatch):
     async with open_site() as site:
@@ -136,7 +135,6 @@ async def change_domain_with_token(site, interface, exit_code=ExitCode.SUCCESS):
     return browser
 
 
-@pytest.mark.exhaustive
 @in_both_interfaces
 async def test_token_changes_the_primary_domain_and_the_old_address_leads_to_the_certificate(interface):
     async with open_site() as site:
@@ -176,7 +174,6 @@ async def test_api_changes_the_id_only_as_the_caller_may():
         assert len(site.api.harness.ca.placed) == 2
 
 
-@pytest.mark.exhaustive
 @in_both_interfaces
 async def test_id_stays_until_the_edit_is_approved(interface):
     async with open_site() as site:
@@ -195,7 +192,6 @@ async def test_id_stays_until_the_edit_is_approved(interface):
         assert (site.find(), site.find(NEW_DOMAIN).uid) == (None, before.uid)
 
 
-@pytest.mark.exhaustive
 async def test_rename_keeps_the_history():
     async with open_site() as site:
         first = site.find()
@@ -208,7 +204,6 @@ async def test_rename_keeps_the_history():
         assert "Version 0" not in page.text
 
 
-@pytest.mark.exhaustive
 async def test_name_follows_the_domain_back_only_after_a_question(monkeypatch):
     async with open_site() as site:
         await site.run(f"certificate update {DOMAIN} --domain {NEW_DOMAIN}")
@@ -231,7 +226,6 @@ def close_port_80_and_add_credentials(site, monkeypatch):
     monkeypatch.setattr(site.api.services.preflight.dns, "_credentials", credentials)
 
 
-@pytest.mark.exhaustive
 @in_both_interfaces
 @pytest.mark.parametrize(
     ("option", "field", "value", "expected"),
@@ -252,7 +246,6 @@ async def test_edit_gets_the_challenge_of_a_new_request(monkeypatch, interface, 
         assert site.find().dns_challenge == expected
 
 
-@pytest.mark.exhaustive
 @in_both_interfaces
 async def test_automation_gets_the_challenge_of_a_new_request(monkeypatch, tmp_path, interface):
     (tmp_path / "bought.pem").write_bytes(sign_csr(OWN_CSR) + CA_BUNDLE + OWN_KEY)
@@ -276,7 +269,6 @@ async def test_automation_gets_the_challenge_of_a_new_request(monkeypatch, tmp_p
         assert site.find("imported/shop.example.com").dns_challenge == "auto"
 
 
-@pytest.mark.exhaustive
 async def test_update_warns_if_the_original_issuer_only_selects_a_moved_certificate():
     async with open_site() as site:
         command = f"certificate update {DOMAIN} --issuer test --key-type ec384"

@@ -8,6 +8,8 @@ from tests.unit.admin_cli.cli import Cli, open_cli, work_in_empty_folder  # noqa
 from tests.unit.server.access.harness import DOMAIN
 from tests.unit.server.services.orders.faulty_ca import FaultyCa, reconfigure
 
+pytestmark = pytest.mark.exhaustive
+
 REQUEST = f"certificate request a.{DOMAIN} b.{DOMAIN} --owner shop --name new --issuer test"
 WARNINGS = {"no chain": "chain is incomplete", "missing name": f"does not cover b.{DOMAIN}", "expired": "expired"}
 
@@ -20,7 +22,6 @@ def install_faulty_ca(cli: Cli) -> FaultyCa:
     return ca
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("fault", ["no chain", "missing name"])
 async def test_confirmed_flaw_is_shown_until_a_good_version_arrives(fault):
     async with open_cli() as cli:
@@ -37,7 +38,6 @@ async def test_confirmed_flaw_is_shown_until_a_good_version_arrives(fault):
         assert (await cli.json("certificate show shop/new"))["warnings"] == []
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("fault", ["no chain", "expired"])
 async def test_request_warns_about_a_flawed_first_version(fault):
     async with open_cli() as cli:

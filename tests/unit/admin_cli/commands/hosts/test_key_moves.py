@@ -1,7 +1,11 @@
 """The commands that move keys between the server and a host."""
 
+import pytest
+
 from tests.unit.admin_cli.cli import SHOP, open_cli, work_in_empty_folder  # noqa: F401 a fixture
 from tests.unit.server.access.harness import DOMAIN, HOST, given_host_key, given_host_with_server_keys
+
+pytestmark = pytest.mark.exhaustive
 
 
 async def test_refused_download_names_a_command_that_makes_the_key_available():

@@ -12,6 +12,8 @@ from tests.unit.admin_cli.cli import build_api, open_cli, work_in_empty_folder  
 from tests.unit.server.web.browser import administrator
 from tests.unit.server.web.hosts.enrollment import enroll_machine
 
+pytestmark = pytest.mark.exhaustive
+
 DOMAIN = "mx.shop.example"
 REPLACE_KEY = f"certificate replace-key {DOMAIN}"
 REMEDY = "new install command"
@@ -37,7 +39,6 @@ def set_connection(cli, disconnected_at=0):
     )
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("path", ["together", "token first", "bulk"])
 async def test_host_without_token_is_an_outage_until_it_enrolls_again(path, monkeypatch):
     monkeypatch.setattr(certificate_revocation, "_DEPLOYMENT_TIMEOUT_SECONDS", 0)
@@ -88,7 +89,6 @@ async def test_forecast_relies_only_on_a_connected_agent():
         assert "First outage: immediately" in await cli.text(f"{REPLACE_KEY} --dry-run")
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("action", ["certificate-replace-key", "certificate-revoke"])
 async def test_form_names_the_remedy_and_keeps_the_host(action):
     async with open_cli() as cli:

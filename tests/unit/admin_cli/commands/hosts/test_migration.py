@@ -33,6 +33,8 @@ from tests.unit.server.api.socket_server import serving
 from tests.unit.server.web.access.helpers import configure_common
 from tests.unit.server.web.browser import administrator
 
+pytestmark = pytest.mark.exhaustive
+
 PROPOSAL = (propose(SHOP, DEAD), propose(BLOG, unselected_reason="a hook", stops=["deploy.sh"]), propose(UNFORWARDED))
 
 
@@ -53,7 +55,6 @@ async def list_selected_names(host):
     return [selected["names"] for selected in (await host.send("status"))["certificates"]]
 
 
-@pytest.mark.exhaustive
 async def test_confirmation_of_a_sync_shows_changed_names_and_takes_another_issuer():
     with capture_logs():
         async with open_sync_api(fallback={"second": MemoryCa()}) as api, serving(api.client.app) as server:
@@ -68,7 +69,6 @@ async def test_confirmation_of_a_sync_shows_changed_names_and_takes_another_issu
             assert "acme-manager-client sync" in await site.run(f"host confirm {sync.id}", expect=1)
 
 
-@pytest.mark.exhaustive
 async def test_host_without_sites_is_confirmed_without_a_selection():
     async with add_host(proposal=()) as (site, host):
         assert "has no sites yet" in await site.run("host confirm web-7 --yes --no-wait")
@@ -76,7 +76,6 @@ async def test_host_without_sites_is_confirmed_without_a_selection():
         assert "web-7 is enrolled" in await site.run("host confirm web-7")
 
 
-@pytest.mark.exhaustive
 async def test_host_learns_which_plain_site_was_skipped_by_name():
     plain_sites = [propose(name, unselected_reason=NO_CERTIFICATE_REASON) for name in (BLOG, UNFORWARDED)]
     async with add_host(proposal=(propose(SHOP), *plain_sites)) as (site, host):
@@ -84,7 +83,6 @@ async def test_host_learns_which_plain_site_was_skipped_by_name():
         assert (await host.send("status"))["dropped_names"] == [BLOG]
 
 
-@pytest.mark.exhaustive
 async def test_script_confirms_a_selection_and_gets_the_results():
     async with add_host() as (site, host):
         assert host.id in await site.run("host list-migrations")
@@ -105,7 +103,6 @@ async def test_script_confirms_a_selection_and_gets_the_results():
         assert f"{BLOG}: Deployed" in await site.run("host confirm web-7")
 
 
-@pytest.mark.exhaustive
 async def test_page_and_terminal_offer_the_checks_on_the_lan():
     async with add_host() as (site, host):
         configure_common(site.api.services, admin_lan_endpoints=True)

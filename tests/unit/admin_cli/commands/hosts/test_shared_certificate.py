@@ -12,10 +12,11 @@ from tests.unit.admin_cli.cli import ADMIN, open_cli, work_in_empty_folder  # no
 from tests.unit.server.services.certificates.helpers import csr_for
 from tests.unit.server.services.features.imports.buyer import OWN_CSR, OWN_KEY
 
+pytestmark = pytest.mark.exhaustive
+
 REQUEST = "certificate request --owner web --issuer test"
 
 
-@pytest.mark.exhaustive
 async def test_only_new_certificates_get_the_chain_by_default(tmp_path):
     (tmp_path / "shop.pem").write_bytes(sign_csr(OWN_CSR) + CA_BUNDLE + OWN_KEY)
     (tmp_path / "web.yml").write_text(
@@ -52,7 +53,6 @@ async def test_apply_creates_certificates_with_the_chain_unless_the_file_decline
         assert "bundle: false" in await cli.text("export")
 
 
-@pytest.mark.exhaustive
 async def test_advised_command_makes_a_certificate_shareable(tmp_path):
     (tmp_path / "own.csr").write_bytes(base64.b64decode(csr_for("own.example.com")))
     async with open_cli() as cli:
@@ -65,7 +65,6 @@ async def test_advised_command_makes_a_certificate_shareable(tmp_path):
         assert "/install/" in await cli.text("host add own.example.com")
 
 
-@pytest.mark.exhaustive
 async def test_page_and_show_count_the_hosts_that_serve_a_renewal():
     async with open_cli() as cli:
 

@@ -14,6 +14,8 @@ from tests.unit.server.api.harness import ADMIN, open_api
 from tests.unit.server.api.socket_server import serving
 from tests.unit.server.services.harness import ALICE, certificate_params
 
+pytestmark = pytest.mark.exhaustive
+
 ADD = "host add example.com"
 
 
@@ -54,7 +56,6 @@ async def test_no_enrollment_token_is_created_without_a_usable_command() -> None
         assert "No open install commands" in await site.run("host list-install-commands")
 
 
-@pytest.mark.exhaustive
 async def test_advice_for_a_target_that_needs_rsa_works() -> None:
     async with open_site() as site:
         refusal = await site.run(f"{ADD} --target zyxel-gs1900", expect=1)

@@ -13,12 +13,13 @@ from tests.unit.admin_cli.cli import open_cli, work_in_empty_folder  # noqa: F40
 from tests.unit.server.access.harness import given_stored_dns_credentials
 from tests.unit.server.dns.sources.helpers import build_registry
 
+pytestmark = pytest.mark.exhaustive
+
 SECRET = "c2VjcmV0LXRoYXQtaXMtbmV2ZXItc2hvd24tYWdhaW4h"
 SECRET_FIELD = "RFC2136_TSIG_SECRET"
 CREATE = "dns create lab --provider rfc2136 --zone lab.example --set RFC2136_NAMESERVER=127.0.0.1:1"
 
 
-@pytest.mark.exhaustive
 async def test_issuer_from_creation_to_deletion(tmp_path):
     async with open_cli() as cli:
         settings = cli.scene.services.settings
@@ -49,7 +50,6 @@ async def test_issuer_from_creation_to_deletion(tmp_path):
         assert "lab" not in settings.issuers
 
 
-@pytest.mark.exhaustive
 async def test_default_profile_stays_until_it_is_cleared():
     async with open_cli() as cli:
         await cli.run("issuer create lab --ca https://ca.test/lab --default-profile tlsserver --no-test")
@@ -57,7 +57,6 @@ async def test_default_profile_stays_until_it_is_cleared():
         assert (await cli.json("issuer update lab --clear default-profile"))["default_profile"] == ""
 
 
-@pytest.mark.exhaustive
 async def test_refusal_of_a_provider_mentions_lego_only_if_lego_is_missing():
     async with open_cli() as cli:
         for has_lego in (True, False):
@@ -68,7 +67,6 @@ async def test_refusal_of_a_provider_mentions_lego_only_if_lego_is_missing():
             assert ("acme-manager-lego" in output) is not has_lego
 
 
-@pytest.mark.exhaustive
 async def test_dns_secrets_never_come_from_arguments():
     async with open_cli() as cli:
         assert f"--secret-file {SECRET_FIELD}=FILE" in await cli.text("dns list-providers rfc2136")
@@ -93,7 +91,6 @@ async def test_dns_secrets_never_come_from_arguments():
         await cli.confirm("dns delete lab")
 
 
-@pytest.mark.exhaustive
 async def test_terminal_asks_for_missing_fields_and_hides_secrets(monkeypatch):
     monkeypatch.setattr("acme_manager.admin_cli.commands.issuers.dns_credentials.can_prompt", lambda: True)
     monkeypatch.setattr(
@@ -114,7 +111,6 @@ async def test_terminal_asks_for_missing_fields_and_hides_secrets(monkeypatch):
             assert cli.scene.services.settings.config.dns_credentials["lab"].env[SECRET_FIELD] == expected
 
 
-@pytest.mark.exhaustive
 async def test_taking_dns_credentials_from_a_certificate_needs_confirmation():
     async with open_cli() as cli:
         await given_stored_dns_credentials(cli.scene)
@@ -130,7 +126,6 @@ async def test_taking_dns_credentials_from_a_certificate_needs_confirmation():
         await cli.confirm(f"{update} --zone c.example")
 
 
-@pytest.mark.exhaustive
 async def test_refused_deletion_of_dns_credentials_lists_certificates_together_by_name():
     async with open_cli() as cli:
         await given_stored_dns_credentials(cli.scene)
@@ -141,7 +136,6 @@ async def test_refused_deletion_of_dns_credentials_lists_certificates_together_b
         assert "default/" not in output
 
 
-@pytest.mark.exhaustive
 async def test_dns_credentials_with_a_working_replacement_are_deleted_without_force():
     async with open_cli() as cli:
         services = cli.scene.services

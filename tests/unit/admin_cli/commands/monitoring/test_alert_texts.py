@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from msgspec.structs import replace
 
 from acme_manager.common.errors import IssuerUnavailable
@@ -12,6 +13,8 @@ from tests.unit.server.api.cluster.forecasts import issued
 from tests.unit.server.api.harness import ADMIN, open_api
 from tests.unit.server.api.socket_server import serving
 from tests.unit.server.services.harness import ALICE, certificate_params
+
+pytestmark = pytest.mark.exhaustive
 
 
 async def test_csr_command_names_the_certificate_and_reasons_are_sentences() -> None:

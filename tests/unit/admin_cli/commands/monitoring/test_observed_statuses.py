@@ -10,6 +10,8 @@ from acme_manager.domain.hosts.report_phrases import REMOVED_NAME_ERROR
 from tests.unit.admin_cli.cli import open_cli, work_in_empty_folder  # noqa: F401 an autouse fixture
 from tests.unit.server.access import harness
 
+pytestmark = pytest.mark.exhaustive
+
 SERVED = ServedCertificateProbe(ok=True)
 
 
@@ -43,7 +45,6 @@ async def test_status_names_the_removed_name():
         assert "is not served by web2." in str(await cli.json("certificate show shop/blog"))
 
 
-@pytest.mark.exhaustive
 async def test_merged_certificate_has_no_outage():
     delete = "certificate delete shop/wiki --dry-run"
     async with open_cli() as cli:
@@ -60,7 +61,6 @@ async def test_merged_certificate_has_no_outage():
         assert "In use" not in output
 
 
-@pytest.mark.exhaustive
 async def test_short_list_points_to_failed_first_requests():
     async with open_cli() as cli:
         assert "has failed" not in await cli.text("certificate list")

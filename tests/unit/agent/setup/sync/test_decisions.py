@@ -230,6 +230,7 @@ def test_certificate_without_sites_stays_for_yes_and_for_other_readers(options, 
     assert (result.task.action, bool(result.notices)) == (action, action is SyncAction.KEEP)
 
 
+@pytest.mark.exhaustive
 def test_no_combination_drops_without_consent_or_orders_a_name_that_must_fail() -> None:
     generator = random.Random(1)
     names = [f"{letter}.example.com" for letter in "abcde"]

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from acme_manager.domain.access.team import Team
 from acme_manager.domain.access.token import Scope
 from tests.unit.server.api.audit.helpers import audited, entries
@@ -12,6 +14,7 @@ NAME = "api.pay.example"
 REQUEST_BODY = {"issuer": "test", "domain": NAME}
 
 
+@pytest.mark.exhaustive
 async def test_request_is_pending_until_it_is_approved():
     async with open_api() as api, audited(api):
         await api.services.access.teams.save_team("pay", Team(protected_names=("*.pay.example",)))

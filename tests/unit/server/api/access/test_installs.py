@@ -13,6 +13,8 @@ from tests.unit.server.api.harness import ADMIN, open_api
 from tests.unit.server.services.certificates.helpers import csr_for
 from tests.unit.server.services.harness import MovableClock
 
+pytestmark = pytest.mark.exhaustive
+
 ALL_SCOPES = ["create", "read", "update", "delete"]
 SHARED = {"name": "shared", "issuer": "test", "domain": "example.com"}
 OWN = {"name": "own", "issuer": "test", "domain": "web1.example.org"}
@@ -46,7 +48,6 @@ async def list_granted_ids(api, token):
     return {entry["name"]: entry.get("granted_as") for entry in await send(api, token, "GET", "/certificate/metadata")}
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("domains", [[], ["web1.example.org"], ["*"]])
 async def test_token_follows_but_never_changes_its_certificate(domains):
     async with open_api() as api:
@@ -92,7 +93,6 @@ async def add_host(api, host, certificate=None, *, listed=False, only_installs=F
     return token
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("change", ["rename", "rights"])
 async def test_report_replaces_the_entry_that_the_token_no_longer_covers(change):
     async with open_api() as api:
@@ -121,7 +121,6 @@ async def test_only_a_person_takes_the_key_from_installing_hosts():
         await send(api, None, "PUT", "/certificate?owner=alice", update)
 
 
-@pytest.mark.exhaustive
 async def test_single_host_and_reinstalled_requester_can_replace_the_key():
     async with open_api() as api:
 
@@ -148,7 +147,6 @@ async def test_preview_names_hosts_that_lose_the_certificate_or_gain_a_name():
         assert impact["warnings"] == ["These hosts get a key that is also valid for example.net: bound."]
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("has_host_key", [False, True])
 @pytest.mark.parametrize("shares_token", [False, True])
 async def test_host_cannot_delete_what_another_host_installs(has_host_key, shares_token):
@@ -200,7 +198,6 @@ async def enroll_host(api):
     return {"id": token.id, "token": bearer}
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("revoke", ["true", "false"])
 @pytest.mark.parametrize("has_unrelated_successor", [False, True])
 async def test_replacement_is_compared_with_the_last_names(revoke, has_unrelated_successor):
@@ -220,7 +217,6 @@ async def test_replacement_is_compared_with_the_last_names(revoke, has_unrelated
             assert (await send(api, token, "GET", "/certificate/shared"))["private_key"]
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", ["shared", "www"])
 async def test_granting_a_successor_repairs_the_entry_with_the_first_name(name):
     async with open_api() as api:
@@ -237,7 +233,6 @@ async def test_granting_a_successor_repairs_the_entry_with_the_first_name(name):
             assert await list_granted_ids(api, token) == {name: None if name == "shared" else "shared"}
 
 
-@pytest.mark.exhaustive
 async def test_earlier_granted_name_lasts_until_its_new_certificate_is_granted():
     async with open_api() as api:
         await create_certificate(api, SHARED)
@@ -252,7 +247,6 @@ async def test_earlier_granted_name_lasts_until_its_new_certificate_is_granted()
         assert await list_granted_ids(api, token) == {"www": None, "shared": None}
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(("program", "dependent_count"), [("acme-manager-client/1", 0), ("curl", 1)])
 async def test_agent_that_dropped_a_certificate_is_not_an_api_client(program, dependent_count):
     async with open_api() as api:
@@ -280,7 +274,6 @@ async def test_retired_agent_is_not_an_api_client():
         assert programs == {"acme-manager-client/2", "curl"}
 
 
-@pytest.mark.exhaustive
 async def test_hosts_that_follow_are_listed_under_the_new_id_before_their_next_report():
     async with open_api() as api:
 
@@ -301,7 +294,6 @@ async def test_hosts_that_follow_are_listed_under_the_new_id_before_their_next_r
             assert list_hosts("shared") == {"alice/older", "alice/no-access"}
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("minutes", "san", "has_alert"),
     [(1, "old.example.com", False), (15, "old.example.com", True), (1, "x.example.com", True)],

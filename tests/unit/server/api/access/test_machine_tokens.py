@@ -102,6 +102,7 @@ async def test_rotation_continues_after_the_clock_was_years_ahead():
         assert await run_agent(api, second) != second
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("team", "duration"),
     [
@@ -187,6 +188,7 @@ async def test_token_that_an_offboarding_has_left_behind_cannot_be_extended():
         await post(api, f"/token/{token.id}/extend", {"duration": "1y"}, 403)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("period", "days"), [("", 90), ("1y", 365)])
 async def test_renewal_period_ends_an_agent_token_as_in_earlier_releases(period, days):
     clock = MovableClock()

@@ -114,6 +114,7 @@ DOWNLOADS = {"GET /certificate/anna", "POST /certificates/key", "pkcs12", "key-a
 EVERY_WAY = DOWNLOADS | {"POST /certificate/renew", "PUT /certificate"}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("fields", "team_issuers", "expected"),
     [
@@ -199,6 +200,7 @@ async def test_install_command_gives_the_key_or_fails():
         assert await site.gets_key({"Authorization": f"Bearer {enrollment['token']}"})
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("evidence", ["audit log", "last callers", "host report"])
 async def test_upgrade_keeps_exactly_the_downloaded_keys(evidence):
     common = None if evidence == "audit log" else CommonConfig(audit_key_reads=False)
@@ -225,6 +227,7 @@ async def test_upgrade_keeps_exactly_the_downloaded_keys(evidence):
             await site.api.harness.tokens.rotate_secret(site.find_token_id("script"), origin=MEMBER)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("right", [{"issuers": ["test"]}, {"installs": ["anna"]}])
 async def test_explicit_right_ends_the_alert_and_replaces_the_kept_right(right):
     async with open_site() as site:
@@ -275,6 +278,7 @@ async def test_rollback_of_storage_to_before_the_upgrade_releases_no_key():
         assert not await site.gets_key(idle)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("is_recent", [True, False])
 async def test_no_key_is_released_between_a_restore_and_the_start_of_the_rule(is_recent):
     async with open_site() as site:
@@ -289,6 +293,7 @@ async def test_no_key_is_released_between_a_restore_and_the_start_of_the_rule(is
         assert await site.gets_key(polling) is not is_recent
 
 
+@pytest.mark.exhaustive
 async def test_upgrade_that_fails_at_any_storage_call_stops_no_download_and_can_be_repeated():
     for successful_calls in count():
         async with open_site() as site:

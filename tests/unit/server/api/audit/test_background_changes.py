@@ -14,6 +14,8 @@ from acme_manager.server.services.monitoring.notifications.notifier import Notif
 from tests.unit.server.growth.filled_node import OWNER, open_filled_node
 from tests.unit.server.services.harness import token_params
 
+pytestmark = pytest.mark.exhaustive
+
 AUDITED_KINDS = (
     keys.ACME_ACCOUNT,
     keys.APPROVAL,

@@ -43,6 +43,7 @@ async def test_filters_find_a_revoked_token_by_name() -> None:
         assert len(await entries(api, "?q=shop/ci")) == 4
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("leads", [True, False])
 async def test_reads_with_a_revoked_token_are_recorded_once(leads: bool, autojump_clock: object) -> None:
     async with open_audited() as api, run_in_background(api.harness.audit.run_outbox_and_throttle):
@@ -92,6 +93,7 @@ async def test_restore_is_found_by_the_new_name_and_names_the_version() -> None:
         assert (entry["action"], entry["serial"]) == ("certificate.restore", issued["serial"])
 
 
+@pytest.mark.exhaustive
 async def test_history_spans_all_ids_and_each_entry_names_the_version() -> None:
     async with open_audited() as api:
         issued = await call(api, "POST", "certificate?owner=alice", json=BODY | {"name": "first"})

@@ -16,6 +16,8 @@ from tests.unit.server.api.harness import Api, open_api
 from tests.unit.server.services.certificates.helpers import csr_for
 from tests.unit.server.services.harness import MovableClock
 
+pytestmark = pytest.mark.exhaustive
+
 PATH = "/api/v1/certificate/test/a.example"
 
 
@@ -153,7 +155,6 @@ async def test_every_node_audits_its_key_reads(leads: bool, autojump_clock: Mock
             assert [entry["object"] for entry in await entries(api, "?action=key")] == ["alice/test/a.example"]
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("leads", [True, False])
 @pytest.mark.parametrize("later_segments", [0, 110])
 async def test_key_read_is_not_recorded_again_after_a_restart(
@@ -181,7 +182,6 @@ async def test_key_read_is_not_recorded_again_after_a_restart(
         assert actors == ["token t-alice-", "token t-alice-read", "token t-alice-read-create"]
 
 
-@pytest.mark.exhaustive
 async def test_serial_number_and_fingerprint_find_every_download() -> None:
     async with open_api() as api, audited(api):
         await api.client.post("/api/v1/certificate", json=BODY, headers=api.token())

@@ -15,6 +15,7 @@ from tests.unit.server.api.harness import open_api
 from tests.unit.server.api.search.helpers import call
 
 
+@pytest.mark.exhaustive
 async def test_refusals_of_a_read_only_key_have_owner_and_object() -> None:
     keys = (
         ApiKey(hash=hash_secret("admin"), purpose="Anna"),

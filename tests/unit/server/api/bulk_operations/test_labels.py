@@ -30,6 +30,7 @@ def labels_in(api: Api) -> dict[str, str]:
     }
 
 
+@pytest.mark.exhaustive
 async def test_selected_certificates_are_relabeled_without_orders() -> None:
     async with open_api() as api:
         await create_certificates(api, a="env=test,team=x", b="env=test", c="env=prod")

@@ -19,6 +19,8 @@ from tests.unit.server.api.harness import ADMIN, Api, open_api
 from tests.unit.server.services.harness import ALICE, MovableClock, certificate_params
 from tests.unit.server.web.browser import administrator
 
+pytestmark = pytest.mark.exhaustive
+
 CERTIFICATE = "/api/v1/certificate/test/example.com"
 THEIRS = CertificateId("alice", "test", "example.com")
 NOTHING = {"selected": 1, "changed": 0, "left": 0, "failed": 0, "errors": {}}
@@ -61,7 +63,6 @@ async def test_certificate_is_transferred_and_transferred_back() -> None:
         assert (len(api.harness.ca.revoked), revoked) == (2, set())
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("renewed", [(), ("alice",), ("web",), ("alice", "web"), ("web", "alice")], ids=str)
 async def test_repeating_request_completes_interrupted_transfer(renewed: Sequence[str]) -> None:
     clock = MovableClock()
@@ -90,7 +91,6 @@ async def test_repeating_request_completes_interrupted_transfer(renewed: Sequenc
         assert len(api.harness.ca.revoked) == len(api.harness.ca.placed)
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("case", ["a host", "an ACME client", "a known key", "one that is there"])
 async def test_certificates_in_use_or_in_conflict_are_not_transferred(case: str) -> None:
     async with open_api() as api, audited(api):
@@ -134,7 +134,6 @@ async def test_invalid_transfer_is_rejected() -> None:
         assert "this server's own" in (await transfer(api, "acme-server"))["detail"]
 
 
-@pytest.mark.exhaustive
 @pytest.mark.usefixtures("full_layout")
 async def test_selected_certificates_are_transferred_in_ui() -> None:
     async with open_api() as api:

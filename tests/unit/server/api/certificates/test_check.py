@@ -80,6 +80,7 @@ async def test_check_requires_scope() -> None:
         assert response.status_code == 401
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("body", [b"", b"{", b"[]", b'{"domain": 1}'])
 async def test_unparsable_body_is_rejected(body: bytes) -> None:
     async with open_api() as api:

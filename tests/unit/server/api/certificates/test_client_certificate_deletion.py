@@ -43,6 +43,7 @@ async def find_alert(api):
     return next((alert for alert in alerts if alert["title"] == ALERT), None)
 
 
+@pytest.mark.exhaustive
 async def test_deletion_revokes_all_versions_and_restore_issues_a_new_version():
     async with open_owner() as owner:
         first = await owner.send("POST", "certificate", 201, **ANNA, labels="team=a", reuse_key=True)
@@ -69,6 +70,7 @@ async def test_deletion_revokes_all_versions_and_restore_issues_a_new_version():
         assert await owner.send("GET", "certificates/deleted") == []
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("purposes", "is_private"), [(SERVER, True), (CLIENT + SERVER, True), (CLIENT, False)])
 async def test_other_certificates_stay_valid(purposes, is_private):
     async with open_owner() if is_private else open_buyer() as owner:
@@ -79,6 +81,7 @@ async def test_other_certificates_stay_valid(purposes, is_private):
         assert await find_alert(owner.api) is None
 
 
+@pytest.mark.exhaustive
 async def test_failing_ca_prevents_the_deletion_and_the_restore(autojump_clock):
     failing_steps = {"revoke"}
 
@@ -98,6 +101,7 @@ async def test_failing_ca_prevents_the_deletion_and_the_restore(autojump_clock):
         await owner.send("POST", "certificate/restore", name="anna")
 
 
+@pytest.mark.exhaustive
 async def test_restore_uses_the_csr_again_unless_its_key_is_compromised():
     async with open_owner() as owner:
         first = await owner.send("POST", "certificate", 201, **ANNA, csr=csr_for(ANNA["domain"]))
@@ -108,6 +112,7 @@ async def test_restore_uses_the_csr_again_unless_its_key_is_compromised():
         assert list_valid(owner.api) == []
 
 
+@pytest.mark.exhaustive
 async def test_alert_lists_earlier_deletions_until_its_command_has_revoked_them():
     async with open_site() as site:
         api = site.server.api
@@ -134,6 +139,7 @@ async def test_alert_lists_earlier_deletions_until_its_command_has_revoked_them(
         assert await find_alert(api) is None
 
 
+@pytest.mark.exhaustive
 async def test_cli_and_apply_announce_the_revocation():
     declaration = "version: 1\ncertificates:\n- {owner: web, name: %s, issuer: test, domain: a.example}\n"
     async with open_site() as site:

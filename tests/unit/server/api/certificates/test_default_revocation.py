@@ -41,6 +41,7 @@ async def list_preview_warnings(owner):
     return [warning for preview in previews for warning in preview["impacts"][0]["warnings"]]
 
 
+@pytest.mark.exhaustive
 async def test_update_and_deletion_revoke_as_previewed_and_audited():
     async with open_owner() as owner, audited(owner.api):
         assert ["revoke_by_default" in warning for warning in await list_preview_warnings(owner)] == [True, True]
@@ -53,6 +54,7 @@ async def test_update_and_deletion_revoke_as_previewed_and_audited():
         assert noted == ["certificate.revoke", "certificate.update"]
 
 
+@pytest.mark.exhaustive
 async def test_explicit_false_wins_also_over_a_repeated_request():
     async with open_owner() as owner:
         await owner.send("PUT", "certificate", **REISSUE, Revoke=False)

@@ -171,6 +171,7 @@ async def test_server_generated_key_requires_read_scope() -> None:
         assert b"PRIVATE KEY" not in await listed.get_data(as_text=False)
 
 
+@pytest.mark.exhaustive
 async def test_owners_do_not_see_each_other() -> None:
     async with open_api() as api:
         assert (await api.client.post(PATH, json=REQUEST_BODY, headers=api.token())).status_code == 201
@@ -282,6 +283,7 @@ async def test_certificate_problems_include_go_fields() -> None:
         assert not {"domain", "issuer"} & set(unknown)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("error", "status", "wait"),
     [
@@ -365,6 +367,7 @@ async def test_rejected_renewal_includes_reason(body: dict[str, str], status: in
         assert text in (await response.get_json())["error"]
 
 
+@pytest.mark.exhaustive
 async def test_revocation_reason_is_sent_to_ca() -> None:
     async with open_api() as api:
         for number, reason in enumerate(("keycompromise", "4", "")):

@@ -42,6 +42,7 @@ async def refuse_connection():
     raise IssuerUnavailable("connection refused")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("fault", [refuse_connection, trio.sleep_forever])
 async def test_checks_fail_as_soon_as_the_ca_is_down(autojump_clock, monkeypatch, fault):
     async with open_api() as api:
@@ -66,6 +67,7 @@ async def test_compromised_key_cannot_be_confirmed():
         await buyer.send("POST", "certificate/renew", 400, name="shop", allow_in_use=True)
 
 
+@pytest.mark.exhaustive
 async def test_agent_tests_only_its_own_certificates_and_gets_only_public_details():
     domains = ("www.example.com", "elsewhere.example.com", "foreign.example.com")
     async with open_api(lookup=MemoryLookup({f"{domain} A": ["192.0.2.1"] for domain in domains})) as api:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import csv
 
+import pytest
 import trio.testing
 
 from acme_manager.common.errors import IssuerUnavailable
@@ -12,6 +13,8 @@ from tests.unit.admin_cli.declarative.site import open_site
 from tests.unit.server.services.certificates.helpers import use_as_private_client_ca
 from tests.unit.server.services.features.imports.buyer import Buyer, open_buyer
 from tests.unit.server.web.browser import administrator
+
+pytestmark = pytest.mark.exhaustive
 
 SHOP = {"name": "shop", "issuer": "test", "domain": "shop.example.com"}
 UNKNOWN = "Revocation unknown"

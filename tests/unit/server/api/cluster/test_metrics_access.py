@@ -7,6 +7,7 @@ import uuid
 from datetime import timedelta
 
 import attrs
+import pytest
 import trio.testing
 from prometheus_client import Gauge
 from prometheus_client.parser import text_string_to_metric_families
@@ -77,6 +78,7 @@ def find_marks(text):
     return [line for line in re.findall(r"(?m)^\w+(\{.*)", text) if MARK in line.replace("secret_type=", "")]
 
 
+@pytest.mark.exhaustive
 async def test_scrape_without_a_key_has_no_private_name():
     async with open_api(common=READ_ONLY) as api:
         api.token(username=OWNER, expires=format_go_time(NOW + timedelta(days=3)))
@@ -113,6 +115,7 @@ def count_certificate_series(text):
     return sum(name.startswith("acme_manager_certificate_") for name, *_ in series)
 
 
+@pytest.mark.exhaustive
 async def test_opaque_ids_are_shared_by_a_cluster_and_unknown_elsewhere():
     async def read_id(storage, **fields):
         async with open_api(storage=storage) as api:
@@ -168,6 +171,7 @@ async def test_counters_keep_their_series_after_a_deletion():
         assert list_domains(await scrape(api), "acme_manager_certificate_created") == before
 
 
+@pytest.mark.exhaustive
 async def test_wrong_credential_is_refused():
     async with open_api(common=READ_ONLY) as api:
         publish(api, domain="secret.internal")

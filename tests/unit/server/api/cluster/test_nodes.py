@@ -15,6 +15,7 @@ LIST, NODES = "/api/v1/certificate/metadata", "Cluster-Nodes"
 NODE_URLS = "https://10.0.0.1:8989,https://10.0.0.2:8989"
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("scheme", "headers", "outside", "expected_nodes"),
     [

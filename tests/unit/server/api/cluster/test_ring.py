@@ -56,6 +56,7 @@ async def test_ring_returns_json_when_accepted() -> None:
         assert record["shards"][2] == {"id": "<b>node-3", "state": "UNHEALTHY", "voter": False, "leader": False}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("accept", "status"),
     [

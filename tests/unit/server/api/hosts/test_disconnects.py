@@ -53,6 +53,7 @@ async def test_host_is_disconnected_from_minutes_after_its_agent_stops_until_the
         assert await read_state_after(node, minutes=20) == CONNECTED, "the agent runs from cron again"
 
 
+@pytest.mark.exhaustive
 async def test_new_leader_gives_agents_time_but_ends_no_alert(autojump_clock):
     async with open_node() as node:
         await send_report(node)

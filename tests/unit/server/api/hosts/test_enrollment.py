@@ -181,6 +181,7 @@ async def edit(api: Api, domain: str = "example.com", **changes: Any) -> None:
     await api.harness.certificates.update(ALICE, certificate_params(domain=domain, **changes))
 
 
+@pytest.mark.exhaustive
 async def test_host_sees_only_its_certificate_after_names_change() -> None:
     async with open_api() as api:
         await api.harness.certificates.request(ALICE, certificate_params(san="old.example.com"))
@@ -209,6 +210,7 @@ async def test_host_keeps_named_certificate_after_domain_change() -> None:
         assert await list_visible_domains(api, enrollment["token"]) == {"other.example"}
 
 
+@pytest.mark.exhaustive
 async def test_recreated_certificate_reaches_old_host_only_with_same_names() -> None:
     """The certificate may have been deleted because its host was decommissioned."""
     async with open_api() as api:
@@ -222,6 +224,7 @@ async def test_recreated_certificate_reaches_old_host_only_with_same_names() -> 
             assert await list_visible_domains(api, enrollment["token"]) == reached
 
 
+@pytest.mark.exhaustive
 async def test_host_and_install_command_apply_to_a_replacement_from_the_same_issuer_only() -> None:
     async with open_api() as api:
         first = await api.harness.certificates.request(ALICE, certificate_params(name="shop"))
@@ -255,6 +258,7 @@ async def test_lock_out_revokes_the_deleted_certificate_of_a_host_and_spares_its
         assert not api.harness.state.directives.open
 
 
+@pytest.mark.exhaustive
 async def test_previous_release_token_follows_its_original_certificates() -> None:
     """The token record is in the previous release's format, for a host with two certificates."""
     record = {

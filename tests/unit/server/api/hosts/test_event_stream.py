@@ -177,6 +177,7 @@ async def test_list_version_identifies_everything_that_an_agent_reads_from_the_l
         assert "List-Version" not in (await api.client.get(f"{LIST}?limit=1", headers=headers)).headers
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("waiting", [{"stream": 600}, {"stream": 0, "wait": 50}])
 async def test_watched_certificates_are_limited_per_owner(monkeypatch, autojump_clock, waiting):
     monkeypatch.setattr("acme_manager.server.http_server.listener.capacity._MAX_WATCHED_CERTIFICATES_PER_OWNER", 3)

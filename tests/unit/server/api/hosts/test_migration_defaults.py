@@ -16,6 +16,8 @@ from tests.support.tls import authority
 from tests.unit.server.api.harness import open_api
 from tests.unit.server.api.hosts.migrating_host import BLOG, DEAD, SHOP, MigratingHost, make_lookup, propose
 
+pytestmark = pytest.mark.exhaustive
+
 MAIL_RECORD = f"_25._tcp.{SHOP}"
 DIGEST = "ab" * 32
 ISSUER_CA = {"name": "CN=Test", "acme_host": "ca.test", "is_private": True}
@@ -54,7 +56,6 @@ async def test_tlsa_record_that_may_stop_matching_deselects(record, current_ca, 
         assert f"{MAIL_RECORD} {expected}" in reason if expected else not reason
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("fault", ["failing", "silent"])
 async def test_failed_tlsa_lookup_deselects_only_a_key_that_is_kept(fault, autojump_clock):
     lookup = make_lookup()
@@ -71,7 +72,6 @@ async def test_tlsa_records_are_not_looked_up_if_the_check_is_off():
     assert not [query for query in lookup.asked if "TLSA" in query]
 
 
-@pytest.mark.exhaustive
 async def test_private_ca_deselects_unless_the_issuer_uses_that_ca(monkeypatch):
     root = authority().cert_pem.bytes()
     key_id = x509.load_pem_x509_certificate(root).extensions.get_extension_for_class(x509.SubjectKeyIdentifier)
@@ -86,7 +86,6 @@ async def test_private_ca_deselects_unless_the_issuer_uses_that_ca(monkeypatch):
         assert not await find_reason(api, propose(SHOP, current_ca=company_ca))
 
 
-@pytest.mark.exhaustive
 async def test_names_that_no_challenge_can_validate_deselect():
     async with open_api(lookup=make_lookup()) as api:
         assert "missing from DNS" in await find_reason(api, propose(DEAD))

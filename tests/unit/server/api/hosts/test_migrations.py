@@ -69,6 +69,7 @@ async def test_host_gets_only_what_the_person_has_confirmed():
         }
 
 
+@pytest.mark.exhaustive
 async def test_confirmation_ends_only_the_earlier_proposals_of_the_same_machine():
     clock = MovableClock()
     async with open_api(lookup=make_lookup(), clock=clock) as api:
@@ -130,6 +131,7 @@ async def test_waiting_host_learns_of_the_decision_at_once():
         await host.decide("confirm", 409, keys=[SHOP])
 
 
+@pytest.mark.exhaustive
 async def test_given_names_are_the_limit():
     async with open_api(lookup=make_lookup()) as api:
         host = await MigratingHost.create(api.client, names=[SHOP.upper(), BLOG])
@@ -143,6 +145,7 @@ async def test_given_names_are_the_limit():
         assert await host.list_readable() == [f"{SHOP}-2"]
 
 
+@pytest.mark.exhaustive
 async def test_existing_key_is_shared_only_as_shown():
     async with open_api(lookup=make_lookup()) as api:
         request = api.harness.certificates.request
@@ -164,6 +167,7 @@ async def test_existing_key_is_shared_only_as_shown():
         assert len(list_domains(api)) == 3
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("dns_challenge", "route_names"), [("", [UNFORWARDED]), ("rfc2136", [])])
 async def test_reused_certificate_gets_the_route_that_its_renewals_need(dns_challenge, route_names):
     async with open_api(lookup=make_lookup()) as api:
@@ -173,6 +177,7 @@ async def test_reused_certificate_gets_the_route_that_its_renewals_need(dns_chal
         assert (selected["reused"], selected["route_names"]) == (True, route_names)
 
 
+@pytest.mark.exhaustive
 async def test_wildcard_uses_the_dns_provider_that_is_added_before_the_retry(monkeypatch):
     wildcard = "*.example.com"
     providers = []
@@ -254,6 +259,7 @@ async def test_certificates_that_the_host_does_not_use_are_taken_back():
         await host.send("token", 409)
 
 
+@pytest.mark.exhaustive
 async def test_undo_takes_back_a_renamed_certificate():
     async with open_api(lookup=make_lookup()) as api:
         host = await install(api, SHOP, BLOG)
@@ -265,6 +271,7 @@ async def test_undo_takes_back_a_renamed_certificate():
         assert (await host.list_readable(), list_domains(api)) == ([SHOP], [SHOP])
 
 
+@pytest.mark.exhaustive
 async def test_undo_deletes_a_renamed_certificate_that_the_host_has_released():
     async with open_api(lookup=make_lookup()) as api:
         host = await install(api, SHOP, BLOG)
@@ -275,6 +282,7 @@ async def test_undo_deletes_a_renamed_certificate_that_the_host_has_released():
         assert list_domains(api) == [SHOP]
 
 
+@pytest.mark.exhaustive
 async def test_undo_keeps_a_certificate_that_another_owner_has_taken_over():
     async with open_api(lookup=make_lookup()) as api:
         host = await install(api, SHOP, BLOG)
@@ -285,6 +293,7 @@ async def test_undo_keeps_a_certificate_that_another_owner_has_taken_over():
         assert api.harness.state.certificates.get(f"bob/test/{BLOG}")
 
 
+@pytest.mark.exhaustive
 async def test_identical_selections_keep_their_certificate_until_both_are_undone():
     async with open_api(lookup=make_lookup()) as api:
         host = await MigratingHost.create(api.client, names=[SHOP, BLOG])
@@ -298,6 +307,7 @@ async def test_identical_selections_keep_their_certificate_until_both_are_undone
         assert list_domains(api) == [SHOP]
 
 
+@pytest.mark.exhaustive
 async def test_host_does_not_regain_a_certificate_that_was_removed_from_its_token():
     async with open_api(lookup=make_lookup()) as api:
         host = await install(api, SHOP, BLOG)
@@ -323,6 +333,7 @@ async def test_enrolled_host_keeps_its_token_and_its_earlier_certificates():
         assert "only one owner" in (await of_other_owner.submit(propose(BLOG), expect=409))["detail"]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("name", "certificate_count"), [("web-7", 1), ("clone", 2)])
 async def test_repeated_install_command_leaves_the_certificate_with_its_holder(name, certificate_count):
     async with open_api(lookup=make_lookup()) as api:
@@ -337,6 +348,7 @@ async def test_repeated_install_command_leaves_the_certificate_with_its_holder(n
         assert len(api.harness.state.certificates) == certificate_count
 
 
+@pytest.mark.exhaustive
 async def test_secret_replaces_a_lost_token_but_not_a_rotated_or_revoked_token():
     async with open_api(lookup=make_lookup()) as api:
         host = attrs.evolve(await install(api, SHOP), bearer="")
@@ -352,6 +364,7 @@ async def test_secret_replaces_a_lost_token_but_not_a_rotated_or_revoked_token()
             await host.send(step, 403)
 
 
+@pytest.mark.exhaustive
 async def test_concurrent_orders_continue_on_a_new_leader_after_the_code_has_expired():
     clock = MovableClock()
     validations = trio.Semaphore(0)
@@ -428,6 +441,7 @@ async def test_older_agents_get_advice():
         assert b"upgrades an older agent" in await response.get_data()
 
 
+@pytest.mark.exhaustive
 async def test_lock_out_ends_all_migrations_of_the_host():
     async with open_api(lookup=make_lookup()) as api:
         interrupted = await start_confirmed(api, BLOG)

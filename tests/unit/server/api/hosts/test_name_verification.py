@@ -144,6 +144,7 @@ async def open_network(api, tmp_path):
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.exhaustive
 @needs_root
 async def test_host_verifies_only_the_names_that_reach_its_own_relay(tmp_path):
     lookup = MemoryLookup({})
@@ -175,6 +176,7 @@ async def test_host_verifies_only_the_names_that_reach_its_own_relay(tmp_path):
         assert not list(tmp_path.rglob("acme-manager-host-*"))
 
 
+@pytest.mark.exhaustive
 @needs_root
 @pytest.mark.parametrize(
     ("port_443", "is_reachable"), [("tls", True), ("closed", False), ("silent", False), ("plain", False)]

@@ -12,6 +12,7 @@ from tests.unit.server.api.socket_server import open_server
 DEB = "acme-manager-client_0.1.0+1335.g5ec7e1c8_amd64.deb"
 
 
+@pytest.mark.exhaustive
 async def test_only_package_folder_is_served_without_token(tmp_path: Path) -> None:
     content = bytes(range(256)) * 4096
     (tmp_path / "agent/repodata").mkdir(parents=True)

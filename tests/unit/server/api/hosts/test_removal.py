@@ -43,6 +43,7 @@ async def raises_alert(api: Api, clock: MovableClock, headers: dict[str, str]) -
     return "unknown tokens" in await (await api.client.get("/api/v1/alerts", headers=ADMIN)).get_data(as_text=True)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("query", "keeps_access"), [("", False), ("?revoke_tokens=true", False), ("?revoke_tokens=false", True)]
 )
@@ -55,6 +56,7 @@ async def test_removal_revokes_the_token_by_default(query: str, keeps_access: bo
         assert len(await entries(api, "?action=token.revoke")) == int(not keeps_access)
 
 
+@pytest.mark.exhaustive
 async def test_shared_token_is_revoked_with_its_last_host() -> None:
     async with open_api() as api:
         (shared,) = await enroll(api, "web-1")
@@ -84,6 +86,7 @@ async def test_api_token_revokes_nothing() -> None:
         assert await gets_key(api, host)
 
 
+@pytest.mark.exhaustive
 async def test_preview_names_the_certificates_that_no_other_host_has() -> None:
     async with open_api() as api:
         await enroll(api, "web-1", "web-2")
@@ -100,6 +103,7 @@ async def test_preview_names_the_certificates_that_no_other_host_has() -> None:
             assert "example.com" in (await admin.get(f"{page}?owner=alice&host=web-1")).id("unused-certificates").text
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("keeps_tokens", [False, True])
 async def test_page_revokes_the_token_unless_it_is_kept(keeps_tokens: bool) -> None:
     async with open_api() as api:
@@ -110,6 +114,7 @@ async def test_page_revokes_the_token_unless_it_is_kept(keeps_tokens: bool) -> N
         assert await gets_key(api, host) is keeps_tokens
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("way", ["default", "explicit", "revoked before", "revoked afterwards"])
 async def test_running_agent_of_a_removed_host_raises_no_alert(way: str) -> None:
     clock = MovableClock()

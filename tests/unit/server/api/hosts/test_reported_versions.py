@@ -81,6 +81,7 @@ async def test_renewal_does_not_hide_an_expired_file(renewed_after_minutes):
         assert await read_health(site) != "outage"
 
 
+@pytest.mark.exhaustive
 async def test_destinations_with_one_name_keep_their_results_and_redelivery_requests():
     async with open_site() as site:
         await site.create(bundle=True)

@@ -31,6 +31,8 @@ from tests.unit.server.api.socket_server import serving
 from tests.unit.server.services.harness import ALICE, certificate_params
 from tests.unit.server.web.browser import administrator
 
+pytestmark = pytest.mark.exhaustive
+
 HOST_PAGE = "host?owner=alice&host=web-7"
 
 
@@ -92,7 +94,6 @@ async def test_api_grants_nothing_by_default_and_the_refusal_names_the_command()
             get_acting_token(api, host.bearer)
 
 
-@pytest.mark.exhaustive
 async def test_second_install_command_grants_the_permission_and_a_clone_gets_none():
     async with open_api(lookup=make_lookup()) as api:
         host = await install(api, SHOP, server_keys=True)
@@ -118,7 +119,6 @@ async def test_host_cannot_undo_a_withdrawal_by_repeating_its_request():
         assert get_permission(api, host.bearer) is None
 
 
-@pytest.mark.exhaustive
 async def test_host_that_has_migrated_nothing_is_removed_and_its_retry_gets_the_permission():
     async with open_api(lookup=make_lookup()) as api:
         host = await enroll_with_permission(api)
@@ -130,7 +130,6 @@ async def test_host_that_has_migrated_nothing_is_removed_and_its_retry_gets_the_
         assert get_permission(api, host.bearer).issuer == "test"
 
 
-@pytest.mark.exhaustive
 async def test_token_that_claims_the_name_of_a_host_gets_no_permission():
     async with open_api(lookup=make_lookup()) as api:
         host = await install(api, SHOP)
@@ -141,7 +140,6 @@ async def test_token_that_claims_the_name_of_a_host_gets_no_permission():
         assert "several tokens have reported as" in await change_permission(api, 409, allow_sync=True)
 
 
-@pytest.mark.exhaustive
 async def test_permission_survives_edits_and_rotation_but_no_change_of_owner():
     async with open_api(lookup=make_lookup()) as api:
         tokens = api.services.access.tokens
@@ -158,7 +156,6 @@ async def test_permission_survives_edits_and_rotation_but_no_change_of_owner():
             assert (tokens.get_token(token_id).sync_permission is not None) == is_kept
 
 
-@pytest.mark.exhaustive
 async def test_permission_passes_to_no_successor_of_a_deleted_issuer():
     async with open_api(lookup=make_lookup()) as api:
         host = await enroll_with_permission(api)
@@ -177,7 +174,6 @@ async def test_permission_passes_to_no_successor_of_a_deleted_issuer():
         authorize(api, host.bearer, BLOG)
 
 
-@pytest.mark.exhaustive
 async def test_issuer_without_the_responder_and_a_missing_choice_are_refused():
     async with open_api(lookup=make_lookup()) as api:
         await report(api, (await install(api, SHOP)).bearer)
@@ -187,7 +183,6 @@ async def test_issuer_without_the_responder_and_a_missing_choice_are_refused():
         assert (await api.client.post("/api/v1/migrations", json=body, headers=ADMIN)).status_code == 400
 
 
-@pytest.mark.exhaustive
 async def test_limits_of_the_team_apply_also_if_an_administrator_has_granted_the_permission():
     async with open_team() as (site, host):
         await change_permission(site.api, owner=TEAM, allow_sync=True)
@@ -200,7 +195,6 @@ async def test_limits_of_the_team_apply_also_if_an_administrator_has_granted_the
                 authorize(site.api, host.bearer, BLOG)
 
 
-@pytest.mark.exhaustive
 async def test_member_grants_no_restricted_issuer():
     async with open_team() as (site, host):
         issuers = dict(site.api.services.settings.issuers)
@@ -211,7 +205,6 @@ async def test_member_grants_no_restricted_issuer():
         authorize(site.api, host.bearer, BLOG)
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("decision", ["end", "hand_over"])
 async def test_offboarding_of_the_granting_person_covers_the_token(decision):
     async with open_team() as (site, host):
@@ -225,7 +218,6 @@ async def test_offboarding_of_the_granting_person_covers_the_token(decision):
             authorize(site.api, host.bearer, BLOG)
 
 
-@pytest.mark.exhaustive
 async def test_permission_from_a_member_ends_with_the_team_even_if_the_token_stays():
     async with open_team() as (site, host):
         await site.administer("DELETE", f"/team/{TEAM}?revoke_tokens=false")
@@ -236,7 +228,6 @@ async def test_permission_from_a_member_ends_with_the_team_even_if_the_token_sta
             get_acting_token(site.api, host.bearer)
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("is_checked", [True, False])
 @pytest.mark.parametrize("address", ["host-add", f"certificate?owner=alice&issuer=test&domain={SHOP}&tab=installation"])
 async def test_forms_for_a_certificate_offer_the_permission(address, is_checked):
@@ -250,7 +241,6 @@ async def test_forms_for_a_certificate_offer_the_permission(address, is_checked)
         assert (get_permission(api, bearer) is not None) == is_checked
 
 
-@pytest.mark.exhaustive
 async def test_add_a_host_starts_with_the_whole_host_and_preselects_no_certificate():
     async with open_api(lookup=make_lookup()) as api:
         await api.harness.certificates.request(ALICE, certificate_params())
@@ -270,7 +260,6 @@ async def test_add_a_host_starts_with_the_whole_host_and_preselects_no_certifica
         assert get_permission(api, host.bearer) is None
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("selection", ["--issuer test --no-wait", SHOP, "named"])
 async def test_cli_asks_only_on_a_terminal_and_defaults_to_yes(selection):
     async with open_api(lookup=make_lookup()) as api, serving(api.client.app) as server:
@@ -296,7 +285,6 @@ async def test_cli_asks_only_on_a_terminal_and_defaults_to_yes(selection):
             assert await is_granted()
 
 
-@pytest.mark.exhaustive
 async def test_cli_changes_and_shows_the_permission():
     async with open_api(lookup=make_lookup()) as api, serving(api.client.app) as server, audited(api):
         site = small_site.Site(api, server.url)

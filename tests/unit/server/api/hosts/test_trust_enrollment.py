@@ -6,6 +6,7 @@ from collections import defaultdict
 from contextlib import asynccontextmanager
 from unittest.mock import AsyncMock, patch
 
+import pytest
 import trustme
 from structlog.testing import capture_logs
 
@@ -130,6 +131,7 @@ async def test_issuer_of_another_engine_counts_if_it_has_the_same_root_or_its_ro
             assert "clients of staff" in str(await create_command(api, TRUST | {"issuer": "vpn"}, 400))
 
 
+@pytest.mark.exhaustive
 async def test_page_and_cli_ask_for_the_other_issuers():
     async with open_api() as api, serving(api.app) as server:
         await api.harness.certificates.request(ALICE, certificate_params(name="www"))

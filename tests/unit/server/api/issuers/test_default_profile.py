@@ -39,6 +39,7 @@ async def renew(api, name):
     return api.harness.ca.requests[-1].profile
 
 
+@pytest.mark.exhaustive
 async def test_default_applies_to_renewals_and_requests_until_it_is_removed():
     async with open_api_with_profiles() as api:
         await request_certificate(api, "old")
@@ -51,6 +52,7 @@ async def test_default_applies_to_renewals_and_requests_until_it_is_removed():
         assert [await renew(api, name) for name in ("old", "new")] == ["", ""]
 
 
+@pytest.mark.exhaustive
 async def test_default_that_the_ca_lacks_fails_the_tests_and_blocks_renewals():
     async with open_api_with_profiles() as api:
         await request_certificate(api, "web")
@@ -97,6 +99,7 @@ async def test_form_saves_the_default_and_keeps_it_in_later_edits():
         assert "Default profile" in (await admin.get("issuer?name=ca")).text
 
 
+@pytest.mark.exhaustive
 async def test_issuer_without_certificates_is_not_healthy_with_a_default_that_the_ca_lacks():
     async with open_api_with_profiles() as api:
         admin = await administrator(api)

@@ -26,6 +26,7 @@ from tests.unit.server.web.browser import administrator
 RECORD_PATH = keys.ISSUER_SETTINGS.build_path("certificates")
 
 
+@pytest.mark.exhaustive
 async def test_secrets_are_write_only_and_never_follow_a_changed_address():
     async with open_api() as api, audited(api):
         with capture_logs() as log:
@@ -73,6 +74,7 @@ async def test_transfer_needs_dns_credentials_for_the_new_owner(domain):
         await send(api, "POST /certificate/rename", 200, transfer)
 
 
+@pytest.mark.exhaustive
 async def test_invalid_entries_are_refused():
     async with open_api() as api:
         for field, value in (
@@ -127,6 +129,7 @@ async def test_file_entries_are_read_only_and_override_stored_entries():
         assert settings.issuers["ca"] == from_file
 
 
+@pytest.mark.exhaustive
 async def test_no_stored_entry_is_used_if_restricted_to_the_file():
     async with open_api() as api:
         await send(api, "PUT /issuers/ca", 201, CA)
@@ -151,6 +154,7 @@ async def test_challenge_follows_the_credentials_that_the_owner_may_use():
         assert resolve("example.com", owner="blog") == resolve("example.com", san="example.org") == ("", "kvring")
 
 
+@pytest.mark.exhaustive
 async def test_entries_in_use_are_deleted_only_by_force():
     async with open_api() as api:
         await send(api, "PUT /dns/credentials/zone", 201, DNS)
@@ -172,6 +176,7 @@ async def test_entries_in_use_are_deleted_only_by_force():
             await send(api, f"DELETE {path}", 404)
 
 
+@pytest.mark.exhaustive
 async def test_acme_client_needs_the_target_and_the_source_of_a_move():
     async with open_api() as api:
         for name in ("source", "target"):
@@ -232,6 +237,7 @@ async def test_damaged_record_is_repaired_from_memory_and_does_not_stop_a_leader
         await send(api, "GET /issuers/ca", 200)
 
 
+@pytest.mark.exhaustive
 async def test_default_issuer_applies_only_to_new_requests_that_omit_the_issuer():
     request = "POST /certificate?owner=alice"
     body = {"domain": "www.example.com"}

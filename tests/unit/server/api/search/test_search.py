@@ -103,6 +103,7 @@ async def test_output_of_openssl_finds_every_kind_and_all_links_open() -> None:
                 assert (await admin.get(result[link])).status == 200
 
 
+@pytest.mark.exhaustive
 async def test_expired_versions_are_found_in_the_history(monkeypatch: pytest.MonkeyPatch) -> None:
     async def deny(_key: str) -> None:
         raise StorageDenied("read", "metadata")
@@ -163,6 +164,7 @@ async def test_revoked_certificate_is_found_in_any_part_of_the_audit_log(autojum
             assert (await admin.get(result[link])).status == 200
 
 
+@pytest.mark.exhaustive
 async def test_storage_outage_is_reported_and_memory_is_still_searched() -> None:
     async with open_api() as api:
         earlier = await issue(api, "a.example")
@@ -200,6 +202,7 @@ async def test_later_searches_read_only_their_matches(monkeypatch: pytest.Monkey
         assert {path for path in paths if "audit" not in path} == {"certificates/alice/test/0.example"}
 
 
+@pytest.mark.exhaustive
 async def test_exports_have_the_fingerprint_that_openssl_prints() -> None:
     async with open_api() as api:
         leaves = [await issue(api, "a.example"), await issue_as_earlier_release(api, "b.example"), await discover(api)]
@@ -226,6 +229,7 @@ async def test_discovery_of_an_earlier_release_is_reported_until_it_is_submitted
         assert await find_kinds(api, sha256(leaf)) == ["discovered"]
 
 
+@pytest.mark.exhaustive
 async def test_removed_name_finds_the_earlier_version_until_its_revocation() -> None:
     async with open_api() as api:
         body = {"issuer": "test", "domain": "a.example", "dns_challenge": "rfc2136"}
@@ -242,6 +246,7 @@ async def test_removed_name_finds_the_earlier_version_until_its_revocation() -> 
         assert "earlier" not in await find_kinds(api, "old.example")
 
 
+@pytest.mark.exhaustive
 async def test_removed_name_is_found_beside_a_current_match_and_after_a_deletion() -> None:
     async with open_api() as api:
         body = {"issuer": "test", "domain": "a.example", "dns_challenge": "rfc2136"}

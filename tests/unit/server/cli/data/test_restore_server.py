@@ -203,6 +203,7 @@ async def test_content_that_is_only_encrypted_for_the_right_key_changes_nothing(
         await recovery.assert_rejected("Nothing was changed")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", ["../a.pem", "sub/a.pem", "client-config.yml", "token", "a.pem\n"])
 async def test_files_outside_the_fixed_list_are_never_written(recovery, monkeypatch, name):
     read = server_backup.read_node_configuration

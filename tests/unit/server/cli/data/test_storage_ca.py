@@ -22,6 +22,8 @@ from acme_manager.server.services.features.private_ca.records import PrivateCaRe
 from tests.fakes.hierarchy import Authority, make_ca, to_pem
 from tests.unit.server.services.harness import NOW, open_harness
 
+pytestmark = pytest.mark.exhaustive
+
 
 @pytest.mark.parametrize("on_terminal", [False, True])
 async def test_root_rotation_lists_certificates_and_asks_on_a_terminal(tmp_path, monkeypatch, capsys, on_terminal):

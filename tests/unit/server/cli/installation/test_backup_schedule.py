@@ -84,6 +84,7 @@ def test_invalid_input_changes_nothing(config, tmp_path, capsys, flag):
     assert "SECRET-KEY" not in capsys.readouterr().err
 
 
+@pytest.mark.exhaustive
 def test_folder_belongs_to_the_service_user_before_the_first_start(config, share):
     assert run(config, f"--folder={share}") == 0
     assert (share / "acme-manager-backups").owner() == "nobody"

@@ -169,6 +169,7 @@ def test_route53_requires_lego_if_lexicon_lacks_its_library(monkeypatch: pytest.
     assert [provider.extra for provider in providers if provider.name == "route53"] == ["lego"]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("name", "variables", "correction"),
     [

@@ -35,6 +35,7 @@ def test_plugin_description_matches_server_table(shipped: Shipped) -> None:
     assert set(shipped.one_of) <= set(shipped.optional)
 
 
+@pytest.mark.exhaustive
 def test_plugin_finds_shared_modules_outside_the_virtualenv() -> None:
     """This happens with `pip install --user`, or if the server's module path is set at startup."""
     bare = Path(sys.base_prefix) / "bin/python3"

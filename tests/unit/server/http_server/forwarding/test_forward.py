@@ -110,6 +110,7 @@ async def test_writes_are_forwarded_and_reads_are_local() -> None:
         assert nodes.leader.api.harness.state.tokens.get(id) is None
 
 
+@pytest.mark.exhaustive
 async def test_an_api_key_must_be_valid_on_both_the_follower_and_the_leader() -> None:
     common_config = CommonConfig(api_keys=(ApiKey(hash=hash_secret("new"), purpose="Anna"),))
     outdated = CommonConfig(api_keys=(ApiKey(hash=hash_secret("old"), purpose="Anna"),))
@@ -300,6 +301,7 @@ async def test_client_disconnect_propagates_to_leader() -> None:
             await cancelled.wait()
 
 
+@pytest.mark.exhaustive
 async def test_forwarding_loop_stops_after_one_hop() -> None:
     first, second = Follower(), Follower()
     async with (
@@ -356,6 +358,7 @@ async def test_unreachable_leader_returns_503_after_timeout(url: str | None) -> 
         assert ("no node leads" if url is None else "node-b") in response.json()["detail"]
 
 
+@pytest.mark.exhaustive
 async def test_a_write_waits_for_the_next_leader() -> None:
     cluster = Follower(NOWHERE)
     async with open_server() as leader, follower(cluster, waits=ForwardingTimeouts(leader_election=3600)) as client:
@@ -474,6 +477,7 @@ class HangingCertificateService:
         await trio.sleep_forever()
 
 
+@pytest.mark.exhaustive
 async def test_leader_honors_caller_deadline() -> None:
     async with pair(replaced={"certificates.actions": HangingCertificateService()}) as nodes:
         headers = {**nodes.leader.api.token(), "X-Acme-Manager-Deadline": str(QUICK)}
@@ -505,6 +509,7 @@ async def test_invalid_deadline_is_rejected(text: str) -> None:
         assert "X-Acme-Manager-Deadline must be a number of seconds above 0" in response.json()["detail"]
 
 
+@pytest.mark.exhaustive
 async def test_write_response_waits_for_local_replica() -> None:
     async with pair(ForwardingTimeouts(replication=3600)) as nodes, nodes.follower.client() as client:
         nodes.cluster.caught_up = trio.Event()
@@ -539,6 +544,7 @@ async def test_wait_for_lagging_replica_is_bounded() -> None:
         ]
 
 
+@pytest.mark.exhaustive
 async def test_log_names_serving_node_and_omits_secrets() -> None:
     async with pair() as nodes, nodes.follower.client() as client:
         with structlog.testing.capture_logs() as lines:

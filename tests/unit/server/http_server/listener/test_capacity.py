@@ -53,6 +53,7 @@ async def open_long_polls(
     yield streams
 
 
+@pytest.mark.exhaustive
 async def test_other_clients_are_served_when_owner_reaches_limit() -> None:
     async with open_server() as server, server.client() as client:
         alice, bob = server.api.token(), server.api.token(username="bob")

@@ -11,6 +11,7 @@ from tests.unit.server.api.harness import ADMIN, open_api
 KEY = "correct horse, battery: stäple"
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("damaged", ['"{}"', "\ufeff{}", "\u201c{}\u201d", "TOKEN={}"])
 async def test_token_with_paste_artifacts_is_accepted(damaged: str) -> None:
     async with open_api() as api:

@@ -89,6 +89,7 @@ _params = st.builds(
 )
 
 
+@pytest.mark.exhaustive
 @given(_params)
 def test_params_round_trip_through_json(params: CertificateParams) -> None:
     values = attrs.asdict(params)

@@ -10,6 +10,7 @@ from tests.unit.server.api.harness import ADMIN, open_api
 CERTIFICATE = {"issuer": "test", "domain": "example.com"}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("user_agent", "status"),
     [

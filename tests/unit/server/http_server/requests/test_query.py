@@ -24,6 +24,8 @@ from acme_manager.server.http_server.requests.query import (
 from tests.unit.server.access.caller import Caller
 from tests.unit.server.access.harness import DOMAIN, HOST, open_scene
 
+pytestmark = pytest.mark.exhaustive
+
 PACKAGE = Path(acme_manager.__file__).parent / "server"
 
 RAW_QUERY_READERS = {
@@ -97,7 +99,6 @@ async def test_invalid_value_is_refused_with_the_name_of_its_parameter(name: str
             await decode(f"{name}={value}")
 
 
-@pytest.mark.exhaustive
 async def test_routes_enforce_the_parameter_types_in_the_openapi_document(tmp_path: Path) -> None:
     checked = 0
     async with open_scene(tmp_path) as scene:
@@ -133,7 +134,6 @@ def reads_raw_query(node: ast.AST) -> bool:
     return node.attr in {"args", "query_string", "full_path"} or (is_of_request and node.attr == "values")
 
 
-@pytest.mark.exhaustive
 def test_no_handler_parses_the_query_string_itself() -> None:
     readers = set()
     paths = [path for name in ("api", "web", "actions", "http_server") for path in (PACKAGE / name).rglob("*.py")]

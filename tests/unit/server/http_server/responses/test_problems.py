@@ -105,6 +105,7 @@ async def test_unexpected_error_is_logged_once_and_not_exposed() -> None:
         assert [(line["request_id"], str(line["exc_info"])) for line in failures] == [("r1", "the password is hunter2")]
 
 
+@pytest.mark.exhaustive
 async def test_problem_type_url_serves_explanation() -> None:
     async with open_api() as api:
         for kind in ALL_PROBLEM_KINDS:

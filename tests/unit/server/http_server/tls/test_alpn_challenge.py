@@ -105,6 +105,7 @@ async def test_fragmented_client_hello_is_parsed(tmp_path: Path) -> None:
         assert der not in {server_certificate, None}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", ["other.example.com", None])
 async def test_connection_closes_without_challenge_for_name(tmp_path: Path, name: str | None) -> None:
     async with open_tls(tmp_path) as (server, _):

@@ -78,6 +78,7 @@ def test_the_next_term_is_higher_than_all_before_even_if_everyone_restarts() -> 
     assert term_of(script) == term + 1
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("survivor", THREE)
 def test_a_node_that_remembers_later_terms_than_storage_and_the_others_follows_the_next_leader(survivor: str) -> None:
     script = three()

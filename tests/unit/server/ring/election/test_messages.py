@@ -32,6 +32,7 @@ MESSAGES = st.one_of(
 )
 
 
+@pytest.mark.exhaustive
 @given(NAMES, MESSAGES)
 def test_messages_round_trip(sender: str, message: Message) -> None:
     assert parse_election_message_untrusted(encode_election_message(sender, message)) == (sender, message)

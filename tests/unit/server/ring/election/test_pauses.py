@@ -21,6 +21,7 @@ def pause(script, name, seconds):
     script.down.remove(name)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", range(5))
 def test_single_node_keeps_its_term_through_pauses(seed):
     rng = random.Random(seed)
@@ -53,6 +54,7 @@ def test_paused_single_node_stops_leading_before_an_unknown_node_takes_over():
     assert leaders == ["node2"]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("tenths", range(0, 60, 7))
 def test_default_lease_outlasts_a_stall_at_any_phase(tenths):
     script = three(CONFIG.leader_lease)

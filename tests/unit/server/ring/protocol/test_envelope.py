@@ -27,6 +27,7 @@ def test_wrap_and_unwrap_round_trip(envelope: GossipEnvelope, payload: bytes) ->
     assert envelope.unwrap_packet_untrusted(packet) == payload
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("theirs", ENVELOPES)
 @pytest.mark.parametrize("ours", ENVELOPES)
 def test_only_the_same_label_and_key_unwrap_a_packet(theirs: GossipEnvelope, ours: GossipEnvelope) -> None:

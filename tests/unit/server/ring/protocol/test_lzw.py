@@ -22,6 +22,7 @@ def test_small_and_repetitive_data_round_trips(data: bytes) -> None:
     assert decompress_untrusted(lzw(data), len(data)) == data
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("clear_when_full", [True, False])
 def test_data_that_fills_the_table_round_trips(clear_when_full: bool) -> None:
     data = random.Random(1).randbytes(20_000) + bytes(20_000) + b"member of the ring" * 1000

@@ -280,6 +280,7 @@ def test_messages_are_bounded() -> None:
             parse_packet_untrusted(excess)
 
 
+@pytest.mark.exhaustive
 def test_compressed_parts_share_one_size_limit() -> None:
     half = compressed(b"\x08" + bytes(MAX_DECOMPRESSED_BYTES // 2))
     assert len(parse_packet_untrusted(half)) == 1

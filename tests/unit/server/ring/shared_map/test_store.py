@@ -251,6 +251,7 @@ _stamps = st.builds(Stamp, st.integers(0, 2**53 - 1), st.integers(0, 2**53 - 1))
 _entries = st.builds(SharedMapEntry, _texts, _stamps, st.none() | st.binary(max_size=300))
 
 
+@pytest.mark.exhaustive
 @given(st.lists(_entries, max_size=30))
 def test_entries_round_trip(entries: list[SharedMapEntry]) -> None:
     assert parse_map_message_untrusted(ENTRIES_DECODER, encode_map_message(entries)) == entries

@@ -50,6 +50,7 @@ def small_batches(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sync_module, "MAX_ENTRIES_PER_MESSAGE", 3)
 
 
+@pytest.mark.exhaustive
 def test_empty_node_receives_small_entries_in_batches() -> None:
     here, there = filled(3000, 4), ReplicatedMap()
     reply, _ = answer_sync_request(here, DeltaSyncInitiator().start(there), 0.0)
@@ -97,6 +98,7 @@ def test_only_differences_are_transferred_in_both_directions() -> None:
     assert traffic.moved < BUCKET_SUMS_BYTES + 8 * 2000 / 256 * 100
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("starter", ["the empty", "the full"])
 def test_an_empty_node_gets_everything_in_bounded_messages(starter: str) -> None:
     full, empty = filled(2000), ReplicatedMap()

@@ -13,6 +13,8 @@ from acme_manager.server.services.runtime.readiness import check_cluster_readine
 from acme_manager.server.storage_upgrade.upgrade import stop_beside_older_nodes
 from tests.unit.server.ring.harness import Harness, until, virtually
 
+pytestmark = pytest.mark.exhaustive
+
 OLD_IDENTITIES = [
     pytest.param(None, id="first release"),
     pytest.param(StorageIdentity(id="old", format=37), id="0.6.0"),

@@ -84,6 +84,7 @@ async def test_certificate_from_before_the_restriction_renews_but_gains_no_name(
         assert "test" in [issuer.name for issuer in choices.issuers]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("first_csr", ["", csr_for("a.example")], ids=["server key", "CSR"])
 async def test_certificate_of_a_restricted_issuer_gets_another_csr_key_only_with_a_grant(first_csr):
     async with open_harness() as harness:
@@ -143,6 +144,7 @@ async def test_protected_name_for_a_moved_certificate_needs_approval_for_the_new
         assert [request.issuer for request in harness.services.features.approvals.list_requests()] == ["private"]
 
 
+@pytest.mark.exhaustive
 async def test_acme_account_needs_a_grant_for_a_restricted_issuer():
     async with open_acme_test_server() as site:
         restrict(site.harness)
@@ -153,6 +155,7 @@ async def test_acme_account_needs_a_grant_for_a_restricted_issuer():
         await (await site.registered(issuers=("test",))).certificate("www.example.com")
 
 
+@pytest.mark.exhaustive
 async def test_acme_account_without_a_grant_renews_only_its_own_certificate():
     async with open_acme_test_server() as site:
         client = await site.registered()
@@ -244,6 +247,7 @@ async def test_failed_order_frees_its_share_of_the_quota():
         await harness.certificates.request(ALICE, certificate_params(domain="b.example"))
 
 
+@pytest.mark.exhaustive
 async def test_concurrent_transfers_and_restores_keep_to_the_quota():
     async def restore(certificate_id):
         with suppress(NameNotAllowed):

@@ -68,6 +68,7 @@ async def damage_compromised_keys(harness):
     await store_damaged_record(harness, f"leaked-keys/{COMPROMISED_KEYS.layout.locate('any')}")
 
 
+@pytest.mark.exhaustive
 async def test_unreadable_compromised_keys_refuse_only_new_keys_of_callers():
     async with open_buyer() as buyer:
         harness = buyer.api.harness
@@ -86,6 +87,7 @@ async def test_unreadable_compromised_keys_refuse_only_new_keys_of_callers():
         await buyer.buy()
 
 
+@pytest.mark.exhaustive
 async def test_acme_client_renews_only_with_its_key_while_compromised_keys_are_unreadable():
     async with open_acme_test_server() as server:
         client = await server.registered()

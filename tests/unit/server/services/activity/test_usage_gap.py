@@ -74,6 +74,7 @@ async def test_usage_is_unknown_until_lost_uses_no_longer_count(loss):
         assert not (await preview(harness)).usage_unknown
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("is_older_than_gap", [True, False])
 async def test_gap_concerns_only_tokens_and_certificates_that_existed(is_older_than_gap):
     async with run_node(day=0) as harness:

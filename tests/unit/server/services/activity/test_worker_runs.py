@@ -96,6 +96,7 @@ async def test_unchanged_outcome_is_published_periodically_and_a_change_immediat
         assert writes() == before + 2
 
 
+@pytest.mark.exhaustive
 async def test_long_run_is_shown_as_running_and_never_as_late(
     autojump_clock: MockClock,
 ) -> None:

@@ -262,6 +262,7 @@ async def test_journal_keeps_entries_of_a_node_killed_during_a_storage_outage(
     assert not file.exists()
 
 
+@pytest.mark.exhaustive
 async def test_journal_entries_already_stored_are_not_replayed(autojump_clock: MockClock, tmp_path: Path) -> None:
     storage = AuditStorage(MovableClock())
     async with killed(storage, tmp_path) as first:

@@ -23,6 +23,7 @@ async def start_cold(segment_count):
         return restarted, names
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("lost", [["003"], ["002", "004"], ["001"], ["005"], ["005", "stored"]])
 async def test_follower_reads_entries_that_its_map_lacks_from_storage(lost, autojump_clock):
     restarted, names = await start_cold(5)
@@ -43,6 +44,7 @@ async def test_follower_with_a_whole_map_needs_no_storage(autojump_clock):
         assert await follower.search_results() == names[::-1]
 
 
+@pytest.mark.exhaustive
 async def test_leader_that_lacks_the_last_stored_number_stores_nothing_twice(autojump_clock):
     restarted, names = await start_cold(70)
     async with leader(copy_of(restarted.cluster, "audit/stored"), restarted.storage) as successor:

@@ -37,6 +37,7 @@ async def test_every_route_but_logins_and_downloads_refuses_changes():
         assert "Test copy" in await (await api.client.get("/ui/login")).get_data(as_text=True)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("is_copy", [True, False])
 async def test_copy_runs_no_worker_that_reaches_production(is_copy, autojump_clock):
     async with open_api(common=CommonConfig(test_copy=is_copy)) as api:

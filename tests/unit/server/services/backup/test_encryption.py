@@ -48,6 +48,7 @@ async def opened(file: io.BytesIO, content: bytes, passphrase: str = "") -> byte
     return b"".join(chunks)
 
 
+@pytest.mark.exhaustive
 async def test_private_key_decrypts_the_backup() -> None:
     file = io.BytesIO()
     await encrypt_and_verify(file, [parse_recipient_key(f" {KEY.to_public()}\n")], produce)
@@ -63,6 +64,7 @@ async def test_ssh_key_is_supported() -> None:
     assert await opened(file, private) == b"".join(PIECES)
 
 
+@pytest.mark.exhaustive
 async def test_wrong_key_and_corrupt_file_are_rejected() -> None:
     file = io.BytesIO()
     await encrypt_and_verify(file, [parse_recipient_key(str(KEY.to_public()))], produce)

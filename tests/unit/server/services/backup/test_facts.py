@@ -63,6 +63,7 @@ async def test_replacing_restore_keeps_revocations_and_the_record_that_the_earli
     assert await read_entries(storage) == {"revoked/a0/public": "1", **later}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("is_row_cached", [True, False])
 async def test_stored_certificate_with_a_revoked_serial_number_is_an_outage(is_row_cached):
     async with open_buyer() as buyer:
@@ -98,6 +99,7 @@ async def test_replacing_restore_keeps_more_compromised_keys_than_one_record_hol
     assert await read_entries(storage) == dict(compromised)
 
 
+@pytest.mark.exhaustive
 async def test_restore_holds_no_certificate_that_was_revoked_before_the_backup():
     storage = create_storage("production", "")
     async with open_buyer(storage=storage) as buyer:
@@ -133,6 +135,7 @@ async def test_snapshot_with_the_open_review_of_a_backup_holds_later_revocations
         assert handler.restore_reviews.list_held_certificates() == ["alice/shop"]
 
 
+@pytest.mark.exhaustive
 async def test_replacing_restore_holds_a_revoked_certificate_before_any_node_starts():
     storage = create_storage("production", "")
     async with open_buyer(storage=storage) as buyer:

@@ -8,6 +8,8 @@ from tests.fakes.hierarchy import make_ca, to_pem
 from tests.unit.server.cli.data.backup_commands import create_storage
 from tests.unit.server.services.backup.helpers import create_backup_bytes, replace_data, restore_as_snapshot
 
+pytestmark = pytest.mark.exhaustive
+
 PATH = PRIVATE_CA.build_path("certificates")
 
 

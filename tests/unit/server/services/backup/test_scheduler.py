@@ -396,6 +396,7 @@ async def record_backup_job(node, *, is_on_own_disk):
     await node.api.services.health.backup.refresh_from_storage()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("remedy", ["folder", "job", "snapshots", "confirmation"])
 async def test_private_ca_has_an_alert_until_backups_leave_the_disk(open_node, tmp_path, monkeypatch, remedy):
     async with open_node() as node:
@@ -432,6 +433,7 @@ async def test_imported_key_has_an_alert_while_backups_stay_on_the_disk(open_nod
         assert node.alerts == ["backups on same disk"]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("kind", ["vault", "dev", "test copy"])
 async def test_other_servers_get_no_reminder(open_node, kind):
     async with open_node(daily=kind == "test copy", dev=kind == "dev", has_vault=kind == "vault") as node:

@@ -87,6 +87,7 @@ async def test_review_names_the_entries_of_a_restored_backup(replacing):
         ]
 
 
+@pytest.mark.exhaustive
 async def test_review_names_imports_that_a_restore_has_undone():
     storage = create_storage("production", "")
     async with open_buyer(storage=storage) as buyer:

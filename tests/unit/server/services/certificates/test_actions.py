@@ -309,6 +309,7 @@ async def test_metadata_change_places_no_order() -> None:
         assert (await harness.storage.get(KEY)).version == 2
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("revoke", [False, True])
 async def test_name_change_reissues_and_then_revokes_if_requested(revoke: bool) -> None:
     async with open_harness() as harness:
@@ -791,6 +792,7 @@ async def test_revocation_in_progress_counts_as_pending() -> None:
         assert [*left, harness.issuing.open_orders.pending_revocation_count] == [1, 0]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("renewed", [False, True])
 async def test_next_leader_publishes_a_stored_certificate_without_reordering(
     monkeypatch: pytest.MonkeyPatch, renewed: bool

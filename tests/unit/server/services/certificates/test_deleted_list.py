@@ -11,8 +11,9 @@ from tests.fakes.storage import MemoryStorage
 from tests.unit.server.services.certificates.helpers import csr_for, read_page
 from tests.unit.server.services.harness import ALICE, NOW, MovableClock, certificate_params, open_harness
 
+pytestmark = pytest.mark.exhaustive
 
-@pytest.mark.exhaustive
+
 async def test_page_reads_only_its_own_entries(monkeypatch):
     async with open_harness() as harness:
         for number in range(12):

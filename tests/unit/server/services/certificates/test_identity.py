@@ -17,6 +17,8 @@ from acme_manager.server.services.certificate_store.shared_names import find_sha
 from tests.unit.server.formats.old_writers import without_archive, without_uids
 from tests.unit.server.services.harness import ALICE, Harness, certificate_params, open_harness
 
+pytestmark = pytest.mark.exhaustive
+
 WWW = CertificateId("alice", name="www")
 BLOG = attrs.evolve(ALICE, domains=("blog.example",), limits_reading=True)
 
@@ -36,7 +38,6 @@ def assert_revoked(harness: Harness, versions: list[StoredCertificate]) -> None:
     assert {cert for cert, _ in harness.ca.revoked} == {stored.cert for stored in versions}
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("is_deleted_first", [False, True])
 @pytest.mark.parametrize(
     ("deleted_in", "created_in"),
@@ -66,7 +67,6 @@ async def test_successor_neither_lists_nor_revokes_a_hidden_certificate(deleted_
         assert not await harness.certificates.list_valid_versions(WWW)
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("data_format", [without_uids, nullcontext])
 async def test_deleted_certificate_is_revoked_by_its_deletion_id(data_format):
     async with open_harness() as harness:

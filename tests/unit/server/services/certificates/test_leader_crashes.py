@@ -66,6 +66,7 @@ async def test_label_edit_at_the_start_of_a_renewal_is_preserved(
         assert (metadata.labels, metadata.renewal_count) == ("env=prod", 1)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("requested", "expected"), [("v=3", "v=3"), ("v=1", "v=2")])
 async def test_update_on_a_stale_leader_changes_only_the_given_labels(requested: str, expected: str) -> None:
     async with open_harness() as harness:
@@ -140,6 +141,7 @@ async def test_new_leader_restores_a_certificate_deleted_by_its_predecessor(monk
         assert restored.certificate.serial == first.certificate.serial
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("stored", [True, False])
 async def test_new_leader_deletes_only_the_stored_certificate(monkeypatch: pytest.MonkeyPatch, stored: bool) -> None:
     async with open_harness() as harness:
@@ -178,6 +180,7 @@ async def test_new_leader_keeps_a_certificate_ordered_after_an_unconfirmed_delet
         assert (stored and stored.certificate.serial, len(harness.ca.revoked)) == (second.certificate.serial, 1)
 
 
+@pytest.mark.exhaustive
 async def test_suspended_leader_does_not_touch_the_next_leaders_order(autojump_clock: object) -> None:
     storage, former, held, going_on = MemoryStorage(FixedClock()), SingleNode(), trio.Event(), trio.Event()
 
@@ -247,6 +250,7 @@ async def test_an_order_that_the_ca_has_refused_is_not_left_to_the_next_leader(
     assert await harness.storage.list(ORDERS) == []
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("error", [NotLeader("the lease is over"), NoQuorum("cut off"), IssuerUnavailable("away")])
 async def test_order_the_leader_cannot_continue_is_left_to_the_next_leader(error: Exception) -> None:
     async def lose(step: str) -> None:
@@ -299,6 +303,7 @@ async def test_a_deletion_that_the_ca_has_refused_is_not_repeated_by_the_next_le
         assert (following.ca.revoked, len(following.certificates.list(ALL_CERTIFICATES))) == ([], 1)
 
 
+@pytest.mark.exhaustive
 async def test_deletion_marker_does_not_apply_to_a_later_certificate(autojump_clock: object) -> None:
     away = True
 
@@ -386,6 +391,7 @@ async def test_certificate_revoked_while_its_order_finishes_is_deleted(
         assert harness.certificates.list(ALL_CERTIFICATES) == []
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("key_compromised", [True, False])
 async def test_revoked_certificate_is_not_served_after_storage_recovers(key_compromised: bool) -> None:
     async def fail(step: str) -> None:
@@ -404,6 +410,7 @@ async def test_revoked_certificate_is_not_served_after_storage_recovers(key_comp
         ] * key_compromised
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("age", "expects_revocation"), [(0, True), (86_400_000, False)])
 async def test_revocation_record_of_an_earlier_release_is_finished_unless_that_release_had_given_up(
     age: int, expects_revocation: bool, autojump_clock: object

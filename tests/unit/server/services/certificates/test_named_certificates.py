@@ -83,6 +83,7 @@ async def test_incrementally_built_index_includes_concurrent_changes(monkeypatch
     assert len(state.access_index.find_accessible(access)) == 100
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "access",
     [

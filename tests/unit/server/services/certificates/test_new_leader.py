@@ -203,6 +203,7 @@ async def test_labels_are_loaded_although_an_order_is_resumed(autojump_clock: ob
         assert harness.certificates.get_metadata(EXAMPLE).labels == "a=b"
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("on_request", [True, False])
 async def test_only_a_manual_removal_is_reported_as_such(autojump_clock: object, on_request: bool) -> None:
     def delete_manually(harness: Harness) -> Awaitable[None]:
@@ -244,6 +245,7 @@ async def test_former_leader_does_not_store_its_certificate_over_a_later_deletio
         assert (await deployment.storage.get(SECRET_PATH)).value is None
 
 
+@pytest.mark.exhaustive
 async def test_late_order_record_of_a_former_leader_does_not_bring_back_a_deleted_certificate(
     autojump_clock: object,
 ) -> None:
@@ -264,6 +266,7 @@ async def test_late_order_record_of_a_former_leader_does_not_bring_back_a_delete
         assert harness.state.certificates.get(EXAMPLE.key) is None
 
 
+@pytest.mark.exhaustive
 async def test_node_that_leads_again_uses_the_stored_csr_of_an_acme_client(autojump_clock: object) -> None:
     deployment = create_deployment()
     deployment.ca.validation_seconds = 30

@@ -22,6 +22,8 @@ from tests.unit.server.services.harness import (
     open_harness,
 )
 
+pytestmark = pytest.mark.exhaustive
+
 EXAMPLE = CertificateId("alice", "test", "example.com")
 KEY = "certificates/alice/test/example.com"
 
@@ -45,7 +47,6 @@ async def secret(harness: Harness) -> dict[str, Any]:
     return dict((await harness.storage.get(KEY)).value or {})
 
 
-@pytest.mark.exhaustive
 async def test_old_record_gains_its_version_list_with_its_next_change() -> None:
     with without_version_lists():
         async with open_harness() as harness:
@@ -104,7 +105,6 @@ class Counting(MemoryStorage):
         return await super().get(key, version)
 
 
-@pytest.mark.exhaustive
 async def test_an_order_reads_and_writes_once_and_keeps_no_second_key() -> None:
     async with open_harness(storage := Counting(FixedClock())) as harness:
         await harness.certificates.request(ALICE, certificate_params())
@@ -117,7 +117,6 @@ async def test_an_order_reads_and_writes_once_and_keeps_no_second_key() -> None:
         assert "PRIVATE KEY" not in (await secret(harness))["issued"]
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("text", ["no JSON", '[{"serial": 1}]', "{}"])
 async def test_manually_edited_version_entry_does_not_hide_other_entries(text: str) -> None:
     async with open_harness() as harness:

@@ -31,6 +31,7 @@ SHOP_ONLY = attrs.evolve(ALICE, id="t-shop", domains=("shop.example",))
 WILDCARD_TOKEN = attrs.evolve(ALICE, id="t-looks", domains=("*example.com",))
 
 
+@pytest.mark.exhaustive
 async def test_restore_returns_the_same_certificate_with_its_other_versions() -> None:
     async with open_harness() as harness:
         made = await create_sample_certificates(harness)

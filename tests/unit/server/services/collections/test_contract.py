@@ -132,7 +132,14 @@ class Scenario:
         return encoded
 
 
-@pytest.mark.parametrize("sample", SAMPLES, ids=lambda sample: sample.declaration.title)
+@pytest.mark.parametrize(
+    "sample",
+    [
+        pytest.param(SAMPLES[0], marks=pytest.mark.guarantee),
+        *(pytest.param(sample, marks=pytest.mark.exhaustive) for sample in SAMPLES[1:]),
+    ],
+    ids=lambda sample: sample.declaration.title,
+)
 async def test_acknowledged_changes_survive_every_fault(sample: Sample, monkeypatch: pytest.MonkeyPatch) -> None:
     scenario = Scenario(sample)
     await scenario.node.lead()

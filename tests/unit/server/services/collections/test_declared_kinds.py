@@ -27,6 +27,7 @@ def find_modules_with(text: str) -> set[str]:
     return {str(path.relative_to(PACKAGE)) for path in PACKAGE.rglob("*.py") if text in path.read_text()}
 
 
+@pytest.mark.exhaustive
 def test_every_kind_has_one_declaration_or_a_reason_for_its_own_store() -> None:
     assert find_modules_with("RecordKind(") == {"common/storage/keys.py"}
     explained = [*(declaration.kind for declaration in list_declarations()), *OWN_KINDS]
@@ -47,6 +48,7 @@ async def test_any_test_of_a_node_fails_if_it_stores_a_record_of_no_kind() -> No
             await harness.base.storage.put("certificates/.acme-manager/teams-2/web", {"limit": 1}, expected=0)
 
 
+@pytest.mark.exhaustive
 def test_only_listed_modules_write_without_a_leader() -> None:
     assert find_modules_with("OfflineCollection") == {
         "server/services/collections/offline.py",
@@ -58,6 +60,7 @@ def test_only_listed_modules_write_without_a_leader() -> None:
     }
 
 
+@pytest.mark.exhaustive
 def test_only_collections_the_reconciler_and_the_upgrade_ask_whether_storage_was_rolled_back() -> None:
     callers = {
         path for path in find_modules_with(".is_rolled_back") if not path.startswith("server/ring/storage_guard/")
@@ -158,6 +161,7 @@ def test_retention_is_enforced_by_the_collection_or_by_a_listed_service() -> Non
     }, "pass `is_expired` to Retention, or list the kind if its service deletes or replaces the entries"
 
 
+@pytest.mark.exhaustive
 def test_only_the_private_ca_decides_itself_when_a_fact_expires() -> None:
     callers = {
         path

@@ -17,8 +17,9 @@ from tests.unit.server.services.deployments.site import DOMAIN, AcmeClient, open
 from tests.unit.server.services.monitoring.notifications.harness import Ring
 from tests.unit.server.web.browser import owner
 
+pytestmark = pytest.mark.exhaustive
 
-@pytest.mark.exhaustive
+
 async def test_person_is_told_once_and_the_copy_lapses():
     async with open_site() as site:
         await site.create()
@@ -41,7 +42,6 @@ async def test_person_is_told_once_and_the_copy_lapses():
         assert await site.notify() == [], "nobody has replaced the copy, so nothing is resolved"
 
 
-@pytest.mark.exhaustive
 async def test_lapse_of_a_copy_closes_its_incident(monkeypatch):
     async with open_site() as site:
         monkeypatch.setattr(type(site.dispatcher.notifier), "is_incident_receiver", lambda *_: True)
@@ -57,7 +57,6 @@ async def test_lapse_of_a_copy_closes_its_incident(monkeypatch):
         assert await site.notify() == []
 
 
-@pytest.mark.exhaustive
 async def test_alert_that_outlasts_its_first_copies_is_notified_as_resolved():
     async with open_site() as site:
         await site.create()
@@ -75,7 +74,6 @@ async def test_alert_that_outlasts_its_first_copies_is_notified_as_resolved():
         assert "This alert is resolved" in text
 
 
-@pytest.mark.exhaustive
 async def test_replacement_of_an_expired_copy_is_notified_as_resolved():
     async with open_site() as site:
         await site.create()
@@ -91,7 +89,6 @@ async def test_replacement_of_an_expired_copy_is_notified_as_resolved():
         assert "This alert is resolved" in text
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 10))])
 async def test_alerts_name_exactly_the_outdated_places(seed):
     rng = Random(seed)
@@ -133,7 +130,6 @@ async def test_monitored_copy_is_one_place_in_the_list_and_in_previews():
         assert (holder.name, len(holder.versions)) == ("NAS", 2), "the served and the downloaded version both count"
 
 
-@pytest.mark.exhaustive
 async def test_handshake_ends_the_reminder_but_a_download_ends_no_observed_failure():
     async with open_site() as site:
 
@@ -156,7 +152,6 @@ async def test_handshake_ends_the_reminder_but_a_download_ends_no_observed_failu
         assert await site.list_places() == {"NAS": "At risk"}
 
 
-@pytest.mark.exhaustive
 async def test_advice_works_in_the_web_ui():
     async with open_site() as site:
         await site.create()
@@ -174,7 +169,6 @@ async def test_advice_works_in_the_web_ui():
             assert await site.send("GET", "alerts") == []
 
 
-@pytest.mark.exhaustive
 async def test_advice_works_in_the_cli(tmp_path):
     async with open_site() as site, serving(site.api.app) as server:
         environ = {"ACME_MANAGER_URL": server.url, "ACME_MANAGER_TOKEN": site.token["Authorization"].split()[1]}
@@ -194,7 +188,6 @@ async def test_advice_works_in_the_cli(tmp_path):
             assert await site.send("GET", "alerts") == []
 
 
-@pytest.mark.exhaustive
 async def test_invalid_places_and_addresses_are_refused():
     async with open_site() as site:
         await site.create()
@@ -211,7 +204,6 @@ async def test_invalid_places_and_addresses_are_refused():
         assert len(await site.list_places()) == MAX_PLACES_PER_CERTIFICATE
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("change", ["nothing", "address", "program", "token"])
 async def test_script_that_fetches_each_version_in_time_causes_no_alert(change):
     async with open_site() as site:
@@ -239,7 +231,6 @@ async def test_trying_the_token_elsewhere_does_not_hide_a_dead_script():
         assert list((await site.list_places()).values()) == ["Download outdated", "Downloaded"]
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("reuses_key", [False, True])
 async def test_only_a_download_of_the_key_is_followed(reuses_key):
     async with open_site() as site:
@@ -282,7 +273,6 @@ async def test_place_outlasts_a_restart_and_the_retention_of_callers():
         assert await restarted.list_places() == {"NAS": "Download outdated"}
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("other_names", "day", "is_monitored", "before_expiry", "after_expiry"),
     [

@@ -10,6 +10,8 @@ from acme_manager.domain.times import format_rfc3339
 from acme_manager.server.services.hosts.reports.record import decode_host_report, encode_host_report
 from tests.unit.server.services.deployments.site import Host, Site, open_site
 
+pytestmark = pytest.mark.exhaustive
+
 
 async def report_pending(site: Site, *, hours: int = 5, expiry_hours: int = 500, is_first: bool = False) -> None:
     await site.create()
@@ -24,7 +26,6 @@ async def report_pending(site: Site, *, hours: int = 5, expiry_hours: int = 500,
     await Host(site).report(2, [{**current, "served": {"ok": True}}])
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("situation", [{}, {"is_first": True}, {"hours": 48, "expiry_hours": 5}], ids=str)
 async def test_alert_waits_for_the_deadline(situation) -> None:
     async with open_site() as site:

@@ -25,6 +25,8 @@ from tests.unit.server.services.deployments.site import (
 )
 from tests.unit.server.web.browser import administrator
 
+pytestmark = pytest.mark.exhaustive
+
 EVENTS = ("replaced", "not replaced", "expired", "revoked", "removed", "partly broken")
 GONE = "the certificate is deleted"
 EXPECTED = {
@@ -127,7 +129,6 @@ async def test_all_interfaces_agree(kind, event):
         assert all(DOMAIN in text or site.name in text for text in notifications)
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("fault", ["revoked", "no chain"])
 async def test_observed_failure_ends_only_when_its_address_is_seen_repaired(fault):
     async with open_site() as site:

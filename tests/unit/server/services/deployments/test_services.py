@@ -14,6 +14,8 @@ from tests.unit.server.api.socket_server import serving
 from tests.unit.server.services.deployments.site import Host, Site, open_site
 from tests.unit.server.web.browser import administrator
 
+pytestmark = pytest.mark.exhaustive
+
 MESSAGE = "postfix serves an outdated certificate on port 25. To fix this: systemctl reload postfix"
 WEB = {"name": "nginx", "check": "localhost:443", "served": {"ok": True}}
 UNCHECKED = {"name": "<b>backup</b>"}
@@ -39,7 +41,6 @@ async def list_services(site: Site):
     return [(service["name"], service["status_label"]) for service in deployment["services"]]
 
 
-@pytest.mark.exhaustive
 async def test_all_interfaces_show_each_service_and_keep_messages_out_of_the_status() -> None:
     async with open_site() as site:
         outdated = await renew_without_reload(site)

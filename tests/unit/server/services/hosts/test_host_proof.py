@@ -16,6 +16,8 @@ from acme_manager.server.http01.name_challenge import probe_name_challenge
 from acme_manager.server.services.hosts.access.host_proof import HostProof
 from tests.fakes.web_network import open_web_network, respond
 
+pytestmark = pytest.mark.exhaustive
+
 NAME = "www.example.test"
 CHALLENGE = NameChallenge(token="random-token", value="value")
 PATH = ACME_CHALLENGE_PATH + CHALLENGE.token

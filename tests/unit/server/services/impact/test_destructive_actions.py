@@ -35,6 +35,8 @@ from tests.unit.server.api.issuers.issuer_settings import CA, DNS, use_memory_dn
 from tests.unit.server.services.features.bulk_operations.harness import make_runner
 from tests.unit.server.services.harness import ALICE, MovableClock, certificate_params, token_params
 
+pytestmark = pytest.mark.exhaustive
+
 NAMES = ("www", "mail")
 WWW = {"certificates": ["alice/www"]}
 
@@ -289,7 +291,6 @@ async def test_preview_names_everything_that_breaks(action, seed):
     assert await list_unannounced_damage(action, seed) == set()
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 4))])
 @pytest.mark.parametrize(
     "action", ["revoke certificate", "revoke_earlier certificate", "revoke in bulk", "revoke host"]
@@ -308,7 +309,6 @@ async def test_preview_follows_renamed_and_recreated_certificates(action, seed):
     assert "script-www" not in preview
 
 
-@pytest.mark.exhaustive
 async def test_successor_inherits_no_downloads():
     async with open_installation(0) as site:
         await site.send("DELETE /certificate/www?owner=alice")
@@ -316,7 +316,6 @@ async def test_successor_inherits_no_downloads():
         assert "script-www" not in json.dumps(await site.preview("revoke", WWW))
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("reason", "is_restored", "is_revoked"),
     [("keyCompromise", False, True), ("keyCompromise", True, False), ("superseded", False, False)],
@@ -335,7 +334,6 @@ async def test_key_compromise_includes_the_predecessor_after_a_rename(reason, is
         assert site.harness.ca.has_revoked(site.downloads["script-www"]) == is_revoked
 
 
-@pytest.mark.exhaustive
 async def test_observer_notices_a_missing_relation(monkeypatch):
     monkeypatch.setitem(HOST_REPORTS.references, Relation.HOST_HAS_CERTIFICATE, lambda _key, _host: ())
     assert "host-0" in await list_unannounced_damage("delete certificate", 0)
@@ -363,7 +361,6 @@ async def test_lock_out_spares_an_unrelated_certificate_with_the_id_of_a_bound_c
     assert [(used.certificate.ref, used.is_deleted) for used in plan.certificates] == [(bound.ref, is_replaced)]
 
 
-@pytest.mark.exhaustive
 async def test_offboarding_hands_over_the_token_of_a_script():
     async with open_installation(0) as site:
         assert await site.list_broken() == set()
@@ -374,7 +371,6 @@ async def test_offboarding_hands_over_the_token_of_a_script():
     assert unused.id in result["ended"]
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("reason", ["keyCompromise", "superseded"])
 async def test_move_does_not_cancel_a_key_replacement(reason):
     async with open_installation(0) as site:
@@ -385,7 +381,6 @@ async def test_move_does_not_cancel_a_key_replacement(reason):
     assert "then transfer or rename" in result["errors"]["alice/solo"]
 
 
-@pytest.mark.exhaustive
 async def test_lock_out_replaces_the_key_of_a_certificate_that_a_script_shares():
     async with open_installation(0) as site:
         await site.add_script_with_certificate()
@@ -396,7 +391,6 @@ async def test_lock_out_replaces_the_key_of_a_certificate_that_a_script_shares()
     assert [name.split()[0] for name in certificate["shared_with"]] == ["script-solo"]
 
 
-@pytest.mark.exhaustive
 async def test_every_declared_effect_has_a_reader(monkeypatch):
     """Each relation gets an extra record. Its notice must reach the preview, and its outage needs a reader."""
     async with open_installation(0) as site:
@@ -433,7 +427,6 @@ async def renew_solo(site):
     await site.send("POST /certificate/renew?owner=alice", {"name": "solo"})
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("later_callers", ["nobody", "agents", "scripts", "same script"])
 async def test_preview_and_cleanup_agree_on_the_earlier_version_of_a_script(later_callers):
     async with open_installation(0) as site:
@@ -457,7 +450,6 @@ async def test_preview_and_cleanup_agree_on_the_earlier_version_of_a_script(late
         assert site.harness.ca.has_revoked(earlier) == (later_callers == "same script")
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("team", "settings"),
     [
@@ -478,14 +470,12 @@ async def test_preview_promises_recovery_only_if_the_acme_client_can_order_again
         assert ("No lasting outage" in preview) == await site.probes["caddy.example.com"]()
 
 
-@pytest.mark.exhaustive
 async def test_issuer_preview_ignores_the_case_of_allowed_issuers():
     async with open_installation(0) as site:
         token, _ = await site.create_token(issuers=("CA",))
         assert token.id in json.dumps(await site.preview("delete", {"issuers": ["ca"]}))
 
 
-@pytest.mark.exhaustive
 async def test_recreated_issuer_lists_the_grants_that_it_has_not_inherited():
     async with open_installation(0) as site:
         await site.send("PUT /team/alice", {"issuers": ["ca"]})

@@ -19,6 +19,8 @@ from tests.unit.server.api.harness import ADMIN, open_api
 from tests.unit.server.services.harness import MovableClock, token_params
 from tests.unit.server.web.browser import owner
 
+pytestmark = pytest.mark.exhaustive
+
 SHOP, PAY = "shop.blog.example", "pay.blog.example"
 REQUEST = {"name": "shop", "issuer": "test", "domain": SHOP, "san": PAY}
 WITHOUT_PAY = REQUEST | {"san": ""}

@@ -21,6 +21,7 @@ from tests.unit.server.services.harness import (
 from tests.unit.server.services.leader.preloader import preload
 
 
+@pytest.mark.exhaustive
 async def test_a_node_that_starts_without_a_leader_answers_reads(autojump_clock: trio.testing.MockClock) -> None:
     async with open_harness() as harness:
         await harness.certificates.request(ALICE, certificate_params())
@@ -48,6 +49,7 @@ async def test_a_node_that_starts_without_a_leader_answers_reads(autojump_clock:
         assert [certificate.name for certificate in late.certificates.list(CertificateAccessFilter("alice"))] == [""]
 
 
+@pytest.mark.exhaustive
 async def test_preloaded_entries_missing_from_the_leader_are_dropped() -> None:
     async with open_harness() as harness:
         await harness.certificates.request(ALICE, certificate_params())

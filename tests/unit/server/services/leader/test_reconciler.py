@@ -84,6 +84,7 @@ async def test_foreign_secrets_are_ignored() -> None:
         assert (await storage.get(key)).value == value
 
 
+@pytest.mark.exhaustive
 async def test_a_node_that_starts_before_storage_waits_for_it(autojump_clock: trio.testing.MockClock) -> None:
     async with open_harness() as harness:
         await harness.certificates.request(ALICE, certificate_params())
@@ -106,6 +107,7 @@ async def test_a_node_that_starts_before_storage_waits_for_it(autojump_clock: tr
         assert len(late.certificates.list(CertificateAccessFilter("alice"))) == 1
 
 
+@pytest.mark.exhaustive
 async def test_an_order_record_that_can_not_be_read_stops_neither_the_node_nor_the_other_orders() -> None:
     async def before(step: str) -> None:
         if step == "finalize":

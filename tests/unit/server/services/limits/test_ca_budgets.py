@@ -319,6 +319,7 @@ def test_unreadable_or_implausible_entry_does_not_block_orders_for_long(node: No
     assert node.wait("a.example")[0] <= 36
 
 
+@pytest.mark.exhaustive
 def test_paused_names_can_be_ordered_right_after_unpausing(node: Node) -> None:
     link = "https://portal.letsencrypt.org/sfe/v1/unpause?jwt=x"
     for _ in range(1152):
@@ -331,6 +332,7 @@ def test_paused_names_can_be_ordered_right_after_unpausing(node: Node) -> None:
     assert node.wait("a.example") == (0.0, "")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("hours", [4, 10, 24 * 365])
 def test_order_recorded_with_a_future_time_is_dropped_after_clock_correction(node: Node, hours: int) -> None:
     began = node.clock.at

@@ -113,6 +113,7 @@ async def test_order_that_the_ca_never_accepted_is_not_counted(error: Exception)
         await at.order()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("error", [IssuerUnavailable("no certificate yet"), IssuanceFailed("invalid", REJECTION)])
 async def test_order_that_the_ca_accepted_is_counted_regardless_of_outcome(error: Exception) -> None:
     async with _setting() as at:
@@ -180,6 +181,7 @@ async def test_counts_are_removed_when_no_token_window_covers_them() -> None:
         assert list(at.harness.cluster.items("ratelimit/")) == []
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("value", [b"{", b"[]", b"7", b'{"owner":"alice"}'])
 async def test_unreadable_count_is_ignored(value: bytes) -> None:
     async with _setting() as at:

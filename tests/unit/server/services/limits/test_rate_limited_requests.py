@@ -23,6 +23,7 @@ def _counts(harness: Harness) -> list[int]:
     return [usage.request_count for usage in harness.rate_limits.list()]
 
 
+@pytest.mark.exhaustive
 async def test_create_and_recreate_share_a_window_and_other_actions_are_not_counted() -> None:
     async with open_harness(common=LIMITED) as harness:
         first = await harness.certificates.request(ALICE, certificate_params())

@@ -47,6 +47,7 @@ async def test_order_beyond_a_preset_limit_is_sent_to_the_ca() -> None:
         assert left(harness) == {"new_orders": 294, "certificates_per_domain": 44, "certificates_per_set": 0}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "error", [IssuerUnavailable("away"), issuance_error("rejectedIdentifier"), rate_limit_error("busy", 0.0)]
 )
@@ -74,6 +75,7 @@ async def test_renewal_uses_only_the_budgets_that_the_ca_counts() -> None:
         assert left(harness) == {**before, "certificates_per_set": before["certificates_per_set"] - 1}
 
 
+@pytest.mark.exhaustive
 async def test_only_exempt_renewals_may_exceed_configured_limits() -> None:
     """Let's Encrypt exempts renewals in the window that it suggests, and others if the names are the same."""
     async with open_harness() as harness:
@@ -105,6 +107,7 @@ async def test_a_certificate_for_other_names_is_no_renewal_for_the_ca() -> None:
         assert left(harness)["new_orders"] == 298
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("error", "costs"),
     [

@@ -45,6 +45,7 @@ async def test_failing_download_is_reported_and_retried(autojump_clock, failure)
     assert len(ca.placed) == 1
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("message", "start"),
     [("down", "down."), ("It is down.", "It is down."), ("see https://ca.test/a", "see https://ca.test/a -")],

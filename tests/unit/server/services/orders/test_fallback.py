@@ -84,6 +84,7 @@ async def test_fallback_ca_is_used_for_ca_specific_errors(error: AcmeManagerErro
         assert harness.ca.revoked == []
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("error", NOT_CURABLE.values(), ids=NOT_CURABLE)
 async def test_error_that_a_fallback_cannot_fix_is_raised(error: AcmeManagerError) -> None:
     second = second_ca()
@@ -355,6 +356,7 @@ async def test_ca_error_is_unchanged_if_own_caa_check_finds_nothing(
     assert await refused('0 issue "other.test"', silent=True) == CAS_WORDS
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("left", "ask_authoritative", "expected"), [(8, True, True), (7, True, False), (8, False, False)]
 )

@@ -116,6 +116,7 @@ async def test_renewal_without_parameters_succeeds_and_returns_its_impact():
         assert "not valid for api.example.com. The outage occurs only if" in host["effect"]
 
 
+@pytest.mark.exhaustive
 async def test_confirmation_survives_a_change_of_leader(autojump_clock):
     async with open_harness() as former:
         await former.certificates.request(ALICE, shop_params())
@@ -131,6 +132,7 @@ async def test_confirmation_survives_a_change_of_leader(autojump_clock):
         assert "staging" in harness.state.certificates.get(SHOP.key).ca
 
 
+@pytest.mark.exhaustive
 async def test_failover_does_not_make_another_ca_acceptable():
     async with open_harness(fallback={"second": FaultyCa()}) as harness:
         await harness.certificates.request(ALICE, shop_params())
@@ -159,6 +161,7 @@ async def test_fallback_is_preferred_to_a_bad_chain_and_a_bad_chain_to_a_leaked_
         assert not harness.issuing.open_orders.records
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("is_leaked", "issuer"), [(False, "test"), (True, "second")])
 async def test_stuck_order_fails_over_early_only_if_it_is_urgent(autojump_clock, monkeypatch, is_leaked, issuer):
     async def fail_download(*_):

@@ -36,6 +36,7 @@ async def test_setting_is_changed_without_an_order_through_the_api():
             assert (stored.get("reuse_key"), stored["serial"]) == (expected, first["serial"])
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "change", [{"key_type": "ec384"}, {"san": "www.example.com", "revoke": True, "reason": "keyCompromise"}]
 )

@@ -76,6 +76,7 @@ class RefusingZone(Zone):
         raise DnsFailed("401 Unauthorized", cause="credentials", outcome_unknown=True)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("was_written", [False, True])
 async def test_refused_record_is_a_leftover_only_if_visible(was_written, autojump_clock):
     zone = RefusingZone()

@@ -40,6 +40,8 @@ from tests.unit.server.issuance.harness import MemorySolver, open_test_issuer
 from tests.unit.server.services.harness import ALICE, NOW, FixedClock, Harness, certificate_params, open_harness
 from tests.unit.server.services.renewal.harness import DAY, HOUR, open_renewing
 
+pytestmark = pytest.mark.exhaustive
+
 ORDERS = "certificates/.acme-manager/orders"
 EXAMPLE = CertificateId("alice", "test", "example.com")
 
@@ -112,7 +114,6 @@ async def test_joining_caller_does_not_wait_during_ca_retry_after(autojump_clock
         assert trio.current_time() - before == 600
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("validating", [0, 215, None])
 async def test_an_order_under_way_goes_on_under_the_next_leader(
     autojump_clock: MockClock, validating: float | None
@@ -132,7 +133,6 @@ async def test_an_order_under_way_goes_on_under_the_next_leader(
     assert counted(ca) == (1, 1)
 
 
-@pytest.mark.exhaustive
 async def test_validation_lasting_hours_continues_with_its_response_published(autojump_clock: MockClock) -> None:
     ca, storage = FakeCa(quirks=CaQuirks(validating=5 * HOUR, processing=HOUR)), MemoryStorage(FixedClock())
     async with open_test_issuer(ca, max_orders=1) as issuer:
@@ -251,7 +251,6 @@ async def test_conflicting_challenges_are_presented_sequentially(
     assert 2 * takes <= elapsed() < 2.3 * (20 + takes)
 
 
-@pytest.mark.exhaustive
 async def test_an_order_goes_on_after_its_issuer_has_left_the_configuration(autojump_clock: MockClock) -> None:
     async with (
         open_test_issuer(FakeCa(quirks=CaQuirks(validating=HOUR, processing=HOUR))) as issuer,
@@ -264,7 +263,6 @@ async def test_an_order_goes_on_after_its_issuer_has_left_the_configuration(auto
         assert harness.certificates.get_metadata(EXAMPLE).serial
 
 
-@pytest.mark.exhaustive
 async def test_slow_dns_provider_continues_in_the_background(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -294,7 +292,6 @@ async def test_callers_get_a_timely_response_even_if_dns_leaves_only_seconds_for
             await harness.certificates.request(ALICE, certificate_params(dns_challenge="slow"))
 
 
-@pytest.mark.exhaustive
 async def test_temporary_ca_outage_does_not_lose_an_order_in_validation(autojump_clock: MockClock) -> None:
     ca = FakeCa(quirks=CaQuirks(validating=2 * HOUR))
     async with open_test_issuer(ca) as issuer, open_harness(ca=issuer) as harness:  # type: ignore[arg-type]
@@ -334,7 +331,6 @@ async def test_caller_joining_while_the_certificate_is_stored_gets_the_storage_e
         assert (await harness.certificates.get(EXAMPLE)).certificate.id == EXAMPLE
 
 
-@pytest.mark.exhaustive
 async def test_slow_ca_neither_fails_a_renewal_nor_blocks_others(autojump_clock: MockClock) -> None:
     ca = FakeCa(today=NOW)
     async with (
@@ -357,7 +353,6 @@ async def test_slow_ca_neither_fails_a_renewal_nor_blocks_others(autojump_clock:
         nursery.cancel_scope.cancel()
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(("left", "max_wait"), [(None, 14), (10, 5), (0.1, 1)])  # days
 async def test_an_order_that_its_ca_never_finishes_leaves_time_for_another(
     autojump_clock: MockClock, left: float | None, max_wait: float
@@ -399,7 +394,6 @@ async def test_a_ca_that_has_lost_the_csr_gets_it_again_with_the_next_attempt(au
     assert counted(ca) == (1, 2)
 
 
-@pytest.mark.exhaustive
 async def test_manual_request_replaces_an_order_stalled_for_an_hour(autojump_clock: MockClock) -> None:
     ca = FakeCa(today=NOW)
     async with open_test_issuer(ca) as issuer, open_harness(ca=issuer) as harness:  # type: ignore[arg-type]
@@ -418,7 +412,6 @@ async def test_manual_request_replaces_an_order_stalled_for_an_hour(autojump_clo
     assert counted(ca) == (4, 4)
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(("deleted", "labels"), [(False, "env=prod"), (True, "env=test")])
 async def test_labels_can_be_changed_while_an_order_is_under_way(
     autojump_clock: MockClock, deleted: bool, labels: str

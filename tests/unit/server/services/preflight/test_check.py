@@ -374,6 +374,7 @@ async def test_a_profile_has_to_be_offered_and_large_enough(
     assert words in result.detail
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("profile", "ok"), [("", False), ("tlsserver", False), ("shortlived", True)])
 async def test_only_shortlived_is_for_ip_addresses(preflight_setup: PreflightSetup, profile: str, ok: bool) -> None:
     assert (await preflight_setup.only("profile", profile=profile, san="192.0.2.1")).ok is ok
@@ -421,6 +422,7 @@ async def test_a_key_that_the_ca_refuses_is_found_before_the_order(preflight_set
     assert (await preflight_setup.only("key", csr=csr)).ok is True
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("ca", "ok"), [("pki.goog", False), ("letsencrypt.org", None), ("ca.example", True)])
 async def test_a_usage_that_the_ca_does_not_grant_is_found_before_the_order(
     preflight_setup: PreflightSetup, ca: str, ok: bool

@@ -11,6 +11,8 @@ from tests.fakes.dns import MemoryLookup
 from tests.unit.server.services.harness import ALICE, certificate_params, open_harness
 from tests.unit.server.services.renewal.sample_certificate import ID
 
+pytestmark = pytest.mark.exhaustive
+
 
 @pytest.mark.parametrize(
     ("ca_error", "verdict", "fault", "is_diagnosed"),

@@ -44,6 +44,7 @@ async def harness_with(*plugins: Plugin, **options: object) -> AsyncIterator[Har
         yield harness
 
 
+@pytest.mark.exhaustive
 async def test_hooks_run_in_order_before_each_order_with_names_issuer_and_challenge(notes: Notes) -> None:
     dns = plugin(notes.folder, "exit 1", "dns")
     async with harness_with(notes.hook("first"), dns, notes.hook("second")) as harness:

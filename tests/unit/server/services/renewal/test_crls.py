@@ -45,6 +45,7 @@ def worker(
     return checker
 
 
+@pytest.mark.exhaustive
 async def test_only_certificates_revoked_by_the_ca_are_renewed_within_a_day(
     autojump_clock: trio.abc.Clock,
 ) -> None:
@@ -244,6 +245,7 @@ async def test_only_the_shards_with_past_windows_are_watched_and_only_for_a_day(
         assert sorted(fetched) == [f"test {URL}/0", f"test {URL}/1"]
 
 
+@pytest.mark.exhaustive
 async def test_key_compromise_is_found_again_until_the_key_is_stored(monkeypatch: pytest.MonkeyPatch) -> None:
     async with open_renewing(ari=True) as renewing:
         renewing.ca.crl_url = URL
@@ -288,6 +290,7 @@ async def test_revocation_releases_a_renewal_that_a_preset_limit_holds_back(auto
         assert [request.replaces for request in renewing.ca.requests[5:]] == [issued[3].cert]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("download_seconds", "is_key_reused"), [(10, False), (HOUR, True)])
 async def test_renewal_after_a_past_window_waits_a_limited_time_for_the_crl(
     autojump_clock: trio.abc.Clock, download_seconds: float, is_key_reused: bool

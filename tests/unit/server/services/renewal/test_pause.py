@@ -44,6 +44,7 @@ async def test_pause_survives_edits_and_manual_renewal_until_resumed(autojump_cl
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("paused", [True, False])
 async def test_change_during_an_order_is_kept(paused):
     async with open_renewing() as renewing:
@@ -59,6 +60,7 @@ async def test_change_during_an_order_is_kept(paused):
         assert (await certificates.renew_for_administrator(ID)).certificate.renewal_paused is paused
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("state", [{"ari": AriRenewalWindow(start=NOW, end=NOW, revoked=True)}, {"forced": "leak"}])
 async def test_unsafe_version_is_replaced_and_the_pause_stays(autojump_clock, state):
     async with open_renewing() as renewing, trio.open_nursery() as nursery:
@@ -86,6 +88,7 @@ async def test_paused_certificate_has_an_expiry_metric_but_is_not_overdue():
         assert "overdue_ratio{" not in metrics
 
 
+@pytest.mark.exhaustive
 async def test_expiry_is_notified_with_the_pause():
     async with scene(owners=("alice",)) as site:
         dispatcher = make_dispatcher(site.harness)

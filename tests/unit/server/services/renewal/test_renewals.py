@@ -34,6 +34,8 @@ from tests.unit.server.services.harness import ALICE, NOW, FixedClock, certifica
 from tests.unit.server.services.renewal.harness import DAY, HOUR, Renewing, open_renewing
 from tests.unit.server.services.renewal.sample_certificate import ID, current_certificate
 
+pytestmark = pytest.mark.exhaustive
+
 
 def refusing(code: str, *, until: Callable[[], bool], detail: str = "no") -> Callable[[str], Awaitable[None]]:
     """Return a hook that refuses every order with an ACME problem until a condition holds."""
@@ -60,7 +62,6 @@ async def test_stored_renewal_date_matches_the_plan_for_backdated_certificates()
         assert changed.certificate.renewal_date == stored.certificate.renewal_date
 
 
-@pytest.mark.exhaustive
 async def test_a_certificate_is_renewed_at_its_renewal_date_with_a_new_key(autojump_clock: trio.abc.Clock) -> None:
     async with open_renewing() as renewing, trio.open_nursery() as nursery:
         first = await renewing.harness.certificates.request(ALICE, certificate_params())
@@ -80,7 +81,6 @@ async def test_a_certificate_is_renewed_at_its_renewal_date_with_a_new_key(autoj
         nursery.cancel_scope.cancel()
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("where", ["one renewal", "a whole run"])
 async def test_unexpected_exception_does_not_stop_later_renewals(
     where: str, monkeypatch: pytest.MonkeyPatch, autojump_clock: trio.abc.Clock
@@ -109,7 +109,6 @@ async def test_unexpected_exception_does_not_stop_later_renewals(
         nursery.cancel_scope.cancel()
 
 
-@pytest.mark.exhaustive
 async def test_certificates_of_six_days_are_renewed_again_and_again(autojump_clock: trio.abc.Clock) -> None:
     async with open_renewing() as renewing, trio.open_nursery() as nursery:
         renewing.ca.lifetime = timedelta(hours=160)
@@ -122,7 +121,6 @@ async def test_certificates_of_six_days_are_renewed_again_and_again(autojump_clo
         nursery.cancel_scope.cancel()
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("minutes", [30, 60])
 async def test_certificates_of_an_hour_outlive_a_ca_that_is_away_for_two_minutes(
     autojump_clock: trio.abc.Clock, minutes: int
@@ -147,7 +145,6 @@ async def test_certificates_of_an_hour_outlive_a_ca_that_is_away_for_two_minutes
         nursery.cancel_scope.cancel()
 
 
-@pytest.mark.exhaustive
 async def test_a_certificate_is_renewed_before_that_of_its_ca_expires(autojump_clock: trio.abc.Clock) -> None:
     async with open_renewing() as renewing, trio.open_nursery() as nursery:
         renewing.ca.own_end = NOW + timedelta(days=30)
@@ -173,7 +170,6 @@ async def test_a_certificate_is_renewed_before_that_of_its_ca_expires(autojump_c
         nursery.cancel_scope.cancel()
 
 
-@pytest.mark.exhaustive
 async def test_old_certificate_is_served_and_stays_due_during_renewal(
     autojump_clock: trio.abc.Clock,
 ) -> None:
@@ -197,7 +193,6 @@ async def test_old_certificate_is_served_and_stays_due_during_renewal(
         nursery.cancel_scope.cancel()
 
 
-@pytest.mark.exhaustive
 async def test_failures_back_off_and_need_for_manual_action_is_logged_once(autojump_clock: trio.abc.Clock) -> None:
     def cured() -> bool:
         return not NOW + timedelta(days=1) < renewing.ca.now() < NOW + timedelta(days=72)
@@ -224,7 +219,6 @@ async def test_failures_back_off_and_need_for_manual_action_is_logged_once(autoj
         nursery.cancel_scope.cancel()
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("by_hand", [False, True])
 async def test_a_host_replaces_a_key_that_the_ca_accepts_no_more(autojump_clock: trio.abc.Clock, by_hand: bool) -> None:
     accepts = [True]
@@ -245,7 +239,6 @@ async def test_a_host_replaces_a_key_that_the_ca_accepts_no_more(autojump_clock:
         nursery.cancel_scope.cancel()
 
 
-@pytest.mark.exhaustive
 async def test_the_retry_after_of_a_ca_is_waited_for(autojump_clock: trio.abc.Clock) -> None:
     tries: list[float] = []
 
@@ -265,7 +258,6 @@ async def test_the_retry_after_of_a_ca_is_waited_for(autojump_clock: trio.abc.Cl
         nursery.cancel_scope.cancel()
 
 
-@pytest.mark.exhaustive
 async def test_retry_after_beyond_certificate_expiry_is_shortened(
     autojump_clock: trio.abc.Clock,
 ) -> None:
@@ -282,7 +274,6 @@ async def test_retry_after_beyond_certificate_expiry_is_shortened(
         nursery.cancel_scope.cancel()
 
 
-@pytest.mark.exhaustive
 async def test_exhausted_budget_defers_renewals_and_names_the_limit(
     autojump_clock: trio.abc.Clock,
 ) -> None:
@@ -338,7 +329,6 @@ async def test_slow_ca_blocks_no_other_and_most_urgent_renewal_goes_first(autoju
         nursery.cancel_scope.cancel()
 
 
-@pytest.mark.exhaustive
 async def test_ari_is_polled_immediately_then_on_the_ca_schedule_and_its_window_applies(
     autojump_clock: trio.abc.Clock,
 ) -> None:
@@ -424,7 +414,6 @@ async def test_window_in_the_past_renews_immediately_but_not_repeatedly(
         nursery.cancel_scope.cancel()
 
 
-@pytest.mark.exhaustive
 async def test_ari_polling_backs_off_for_an_unresponsive_ca(autojump_clock: trio.abc.Clock) -> None:
     steps: list[str] = []
 
@@ -465,7 +454,6 @@ async def test_manual_renewal_starts_immediately_and_forced_renewal_waits_for_bu
         nursery.cancel_scope.cancel()
 
 
-@pytest.mark.exhaustive
 async def test_a_freeze_moves_a_renewal_and_lets_nothing_expire(autojump_clock: trio.abc.Clock) -> None:
     months: dict[str, list[int]] = {}
 
@@ -494,7 +482,6 @@ async def test_a_freeze_moves_a_renewal_and_lets_nothing_expire(autojump_clock: 
         nursery.cancel_scope.cancel()
 
 
-@pytest.mark.exhaustive
 async def test_removed_issuer_causes_no_error_and_renewals_resume_when_it_returns(
     autojump_clock: trio.abc.Clock,
 ) -> None:
@@ -515,7 +502,6 @@ async def test_removed_issuer_causes_no_error_and_renewals_resume_when_it_return
         nursery.cancel_scope.cancel()
 
 
-@pytest.mark.exhaustive
 async def test_a_record_of_the_go_program_is_renewed_at_its_own_date_or_a_new_one(
     autojump_clock: trio.abc.Clock,
 ) -> None:
@@ -538,7 +524,6 @@ async def test_a_record_of_the_go_program_is_renewed_at_its_own_date_or_a_new_on
         nursery.cancel_scope.cancel()
 
 
-@pytest.mark.exhaustive
 async def test_a_renewal_that_one_leader_has_begun_is_finished_by_the_next_with_the_same_order(
     autojump_clock: trio.abc.Clock,
 ) -> None:
@@ -572,7 +557,6 @@ async def test_a_renewal_that_one_leader_has_begun_is_finished_by_the_next_with_
         nursery.cancel_scope.cancel()
 
 
-@pytest.mark.exhaustive
 async def test_next_leader_keeps_failures_and_renewal_windows(
     autojump_clock: trio.abc.Clock,
 ) -> None:
@@ -611,7 +595,6 @@ def stand_in(renewing: Renewing) -> None:
     settings.apply_config(attrs.evolve(settings.config, issuers=issuers))
 
 
-@pytest.mark.exhaustive
 async def test_urgent_renewal_is_tried_without_budget_if_a_fallback_exists(autojump_clock: trio.abc.Clock) -> None:
     async with open_renewing() as renewing, trio.open_nursery() as nursery:
         stand_in(renewing)
@@ -675,7 +658,6 @@ async def test_urgent_renewal_that_did_not_run_is_retried_soon(autojump_clock: t
         nursery.cancel_scope.cancel()
 
 
-@pytest.mark.exhaustive
 async def test_unorderable_record_fails_without_affecting_others(
     autojump_clock: trio.abc.Clock,
 ) -> None:
@@ -702,7 +684,6 @@ async def test_certificate_just_renewed_by_an_earlier_leader_is_not_ordered_agai
         assert len(renewing.ca.placed) == 2
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "flaw",
     [
@@ -733,7 +714,6 @@ async def test_repeated_replacement_of_unusable_versions_backs_off(
         nursery.cancel_scope.cancel()
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("retry_after", [None, 7 * DAY])
 async def test_ca_is_asked_again_before_a_pause_outlasts_the_certificate(
     autojump_clock: trio.abc.Clock, retry_after: float | None

@@ -9,6 +9,8 @@ from tests.unit.server.services.harness import ALICE, certificate_params
 from tests.unit.server.services.renewal.harness import DAY, open_renewing
 from tests.unit.server.services.renewal.sample_certificate import ID, current_certificate
 
+pytestmark = pytest.mark.exhaustive
+
 
 def switch_ca(renewing, name):
     settings = renewing.harness.services.settings

@@ -110,12 +110,13 @@ async def retry_queued_revocations(harness: Harness, versions: Versions) -> Vers
     return versions
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "denied_kind",
     [
         pytest.param(None, id="no failure"),
         pytest.param(keys.COMPROMISED_KEYS, id="keys denied"),
-        pytest.param(keys.REVOKED_SERIALS, id="serials denied", marks=pytest.mark.exhaustive),
+        pytest.param(keys.REVOKED_SERIALS, id="serials denied"),
     ],
 )
 @pytest.mark.parametrize("revoke", [replace_key, revoke_and_delete, revoke_serial, retry_queued_revocations])
@@ -144,6 +145,7 @@ async def test_revocation_facts_survive_a_crash_after_any_write(
                 await assert_key_is_refused(successor, version, crash_point)
 
 
+@pytest.mark.guarantee
 async def test_key_is_refused_after_a_crash_at_any_write_of_a_background_replacement(autojump_clock: MockClock) -> None:
     ca = MemoryCa()
     storage = CrashingStorage(ca, None)
@@ -161,6 +163,7 @@ async def test_key_is_refused_after_a_crash_at_any_write_of_a_background_replace
             await assert_key_is_refused(successor.renewing.harness, version, crash_point)
 
 
+@pytest.mark.exhaustive
 async def test_retry_fails_until_the_facts_of_an_earlier_version_are_stored() -> None:
     storage = CrashingStorage(MemoryCa(), None)
     async with open_harness(storage) as harness:

@@ -48,6 +48,7 @@ async def test_retries_back_off_to_ten_minutes(autojump_clock):
     assert [round(at - harness.ca.asked_at[0]) // 60 for at in harness.ca.asked_at] == [0, 1, 3, 7, 15, 25, 35]
 
 
+@pytest.mark.exhaustive
 async def test_new_leader_retries_many_revocations_concurrently_once_the_ca_answers(autojump_clock):
     domains = [f"{number}.example.com" for number in range(17)]
     async with open_harness(ca=UnreachableCa()) as harness:

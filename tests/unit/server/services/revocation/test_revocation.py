@@ -51,6 +51,7 @@ async def readable(harness: Harness) -> list[int]:
     ]
 
 
+@pytest.mark.exhaustive
 async def test_a_deletion_revokes_every_version_once_and_leaves_no_key() -> None:
     async with open_harness() as harness:
         made = await create_sample_certificates(harness)
@@ -61,6 +62,7 @@ async def test_a_deletion_revokes_every_version_once_and_leaves_no_key() -> None
         assert (await readable(harness), await list_valid_versions(harness)) == ([], [])
 
 
+@pytest.mark.exhaustive
 async def test_certificate_deleted_without_revocation_can_still_be_revoked() -> None:
     async with open_harness() as harness:
         made = await create_sample_certificates(harness)
@@ -137,6 +139,7 @@ async def test_each_version_is_revoked_by_the_ca_that_issued_it() -> None:
         assert (second.revoked, harness.ca.revoked) == ([(there.cert, None)], [(here.cert, None)])
 
 
+@pytest.mark.exhaustive
 async def test_a_version_that_its_ca_refuses_to_revoke_is_shown_until_a_repeated_request_succeeds() -> None:
     async with open_harness() as harness:
         first, *_ = await create_sample_certificates(harness)
@@ -193,6 +196,7 @@ async def test_unresponsive_ca_is_contacted_once_and_retried_later_with_the_key(
         assert (await pending_revocations(harness).run_once(), revoke_calls) == ({"revoked": 0, "left": 0}, 2)
 
 
+@pytest.mark.exhaustive
 async def test_version_revoked_between_retries_needs_no_further_retry(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
@@ -242,6 +246,7 @@ async def test_key_is_discarded_after_revocation_with_it_fails(autojump_clock: t
         ]
 
 
+@pytest.mark.exhaustive
 async def test_a_revocation_that_is_interrupted_is_finished_by_the_next_leader(monkeypatch: pytest.MonkeyPatch) -> None:
     async with open_harness() as harness:
         await create_sample_certificates(harness)
@@ -254,6 +259,7 @@ async def test_a_revocation_that_is_interrupted_is_finished_by_the_next_leader(m
         assert (await readable(following), len({cert for cert, _ in harness.ca.revoked})) == ([5], 3)
 
 
+@pytest.mark.exhaustive
 async def test_a_deletion_that_is_cut_off_after_the_revocation_is_finished_by_the_next_leader(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -275,6 +281,7 @@ async def test_a_deletion_that_is_cut_off_after_the_revocation_is_finished_by_th
         assert await harness.storage.list(UNREVOKED_PATH) == []
 
 
+@pytest.mark.exhaustive
 async def test_undestroyable_versions_are_marked_as_revoked(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -310,6 +317,7 @@ async def test_everything_is_revoked_however_few_versions_storage_keeps() -> Non
         assert {stored.cert for stored in made} == {cert for cert, _ in harness.ca.revoked}
 
 
+@pytest.mark.exhaustive
 async def test_certificate_that_had_a_pasted_key_can_still_be_revoked() -> None:
     async with open_harness() as harness:
         made = await create_sample_certificates(harness)

@@ -12,6 +12,8 @@ from acme_manager.domain.renewal.plan import AriRenewalWindow, RenewalState
 from acme_manager.server.services.collections.batch import write_batch
 from tests.unit.server.services.harness import ALICE, certificate_params, open_harness
 
+pytestmark = pytest.mark.exhaustive
+
 
 @pytest.mark.parametrize("trace", ["record", "renewal state", "serial number"])
 async def test_each_trace_of_a_revocation_applies_only_to_its_version(trace: str) -> None:

@@ -16,6 +16,8 @@ from tests.unit.server.web.access.helpers import secret_of
 from tests.unit.server.web.access.sso import GROUP, member
 from tests.unit.server.web.browser import Browser, administrator, owner
 
+pytestmark = pytest.mark.exhaustive
+
 NAME = "api.pay.example"
 PROTECTING = Team(protected_names=("*.pay.example",))
 OTHER_ADMIN = ApprovalParticipant(name="Ben (API key)", is_admin=True)
@@ -41,7 +43,6 @@ def issued_names(api):
     return [name.value for certificate in api.harness.state.certificates.records() for name in certificate.identifiers]
 
 
-@pytest.mark.exhaustive
 async def test_certificate_is_issued_once_it_is_approved():
     async with member() as site, audited(site.api):
         api, shop = site.api, site.browser
@@ -95,7 +96,6 @@ async def test_certificate_is_issued_once_it_is_approved():
         assert "was withdrawn" in (await shop.get()).text
 
 
-@pytest.mark.exhaustive
 async def test_denial_is_confirmed_and_its_reason_is_shown_to_the_requester():
     reason = "Use <b>shop.example</b>"
     async with member() as site, audited(site.api):
@@ -117,7 +117,6 @@ async def test_denial_is_confirmed_and_its_reason_is_shown_to_the_requester():
         assert (await pay.get(f"approval-deny?id={form.values['id']}")).status == 409
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("changed_team", "error"),
     [
@@ -140,7 +139,6 @@ async def test_request_is_authorized_again_after_approval(changed_team, error):
         assert not api.services.features.queued_requests.list_all()
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("event", ["token revoked", "token rotated", "request withdrawn", "protecting team deleted"])
 async def test_nothing_is_issued_after(event):
     async with open_api() as api:
@@ -167,7 +165,6 @@ async def test_nothing_is_issued_after(event):
         assert all(queued.error for queued in api.services.features.queued_requests.list_all())
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("meanwhile", ["renewed", "edited", "recreated"])
 async def test_edit_is_applied_after_approval_unless_it_would_undo_another_change(meanwhile):
     async with member() as site:
@@ -218,7 +215,6 @@ async def test_administrator_approves_the_request_of_another_but_not_their_own()
         assert issued_names(api) == [NAME]
 
 
-@pytest.mark.exhaustive
 async def test_pending_page_leads_to_the_certificate_however_the_name_was_spelled():
     async with member() as site:
         api, shop = site.api, site.browser
@@ -230,7 +226,6 @@ async def test_pending_page_leads_to_the_certificate_however_the_name_was_spelle
         assert "Not deployed yet" in (await shop.follow(sent)).root.one("h1").text
 
 
-@pytest.mark.exhaustive
 async def test_approvals_and_audit_log_show_the_name_of_a_token():
     async with open_api() as api, audited(api):
         await api.services.access.teams.save_team("pay", PROTECTING)

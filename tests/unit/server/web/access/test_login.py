@@ -167,6 +167,7 @@ async def test_a_session_ends_with_its_token() -> None:
         assert (await browser.get()).status == 303
 
 
+@pytest.mark.exhaustive
 async def test_a_session_ends_when_its_token_is_replaced_revoked_or_given_other_rights() -> None:
     async with open_api() as api:
         tokens = api.harness.state.tokens

@@ -192,6 +192,7 @@ async def test_user_without_mapped_group_is_refused_with_reason() -> None:
         assert site.api.served("acme_manager_ui_logins_total", outcome="refused") == 1
 
 
+@pytest.mark.exhaustive
 async def test_malicious_username_does_not_become_an_owner() -> None:
     async with open_sso_site(attrs.evolve(OIDC, owners=(), own_username_scope=COMBINABLE_SCOPES)) as site:
         for name in ("../web", "web/x", "<script>/", "a\x00b", " a", ".a"):
@@ -305,6 +306,7 @@ async def test_no_open_redirect_after_login(next: str) -> None:
         assert (await site.come_back(await site.begin(next))).goes_to == "./"
 
 
+@pytest.mark.exhaustive
 async def test_callback_guesses_are_throttled() -> None:
     async with open_sso_site() as site:
         for _ in range(10):

@@ -13,6 +13,8 @@ from tests.unit.server.web.access.helpers import copyable_texts, secret_of, stat
 from tests.unit.server.web.access.sso import TEAM, member
 from tests.unit.server.web.browser import administrator
 
+pytestmark = pytest.mark.exhaustive
+
 
 async def submit(browser, address, **fields):
     page = await browser.get(address)
@@ -30,7 +32,6 @@ def days_left(api, token):
     return round((parse_token_expiry(expires) - api.services.clock.now()) / timedelta(days=1))
 
 
-@pytest.mark.exhaustive
 async def test_each_kind_of_agent_gets_only_the_access_that_it_needs():
     async with open_api() as api:
         await api.harness.certificates.request(ALICE, certificate_params())
@@ -66,7 +67,6 @@ async def test_installation_tab_gives_a_rotating_secret_to_no_script():
         assert "curl" not in page.text
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("settings", "administrator_days", "member_days", "member_days_without_rotation"),
     [
@@ -93,7 +93,6 @@ async def test_default_lifetime(settings, administrator_days, member_days, membe
         assert await create(site.browser, copied="on") == ("", member_days_without_rotation)
 
 
-@pytest.mark.exhaustive
 async def test_new_acme_client_gets_working_credentials_that_do_not_expire():
     async with open_acme_test_server() as server:
         api = Api(harness=server.harness, services=server.harness.services, app=server.http.app)
@@ -108,7 +107,6 @@ async def test_new_acme_client_gets_working_credentials_that_do_not_expire():
         assert "Kind ACME client" in (await admin.get(f"token?id={token.id}")).text
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("form", "duration", "days"),
     [("agent-token-create", "never", None), ("agent-token-create", "1y", 365), ("token-create", "never", None)],
@@ -131,7 +129,6 @@ async def test_expired_token_is_extended_and_no_edit_undoes_that(form, duration,
             assert days_left(api, token) == days
 
 
-@pytest.mark.exhaustive
 async def test_member_gets_the_secret_of_a_lasting_token_only_if_the_team_is_allowed():
     async with member() as site:
         admin = await administrator(site.api)
@@ -145,7 +142,6 @@ async def test_member_gets_the_secret_of_a_lasting_token_only_if_the_team_is_all
             assert days_left(site.api, token) is None
 
 
-@pytest.mark.exhaustive
 async def test_member_prolongs_an_agent_token_but_is_not_offered_an_earlier_date():
     async with member() as site:
         long_lived = token_of(site.api, await submit(site.browser, "agent-token-create"))

@@ -148,6 +148,7 @@ async def test_members_set_their_teams_notification_contact() -> None:
         assert address == "mailtos://mail.example?to=shop%26to%3Deve%40example.com"
 
 
+@pytest.mark.exhaustive
 async def test_list_links_to_the_teams_that_the_viewer_may_see() -> None:
     async with member(Team(groups=(GROUP,), max_certificates=5)) as site:
         await site.api.services.access.teams.save_team("blog", Team(protected_names=("pay.example",)))
@@ -228,6 +229,7 @@ async def test_form_does_not_overwrite_concurrent_changes() -> None:
         assert teams.list_teams() == {"shop": team}
 
 
+@pytest.mark.exhaustive
 async def test_full_quota_is_the_headline_of_the_refusal() -> None:
     async with open_api() as api:
         await api.services.access.teams.save_team("alice", Team(max_certificates=1))

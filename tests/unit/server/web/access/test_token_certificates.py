@@ -9,8 +9,9 @@ from tests.unit.server.api.harness import ADMIN, open_api
 from tests.unit.server.services.harness import ALICE, certificate_params, token_params
 from tests.unit.server.web.browser import administrator
 
+pytestmark = pytest.mark.exhaustive
 
-@pytest.mark.exhaustive
+
 async def test_token_for_a_chosen_certificate_survives_a_new_name() -> None:
     async with open_api() as api:
         chosen = (await api.harness.certificates.request(ALICE, certificate_params(name="www"))).certificate

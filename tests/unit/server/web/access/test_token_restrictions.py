@@ -14,6 +14,8 @@ from tests.unit.server.web.access.helpers import secret_of, status_of
 from tests.unit.server.web.access.sso import GROUP, member
 from tests.unit.server.web.browser import Browser, administrator
 
+pytestmark = pytest.mark.exhaustive
+
 
 async def submit(browser, page, token=None, **fields):
     shown = await browser.get(f"{page}?id={token.id}" if token else page)
@@ -29,7 +31,6 @@ async def enroll(desk, host):
     return desk.api.services.access.tokens.authenticate((await joined.get_json())["token"])
 
 
-@pytest.mark.exhaustive
 async def test_an_enrolled_host_token_names_who_created_the_install_command():
     async with member() as site, audited(site.api):
         await site.api.services.access.tokens.create_token(
@@ -89,7 +90,6 @@ async def test_a_report_token_submits_discovered_certificates_and_nothing_else()
         assert ("No access to certificates" in listed, "still read" in listed) == (True, False)
 
 
-@pytest.mark.exhaustive
 async def test_no_new_secret_outlasts_the_maximum_token_lifetime_of_its_team():
     async with member() as site:
         api, tokens = site.api, site.api.services.access.tokens

@@ -17,6 +17,8 @@ from tests.unit.server.services.harness import NOW, MovableClock, token_params
 from tests.unit.server.web.access.helpers import configure, secret_of, status_of
 from tests.unit.server.web.browser import Browser, administrator, owner
 
+pytestmark = pytest.mark.exhaustive
+
 INVALID_VALUES: Mapping[str, Any] = {
     "username": "team/a",
     "scope": ("read", "create"),
@@ -36,7 +38,6 @@ def store_token(api: Api, id: str, expires: str = NEVER_EXPIRES) -> Token:
     return token
 
 
-@pytest.mark.exhaustive
 async def test_a_new_token_works_and_is_shown_once() -> None:
     async with open_api() as api:
         admin = await administrator(api)
@@ -65,7 +66,6 @@ async def test_a_new_token_works_and_is_shown_once() -> None:
         assert "tokenHash" not in record.json[token.id]
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("page", ["token-create", "token-replace?id=web"])
 async def test_validation_errors_appear_at_fields_and_input_is_kept(page: str) -> None:
     async with open_api() as api:
@@ -83,7 +83,6 @@ async def test_validation_errors_appear_at_fields_and_input_is_kept(page: str) -
         assert (nobody.status, list(nobody.wrong())) == (400, ["username"])
 
 
-@pytest.mark.exhaustive
 async def test_rotation_keeps_id_and_invalidates_old_secret() -> None:
     async with open_api() as api:
         admin = await administrator(api)
@@ -100,7 +99,6 @@ async def test_rotation_keeps_id_and_invalidates_old_secret() -> None:
             assert (await admin.get(address)).status == 404
 
 
-@pytest.mark.exhaustive
 async def test_editing_permissions_keeps_the_secret() -> None:
     async with open_api() as api:
         first, second = await administrator(api), await administrator(api)
@@ -118,7 +116,6 @@ async def test_editing_permissions_keeps_the_secret() -> None:
         assert (await second.submit(forms[1], keep_secret="on", purpose="")).status == 409, "somebody has changed it"
 
 
-@pytest.mark.exhaustive
 async def test_token_is_revoked_after_typed_confirmation() -> None:
     async with open_api() as api:
         admin = await administrator(api)
@@ -136,7 +133,6 @@ async def test_token_is_revoked_after_typed_confirmation() -> None:
         assert (await admin.submit(form, typed="web")).status == 404
 
 
-@pytest.mark.exhaustive
 async def test_owners_cannot_manage_tokens_and_public_is_read_only() -> None:
     async with open_api() as api:
         store_token(api, "web")
@@ -158,7 +154,6 @@ async def test_owners_cannot_manage_tokens_and_public_is_read_only() -> None:
         assert (await public.get("token-create")).goes_to.startswith("login")
 
 
-@pytest.mark.exhaustive
 async def test_token_list_shows_status_with_search_and_pagination() -> None:
     async with open_api() as api:
         store_token(api, "never")
@@ -208,7 +203,6 @@ async def test_restricted_token_shows_its_restrictions() -> None:
         assert "neither read nor change other certificates" in (await admin.get("token-create")).text
 
 
-@pytest.mark.exhaustive
 @pytest.mark.usefixtures("full_layout")
 async def test_legacy_token_gets_read_restriction_after_confirmation() -> None:
     async with open_api() as api:
@@ -228,7 +222,6 @@ async def test_legacy_token_gets_read_restriction_after_confirmation() -> None:
         assert api.services.access.tokens.get_token("old") == attrs.evolve(old, limits_reading=True)
 
 
-@pytest.mark.exhaustive
 async def test_token_is_made_renewable_at_creation_or_with_one_click() -> None:
     clock = MovableClock()
     async with open_api(storage=MemoryStorage(clock), clock=clock) as api:
@@ -252,7 +245,6 @@ async def test_token_is_made_renewable_at_creation_or_with_one_click() -> None:
         assert not (await (await administrator(api)).get("tokens")).has_form("token-renewal"), "it has ended"
 
 
-@pytest.mark.exhaustive
 async def test_second_concurrent_rotation_shows_conflict() -> None:
     async with open_api() as api:
         store_token(api, "web")
@@ -267,7 +259,6 @@ async def test_second_concurrent_rotation_shows_conflict() -> None:
         assert [await status_of(api, bearer) for bearer in (secret, secret_of(again))] == [401, 200]
 
 
-@pytest.mark.exhaustive
 async def test_concurrently_rotated_token_is_not_revoked() -> None:
     async with open_api() as api:
         store_token(api, "web")
@@ -282,7 +273,6 @@ async def test_concurrently_rotated_token_is_not_revoked() -> None:
         assert await status_of(api, secret) == 401
 
 
-@pytest.mark.exhaustive
 async def test_named_token_is_found_renamed_and_unique() -> None:
     async with open_api() as api:
         admin = await administrator(api)
@@ -306,7 +296,6 @@ async def test_named_token_is_found_renamed_and_unique() -> None:
         assert await status_of(api, bearer) == 200
 
 
-@pytest.mark.exhaustive
 async def test_named_token_is_revoked_by_typing_its_name() -> None:
     async with open_api() as api:
         admin = await administrator(api)

@@ -80,6 +80,7 @@ async def test_history_page_and_export_follow_a_rename() -> None:
         assert [row["object"] for row in rows] == ["alice/new", "alice/old"]
 
 
+@pytest.mark.exhaustive
 async def test_export_link_keeps_the_exact_period_of_the_page() -> None:
     async with open_api() as api, audited(api):
         api.harness.audit.record_action(action="token.create", subject=None, actor="system")

@@ -5,6 +5,8 @@ import pytest
 from tests.unit.server.access.harness import DOMAIN, open_scene
 from tests.unit.server.access.principals import Principal
 
+pytestmark = pytest.mark.exhaustive
+
 PAGES = ("", "find?q=missing", f"certificate?owner=shop&issuer=test&domain={DOMAIN}&tab=history")
 
 

@@ -116,6 +116,7 @@ async def test_date_filter_covers_whole_days() -> None:
             assert len(rows(await admin.get(f"audit?{days}"))) == number, days
 
 
+@pytest.mark.exhaustive
 async def test_date_filter_uses_the_viewers_time_zone() -> None:
     async with open_api() as api, audited(api):
         await act(api, "alice", "a.example")  # at noon in UTC, where it is the 24th
@@ -132,6 +133,7 @@ async def test_date_filter_uses_the_viewers_time_zone() -> None:
             assert f"from={today}" in link
 
 
+@pytest.mark.exhaustive
 async def test_owners_see_their_entries_and_anonymous_users_none() -> None:
     async with open_api() as api, audited(api):
         await act(api, "alice", "a.example")
@@ -200,6 +202,7 @@ async def test_event_filters_match_the_groups_of_actions() -> None:
     assert prefixes - filters == minor_groups, "add the new group to _EVENT_FILTER_OPTIONS"
 
 
+@pytest.mark.exhaustive
 async def test_entries_link_to_existing_certificates_and_offer_restore_by_scope() -> None:
     async with open_api() as api, audited(api):
         await act(api, "alice", "a.example")

@@ -10,6 +10,8 @@ from tests.unit.server.services.harness import ALICE, certificate_params
 from tests.unit.server.web.browser import owner
 from tests.unit.server.web.certificates.sample_certificate import EXAMPLE_QUERY
 
+pytestmark = pytest.mark.exhaustive
+
 
 async def hang_in_validation(step: str) -> None:
     if step == "validate":

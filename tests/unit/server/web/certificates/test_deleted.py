@@ -18,8 +18,9 @@ from tests.unit.server.web.certificates.sample_certificate import (
     open_with_certificate,
 )
 
+pytestmark = pytest.mark.exhaustive
 
-@pytest.mark.exhaustive
+
 async def test_deletion_is_undone_from_flash_message_audit_log_and_certificate_url() -> None:
     async with open_with_certificate() as (api, first), audited(api):
         admin = await administrator(api)
@@ -45,7 +46,6 @@ async def test_deletion_is_undone_from_flash_message_audit_log_and_certificate_u
         assert "Restored a deleted certificate" in (await admin.get("audit")).text
 
 
-@pytest.mark.exhaustive
 async def test_deletion_is_shown_without_delete_scope_but_not_to_other_owners() -> None:
     async with open_with_certificate() as (api, _):
         await api.services.certificates.deletion.delete(EXAMPLE, revoke=False)
@@ -79,7 +79,6 @@ async def test_revoked_certificate_cannot_be_restored() -> None:
         assert not page.has_form("certificate-restore")
 
 
-@pytest.mark.exhaustive
 async def test_list_and_search_without_matches_lead_to_the_deletion() -> None:
     async with open_with_certificate() as (api, _), audited(api):
         admin = await administrator(api)
@@ -105,7 +104,6 @@ async def test_search_for_deleted_certificates_finds_a_revoked_certificate() -> 
         assert not page.has_form("certificate-restore")
 
 
-@pytest.mark.exhaustive
 async def test_stale_buttons_restore_only_the_certificate_that_was_shown() -> None:
     async with open_with_certificate() as (api, first), audited(api):
         admin = await administrator(api)

@@ -69,6 +69,7 @@ async def test_url_in_ca_error_is_a_link() -> None:
         assert "<b> is paused" in page.root.text
 
 
+@pytest.mark.exhaustive
 async def test_page_shows_status_renewal_time_and_reason() -> None:
     async with open_api() as api:
         api.harness.state.publish_certificate(CERTIFICATE)
@@ -88,6 +89,7 @@ async def test_page_shows_status_renewal_time_and_reason() -> None:
         assert page.root.all("a", href="certificates?label=env%3Dprod")
 
 
+@pytest.mark.exhaustive
 async def test_non_http_explanation_url_is_not_a_link() -> None:
     async with open_api() as api:
         api.harness.state.publish_certificate(CERTIFICATE)
@@ -100,6 +102,7 @@ async def test_non_http_explanation_url_is_not_a_link() -> None:
         assert not [link for link in page.root.all("a") if link["href"].startswith("javascript")]
 
 
+@pytest.mark.exhaustive
 async def test_attempts_show_steps_dns_records_and_ca_error() -> None:
     async with open_api() as api:
         api.harness.state.publish_certificate(certificate("www.example", issuer="test", name="web"))
@@ -172,6 +175,7 @@ async def test_pending_request_page_becomes_certificate_page() -> None:
         assert (await (await owner(api, username="bob")).get(address)).status == 404
 
 
+@pytest.mark.exhaustive
 async def test_flash_message_is_replaced_by_the_result() -> None:
     async with open_api() as api:
         api.harness.state.publish_certificate(CERTIFICATE)
@@ -277,6 +281,7 @@ async def test_manually_deleted_secret_is_not_reported_as_unreadable() -> None:
         assert "no longer in storage. Its secret was deleted directly in storage" in page.said
 
 
+@pytest.mark.exhaustive
 async def test_page_shows_host_reports_and_fetches() -> None:
     async with open_api() as api:
         api.harness.state.publish_certificate(CERTIFICATE)

@@ -17,6 +17,8 @@ from tests.unit.server.services.certificates.helpers import csr_for
 from tests.unit.server.services.harness import ALICE, certificate_params
 from tests.unit.server.web.browser import Browser, administrator, owner
 
+pytestmark = pytest.mark.exhaustive
+
 QUERY = "owner=alice&issuer=test&domain=example.com"
 PAGE = f"certificate?{QUERY}"
 PASSWORD = " p w "  # the spaces are part of the password
@@ -67,7 +69,6 @@ async def test_owner_downloads_private_key_and_it_is_audited() -> None:
         assert len(x509.load_pem_x509_certificates(combined.body.encode())) == 3
 
 
-@pytest.mark.exhaustive
 async def test_pkcs12_opens_with_the_password_that_was_typed() -> None:
     async with open_audited() as api:
         await api.harness.certificates.request(ALICE, certificate_params())
@@ -86,7 +87,6 @@ async def test_pkcs12_opens_with_the_password_that_was_typed() -> None:
         assert b"\x2a\x86\x48\x86\xf7\x0d\x01\x0c\x01\x03" in old, "3DES, which Windows Server 2016 reads"
 
 
-@pytest.mark.exhaustive
 async def test_nobody_else_gets_the_private_key() -> None:
     async with open_audited() as api:
         await api.harness.certificates.request(ALICE, certificate_params())

@@ -81,6 +81,7 @@ async def test_hidden_removed_and_offline_hosts_are_not_named(host):
     assert await lookup.find_answering_hosts({NAME: ()}, ALL_CERTIFICATES) == {}
 
 
+@pytest.mark.exhaustive
 async def test_form_and_cli_show_the_host_and_the_command(host):
     host.report([SHOP, build_new_site(NAME)])
     browser = await administrator(host.api)

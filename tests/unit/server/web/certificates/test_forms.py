@@ -26,13 +26,14 @@ from tests.unit.server.web.certificates.sample_certificate import (
     open_with_certificate,
 )
 
+pytestmark = pytest.mark.exhaustive
+
 PAGES = {"certificate-update": Scope.UPDATE, "certificate-revoke": Scope.DELETE, "certificate-delete": Scope.DELETE}
 POSTS = PAGES | dict.fromkeys(
     ("certificate-renew", "certificate-update-check", "certificate-revoke-earlier"), Scope.UPDATE
 )
 
 
-@pytest.mark.exhaustive
 async def test_changing_names_places_an_order_but_changing_labels_does_not() -> None:
     async with open_with_certificate(san="xn--bcher-kva.example.com", labels="env=test") as (api, first):
         alice = await owner(api)
@@ -55,7 +56,6 @@ async def test_changing_names_places_an_order_but_changing_labels_does_not() -> 
         assert api.harness.ca.revoked == [(first.cert, RevocationReason.keyCompromise)]
 
 
-@pytest.mark.exhaustive
 async def test_form_input_survives_session_expiry() -> None:
     async with open_with_certificate(san="www.example.com", labels="env=test", bundle=True) as (api, _):
         alice, anna = await owner(api), await administrator(api)
@@ -77,7 +77,6 @@ async def test_form_input_survives_session_expiry() -> None:
         assert (await alice.submit((await form_on(alice, "certificate-update")), labels="env=prod")).status == 303
 
 
-@pytest.mark.exhaustive
 async def test_csr_is_kept_until_replaced_or_server_key_is_chosen() -> None:
     csr = csr_for("example.com")
     async with open_with_certificate(csr=csr, key_type="EC384") as (api, _):
@@ -94,7 +93,6 @@ async def test_csr_is_kept_until_replaced_or_server_key_is_chosen() -> None:
         assert page.form("certificate-update").values["csr"] == "nonsense"
 
 
-@pytest.mark.exhaustive
 async def test_only_named_certificates_can_change_issuer_and_domain() -> None:
     async with open_with_certificate(name="shop") as (api, _):
         alice = await owner(api)
@@ -114,7 +112,6 @@ async def test_only_named_certificates_can_change_issuer_and_domain() -> None:
         assert (await admin.submit(form, days="30")).goes_to == f"certificate?{EXAMPLE_QUERY}&said=changing"
 
 
-@pytest.mark.exhaustive
 async def test_owner_and_admin_renew_with_one_click() -> None:
     async with open_with_certificate() as (api, first):
         for browser in (await owner(api), await administrator(api)):
@@ -128,7 +125,6 @@ async def test_owner_and_admin_renew_with_one_click() -> None:
         assert "administrator" in api.services.certificates.actions.get_attempts(EXAMPLE)[0]["reason"]
 
 
-@pytest.mark.exhaustive
 async def test_replaced_versions_are_listed_and_revoked_after_confirmation() -> None:
     async with open_with_certificate() as (api, first):
         alice = await owner(api)
@@ -176,7 +172,6 @@ async def test_revocation_requires_reason_and_confirmation_and_lists_hosts() -> 
         assert api.services.certificates.actions.list(ALL_CERTIFICATES) == []
 
 
-@pytest.mark.exhaustive
 async def test_deletion_needs_the_typed_name_only_if_it_also_revokes() -> None:
     for change, revoked in (
         ({}, []),
@@ -210,7 +205,6 @@ async def test_deletion_revokes_a_client_certificate_unless_declined(declines: b
         assert expected in (await admin.get("certificates-deleted")).text
 
 
-@pytest.mark.exhaustive
 async def test_changes_require_ownership_scope_and_csrf_token() -> None:
     async with open_with_certificate() as (api, first):
         alice, bob = await owner(api), await owner(api, username="bob")
@@ -231,7 +225,6 @@ async def test_changes_require_ownership_scope_and_csrf_token() -> None:
         assert (len(api.harness.ca.placed), api.harness.ca.revoked) == (1, [])
 
 
-@pytest.mark.exhaustive
 async def test_forms_keep_input_when_there_is_no_leader() -> None:
     async with open_with_certificate() as (api, _):
         admin, cluster = await administrator(api), api.harness.cluster

@@ -74,6 +74,7 @@ async def test_csr_for_a_compromised_key_is_not_offered():
         assert page.has_form("csr-cancel")
 
 
+@pytest.mark.exhaustive
 async def test_replaced_version_that_needs_revocation_is_logged_as_an_error():
     async with open_buyer() as buyer:
         await buyer.buy()
@@ -111,6 +112,7 @@ async def test_lock_out_cancels_only_the_pending_csr_of_the_host(is_installed):
             assert "waits until a person has revoked" in str(await buyer.send("GET", "certificates"))
 
 
+@pytest.mark.exhaustive
 async def test_no_page_offers_to_revoke_an_imported_certificate():
     async with open_buyer() as buyer:
         await buyer.buy()

@@ -13,6 +13,8 @@ from tests.unit.server.api.harness import ADMIN, open_api
 from tests.unit.server.services.harness import ALICE, certificate_params, token_params
 from tests.unit.server.web.browser import administrator, owner
 
+pytestmark = pytest.mark.exhaustive
+
 LIMITED = CommonConfig(rate_limit_enabled=True, rate_limit_window=2880, rate_limit_max_requests=1)
 CERTIFICATE = {"issuer": "test", "domain": "example.com"}
 QUERY = "owner=alice&issuer=test&domain=example.com"
@@ -36,7 +38,6 @@ async def send(api, method, headers, **fields):
     return response.status_code
 
 
-@pytest.mark.exhaustive
 async def test_the_rate_limit_is_shown_in_minutes_and_does_not_block_a_key_replacement():
     async with open_api(common=LIMITED) as api, audited(api):
         leaked = csr_for("example.com")
@@ -79,7 +80,6 @@ async def test_only_callers_that_ask_for_it_are_refused_a_key_that_was_revoked_w
         assert await send(api, "POST", api.token(), csr=csr) == 201
 
 
-@pytest.mark.exhaustive
 async def test_a_token_replaces_only_keys_within_its_rights_and_only_a_few_times_a_day():
     async with open_api() as api:
 
@@ -102,7 +102,6 @@ async def test_a_token_replaces_only_keys_within_its_rights_and_only_a_few_times
         assert await replace(ADMIN, owner="alice") == 202
 
 
-@pytest.mark.exhaustive
 async def test_tokens_that_can_read_the_new_key_are_offered_for_revocation():
     async with open_api() as api:
         await api.services.certificates.actions.request(ALICE, certificate_params())
@@ -119,7 +118,6 @@ async def test_tokens_that_can_read_the_new_key_are_offered_for_revocation():
         assert [reader["id"] for reader in (await started.get_json())["readers"]] == [kept.id]
 
 
-@pytest.mark.exhaustive
 async def test_the_revoke_dialog_mentions_key_reuse_only_if_an_agent_will_request_a_certificate():
     async with open_api() as api:
         await api.services.certificates.actions.request(ALICE, certificate_params())
@@ -154,7 +152,6 @@ async def test_the_revoke_dialog_says_what_each_agent_does_and_can_revoke_its_to
         assert (shared.id in left, reading.id in left, len(api.harness.ca.revoked)) == (False, True, 1)
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("interface", ["api", "ui"])
 async def test_a_lock_out_needs_consent_for_a_shared_token_and_keeps_shared_certificates_alive(interface):
     async with open_api() as api, audited(api):
@@ -200,7 +197,6 @@ async def test_a_lock_out_needs_consent_for_a_shared_token_and_keeps_shared_cert
         assert {"host.lock_out", "token.revoke"} <= succeeded
 
 
-@pytest.mark.exhaustive
 async def test_a_lock_out_revokes_a_deleted_certificate_and_names_those_that_no_host_reports():
     async with open_api() as api, audited(api):
         _, headers = await new_token(api, "create", "read", "delete")

@@ -4,12 +4,16 @@ from __future__ import annotations
 
 from urllib.parse import urlencode
 
+import pytest
+
 from acme_manager.domain.access.filter import CertificateAccessFilter
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.certificates.certificate import stored_certificate_to_json
 from tests.unit.server.api.harness import open_api
 from tests.unit.server.services.harness import ALICE, certificate_params
 from tests.unit.server.web.browser import administrator, owner
+
+pytestmark = pytest.mark.exhaustive
 
 PATH = "/api/v1/certificate"
 

@@ -17,6 +17,8 @@ from tests.unit.server.web.browser import administrator, owner
 from tests.unit.server.web.marked_data import ALICE, open_planted
 from tests.unit.server.web.routes import fill_placeholders, post_routes
 
+pytestmark = pytest.mark.exhaustive
+
 OWN = generate_private_key(KeyType.EC256)
 KEY = key_to_pem(OWN)
 BODY = KEY.splitlines()[1]
@@ -35,7 +37,6 @@ CHECKS = {
 }
 
 
-@pytest.mark.exhaustive
 @pytest.mark.usefixtures("reused_alert_count")
 async def test_every_form_field_rejects_private_keys() -> None:
     async with open_planted() as api:

@@ -28,6 +28,8 @@ from tests.unit.server.services.limits.nodes import pause_new_orders
 from tests.unit.server.services.monitoring.catalogue.harness import certificate
 from tests.unit.server.web.browser import Browser, Page, administrator, owner
 
+pytestmark = pytest.mark.exhaustive
+
 EXAMPLE = CertificateId("alice", "test", "example.com")
 LIMITED = CommonConfig(rate_limit_enabled=True, rate_limit_window=3600, rate_limit_max_requests=1)
 FORM = "certificate-request"
@@ -38,7 +40,6 @@ async def send(browser: Browser, **changed: str | tuple[str, ...]) -> Page:
     return await browser.submit(page.form(FORM), **{"domain": "example.com", "issuer": "test", **changed})
 
 
-@pytest.mark.exhaustive
 async def test_owner_requests_certificate_with_all_form_fields() -> None:
     async with open_audited() as api:
         alice = await owner(api)
@@ -64,7 +65,6 @@ async def test_owner_requests_certificate_with_all_form_fields() -> None:
         ]
 
 
-@pytest.mark.exhaustive
 async def test_pasted_names_are_normalized_and_existing_holders_are_shown() -> None:
     async with open_api() as api:
         finance = attrs.evolve(ALICE, username="finance")
@@ -110,7 +110,6 @@ async def test_pasted_csr_overrides_other_key_fields() -> None:
         assert (record.certificate.key_type, record.private_key) == ("", "")
 
 
-@pytest.mark.exhaustive
 async def test_admin_requests_for_existing_or_new_owner_but_not_invalid_one() -> None:
     async with open_api() as api:
         api.token(username="bob")
@@ -126,7 +125,6 @@ async def test_admin_requests_for_existing_or_new_owner_but_not_invalid_one() ->
         assert api.services.certificates.actions.get_metadata(replace(EXAMPLE, owner="carol")).owner == "carol"
 
 
-@pytest.mark.exhaustive
 async def test_validation_errors_appear_at_fields_and_input_is_kept() -> None:
     async with open_api() as api:
         alice = await owner(api)
@@ -161,7 +159,6 @@ async def test_names_and_issuers_outside_token_restrictions_are_field_errors() -
         assert (page.status, list(page.wrong())) == (403, ["issuer"])
 
 
-@pytest.mark.exhaustive
 async def test_duplicate_links_to_existing_certificate_and_rate_limit_shows_retry_time() -> None:
     async with open_api(common=LIMITED) as api:
         alice = await owner(api)
@@ -207,7 +204,6 @@ async def test_preflight_on_a_follower_has_no_note_about_the_leader() -> None:
         assert "In progress" not in results
 
 
-@pytest.mark.exhaustive
 async def test_request_requires_scope_ownership_and_csrf_token() -> None:
     async with open_api() as api:
         reader, alice = await owner(api, Scope.READ, Scope.UPDATE), await owner(api)
@@ -244,7 +240,6 @@ async def test_likely_typo_in_owner_or_domain_gets_a_warning() -> None:
         assert "'alice'" not in found
 
 
-@pytest.mark.exhaustive
 async def test_preflight_lists_blockers_first_and_names_the_dns_record() -> None:
     async with open_api() as api:
         api.harness.ca.said = IssuerMetadata(caa_identities=("ca.test",), account="https://ca.test/account/1")
@@ -293,7 +288,6 @@ async def test_issuer_choices_show_status_in_html_and_json() -> None:
         assert document["owners"] == []
 
 
-@pytest.mark.exhaustive
 async def test_issuers_show_description_and_last_used_is_preselected() -> None:
     async with open_api() as api:
         settings, alice = api.services.settings, await owner(api)
@@ -328,7 +322,6 @@ async def test_form_input_is_restored_after_login() -> None:
         assert api.harness.ca.placed == []
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("domain", "providers", "selected"),
     [
@@ -359,7 +352,6 @@ async def test_wildcard_selects_its_dns_provider(monkeypatch, domain, providers,
             )
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("built_in", [True, False])
 async def test_client_purpose_offers_and_uses_the_private_ca(built_in):
     class ClientRoleEngine(RootOnlyEngine):
@@ -398,7 +390,6 @@ async def test_failed_attempt_under_an_id_that_cannot_be_stored_can_be_opened_an
         assert "dismissed" in (await alice.submit(page.form("certificate-dismiss"))).goes_to
 
 
-@pytest.mark.exhaustive
 async def test_preflight_names_the_zone_without_credentials_and_links_administrators_to_the_form() -> None:
     async with open_api() as api:
         dns = memory_dns(MemoryLookup({}))

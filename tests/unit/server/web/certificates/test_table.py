@@ -70,6 +70,7 @@ async def test_rows_are_searched_filtered_and_sorted() -> None:
             assert titles(await admin.get(address)) == expected, address
 
 
+@pytest.mark.exhaustive
 async def test_status_tabs_link_to_their_rows_and_keep_other_filters() -> None:
     async with open_api() as api:
         publish_certificates(api, *MANY)
@@ -97,6 +98,7 @@ async def test_columns_are_in_the_url_and_remembered() -> None:
         assert column_headings(await admin.get("certificates")) == ["Domain", "Serial", "Hosts"]
 
 
+@pytest.mark.exhaustive
 async def test_owner_sees_own_certificates_without_owner_column() -> None:
     async with open_api() as api:
         publish_certificates(api, *MANY)

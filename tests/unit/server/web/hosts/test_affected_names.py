@@ -46,6 +46,7 @@ def build_probe(code, **facts):
     return ServedCertificateProbe(why="it fails", faults=(ServiceFault(code=code, sites=(CLUB,)),), **facts)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("site", "served", "commands"),
     [

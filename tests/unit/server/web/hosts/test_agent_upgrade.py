@@ -142,6 +142,7 @@ def test_versions_are_ordered_by_release_and_then_by_commits():
     assert not any(is_older_version(unknown, "1.0.0") for unknown in ("", "dev", "9" * 5000))
 
 
+@pytest.mark.exhaustive
 async def test_hosts_page_marks_outdated_agents_and_shows_the_command(monkeypatch):
     monkeypatch.setattr(AgentPackageRepository, "get_upgrade_version", lambda _self: OFFERED)
     async with open_api() as api:

@@ -81,6 +81,7 @@ async def test_name_that_is_being_added_raises_an_alert_only_after_half_an_hour(
     assert await list_alerts(host) == []
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("state", [PendingNameState.WAITS_FOR_DNS, PendingNameState.OTHER_CLIENT])
 async def test_name_that_waits_is_only_a_status(host, state):
     host.report([GROWN_SHOP, build_new_site(BLOG)], automatic_sync=build_status(host, state, WWW, BLOG))
@@ -122,6 +123,7 @@ async def test_wait_for_a_reload_raises_one_alert_after_an_hour(host):
     assert await list_alerts(host) == []
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("site", "name", "severity"), [(GROWN_SHOP, WWW, "critical"), (build_new_site(BLOG), BLOG, "warning")]
 )

@@ -27,6 +27,8 @@ from tests.unit.server.services.harness import ALICE, MovableClock, certificate_
 from tests.unit.server.web.access.helpers import configure
 from tests.unit.server.web.browser import Page, administrator, owner
 
+pytestmark = pytest.mark.exhaustive
+
 KEY = "alice/test/example.com"
 PAGE = f"host-add?certificate={KEY}"
 
@@ -185,7 +187,6 @@ async def test_pin_follows_the_key_at_the_external_url_wherever_the_user_has_log
         assert (f"pin={tls.identity.pin}\n" in await response.get_data(as_text=True)) is has_pin
 
 
-@pytest.mark.exhaustive
 async def test_page_shows_progress_and_errors_of_each_host() -> None:
     clock = MovableClock()
     async with open_api(clock=clock) as api:
@@ -230,7 +231,6 @@ async def test_page_shows_progress_and_errors_of_each_host() -> None:
         assert ("new" in arrivals, "serving" in arrivals) == (True, False)
 
 
-@pytest.mark.exhaustive
 async def test_page_shows_errors_until_enrollment_token_is_used() -> None:
     async with open_api() as api:
         await api.harness.certificates.request(ALICE, certificate_params())
@@ -248,7 +248,6 @@ async def test_page_shows_errors_until_enrollment_token_is_used() -> None:
         assert "no nginx" not in (await admin.get(live)).text
 
 
-@pytest.mark.exhaustive
 async def test_only_admins_enroll_hosts_for_certificates_with_server_keys() -> None:
     async with open_api() as api:
         await api.harness.certificates.request(ALICE, certificate_params())

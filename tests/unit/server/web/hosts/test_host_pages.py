@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import re
 
+import pytest
+
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
 from tests.unit.server.api.harness import open_api
 from tests.unit.server.services.monitoring.catalogue.harness import certificate
 from tests.unit.server.web.browser import administrator, owner
+
+pytestmark = pytest.mark.exhaustive
 
 
 async def test_hosts_and_deployments_have_pages_with_problems_first() -> None:

@@ -20,6 +20,8 @@ from tests.unit.server.services.harness import ALICE, certificate_params
 from tests.unit.server.web.browser import Element, Page, administrator
 from tests.unit.server.web.hosts.enrollment import enroll_machine
 
+pytestmark = pytest.mark.exhaustive
+
 
 async def works(api: Api, headers: dict[str, str]) -> bool:
     return (await api.client.get("/api/v1/token/self", headers=headers)).status_code == 200
@@ -29,7 +31,6 @@ def boxes(page: Page, id: str) -> list[Element]:
     return page.id(id).all(class_="check")
 
 
-@pytest.mark.exhaustive
 async def test_only_selected_machine_is_removed_when_names_collide() -> None:
     async with open_api() as api, audited(api):
         for domain in ("a.example", "b.example"):
@@ -67,7 +68,6 @@ async def test_only_selected_machine_is_removed_when_names_collide() -> None:
         assert {entry["detail"] for entry in ended} == {"owner: alice; purpose: host localhost"}
 
 
-@pytest.mark.exhaustive
 @pytest.mark.usefixtures("full_layout")
 async def test_enrolled_host_without_report_is_listed_and_removed_individually() -> None:
     async with open_api() as api:
@@ -152,7 +152,6 @@ async def test_api_revokes_a_token_once_no_other_host_uses_it() -> None:
         assert await list_refusals(api) == {"new": False}
 
 
-@pytest.mark.exhaustive
 async def test_key_replacement_revokes_selected_readers_in_same_step() -> None:
     async with open_api() as api, audited(api):
         await api.harness.certificates.request(ALICE, certificate_params())

@@ -43,6 +43,7 @@ async def get_certificate_list(host):
     return (await (await administrator(host.api)).get("certificates")).text
 
 
+@pytest.mark.exhaustive
 async def test_unknown_sites_differ_from_no_sites(host):
     for sites, command in ((None, ""), ([], SYNC_COMMAND)):
         host.report(sites)
@@ -51,6 +52,7 @@ async def test_unknown_sites_differ_from_no_sites(host):
         assert not (await (await administrator(host.api)).get(HOST_PAGE)).root.all("section", id="sites")
 
 
+@pytest.mark.exhaustive
 async def test_pending_work_is_shown_everywhere_and_is_no_alert(host):
     shrunk = attrs.evolve(SHOP, status=SiteStatus.NAMES_CHANGED, dropped_names=("old.example.com",))
     host.report([build_new_site("a.example.com", status="from a newer agent"), shrunk, BLOG])
@@ -84,6 +86,7 @@ async def test_site_whose_name_the_server_has_left_out_is_not_up_to_date(host):
     assert [site["display_status"]["label"] for site in sites] == ["Up to date", "Name missing"]
 
 
+@pytest.mark.exhaustive
 async def test_many_sites_are_folded_and_counted(host):
     host.report([BLOG, *(attrs.evolve(SHOP, names=(f"{number}.example",)) for number in range(MAX_REPORTED_SITES))])
     page = await (await administrator(host.api)).get(HOST_PAGE)
@@ -101,6 +104,7 @@ async def test_restricted_token_sees_only_the_sites_of_its_certificates(host):
     assert resource["site_count"] == 1
 
 
+@pytest.mark.exhaustive
 async def test_uncovered_name_is_one_outage_until_the_certificate_covers_the_name(host):
     second = await enroll_host(host.api, host.clock, "web2")
     for reporter in (host, second):
@@ -139,6 +143,7 @@ async def test_name_that_a_purchased_certificate_lacks_has_its_own_alert_and_ste
     assert await list_host_alerts(host) == []
 
 
+@pytest.mark.exhaustive
 async def test_name_of_a_failed_verification_raises_no_second_alert(host):
     fault = ServiceFault(code=ServiceFaultCode.NAME_REMOVED, sites=(WWW,))
     host.clock.at += timedelta(hours=2)
@@ -146,6 +151,7 @@ async def test_name_of_a_failed_verification_raises_no_second_alert(host):
     assert [alert["title"] for alert in await list_host_alerts(host)] == [f"web1 serves a wrong certificate for {WWW}"]
 
 
+@pytest.mark.exhaustive
 async def test_offline_host_and_foreign_certificate_raise_no_alert_about_names(host):
     host.report([attrs.evolve(EXPANDED, certificate="test/not-installed.example.com")])
     assert await list_host_alerts(host) == []
@@ -165,6 +171,7 @@ def report_wrong_certificate(host, *names):
     host.report([SHOP], served=ServedCertificateProbe(why="wrong", faults=faults) if names else None)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("report_names", [report_uncovered, report_wrong_certificate])
 @pytest.mark.parametrize("later_names", [("m.example.com",), (WWW, "m.example.com")])
 async def test_silence_covers_only_the_names_that_it_was_set_for(host, report_names, later_names):

@@ -22,6 +22,8 @@ from tests.unit.server.services.harness import NOW, MovableClock
 from tests.unit.server.services.monitoring.catalogue.harness import certificate
 from tests.unit.server.web.browser import Browser, Form, Page, administrator, owner
 
+pytestmark = pytest.mark.exhaustive
+
 
 def report(api: Api, owner_name: str, host: str, *installed: InstalledCertificate) -> None:
     api.services.hosts.reports.accept_report(
@@ -42,7 +44,6 @@ async def open_host_page(browser: Browser, name: str) -> Page:
     return await browser.get(link["href"])
 
 
-@pytest.mark.exhaustive
 @pytest.mark.usefixtures("full_layout")
 async def test_hosts_are_listed_problems_first_and_searchable_by_all_columns() -> None:
     async with open_api() as api:
@@ -123,7 +124,6 @@ async def test_page_names_the_stop_command_while_an_old_client_renews(renews: bo
         assert (STOP_OLD_CLIENT_COMMAND in page.text) == renews
 
 
-@pytest.mark.exhaustive
 async def test_host_is_listed_until_authorized_user_dismisses_it() -> None:
     clock = MovableClock()
     async with open_api(clock=clock) as api:

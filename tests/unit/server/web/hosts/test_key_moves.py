@@ -1,8 +1,12 @@
 """The pages that choose server keys for a host, and move the keys to the host."""
 
+import pytest
+
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
 from tests.unit.server.access.harness import DOMAIN, HOST, given_host_with_server_keys, open_scene
 from tests.unit.server.access.principals import Principal
+
+pytestmark = pytest.mark.exhaustive
 
 
 async def read_page(scene, path):

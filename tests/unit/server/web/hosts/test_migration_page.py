@@ -14,6 +14,8 @@ from tests.unit.server.api.hosts.migrating_host import BLOG, DEAD, SHOP, Migrati
 from tests.unit.server.api.hosts.syncing_host import NEWS, WWW, SyncingHost, open_sync_api
 from tests.unit.server.web.browser import administrator
 
+pytestmark = pytest.mark.exhaustive
+
 NEW_SITE = "new.example.com"
 HOOK = "Runs only with these renewals: reload.sh"
 
@@ -48,7 +50,6 @@ async def test_table_has_a_row_for_each_certificate_and_shared_facts_once():
         assert [certificate["names"] for certificate in selected] == [[SHOP], [BLOG], [NEW_SITE]]
 
 
-@pytest.mark.exhaustive
 async def test_sync_shows_changed_names_and_offers_another_issuer():
     async with open_sync_api(fallback={"second": MemoryCa()}) as api:
         await SyncingHost.enroll(api, "other", NEWS, server_keys=True)

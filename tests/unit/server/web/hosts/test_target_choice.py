@@ -160,6 +160,7 @@ async def test_admin_gets_complete_snippets_with_a_token_for_the_owner() -> None
         assert (await response.get_json())["private_key"]
 
 
+@pytest.mark.exhaustive
 async def test_no_guide_without_read_permission() -> None:
     async with open_api() as api:
         await api.harness.certificates.request(ALICE, certificate_params(csr=csr_for("example.com")))
@@ -206,6 +207,7 @@ async def test_client_certificate_gets_recipes_for_calling_and_an_install_comman
         assert "Web server" not in (await admin.get(f"{PAGE}&usage=client")).id("install").text
 
 
+@pytest.mark.exhaustive
 async def test_add_host_page_offers_no_certificate_of_the_server() -> None:
     async with open_api() as api:
         params = certificate_params(name=API_CERTIFICATE_NAME, csr=csr_for("example.com"))
@@ -225,6 +227,7 @@ async def test_certificate_for_a_devices_csr_starts_with_the_download() -> None:
         assert "--clear csr" not in page.id("install").text
 
 
+@pytest.mark.exhaustive
 async def test_pages_explain_second_host_for_host_generated_key() -> None:
     async with open_api() as api:
         await api.harness.certificates.request(ALICE, certificate_params(csr=csr_for("example.com")))

@@ -12,6 +12,8 @@ from tests.unit.server.web.access.helpers import status_of
 from tests.unit.server.web.access.sso import member
 from tests.unit.server.web.browser import administrator, owner
 
+pytestmark = pytest.mark.exhaustive
+
 
 async def list_tokens(api, route="tokens-without-host"):
     return await (await api.client.get(f"/api/v1/hosts/{route}", headers=ADMIN)).get_json()
@@ -22,7 +24,6 @@ async def send_report(api, bearer, host):
     await api.client.post("/api/v1/certificate/report", json=report, headers={"Authorization": f"Bearer {bearer}"})
 
 
-@pytest.mark.exhaustive
 async def test_removed_host_is_shown_with_its_last_use_after_a_year_and_a_restart():
     async with open_api() as api:
         token, bearer = await api.harness.tokens.create_token(token_params(machine="agent", duration=""))

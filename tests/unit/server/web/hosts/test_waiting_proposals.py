@@ -19,6 +19,8 @@ from tests.unit.server.services.monitoring.alerts.receivers import compute_notif
 from tests.unit.server.web.browser import administrator
 from tests.unit.server.web.hosts.site_host import SiteHost
 
+pytestmark = pytest.mark.exhaustive
+
 HOST_PAGE = "host?owner=alice&host=web"
 
 
@@ -98,7 +100,6 @@ async def test_only_a_proposal_that_stays_open_is_notified_and_only_to_those_who
     assert not can_see(Reader(is_public=True, is_admin=False), subject)
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("ending", ["declined", "replaced", "permitted", "expired", "host removed"])
 async def test_alert_ends_with_the_proposal(host, ending):
     sync = await submit_proposal(host, BLOG)
@@ -118,7 +119,6 @@ async def test_alert_ends_with_the_proposal(host, ending):
     assert not [alert for alert in await list_alerts(host.api) if sync.id in alert["page"]]
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("ending", ["confirmed", "host stops waiting"])
 async def test_proposal_of_automatic_sync_is_one_alert_while_the_host_waits(host, ending):
     clock = host.api.services.clock
@@ -138,7 +138,6 @@ async def test_proposal_of_automatic_sync_is_one_alert_while_the_host_waits(host
     assert await list_alerts(host.api) == []
 
 
-@pytest.mark.exhaustive
 async def test_waiting_does_not_extend_the_proposal_of_a_person(host):
     sync = await submit_proposal(host, BLOG)
     host.api.services.clock.at += timedelta(hours=23)
@@ -147,7 +146,6 @@ async def test_waiting_does_not_extend_the_proposal_of_a_person(host):
     assert await list_alerts(host.api) == []
 
 
-@pytest.mark.exhaustive
 async def test_leader_restores_the_alert_after_a_restart_and_forgets_expired_proposals(host):
     await submit_proposal(host, BLOG)
     async with open_api(storage=host.api.harness.storage, clock=host.api.services.clock) as restarted:
@@ -158,7 +156,6 @@ async def test_leader_restores_the_alert_after_a_restart_and_forgets_expired_pro
         assert await waiting.compare_with_storage() == {"waiting": 0}
 
 
-@pytest.mark.exhaustive
 async def test_rollout_to_many_new_hosts_raises_a_limited_number_of_alerts(host):
     for number in range(13):
         new_host = await MigratingHost.create(host.api.client)
@@ -197,7 +194,6 @@ async def test_site_shows_its_failed_order_and_a_skipped_site_its_command(host):
     assert result["error"] in (await (await administrator(host.api)).get(HOST_PAGE)).id("sites").text
 
 
-@pytest.mark.exhaustive
 async def test_step_for_an_uncovered_name_is_the_confirmation_once_the_name_is_proposed(host):
     installed = {"issuer": "test", "domain": SHOP, "fingerprint": host.certificates[SHOP].fingerprint}
     site = {"names": [SHOP, WWW], "status": "names_changed", "certificate": f"test/{SHOP}"}

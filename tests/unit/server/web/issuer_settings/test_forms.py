@@ -20,6 +20,8 @@ from tests.unit.server.web.browser import administrator
 from tests.unit.server.web.issuer_settings.forms import SECRET, SECRET_INPUT, SERVER_INPUT, fill_in
 from tests.unit.server.web.routes import get_routes
 
+pytestmark = pytest.mark.exhaustive
+
 CREDENTIALS = {
     "zones": "lab.example",
     SERVER_INPUT: "127.0.0.1:1",
@@ -29,7 +31,6 @@ CREDENTIALS = {
 ISSUER = {"name": "lab", "ca_dir_url": "https://ca.test/lab", "kid": "key-1", "hmac": SECRET}
 
 
-@pytest.mark.exhaustive
 async def test_issuer_form_keeps_the_secret_and_never_overwrites_other_changes() -> None:
     async with open_api() as api:
         admin = await administrator(api)
@@ -47,7 +48,6 @@ async def test_issuer_form_keeps_the_secret_and_never_overwrites_other_changes()
         assert api.services.settings.issuers["lab"] == attrs.evolve(before, description="Lab")
 
 
-@pytest.mark.exhaustive
 async def test_issuer_in_use_is_deleted_only_after_its_impact_was_shown() -> None:
     async with open_api() as api:
         admin = await administrator(api)
@@ -61,7 +61,6 @@ async def test_issuer_in_use_is_deleted_only_after_its_impact_was_shown() -> Non
         assert "lab" not in api.services.settings.issuers
 
 
-@pytest.mark.exhaustive
 async def test_credentials_that_fail_their_test_are_saved_with_that_status() -> None:
     async with open_audited() as api:
         admin = await administrator(api)
@@ -91,7 +90,6 @@ async def test_invalid_zone_is_not_reported_as_an_invalid_default_name() -> None
         assert list(page.wrong()) == ["zones"]
 
 
-@pytest.mark.exhaustive
 async def test_zone_in_use_is_removed_only_after_its_impact_was_shown() -> None:
     async with open_api() as api:
         admin = await administrator(api)
@@ -132,7 +130,6 @@ async def test_entries_in_the_file_are_read_only() -> None:
             assert (page.status, "config.yml" in page.text) == (409, True)
 
 
-@pytest.mark.exhaustive
 async def test_pages_work_without_any_issuer() -> None:
     async with open_api() as api:
         admin = await administrator(api)
@@ -180,7 +177,6 @@ async def test_order_history_names_a_single_sign_on_user_without_the_internal_pr
         assert "requested by anna" in (await admin.get("certificate?owner=alice&name=www&tab=history")).body
 
 
-@pytest.mark.exhaustive
 async def test_confirmation_step_is_not_audited() -> None:
     async with open_audited() as api:
         admin = await administrator(api)
@@ -194,7 +190,6 @@ async def test_confirmation_step_is_not_audited() -> None:
         assert [entry.refused for entry in found.entries] == [False, False]
 
 
-@pytest.mark.exhaustive
 async def test_errors_name_fields_as_the_form_does() -> None:
     async with open_api() as api:
         admin = await administrator(api)

@@ -44,6 +44,7 @@ async def test_recipients_are_changed_without_retyping_or_showing_the_password()
         assert PASSWORD in get_url(api)
 
 
+@pytest.mark.exhaustive
 async def test_no_recipient_is_saved_in_a_form_that_gets_no_mail():
     async with open_api() as api:
         await save(api, type="email", url=URL)

@@ -11,10 +11,11 @@ from tests.unit.server.api.harness import open_api
 from tests.unit.server.services.monitoring.catalogue.harness import certificate
 from tests.unit.server.web.browser import Form, administrator
 
+pytestmark = pytest.mark.exhaustive
+
 MAIL_URL = "mailtos://acme:PASSWORD@mail.example.com?from=acme@example.com&to=ann@example.com,ben@example.com"
 
 
-@pytest.mark.exhaustive
 async def test_test_notification_shows_result_without_receiver_url() -> None:
     async with mailbox() as box:
         receivers = (
@@ -36,7 +37,6 @@ async def test_test_notification_shows_result_without_receiver_url() -> None:
             assert "there is no connection to Vault" in page.root.text
 
 
-@pytest.mark.exhaustive
 @pytest.mark.usefixtures("full_layout")
 async def test_missing_receivers_are_reported_and_configured_receivers_are_read_only() -> None:
     async with open_api() as api:
@@ -59,7 +59,6 @@ async def test_missing_receivers_are_reported_and_configured_receivers_are_read_
             assert "is defined in config.yml" in (await browser.get(address)).root.text
 
 
-@pytest.mark.exhaustive
 @pytest.mark.usefixtures("full_layout")
 async def test_alerts_without_receiver_are_listed() -> None:
     teams = tuple(NotificationReceiver(name=one, to=MAIL_URL, owners=(f"{one}-*",)) for one in ("web", "mail"))
@@ -74,7 +73,6 @@ async def test_alerts_without_receiver_are_listed() -> None:
             assert (message in (await browser.get("notifications")).root.text) == unheard
 
 
-@pytest.mark.exhaustive
 async def test_receiver_is_added_edited_and_deleted_through_forms() -> None:
     async with open_api() as api:
         browser = await administrator(api)
@@ -114,7 +112,6 @@ async def test_receiver_is_added_edited_and_deleted_through_forms() -> None:
         )
 
 
-@pytest.mark.exhaustive
 async def test_empty_receiver_form_flags_the_name_and_the_connection() -> None:
     async with open_api() as api:
         admin = await administrator(api)
@@ -123,7 +120,6 @@ async def test_empty_receiver_form_flags_the_name_and_the_connection() -> None:
             assert {"name", field} <= (await admin.submit(form)).wrong().keys()
 
 
-@pytest.mark.exhaustive
 @pytest.mark.usefixtures("full_layout")
 async def test_pagerduty_needs_only_the_integration_key() -> None:
     async with open_api() as api:
@@ -133,7 +129,6 @@ async def test_pagerduty_needs_only_the_integration_key() -> None:
         assert "night-shift" in (await admin.get("notifications")).root.text
 
 
-@pytest.mark.exhaustive
 async def test_browser_checks_the_name_and_refused_form_asks_for_its_secret_again() -> None:
     async with open_api() as api:
         browser = await administrator(api)

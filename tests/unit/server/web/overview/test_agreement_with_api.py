@@ -14,6 +14,8 @@ from tests.unit.server.services.monitoring.notifications.incident import publish
 from tests.unit.server.services.monitoring.notifications.site import Site, open_site
 from tests.unit.server.web.browser import administrator
 
+pytestmark = pytest.mark.exhaustive
+
 
 def publish_failed_request(site: Site, domain: str, cause: str, **fields: str) -> None:
     request = {"issuer": "test", "domain": domain, **fields}
@@ -21,7 +23,6 @@ def publish_failed_request(site: Site, domain: str, cause: str, **fields: str) -
     site.api.harness.cluster.put(f"attempt/alice/test/{domain}", json.dumps([attempt]).encode())
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("cause", ["caa", "timeout"])
 async def test_title_calls_only_the_expired_certificate_expired(monkeypatch, cause):
     async with open_site(monkeypatch) as site:
@@ -32,7 +33,6 @@ async def test_title_calls_only_the_expired_certificate_expired(monkeypatch, cau
         assert page.id("alerts").one("h3").text == alert["title"] == "Expired: a.zone.test (1 more affected)"
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(("is_renewal", "button"), [(True, "Retry now"), (False, "Edit the request")])
 async def test_failing_credentials_of_a_parent_zone_are_not_the_fix(monkeypatch, is_renewal, button):
     async with open_site(monkeypatch) as site:

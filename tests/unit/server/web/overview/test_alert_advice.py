@@ -38,6 +38,8 @@ from tests.unit.server.services.limits.nodes import pause_new_orders
 from tests.unit.server.services.monitoring.alerts.viewers import compute_viewed_alerts
 from tests.unit.server.web.browser import Browser, administrator
 
+pytestmark = pytest.mark.exhaustive
+
 ACME = "urn:ietf:params:acme:error:"
 FILES = DefiningFiles(issuer="config.yml")  # where the issuers of the harness are defined
 CAUSES = {
@@ -66,7 +68,6 @@ CAUSES = {
 }
 
 
-@pytest.mark.exhaustive
 async def test_every_request_failure_shows_remedy_until_request_succeeds() -> None:
     broken: list[Exception] = []
 
@@ -124,7 +125,6 @@ SPECIFIC_CAUSES = {
 }
 
 
-@pytest.mark.exhaustive
 async def test_failures_with_the_same_api_cause_get_their_own_advice_and_link():
     raised = []
 
@@ -162,7 +162,6 @@ async def test_error_response_and_alert_have_the_advice_for_their_reader():
             assert [alert["remedy"] for alert in alerts if alert["certificates"]] == [in_alert]
 
 
-@pytest.mark.exhaustive
 async def test_advice_for_a_failed_issuer_check_depends_on_the_error_and_the_issuer_type():
     async with open_api() as api:
         view, settings, findings = (
@@ -295,7 +294,6 @@ async def test_every_host_alert_shows_remedy_until_agent_reports_the_fix() -> No
                 assert (await view.admin.json()).json["troubles"] == []
 
 
-@pytest.mark.exhaustive
 async def test_every_cluster_alert_shows_remedy_until_fixed() -> None:
     node = Node()
     async with open_api(cluster=node) as api:
@@ -329,7 +327,6 @@ async def test_every_cluster_alert_shows_remedy_until_fixed() -> None:
             node.figures = {}
 
 
-@pytest.mark.exhaustive
 async def test_every_node_alert_shows_remedy_until_fixed() -> None:
     clock = MovableClock()
     async with open_api(clock=clock) as api:

@@ -58,6 +58,7 @@ async def report_failed_health_checks() -> HealthResults:
     return {"forwarding": "no route", "dns route53": "lego provides it", "plugin hook": None, "storage disk": "full"}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.usefixtures("full_layout")
 async def test_healthy_overview_shows_next_renewals() -> None:
     async with open_api() as api:
@@ -251,6 +252,7 @@ async def test_manually_deleted_secret_can_be_requested_again_or_dismissed() -> 
         assert not home.id("alerts").all("li")
 
 
+@pytest.mark.exhaustive
 async def test_manually_restored_secret_raises_no_alert() -> None:
     async with open_api() as api:
         harness = api.harness
@@ -498,6 +500,7 @@ async def test_public_certificate_list_has_no_link_to_the_audit_log() -> None:
         assert "deleted certificates" not in page.text.lower()
 
 
+@pytest.mark.exhaustive
 async def test_many_alerts_of_one_kind_are_summarized() -> None:
     async with open_api() as api:
         await api.services.access.teams.save_team("pay", Team(protected_names=("*.pay.example",)))

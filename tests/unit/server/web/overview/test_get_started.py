@@ -14,6 +14,8 @@ from tests.unit.server.api.harness import ADMIN, Api, open_api
 from tests.unit.server.services.harness import ALICE, certificate_params
 from tests.unit.server.web.browser import Browser, Form, administrator
 
+pytestmark = pytest.mark.exhaustive
+
 
 async def get_next_step(admin: Browser) -> str:
     """Return the text of the checklist's primary button; empty without a checklist."""
@@ -36,7 +38,6 @@ def report_host(api: Api, probe: ServedCertificateProbe | None) -> None:
     api.services.hosts.reports.accept_report("alice", AgentHostReport(host="web-1", certificates=(installed,)))
 
 
-@pytest.mark.exhaustive
 async def test_checklist_leads_from_the_first_issuer_to_a_verified_host() -> None:
     async with open_api() as api:
         admin = await administrator(api)
@@ -105,7 +106,6 @@ async def test_heartbeat_step_is_open_until_a_url_is_set_and_follows_a_dismissal
         assert await get_status() == "done"
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("steps", [[], ["dns", "typo"]])
 async def test_refused_dismissal_changes_nothing(steps: list[str]) -> None:
     async with open_api() as api:
@@ -114,7 +114,6 @@ async def test_refused_dismissal_changes_nothing(steps: list[str]) -> None:
         assert await get_next_step(await administrator(api)) == "Add DNS credentials"
 
 
-@pytest.mark.exhaustive
 async def test_failed_test_keeps_its_step_open_but_does_not_reopen_a_finished_checklist() -> None:
     async with open_api() as api:
         admin = await administrator(api)

@@ -14,6 +14,8 @@ from tests.unit.server.services.harness import NOW
 from tests.unit.server.services.monitoring.catalogue.harness import certificate
 from tests.unit.server.web.browser import Browser, administrator, owner
 
+pytestmark = pytest.mark.exhaustive
+
 BAD, WARN, BUSY, GOOD = range(4)
 
 
@@ -30,7 +32,6 @@ def cells(picture: bytes, total: int) -> list[int]:
     return [lines[index % shape.rows * size + half][index // shape.rows * size + half] for index in range(total)]
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("total", [1, 2, 30, 1999, 2000, 100_000])
 def test_every_certificate_has_a_cell_and_image_stays_small(total: int) -> None:
     colours = [number * 7 % 4 for number in range(total)]

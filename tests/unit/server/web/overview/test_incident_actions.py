@@ -19,6 +19,8 @@ from tests.unit.server.access.principals import Principal
 from tests.unit.server.api.socket_server import serving
 from tests.unit.server.services.harness import NOW, certificate_params
 
+pytestmark = pytest.mark.exhaustive
+
 MOVE = "Move to another issuer"
 
 
@@ -26,7 +28,6 @@ async def read_page(scene: Scene, address: str, principal: Principal = Principal
     return (await scene.send(principal, "GET", f"/ui/{address}", "", None)).text
 
 
-@pytest.mark.exhaustive
 async def test_move_is_the_main_action_only_while_the_ca_is_down(tmp_path):
     async with open_scene(tmp_path) as scene:
         failure = RenewalState(
@@ -46,7 +47,6 @@ async def test_move_is_the_main_action_only_while_the_ca_is_down(tmp_path):
         assert MOVE not in await read_page(scene, "")
 
 
-@pytest.mark.exhaustive
 async def test_move_is_not_offered_for_an_issuer_without_certificates(tmp_path):
     async with open_scene(tmp_path) as scene:
         await Caller(scene).send("PUT", "/issuers/mistyped", {"ca_dir_url": "https://ca.test/mistyped"}, 201)
@@ -69,7 +69,6 @@ async def test_alert_of_an_unavailable_issuer_names_only_a_healthy_fallback(tmp_
             assert alert["error"] == "Errno 111."
 
 
-@pytest.mark.exhaustive
 async def test_retry_is_the_main_action_once_the_dns_credentials_work_again(tmp_path):
     async with open_scene(tmp_path) as scene:
         fields = {"RFC2136_NAMESERVER": "127.0.0.1:1", "RFC2136_TSIG_KEY": "acme", "RFC2136_TSIG_SECRET": "c2VjcmV0"}
@@ -94,7 +93,6 @@ async def test_retry_is_the_main_action_once_the_dns_credentials_work_again(tmp_
         assert overview.index("Retry now") < overview.index("no longer detected")
 
 
-@pytest.mark.exhaustive
 async def test_outage_on_a_host_precedes_an_earlier_expiry_that_no_host_reports(tmp_path):
     async with open_scene(tmp_path) as scene:
         params = certificate_params(domain="unused.shop.example", issuer="test")
@@ -113,7 +111,6 @@ async def test_outage_on_a_host_precedes_an_earlier_expiry_that_no_host_reports(
         assert banner.endswith(f">{DOMAIN}")
 
 
-@pytest.mark.exhaustive
 async def test_commands_silence_an_alert_and_refuse_to_retry_a_failed_edit(tmp_path, monkeypatch):
     async def refuse(_step):
         raise IssuanceFailed("the CA refuses")
@@ -141,7 +138,6 @@ async def test_commands_silence_an_alert_and_refuse_to_retry_a_failed_edit(tmp_p
             assert "a failed change can't be retried" in await cli.text(f"alert retry {alert['id']}", expect=1)
 
 
-@pytest.mark.exhaustive
 async def test_token_form_names_what_is_missing_to_cover_a_certificate(tmp_path):
     async with open_scene(tmp_path) as scene:
         scene.harness.state.publish_certificate(replace(scene.certificate, san="more.shop.example"))
@@ -153,7 +149,6 @@ async def test_token_form_names_what_is_missing_to_cover_a_certificate(tmp_path)
         assert "more.shop.example" not in await read_page(scene, address, Principal.OTHER_MEMBER)
 
 
-@pytest.mark.exhaustive
 @pytest.mark.usefixtures("full_layout")
 async def test_all_matches_of_a_search_have_the_same_actions_as_selected_rows(tmp_path):
     async with open_scene(tmp_path) as scene:

@@ -9,8 +9,9 @@ from tests.unit.admin_cli.declarative.site import open_site
 from tests.unit.server.web.browser import administrator
 from tests.unit.server.web.certificates.sample_certificate import form_on, open_with_certificate
 
+pytestmark = pytest.mark.exhaustive
 
-@pytest.mark.exhaustive
+
 async def test_edit_that_affects_a_host_is_saved_only_after_its_impact_was_shown() -> None:
     async with open_site() as site:
         secret = (await site.apply(FILE))["web/agent"]["token"]

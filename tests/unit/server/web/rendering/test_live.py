@@ -158,6 +158,7 @@ async def test_one_owner_cannot_use_all_stream_slots(monkeypatch: pytest.MonkeyP
     await streams_end()
 
 
+@pytest.mark.exhaustive
 async def test_anonymous_users_get_no_stream_and_head_uses_no_slot() -> None:
     async with open_server() as server, server.client() as client:
         response = await client.get("/ui/events", headers={"Accept": "text/event-stream"})
@@ -167,6 +168,7 @@ async def test_anonymous_users_get_no_stream_and_head_uses_no_slot() -> None:
         await streams_end()
 
 
+@pytest.mark.exhaustive
 async def test_stream_sends_keepalives_and_ends_automatically(autojump_clock: MockClock) -> None:
     async with open_api() as api:
         said = [

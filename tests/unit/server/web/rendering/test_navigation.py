@@ -11,6 +11,8 @@ from tests.unit.server.services.monitoring.catalogue.harness import certificate
 from tests.unit.server.web.browser import Browser, Page, administrator, owner
 from tests.unit.server.web.overview.public_read import enable_public_read
 
+pytestmark = pytest.mark.exhaustive
+
 
 def sidebar_entries(page: Page) -> list[str]:
     return [link.text for link in page.id("navigation").all("a")]
@@ -20,7 +22,6 @@ def section_tabs(page: Page) -> list[str]:
     return [link.text for tabs in page.root.all("nav", class_="section-tabs") for link in tabs.all("a")]
 
 
-@pytest.mark.exhaustive
 async def test_sidebar_shows_only_what_the_viewer_can_use_and_counts_only_what_they_can_see() -> None:
     async with open_api() as api:
         for name, username in (("a", "alice"), ("b", "alice"), ("c", "bob")):
@@ -61,7 +62,6 @@ async def test_section_tabs_are_shown_on_lists_and_depend_on_the_role() -> None:
         assert form.id("navigation").one("a", aria_current="page").text == "Settings"
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("max_objects", [500, -1], ids=["fresh count", "cached count"])
 async def test_sidebar_and_menu_button_count_the_viewers_alerts(max_objects, monkeypatch) -> None:
     monkeypatch.setattr("acme_manager.server.actions.alerts._MAX_OBJECTS_FOR_FRESH_COUNT", max_objects)

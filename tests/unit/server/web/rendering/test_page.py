@@ -77,6 +77,7 @@ async def test_messages_format_code_and_leave_user_input_unchanged() -> None:
         assert "alice/`date`' not found" in page.root.one(role="alert").text
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("address", "leads_to"),
     [

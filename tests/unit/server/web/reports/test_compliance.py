@@ -30,6 +30,8 @@ from tests.unit.server.services.features.discovery.reports import build_report
 from tests.unit.server.services.harness import ALICE, MovableClock, certificate_params, with_limits
 from tests.unit.server.web.browser import Page, administrator, owner
 
+pytestmark = pytest.mark.exhaustive
+
 TYPES = ("ec256", "ec256", "ec384", "ec256", "ec384")
 
 
@@ -60,7 +62,6 @@ def read_counts(page: Page, card: str) -> Mapping[str, str]:
     return {row.one("th").text: row.all("td")[0].text for row in rows}
 
 
-@pytest.mark.exhaustive
 @pytest.mark.usefixtures("full_layout")
 async def test_page_csv_and_cyclonedx_match_an_independent_count() -> None:
     async with open_api(clock=(clock := MovableClock())) as api:
@@ -126,7 +127,6 @@ async def test_page_csv_and_cyclonedx_match_an_independent_count() -> None:
         assert (await api.services.monitoring.compliance.build_report()).automation["renewed"] == 5
 
 
-@pytest.mark.exhaustive
 async def test_report_shows_impact_of_shorter_lifetimes_and_manual_actions() -> None:
     async with open_api(common=CommonConfig(cert_days_renewal="20-30")) as api, audited(api):
         await create_sample_certificates(api)
@@ -144,7 +144,6 @@ async def test_report_shows_impact_of_shorter_lifetimes_and_manual_actions() -> 
         assert (await (await owner(api)).get("readiness")).status == 403
 
 
-@pytest.mark.exhaustive
 async def test_report_lists_certificates_losing_a_key_usage_and_offers_ca_move() -> None:
     both = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
     async with open_api() as api:
@@ -192,7 +191,6 @@ async def test_report_includes_unreadable_and_discovered_certificates() -> None:
         assert read_counts(page, "discovered")["Unmanaged"] == "1"
 
 
-@pytest.mark.exhaustive
 async def test_reports_include_the_weak_key_of_a_discovered_certificate() -> None:
     key = rsa.generate_private_key(65537, 1024)
     name = build_x509_name("printer.example.com")

@@ -60,6 +60,7 @@ async def test_every_count_links_to_its_certificates() -> None:
             assert ("certificates", total) in shown
 
 
+@pytest.mark.exhaustive
 async def test_weaknesses_are_listed_first_and_passed_checks_are_shown() -> None:
     async with open_api() as api:
         publish_certificates(api, CERTIFICATES[0])
@@ -113,6 +114,7 @@ async def test_counts_are_exported_as_json_and_csv() -> None:
         assert counted["label team", "'+1"] == 1  # no formula
 
 
+@pytest.mark.exhaustive
 async def test_empty_inventory_and_invalid_filters_are_explained() -> None:
     async with open_api() as api:
         admin = await administrator(api)

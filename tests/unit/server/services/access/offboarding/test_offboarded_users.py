@@ -6,6 +6,8 @@ from acme_manager.server.services.access.offboarding.offboarded_users import OFF
 from acme_manager.server.services.collections.offline import OfflineCollection
 from tests.unit.server.services.harness import MovableClock, open_harness
 
+pytestmark = pytest.mark.exhaustive
+
 
 @pytest.mark.parametrize("is_readmitted", [False, True])
 async def test_decision_after_a_restore_outranks_the_decisions_that_the_backup_lacks(is_readmitted: bool) -> None:

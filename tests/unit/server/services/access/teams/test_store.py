@@ -33,6 +33,7 @@ BOB = attrs.evolve(ALICE, id="t-bob", username="bob")
 SHOP = Team(names=("*.shop.example",), issuers=("test",), max_certificates=2, max_orders_per_week=3)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("params", "message"),
     [
@@ -55,6 +56,7 @@ async def test_team_limits_restrict_requests(params: dict[str, Any], message: st
         await harness.certificates.request(BOB, certificate_params(**params))
 
 
+@pytest.mark.exhaustive
 async def test_certificate_quota_and_weekly_order_limit_exempt_renewals() -> None:
     clock = MovableClock()
     async with open_harness(clock=clock) as harness:
@@ -74,6 +76,7 @@ async def test_certificate_quota_and_weekly_order_limit_exempt_renewals() -> Non
         await harness.certificates.update(ALICE, certificate_params(domain="b.shop.example", san="c.shop.example"))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("lifetime_days", "age_days"), [(90, 7), (6, 2)])
 async def test_weekly_order_limit_exempts_one_order_that_only_drops_names(lifetime_days: int, age_days: int) -> None:
     clock = MovableClock()

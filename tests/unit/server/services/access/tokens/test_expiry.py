@@ -69,6 +69,7 @@ async def test_a_follower_reports_and_removes_nothing() -> None:
         assert (at.metric("tokens_expired"), at.metric("tokens_removed_total")) == (1, 0)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "stored",
     [

@@ -122,6 +122,7 @@ async def test_an_expired_token_that_another_program_has_replaced_under_another_
         assert [token.username for token in harness.tokens.list_tokens()] == ["amy"]
 
 
+@pytest.mark.exhaustive
 async def test_a_token_for_an_owner_that_is_refused_today_stays_and_can_be_replaced() -> None:
     for owner in (".acme-manager", "acme-server"):
         async with open_harness() as harness:

@@ -199,6 +199,7 @@ async def test_copies_are_skipped_while_the_current_certificate_is_unreadable() 
         assert cleaning.revoked == []
 
 
+@pytest.mark.exhaustive
 async def test_newest_version_is_removed_and_unlisted_only_with_the_flag() -> None:
     expired = secret(-30)
     async with open_cleaning(await build_sample_storage(expired)) as cleaning:

@@ -240,6 +240,7 @@ async def test_open_requests_are_limited_and_expire_but_approvals_stay(monkeypat
         assert statuses(harness) == {(NAME, "test"): ApprovalStatus.APPROVED}
 
 
+@pytest.mark.exhaustive
 async def test_requests_survive_a_leader_change_and_a_restart():
     storage, cluster = MemoryStorage(FixedClock()), SingleNode()
     expected = {(NAME, "test"): ApprovalStatus.APPROVED, ("new.pay.example", "test"): ApprovalStatus.PENDING}

@@ -91,6 +91,7 @@ async def test_reading_a_finished_operation_caches_nothing(autojump_clock: trio.
         assert not operations.progress_trackers._trackers
 
 
+@pytest.mark.exhaustive
 async def test_only_selected_certificates_are_renewed(autojump_clock: trio.abc.Clock) -> None:
     async with open_operating() as operating:
         await operating.make(3)
@@ -183,6 +184,7 @@ def test_acme_client_certificate_is_replaced_before_revocation() -> None:
         ) == (awaits, ends)
 
 
+@pytest.mark.exhaustive
 async def test_an_earlier_certificate_is_revoked_alone_if_it_is_selected(autojump_clock: trio.abc.Clock) -> None:
     async with open_operating() as operating:
         harness = operating.renewing.harness
@@ -345,6 +347,7 @@ async def test_unconfirmed_storage_write_neither_starts_nor_continues_an_operati
         assert (operations.get_operation("2").state, operating.revoked) == (BulkOperationState.ABORTED, [])
 
 
+@pytest.mark.exhaustive
 async def test_an_operation_does_not_wait_because_an_earlier_one_has_just_renewed_something(
     autojump_clock: trio.abc.Clock,
 ) -> None:
@@ -412,6 +415,7 @@ async def test_next_leader_with_a_slow_clock_continues_without_replacing_twice(
         assert operating.revoked == [4] * 40
 
 
+@pytest.mark.exhaustive
 async def test_certificate_being_renewed_at_the_start_is_revoked_too(autojump_clock: trio.abc.Clock) -> None:
     go = trio.Event()
 

@@ -29,10 +29,11 @@ from tests.unit.server.services.harness import ALICE, certificate_params, open_h
 from tests.unit.server.services.orders.fallback_ca import failing, second_ca
 from tests.unit.server.services.renewal.harness import DAY
 
+pytestmark = pytest.mark.exhaustive
+
 FIRST = CertificateId("alice", "test", "0.example")
 
 
-@pytest.mark.exhaustive
 async def test_certificates_move_once_stay_there_and_keep_their_addresses(autojump_clock: trio.abc.Clock) -> None:
     second = second_ca()
     async with open_operating(fallback={"second": second}) as operating:
@@ -98,7 +99,6 @@ async def test_moved_certificate_can_be_transferred_after_the_old_issuer_is_remo
         assert (done.changed, done.errors) == (1, {})
 
 
-@pytest.mark.exhaustive
 async def test_failure_never_falls_back_to_the_old_ca(autojump_clock: trio.abc.Clock) -> None:
     error = IssuanceFailed("sorry", AcmeProblemDocument("urn:ietf:params:acme:error:serverInternal"))
     second = second_ca(failing(error))
@@ -147,7 +147,6 @@ async def test_invalid_move_is_refused(autojump_clock: trio.abc.Clock) -> None:
             await operating.start("renew", all=True, to="second")
 
 
-@pytest.mark.exhaustive
 async def test_preview_lists_blocking_caa_records(autojump_clock: trio.abc.Clock) -> None:
     lookup = MemoryLookup({"1.example CAA": ['0 issue "first.test"'], "2.example CAA": ['0 issue "second.test"']})
     lookup.failing.add("3.example")
@@ -167,7 +166,6 @@ async def test_preview_lists_blocking_caa_records(autojump_clock: trio.abc.Clock
         assert [certificate.issued_by for certificate in operating.certificates] == ["second", "", "second", "second"]
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("source", "target", "expected"),
     [

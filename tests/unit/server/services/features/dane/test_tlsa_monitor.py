@@ -168,6 +168,7 @@ async def test_mismatch_alerts_the_owner_with_the_record_to_publish():
         assert await mail.alerts() == {}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("remedy", ["remove the record", "label"])
 async def test_alert_ends_without_a_record_or_with_the_label(remedy):
     async with mail_server() as mail:
@@ -196,6 +197,7 @@ async def test_check_can_be_turned_off():
         assert (await mail.alerts(), mail.dns.asked) == ({}, [])
 
 
+@pytest.mark.exhaustive
 async def test_advised_record_has_the_strongest_published_digest():
     async with mail_server() as mail:
         await mail.update(reuse_key=True)

@@ -39,8 +39,9 @@ from tests.unit.server.services.features.endpoints.shop import (
 from tests.unit.server.web.access.helpers import configure_common
 from tests.unit.server.web.browser import administrator
 
+pytestmark = pytest.mark.exhaustive
 
-@pytest.mark.exhaustive
+
 async def test_moved_site_is_notified_a_day_after_the_renewal():
     async with open_shop() as shop:
         await shop.report(HTTPS)
@@ -99,7 +100,6 @@ async def test_unknown_expired_certificate_needs_an_install_command_only_on_the_
         assert alert.steps[0].command == ("acme-manager host add alice/shop" if is_address_of_host else "")
 
 
-@pytest.mark.exhaustive
 async def test_site_that_has_moved_to_an_enrolled_host_needs_no_install_command():
     async with open_shop() as shop:
         await shop.report(HTTPS)
@@ -118,7 +118,6 @@ async def test_site_that_has_moved_to_an_enrolled_host_needs_no_install_command(
         assert [step.command for step in alert.steps if step.command] == [SYNC_COMMAND]
 
 
-@pytest.mark.exhaustive
 async def test_old_version_on_an_offline_host_needs_no_install_command():
     async with open_shop() as shop:
         await shop.report(HTTPS)
@@ -169,7 +168,6 @@ async def test_destination_keeps_its_time_to_apply_a_version():
         assert (await shop.check(days=2))[HTTPS]["health"]["level"] == "at_risk"
 
 
-@pytest.mark.exhaustive
 async def test_checks_outlast_the_host_and_a_restart():
     async with open_shop() as shop:
         await shop.report(HTTPS)
@@ -187,7 +185,6 @@ async def test_checks_outlast_the_host_and_a_restart():
         assert alert.runbook_key == "endpoint_rejected"
 
 
-@pytest.mark.exhaustive
 async def test_nothing_counts_before_a_valid_handshake_and_a_cdn_is_valid():
     async with open_shop() as shop:
         await shop.report(HTTPS)
@@ -230,7 +227,6 @@ async def test_managed_certificate_of_another_site_is_no_valid_handshake():
         assert await shop.list_alerts() == []
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("fault", ["wrong certificate", "stopped", "old version"])
 async def test_fault_that_the_host_reports_is_one_alert_and_one_row(fault):
     async with open_shop() as shop:
@@ -252,7 +248,6 @@ async def test_fault_that_the_host_reports_is_one_alert_and_one_row(fault):
         assert list(await shop.list_rows()) == ["web1"]
 
 
-@pytest.mark.exhaustive
 async def test_fault_of_a_host_does_not_join_the_sent_alert_of_another_endpoint():
     async with open_shop() as shop:
         await shop.report(HTTPS)
@@ -274,7 +269,6 @@ async def test_fault_of_a_host_does_not_join_the_sent_alert_of_another_endpoint(
         assert HTTPS in (await select_alerts())[sent_key].detail, "the sent alert must not count as resolved"
 
 
-@pytest.mark.exhaustive
 async def test_repair_on_the_host_repeats_the_check_at_most_once_a_minute():
     async with open_shop() as shop:
         await shop.report(HTTPS)
@@ -290,7 +284,6 @@ async def test_repair_on_the_host_repeats_the_check_at_most_once_a_minute():
         assert (await shop.list_alerts(), await shop.get_level()) == ([], "healthy")
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("is_replaced", [True, False])
 async def test_removal_from_the_last_host_repeats_the_check_before_a_deletion(is_replaced):
     async with open_shop() as shop:
@@ -307,7 +300,6 @@ async def test_removal_from_the_last_host_repeats_the_check_before_a_deletion(is
         assert endpoints == ([] if is_replaced else [HTTPS])
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(("errno", "is_outage"), [(socket.EAI_NONAME, False), (socket.EAI_AGAIN, True)])
 async def test_name_that_has_left_dns_is_no_outage(errno, is_outage):
     async with open_shop() as shop:
@@ -343,7 +335,6 @@ async def test_host_causes_a_bounded_number_of_checks_for_covered_names(monkeypa
         await shop.monitor.add("manual.example.test")
 
 
-@pytest.mark.exhaustive
 async def test_enrolled_host_has_one_limit_under_all_its_names(monkeypatch):
     monkeypatch.setattr("acme_manager.server.services.features.endpoints.name_plan.MAX_AUTOMATIC_ENDPOINTS_PER_HOST", 2)
     async with open_shop() as shop:
@@ -355,7 +346,6 @@ async def test_enrolled_host_has_one_limit_under_all_its_names(monkeypatch):
         assert len(await shop.check()) == 2
 
 
-@pytest.mark.exhaustive
 async def test_checks_follow_the_certificate_and_end_with_its_names():
     async with open_shop() as shop:
         await shop.report(HTTPS, f"www.{SHOP}:443")
@@ -374,7 +364,6 @@ async def test_checks_follow_the_certificate_and_end_with_its_names():
         assert not len(shop.services.features.endpoints.registry.states)
 
 
-@pytest.mark.exhaustive
 async def test_manual_endpoint_has_precedence_and_a_removal_lasts():
     async with open_shop() as shop:
         manual = await shop.monitor.add(allow_untrusted=True)
@@ -404,7 +393,6 @@ async def test_endpoints_need_the_setting():
         assert list(await shop.check()) == [f"{SHOP}:587"]
 
 
-@pytest.mark.exhaustive
 async def test_report_never_widens_the_confirmation_of_the_install_page():
     async with open_shop() as shop:
         shop.serve(issue_chain(), LAN_ADDRESS)
@@ -431,7 +419,6 @@ async def test_report_never_widens_the_confirmation_of_the_install_page():
         assert not await shop.list_alerts()
 
 
-@pytest.mark.exhaustive
 async def test_commands_confirm_list_and_remove_but_export_and_prune_ignore():
     async with open_shop() as shop, serving(shop.monitor.api.app) as server:
 

@@ -104,6 +104,7 @@ async def test_private_ca_is_trusted_with_its_revocations(monkeypatch: pytest.Mo
         assert await monitor.run_checks(hours=1) == ("outage", ["endpoint_rejected"])
 
 
+@pytest.mark.exhaustive
 async def test_failed_connections_raise_an_alert_only_when_they_repeat() -> None:
     async with open_monitor() as monitor:
         await monitor.add()
@@ -212,6 +213,7 @@ async def get_certificate_level(monitor: Monitor) -> str:
     return (await monitor.send("GET", "certificates"))[0]["health"]["level"]
 
 
+@pytest.mark.exhaustive
 async def test_certificate_is_verified_only_if_every_name_is_checked_completely(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -296,6 +298,7 @@ async def test_outdated_certificate_is_reported_a_week_before_expiry_if_possible
         assert "endpoint_outdated" in codes
 
 
+@pytest.mark.exhaustive
 async def test_endpoint_is_at_risk_without_its_expected_certificate() -> None:
     async with open_monitor() as monitor:
         token = monitor.api.token()
@@ -348,6 +351,7 @@ async def test_hanging_endpoints_keep_the_hourly_pace_and_do_not_starve_another_
         assert 443 in [target.port for target in monitor.network.connections]
 
 
+@pytest.mark.exhaustive
 async def test_checks_that_are_due_at_once_are_spread(autojump_clock: trio.abc.Clock) -> None:
     async with open_monitor() as monitor:
         services = monitor.api.services.features.endpoints
@@ -386,6 +390,7 @@ async def serve_managed_certificate(monitor: Monitor) -> None:
     monitor.network.servers["127.0.0.1"] = issued["cert"]
 
 
+@pytest.mark.exhaustive
 async def test_revoked_certificate_is_an_outage_although_its_record_is_deleted() -> None:
     async with open_monitor() as monitor:
         await serve_managed_certificate(monitor)
@@ -497,6 +502,7 @@ async def test_impact_lists_the_endpoints_that_serve_an_affected_version() -> No
         assert await list_affected("revoke") == []
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("san", "status"), [("", 400), (f"*.{SHOP.partition('.')[2]}", 200)])
 async def test_edit_may_not_lose_the_name_of_an_added_endpoint(san, status) -> None:
     async with open_monitor() as monitor:
@@ -510,6 +516,7 @@ async def test_edit_may_not_lose_the_name_of_an_added_endpoint(san, status) -> N
         await monitor.send("PUT", "certificate?owner=alice", request | {"san": san}, status=status)
 
 
+@pytest.mark.exhaustive
 async def test_undoing_a_wrong_import_breaks_no_name_of_an_endpoint() -> None:
     async with open_monitor() as monitor:
         buyer = Buyer(monitor.api, monitor.api.token())
@@ -551,6 +558,7 @@ async def test_outdated_host_explains_only_its_own_endpoint(host: str, alert_cou
         assert len(await monitor.list_notified_alerts()) == alert_count
 
 
+@pytest.mark.exhaustive
 async def test_endpoint_with_a_problem_is_checked_once_soon_after_a_renewal() -> None:
     async with open_monitor() as monitor:
         await serve_managed_certificate(monitor)

@@ -18,6 +18,8 @@ from tests.unit.server.services.harness import ALICE, certificate_params
 from tests.unit.server.web.access.helpers import configure_common
 from tests.unit.server.web.browser import administrator
 
+pytestmark = pytest.mark.exhaustive
+
 NAS = "192.168.1.20"
 FIREWALL = "fd12::1"
 COMMON = CommonConfig(admin_lan_endpoints=True, admin_key_downloads=True, endpoint_allow_public=False)
@@ -83,7 +85,6 @@ async def test_only_lan_addresses_can_be_confirmed():
             await services.store.save("alice", [tampered])
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("page", "query", "fields"),
     [
@@ -106,7 +107,6 @@ async def test_each_form_asks_once(page, query, fields):
         assert await list_confirmed(monitor) == {f"{SHOP}:443": [NAS]}
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("interface", ["ui", "cli"])
 async def test_import_asks_once_for_all_lan_addresses(monkeypatch, tmp_path, interface):
     async def resolve(host):
@@ -151,7 +151,6 @@ async def test_import_asks_once_for_all_lan_addresses(monkeypatch, tmp_path, int
         }
 
 
-@pytest.mark.exhaustive
 async def test_commands_and_apply_confirm_the_addresses_of_each_name(monkeypatch):
     async def resolve(host):
         return {ip_address(FIREWALL if host == "gate.example.test" else NAS)}

@@ -19,6 +19,7 @@ PREVIEW = f"preview.{SHOP}:443"
 BLOG = "blog.example.test"
 
 
+@pytest.mark.exhaustive
 async def test_deleted_site_below_a_wildcard_frees_its_place(monkeypatch):
     monkeypatch.setattr("acme_manager.server.services.features.endpoints.name_plan.MAX_AUTOMATIC_ENDPOINTS_PER_HOST", 2)
     async with open_shop() as shop:

@@ -23,6 +23,8 @@ from tests.unit.server.services.features.endpoints.monitoring import LOOPBACK_CO
 from tests.unit.server.services.harness import ALICE, certificate_params
 from tests.unit.server.web.browser import owner
 
+pytestmark = pytest.mark.exhaustive
+
 POP3 = [(b"", b"+OK\r\n"), (b"STLS\r\n", b"+OK\r\n")]
 
 
@@ -33,7 +35,6 @@ async def check_continuously(api: Api) -> None:
         await trio.sleep(0.05)
 
 
-@pytest.mark.exhaustive
 async def test_server_and_agent_check_a_real_service(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("acme_manager.common.tls_probe.endpoint._ADDRESS_TIMEOUT_SECONDS", 120.0)
     root = trustme.CA()
@@ -96,7 +97,6 @@ async def test_skipped_names_and_addresses_are_shown_on_the_pages() -> None:
         assert "No endpoint checks these names: www." in page.text
 
 
-@pytest.mark.exhaustive
 async def test_apply_creates_updates_exports_and_prunes_endpoints() -> None:
     name = f"web/{SHOP}:443 via gateway"
     text = f"""
@@ -119,7 +119,6 @@ endpoints:
         assert not site.services.features.endpoints.registry.count_of_owner("web")
 
 
-@pytest.mark.exhaustive
 async def test_owner_adds_checks_edits_and_removes_an_endpoint_in_the_web_ui() -> None:
     async with open_monitor() as monitor:
         monitor.network.servers["127.0.0.1"] = issue_chain("other.test")

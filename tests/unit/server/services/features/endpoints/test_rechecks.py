@@ -21,6 +21,8 @@ from tests.unit.server.services.features.endpoints.shop import (
     skip_pauses,  # noqa: F401 a fixture
 )
 
+pytestmark = pytest.mark.exhaustive
+
 ADDRESSES = {"web1": "127.0.0.1", "web2": "127.0.0.2"}
 REJECTED = ["endpoint_rejected"]
 
@@ -91,7 +93,6 @@ async def test_late_installation_alerts_and_ends_the_alert_of_a_manual_endpoint(
         assert await list_endpoint_reasons(shop) == []
 
 
-@pytest.mark.exhaustive
 async def test_check_that_overlaps_the_installation_is_repeated():
     async with open_shop() as shop:
         await set_up_pair(shop, HTTPS)
@@ -107,7 +108,6 @@ async def test_check_that_overlaps_the_installation_is_repeated():
         assert await list_endpoint_reasons(shop, minutes=1) == []
 
 
-@pytest.mark.exhaustive
 async def test_next_leader_makes_the_check_that_the_previous_leader_has_left():
     async with open_shop() as shop:
         await shop.monitor.add(allow_untrusted=True)
@@ -123,7 +123,6 @@ async def test_next_leader_makes_the_check_that_the_previous_leader_has_left():
         assert await list_endpoint_reasons(Shop(monitor, {}), minutes=1) == []
 
 
-@pytest.mark.exhaustive
 async def test_renewal_of_a_shared_wildcard_checks_each_site_once_after_its_own_host():
     async with open_shop() as shop:
         sites = {f"web{number}": f"site{number}.{SHOP}:443" for number in range(5)}

@@ -11,6 +11,8 @@ from acme_manager.domain.notifications.messages import Notification
 from tests.unit.server.services.features.endpoints.monitoring import SHOP, issue_chain, open_monitor
 from tests.unit.server.services.monitoring.notifications.harness import make_dispatcher
 
+pytestmark = pytest.mark.exhaustive
+
 
 @pytest.mark.parametrize("is_reachable", [True, False])
 async def test_restart_does_not_resolve_the_alert_of_a_broken_endpoint(*, is_reachable: bool) -> None:

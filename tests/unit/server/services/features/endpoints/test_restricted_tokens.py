@@ -7,6 +7,8 @@ import pytest
 from tests.unit.server.services.features.endpoints.monitoring import SHOP, open_monitor
 from tests.unit.server.services.harness import ALICE, certificate_params
 
+pytestmark = pytest.mark.exhaustive
+
 
 @pytest.mark.parametrize(
     ("restriction", "is_visible"),

@@ -57,6 +57,7 @@ def test_invalid_settings_are_refused(settings: dict[str, str]) -> None:
         parse_endpoint(EndpointParams(owner="alice", **settings))
 
 
+@pytest.mark.exhaustive
 async def test_list_of_discovered_certificates_shows_no_endpoint_id() -> None:
     async with open_monitor() as monitor:
         endpoint = await monitor.add()
@@ -82,6 +83,7 @@ async def test_endpoints_survive_their_team_and_a_cold_start_but_not_their_remov
         assert await restarted.run_checks() == ("healthy", [])
 
 
+@pytest.mark.exhaustive
 async def test_outage_survives_a_restart_and_an_unchanged_result_is_not_written() -> None:
     async with open_monitor() as monitor:
         harness = monitor.api.harness
@@ -154,6 +156,7 @@ async def test_edit_keeps_the_problems_until_the_next_check() -> None:
         assert await monitor.run_checks() == ("at_risk", ["endpoint_not_checked"])
 
 
+@pytest.mark.exhaustive
 async def test_new_outage_survives_a_crash() -> None:
     async with open_monitor() as monitor:
         monitor.network.servers = {"127.0.0.1": issue_chain("other.example.test")}

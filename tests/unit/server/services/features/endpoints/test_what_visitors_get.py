@@ -38,6 +38,7 @@ async def test_expired_certificate_of_a_moved_site_is_a_warning(has_host):
             assert "probably unused" in alert.detail
 
 
+@pytest.mark.exhaustive
 async def test_offline_host_of_a_moved_site_is_no_outage_until_the_site_fails():
     async with open_shop() as shop:
         await move_site(shop)
@@ -140,6 +141,7 @@ async def test_site_with_two_hosts_joins_the_host_that_is_behind():
         assert await shop.list_alerts() == ["host"]
 
 
+@pytest.mark.exhaustive
 async def test_certificate_that_a_restore_has_lost_is_a_predicted_outage():
     async with open_shop() as shop:
         command = await shop.monitor.send("POST", "enrollments?owner=alice", {"name": "shop"}, status=201)

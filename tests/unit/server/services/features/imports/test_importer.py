@@ -338,6 +338,7 @@ async def test_server_without_managed_keys_stores_no_key():
         )
 
 
+@pytest.mark.exhaustive
 async def test_token_for_imports_gets_no_new_names_from_the_renewing_issuer():
     async with open_buyer(lookup=MemoryLookup({})) as buyer:
         await buyer.buy()

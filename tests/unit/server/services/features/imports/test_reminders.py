@@ -52,6 +52,7 @@ async def test_each_certificate_has_its_own_reminders_with_its_note():
         assert any("resolved" in reminder.lower() and "shop" in reminder for reminder in await list_reminders(9))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("days_left", "age_days", "reminder_days"), [(48, 0, 16), (99, 0, 33), (365, 0, 45), (20, 345, 45), (20, 28, 16)]
 )

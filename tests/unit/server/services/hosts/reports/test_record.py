@@ -35,6 +35,7 @@ async def test_first_report_is_merged_with_a_record_of_format_25(nodes: Nodes) -
     assert json.loads((await nodes.storage.get(PLACE)).value["last"])["senders"] == ["old", "new"]
 
 
+@pytest.mark.exhaustive
 async def test_report_with_many_certificates_survives_a_restart(nodes: Nodes) -> None:
     installed = (InstalledCertificate(issuer="le", domain=f"{number:060}.example") for number in range(800))
     await nodes.start().accept_report("alice", attrs.evolve(REPORT, certificates=tuple(installed)))

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from datetime import timedelta
 
 import attrs
+import pytest
 from msgspec.structs import replace
 
 from acme_manager.common.errors import IssuerUnavailable
@@ -35,6 +36,7 @@ async def alert_titles(harness: Harness, owner: str = "") -> Mapping[str, str]:
     return {key: alert.title for key, alert in alerts.items()}
 
 
+@pytest.mark.exhaustive
 async def test_failed_renewals_are_grouped_by_zone_or_issuer() -> None:
     async with open_harness() as harness:
         assert await alert_titles(harness) == {}

@@ -229,6 +229,7 @@ async def test_refusal_of_an_older_version_explains_the_outdated_host() -> None:
         assert [problem.code for problem in alert.problems] == ["undone", "refused"]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("is_managed", "problem_counts"), [(True, [2]), (False, [1, 1])])
 async def test_failing_renewal_explains_an_expiring_endpoint(is_managed: bool, problem_counts: list[int]) -> None:
     async with open_monitor() as monitor:

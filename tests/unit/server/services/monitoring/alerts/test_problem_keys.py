@@ -23,6 +23,8 @@ from acme_manager.server.services.monitoring.alerts.health import blocked_renewa
 from acme_manager.server.services.monitoring.alerts.rules import discovery_alerts, proposal_alerts
 from acme_manager.server.services.monitoring.alerts.system import build_dependency_problem
 
+pytestmark = pytest.mark.exhaustive
+
 ROOT = Path(__file__).parents[6]
 VARIABLE = "…"
 KEY_FIELDS = {"key", "group", "notified_as"}
@@ -186,7 +188,6 @@ def collect_keys() -> tuple[set[str], set[str]]:
     return texts, computed
 
 
-@pytest.mark.exhaustive
 def test_keys_are_unchanged():
     texts, computed = collect_keys()
     assert texts == RELEASED_KEYS, "add a new key to RELEASED_KEYS, and never change a key"
@@ -208,7 +209,6 @@ def test_computed_keys_are_unchanged():
     assert groups == {"", "certificates\0missing DNS credentials", "certificates\0DNS provider\0…"}
 
 
-@pytest.mark.exhaustive
 def test_problem_without_its_own_text_has_a_runbook_entry():
     codes = set()
     for node, constants in iter_rule_nodes():

@@ -57,6 +57,7 @@ async def test_each_reader_gets_one_alert_and_one_notification(problems, monkeyp
             assert foreign_host not in f"{alert} {message}"
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("causes", [("", ""), ("missing", "missing"), ("web2", "web1")])
 async def test_problems_without_a_root_stay_alerts(causes, problems, monkeypatch):
     async with open_site(monkeypatch) as site:

@@ -69,6 +69,7 @@ async def test_node_that_leads_again_resolves_the_alert_that_another_leader_has_
         assert await now.after(first, minutes=15) == ["Resolved: Issuer test is unavailable"]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("fault", ["unreadable", "too large"])
 async def test_unusable_history_does_not_stop_notifications(fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
     async with scene() as now:
@@ -83,6 +84,7 @@ async def test_unusable_history_does_not_stop_notifications(fault: str, monkeypa
         assert await now.after(node, minutes=15) == []
 
 
+@pytest.mark.exhaustive
 async def test_without_receivers_alert_and_resolution_are_logged_once_across_leaders() -> None:
     clock, noted = MovableClock(), list[Notification]()
     async with open_harness(clock=clock) as harness:
@@ -274,6 +276,7 @@ async def test_unresponsive_receiver_backs_off_until_a_test_notification_succeed
         assert await now.after(node, seconds=1) == ["Issuer test is unavailable"]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("key", ["to", "signing_secret"])
 async def test_an_address_is_remembered_while_its_file_is_empty(key: str, tmp_path: Path) -> None:
     file = tmp_path / "secret"

@@ -78,6 +78,7 @@ async def test_leader_calls_once_a_minute_unless_it_is_a_test_copy(is_copy, moni
     assert [call.args[0] for call in monitor.call_args_list] == ([] if is_copy else [URL, URL])
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "settings",
     [{"heartbeat_url": ""}, {"notifications": ()}, {"notifications": (attrs.evolve(RECEIVER, owners=("alice",)),)}],

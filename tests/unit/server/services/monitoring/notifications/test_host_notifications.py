@@ -45,6 +45,7 @@ async def report(site, *certificates, undone=(), host="web"):
     return [message for receiver, message in site.sent if receiver == "alice"]
 
 
+@pytest.mark.exhaustive
 async def test_further_certificate_notifies_once_also_after_a_failover(monkeypatch):
     async with open_site(monkeypatch) as site:
         shop = await install(site, "shop.test", served=REFUSED)
@@ -203,6 +204,7 @@ async def test_failed_reload_is_one_alert_and_one_notification(monkeypatch):
         assert [alert["severity"] for alert in await site.call("GET", "alerts?q=web", "alice")] == ["critical"]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("is_overdue", [False, True])
 async def test_failed_reload_names_the_site_and_has_the_same_step_on_the_host(is_overdue, monkeypatch):
     fix = "nginx's configuration is invalid: run `sudo nginx -t`"

@@ -72,6 +72,7 @@ class Model:
         return [kind]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", range(6))
 async def test_random_sequence_matches_the_model(seed, problems, monkeypatch):
     rng = random.Random(seed)
@@ -114,6 +115,7 @@ async def test_hosts_with_one_cause_share_their_reminders(problems, monkeypatch)
         assert [20 - day for day in range(20) for _ in await dispatch_on(site, day)] == [20, 14, 7, 3, 1]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("notified_as", ["", "another zone"])
 async def test_outage_in_progress_hides_no_later_outage(notified_as, problems, monkeypatch):
     async with open_site(monkeypatch) as site:
@@ -171,6 +173,7 @@ async def test_upgrade_sends_no_missed_reminder_and_no_known_problem(problems, m
             assert len(await dispatch_on(site, day)) == count
 
 
+@pytest.mark.exhaustive
 async def test_each_revoked_certificate_of_a_zone_is_notified_once(monkeypatch):
     async with open_site(monkeypatch) as site:
         for domain in ("a.shop.test", "b.shop.test", "c.shop.test"):
@@ -200,6 +203,7 @@ async def test_notification_about_several_causes_names_all_certificates_in_its_t
         assert f"All 7 affected certificates: {', '.join(domains)}." in message.text
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("count", "heading"), [(11, "All 11"), (60, "The first 50 of 60")])
 async def test_notification_names_up_to_fifty_certificates(count, heading, monkeypatch):
     async with open_site(monkeypatch) as site:

@@ -128,6 +128,7 @@ async def test_hosts_with_the_same_steps_share_a_notification(monkeypatch):
         assert "web: test/shop.test: disk full" in alert.summary.detail
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("converted_by", ["step", "notifications"])
 async def test_silence_of_manual_steps_from_before_format_32_is_converted(monkeypatch, converted_by):
     digest = compute_subject_digest("host alice/web MANUAL_STEPS test/shop.test: disk full")
@@ -149,6 +150,7 @@ async def test_further_site_is_notified_although_the_sentence_stays(monkeypatch)
         assert await send(site, await build_report(site, **SITUATIONS["sites"])) == 1
 
 
+@pytest.mark.exhaustive
 async def test_specific_steps_replace_the_general_advice(monkeypatch):
     mail = ServiceFault(code="from_a_later_agent", message="reload dovecot", has_fix=True)
     served = attrs.evolve(OLD, faults=(*OLD.faults, mail))

@@ -22,6 +22,8 @@ from tests.unit.server.services.monitoring.notifications.site import (
     open_site,
 )
 
+pytestmark = pytest.mark.exhaustive
+
 
 @attrs.define
 class ModelSilence:
@@ -80,7 +82,6 @@ async def take_random_step(site: Site, model: Model, rng: random.Random) -> None
         assert await site.call("GET", "health") == health
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 20))])
 async def test_random_sequences_agree_with_the_model(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     rng = random.Random(seed)
@@ -140,7 +141,6 @@ async def test_silence_of_a_host_group_covers_each_host_until_another_host_fails
         assert "the alert got worse" in entries
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("level", [FAILING, CRITICAL])
 async def test_leaked_key_ends_the_silence_of_a_failing_renewal(level: int, monkeypatch: pytest.MonkeyPatch) -> None:
     async with open_site(monkeypatch) as site:
@@ -156,7 +156,6 @@ async def test_leaked_key_ends_the_silence_of_a_failing_renewal(level: int, monk
         assert "no zone" in str(alert)
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("has_failed", [False, True])
 async def test_leaked_key_needs_no_recorded_failure(has_failed: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     async with open_site(monkeypatch) as site:
@@ -189,7 +188,6 @@ async def test_owner_learns_only_the_expiry_of_an_administrators_silence(monkeyp
         await site.call("DELETE", f"silences/{silence['id']}", "alice", 404)
 
 
-@pytest.mark.exhaustive
 async def test_silence_needs_valid_input_and_room(monkeypatch: pytest.MonkeyPatch) -> None:
     async with open_site(monkeypatch) as site:
         for domain in ("a.shop.test", "a.blog.test"):

@@ -21,6 +21,8 @@ from tests.unit.server.services.monitoring.notifications.incident import (
 )
 from tests.unit.server.services.monitoring.notifications.site import open_site
 
+pytestmark = pytest.mark.exhaustive
+
 
 class StoredIncident(msgspec.Struct):
     history: dict[str, NotificationState]
@@ -35,7 +37,6 @@ def load_incidents(data_format: int) -> list[StoredIncident]:
 START_BY_FORMAT = {27: start_incident, 28: start_incident_with_unrenewable_certificates}
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("data_format", START_BY_FORMAT)
 @pytest.mark.parametrize("variant", range(3))
 async def test_upgrade_sends_nothing_and_keeps_all_silences(data_format, variant, monkeypatch):

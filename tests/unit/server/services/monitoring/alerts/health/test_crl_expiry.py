@@ -82,6 +82,7 @@ async def test_stopped_agent_is_in_the_forecast_after_a_day_and_alerts_four_days
     assert "until" not in await forecast(api)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("lifetime", [HOUR, 3 * DAY, 14 * DAY])
 async def test_healthy_host_causes_no_alert_whatever_the_crl_lifetime(api, lifetime):
     report(api, crl(lifetime, since=NOW - lifetime * 2 / 3))

@@ -341,6 +341,7 @@ FAULTS = ["renewal fails", "revocation", "host has a stale copy", "host is down"
 EVENTS = [*FAULTS, "renewal fails", *2 * ["CA fails or recovers"], *3 * ["two days pass", "repair"]]
 
 
+@pytest.mark.guarantee
 @pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 20))])
 async def test_all_interfaces_agree_after_random_faults_and_repairs(seed: int) -> None:
     rng = Random(seed)
@@ -506,6 +507,7 @@ async def test_scrape_and_single_pages_do_not_wait_for_a_rebuild_of_all_rows(mon
         await check_server_interfaces(fleet, Random(1))
 
 
+@pytest.mark.exhaustive
 async def test_certificate_served_without_its_intermediate_is_an_outage_until_the_chain_is_sent() -> None:
     warning = "nginx sends the certificate without its intermediate CA certificate, so many clients reject it"
     async with open_fleet() as fleet:

@@ -7,7 +7,11 @@ import re
 from collections import defaultdict
 from pathlib import Path
 
+import pytest
+
 from acme_manager.server.services.monitoring.alerts.rules import registry
+
+pytestmark = pytest.mark.exhaustive
 
 
 def list_used_names(definition):

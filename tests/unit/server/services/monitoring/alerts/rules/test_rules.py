@@ -46,6 +46,7 @@ async def list_notifications(site: Site) -> list[tuple[str, str]]:
     return sorted((receiver, message.kind) for receiver, message in site.sent)
 
 
+@pytest.mark.exhaustive
 async def test_blocking_problem_sets_the_status_and_alerts_the_owner(monkeypatch):
     found = add_rule(monkeypatch, Effect.BLOCKS_RENEWALS)
     async with open_site(monkeypatch) as site:
@@ -64,6 +65,7 @@ async def test_blocking_problem_sets_the_status_and_alerts_the_owner(monkeypatch
         assert await list_notifications(site) == [(ADMINISTRATORS, "solved"), ("alice", "solved")]
 
 
+@pytest.mark.exhaustive
 async def test_failure_and_expiry_do_not_resolve_a_blocked_renewal(monkeypatch):
     async with open_site(monkeypatch) as site:
         await send(site.api, "PUT /dns/credentials/corp", 201, DNS | {"zones": ["bad.test"]})
@@ -100,6 +102,7 @@ async def test_problem_of_an_unmanaged_object_reaches_health_and_the_forecast(mo
         assert (await site.call("GET", "forecast"))["subject"] == "shop"
 
 
+@pytest.mark.exhaustive
 async def test_faulty_rule_is_reported_and_neither_hides_nor_resolves_alerts(monkeypatch):
     found = add_rule(monkeypatch)
     async with open_site(monkeypatch) as site:

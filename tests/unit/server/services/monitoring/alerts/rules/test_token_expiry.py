@@ -211,6 +211,7 @@ async def test_extension_reports_no_crl_outage_before_the_agents_next_run(autoju
         assert [problem["kind"] for problem in await site.read("health")] == ["host"]
 
 
+@pytest.mark.exhaustive
 async def test_agent_that_has_lost_its_rotated_secret_is_refused_instead_of_offline(autojump_clock):
     async with open_site() as site:
         token, original = await site.create_token("200d", machine="agent", domains=("*",))
@@ -269,6 +270,7 @@ async def test_agent_that_had_stopped_keeps_its_problem_keys_and_its_crl_outage(
         assert (await site.find_alert(token)).by == NOW + 14 * DAY
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("action", "cause"), [("rotate_secret", "has a newer secret"), ("revoke_token", "is revoked")])
 async def test_ended_secret_needs_a_new_token(action, cause):
     async with open_site() as site:
@@ -348,6 +350,7 @@ async def test_all_senders_of_an_earlier_release_count_until_the_next_report(mon
         assert await site.list_alerts() == {}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("knows_secret", [True, False])
 async def test_only_the_secret_keeps_an_expired_api_token_and_its_alert(knows_secret):
     async with open_site() as site:
@@ -463,6 +466,7 @@ async def test_replaced_secret_warns_without_changing_the_host_until_the_host_ha
         assert [alert.runbook_key for alert in (await site.list_alerts()).values()] == ["host secret superseded"]
 
 
+@pytest.mark.exhaustive
 async def test_warning_about_refused_agents_is_repeated_every_week():
     async with open_site() as site:
         repeats = []
