@@ -13,7 +13,7 @@ from acme_manager.agent.relay.activation import RELAY_ADDRESS
 from acme_manager.agent.relay.listener import RelayListener
 from acme_manager.agent.relay.upstream import RelayResponse
 from acme_manager.agent.setup.challenges import apache, routes
-from acme_manager.agent.setup.transaction.apply import _write_or_remove_file
+from acme_manager.agent.setup.transaction.edited_files import write_or_remove_file
 from acme_manager.common.errors import ChallengeNotFound
 from acme_manager.common.net.http01 import ACME_CHALLENGE_PATH
 from tests.integration.agent.web_server import NAME, WebServer
@@ -232,7 +232,7 @@ class Host:
 
 def write_edits(edits):
     for edit in edits:
-        _write_or_remove_file(edit, edit.after)
+        write_or_remove_file(edit, edit.after)
 
 
 async def get(scheme, host, path, max_requests=5):

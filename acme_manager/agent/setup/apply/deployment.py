@@ -171,7 +171,9 @@ class Deployment:
                         self._configs.final, results, comparison.confirmed, are_others_unchanged=are_others_unchanged
                     )
         except (AcmeManagerError, OSError):
-            if not any(result.binding.requires_all_sites for result in results):
+            if interruption.has_edit:  # the changed file may use the certificate, whose renewals then need a reload
+                self._places.write_config(self._configs.final)
+            elif not any(result.binding.requires_all_sites for result in results):
                 with suppress(AcmeManagerError, OSError):  # the server should show the result, the user the cause
                     self._configure_agent(self._configs.fallback, results, confirmed=None)
             raise

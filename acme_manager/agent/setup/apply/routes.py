@@ -21,7 +21,7 @@ from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.plan.routes import RoutesPlan, describe_failed_removal
 from acme_manager.agent.setup.transaction.apply import WebServerTransaction
-from acme_manager.agent.setup.transaction.interruption import Interrupted, Interruption
+from acme_manager.agent.setup.transaction.interruption import Interruption
 from acme_manager.agent.setup.web_servers.change import WebServerConfigChange, WebServerDriver
 from acme_manager.agent.setup.web_servers.detection import WEB_SERVERS
 from acme_manager.agent.trust.trust_store import read_trusted_roots
@@ -65,8 +65,7 @@ def add_route_if_working(
     except (AcmeManagerError, OSError) as error:
         if not had_relay:
             disable_relay(host.places, RelaySocket.LOOPBACK)
-        if interruption.was_requested:
-            raise Interrupted(str(error)) from None
+        interruption.stop_if_requested(error)
         raise Conflict(str(error)) from None
     return change
 

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from typing import TypeVar
 
 from acme_manager.agent.setup.apply.model import CertificateProgress, Output
-from acme_manager.agent.setup.transaction.interruption import Interrupted, Interruption, defer_interruption
+from acme_manager.agent.setup.transaction.interruption import Interruption, defer_interruption
 from acme_manager.common.errors import AcmeManagerError
 
 _Progress = TypeVar("_Progress", bound=CertificateProgress)
@@ -24,8 +24,7 @@ def run_step(
             output(step(results, interruption))
             interruption.check()
         except (AcmeManagerError, OSError) as error:
-            if interruption.was_requested:
-                raise Interrupted(str(error)) from None
+            interruption.stop_if_requested(error)
             reason = str(error)
         else:
             return

@@ -36,6 +36,7 @@ from acme_manager.agent.setup.name_verification import verify_names
 from acme_manager.agent.setup.site_observation import compare_host_sites
 from acme_manager.agent.setup.sync.model import CopyResult, SyncNotice, SyncOptions, TaskState
 from acme_manager.agent.setup.sync.runner import HostSync, SyncResult
+from acme_manager.agent.setup.transaction.interruption import InterruptedByEdit
 from acme_manager.agent.site_changes.model import SiteComparison
 from acme_manager.agent.verification.name_lookup import find_names_without_visitors
 from acme_manager.agent.verification.web_servers import RUNNING_CONFIGS
@@ -82,7 +83,7 @@ class AutomaticRun:
         """Make the changes, and store what the next run and the agent's reports need, also after an error."""
         try:
             return self._run(carry_out, is_dry_run=is_dry_run)
-        except UnloadedEdits as error:
+        except (UnloadedEdits, InterruptedByEdit) as error:  # the next run plans again, without a backoff
             self.waits_for_reload = True
             self._state = replace(self._state, examined_digest="")
             return SyncResult(notices=[SyncNotice(subjects=(), message=str(error), is_failure=True)])

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.sync.model import CopyResult, SyncNotice, SyncOptions
-from acme_manager.agent.setup.transaction.interruption import Interrupted, defer_interruption
+from acme_manager.agent.setup.transaction.interruption import defer_interruption
 from acme_manager.agent.setup.web_servers import apache
 from acme_manager.agent.setup.web_servers.apache_copies import CopyPlanner, CopyUpdate
 from acme_manager.agent.setup.web_servers.change import (
@@ -123,8 +123,7 @@ class CopyStep:
                     loads_earlier_edits=True,
                 ).run()
             except (AcmeManagerError, OSError) as error:
-                if interruption.was_requested:
-                    raise Interrupted(str(error)) from None
+                interruption.stop_if_requested(error)
                 return f"has an HTTPS block that lacks the edits of its block for port 80: {error}"
         return ""
 

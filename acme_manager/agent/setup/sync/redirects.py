@@ -23,7 +23,7 @@ from acme_manager.agent.setup.name_verification import check_https_port
 from acme_manager.agent.setup.plan.description import describe_edits
 from acme_manager.agent.setup.sync.model import SyncNotice, SyncOptions
 from acme_manager.agent.setup.transaction.apply import WebServerTransaction
-from acme_manager.agent.setup.transaction.interruption import Interrupted, defer_interruption
+from acme_manager.agent.setup.transaction.interruption import defer_interruption
 from acme_manager.agent.setup.web_servers import apache, nginx
 from acme_manager.agent.setup.web_servers.change import WebServerConfigChange, WebServerDriver
 from acme_manager.agent.setup.web_servers.detection import get_web_server_name
@@ -151,8 +151,7 @@ def apply_redirect_step(facts: HostFacts, step: RedirectStep, command: ChangeMet
             ):
                 transaction.run()
         except (AcmeManagerError, OSError) as error:
-            if interruption.was_requested:
-                raise Interrupted(str(error)) from None
+            interruption.stop_if_requested(error)
             problem = "keeps its redirect to HTTPS unchanged" if step.narrowed_sites else "is not redirected to HTTPS"
             return SyncNotice(subjects=step.subjects, message=f"{problem}: {error}", is_failure=True)
     return None

@@ -13,6 +13,7 @@ import trio
 
 from acme_manager.agent.host.listeners import is_process_running
 from acme_manager.agent.setup.transaction.comparison import RELOAD_TIMEOUT_SECONDS, ComparisonResult, SiteComparison
+from acme_manager.agent.setup.transaction.edited_files import EditedFiles
 from acme_manager.agent.setup.transaction.interruption import Interruption
 from acme_manager.agent.setup.transaction.scope import select_outcomes_to_compare
 from acme_manager.agent.setup.web_servers.apache_modules import (
@@ -22,18 +23,14 @@ from acme_manager.agent.setup.web_servers.apache_modules import (
 )
 from acme_manager.agent.setup.web_servers.change import (
     RELOAD_IF_RUNNING,
-    ConfigFileEdit,
     WebServerConfigChange,
     WebServerDriver,
-    read_text_losslessly,
 )
 from acme_manager.agent.setup.web_servers.processes import (
     has_unloaded_edits,
     list_accepting_workers,
     list_listening_addresses,
 )
-from acme_manager.agent.setup.web_servers.redirect_files import is_redirect_file
-from acme_manager.common.config.writing import write_config_file_atomically
 from acme_manager.common.errors import AcmeManagerError, Conflict
 from acme_manager.common.installation.host_commands import HostCommandFailed, run_host_command
 from acme_manager.domain.certificates.client_validation import TrustStore
@@ -71,8 +68,10 @@ class WebServerTransaction:
         """Make the change, and compare what clients get before and after. An error in the block also rolls back.
 
         Raises ChangeRolledBack after any loss, error or interruption, and other errors before anything has changed.
+        A file is written or restored only while the file is exactly as this command has read or written it.
         """
-        self.server.require_safe_to_run(self.change.edits)
+        loaded_paths = self.server.require_safe_to_run(self.change.edits).loaded_paths
+        files = EditedFiles(self.server, self.change.edits, loaded_paths, self.interruption)
         listening = list_listening_addresses(self.server.process_names)
         was_listening = bool(listening)
         if self.loads_earlier_edits and has_unloaded_edits(self.server, self._ports):
@@ -91,36 +90,28 @@ class WebServerTransaction:
             accepts_rejection=self.accepts_rejection,
         )
         trio.run(comparison.record_baseline)
-        for edit in self.change.edits:
-            if _read_file(edit.path) != edit.before:
-                raise Conflict(f"{edit.path} has changed since the plan was made, so the web server was not changed")
+        files.require_unchanged()
         modules = list_enabled_apache_modules()
         try:
-            self._apply()
+            self._apply(files)
             result = trio.run(comparison.compare)
             self._require_success(result, was_listening=was_listening)
             yield result
         except BaseException as error:
             self.interruption.ignore()
-            report = self._roll_back(comparison, modules, was_listening=was_listening)
+            report = self._roll_back(files, comparison, modules, was_listening=was_listening)
             if isinstance(error, AcmeManagerError | OSError):
                 raise ChangeRolledBack(f"{error}\n{report}") from None  # noqa: ASYNC104 not for a cancellation
             error.add_note(report)
             raise
 
     @property
-    def _ordered_edits(self) -> Sequence[ConfigFileEdit]:
-        """The edits with new files first and deletions last, so that no site names a missing file after a kill."""
-        return sorted(self.change.edits, key=lambda edit: (bool(edit.before), not edit.after))
-
-    @property
     def _ports(self) -> Collection[int]:
         """The ports of the sites, which tell the web server from its other instances."""
         return {outcome.address[1] for outcome in self.change.outcomes}
 
-    def _apply(self) -> None:
-        for edit in self._ordered_edits:
-            _write_or_remove_file(edit, edit.after)
+    def _apply(self, files: EditedFiles) -> None:
+        files.write()
         if self.change.modules:
             run_host_command(["a2enmod", "-q", *self.change.modules])
         if self.unused_modules and not has_apache_tls_site():
@@ -152,52 +143,34 @@ class WebServerTransaction:
         if result.losses:
             raise Conflict("\n  - ".join([f"the change to {name} has failed:", *result.losses]))
 
-    def _roll_back(self, comparison: SiteComparison, modules: set[str], *, was_listening: bool) -> str:
+    def _roll_back(
+        self, files: EditedFiles, comparison: SiteComparison, modules: set[str], *, was_listening: bool
+    ) -> str:
         """Restore as much as possible, and return what the user needs to know about the result."""
         name = self.server.kind.name
-        problems = []
-        for edit in reversed(self._ordered_edits):
-            try:
-                if _read_file(edit.path) != edit.before:
-                    _write_or_remove_file(edit, edit.before)
-            except OSError as error:
-                problems.append(f"{edit.path}: {error.strerror}")
+        changed_paths, problems = files.restore()
         if problems:
             return "\n  - ".join(
                 [f"These files could not be restored. Revert the changes above, and reload {name}:", *problems]
             )
         try:
-            disable_apache_modules(list_enabled_apache_modules() - modules)
+            if not changed_paths:  # a changed file may still have the lines that need the new modules
+                disable_apache_modules(list_enabled_apache_modules() - modules)
             for module in sorted(modules - list_enabled_apache_modules()):
                 run_host_command(["a2enmod", "-q", module])
             self._load_files("reload-or-restart" if was_listening else RELOAD_IF_RUNNING)
         except HostCommandFailed as error:
             problems.append(str(error))
+        if changed_paths:  # the sites may answer differently because of that change
+            listed = ", ".join(map(str, changed_paths))
+            summary = (
+                f"A person or another program has changed {listed} in the meantime, which may be the cause. That "
+                f"change is kept, with any lines of the agent in it. The other files of {name} are restored"
+            )
+            return "\n  - ".join([f"{summary}, but there are problems:", *problems]) if problems else f"{summary}."
         problems += trio.run(comparison.find_unrestored_sites)
         restored = f"The previous configuration of {name} is restored"
         if problems:
             advice = "Check its log, and whether its files had earlier changes that were not loaded"
             return "\n  - ".join([f"{restored}, but there are problems. {advice}:", *problems])
         return f"{restored}, and its sites answer as before."
-
-
-def _read_file(path: Path) -> str:
-    return read_text_losslessly(path) if path.exists() else ""
-
-
-def _write_or_remove_file(edit: ConfigFileEdit, text: str) -> None:
-    path = edit.path
-    if not text:
-        path.unlink(missing_ok=True)
-        if is_redirect_file(path):
-            with suppress(OSError):  # a person may have added files
-                path.parent.rmdir()
-        return
-    is_new = not path.exists()
-    for folder in reversed(path.parents):
-        if not folder.exists():
-            folder.mkdir()
-            folder.chmod(0o755)
-    write_config_file_atomically(path, text.encode("utf-8", "surrogateescape"))
-    if is_new:
-        path.chmod(edit.mode)

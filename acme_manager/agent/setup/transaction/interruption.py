@@ -1,4 +1,4 @@
-"""Defers the signals that would end `setup`, so that no change is left half done."""
+"""Defers the signals that would end `setup`, so that no change is left half done. A person's edit also ends `setup`."""
 
 from __future__ import annotations
 
@@ -16,17 +16,33 @@ class Interrupted(AcmeManagerError):
     """The user or the system has asked `setup` to stop."""
 
 
+class InterruptedByEdit(Interrupted):
+    """A person or another program has changed a web server's file, so the rest of the plan is outdated."""
+
+
 class Interruption:
     """Remembers a signal until the next point at which the work can be rolled back."""
 
     def __init__(self) -> None:
-        self.was_requested = False  # stays set after `ignore`
+        self.has_edit = False
+        self._has_signal = False  # stays set after `ignore`
         self._signal_name = ""
 
     def record(self, number: int, _frame: object) -> None:
         """Handle a signal."""
-        self.was_requested = True
+        self._has_signal = True
         self._signal_name = signal.Signals(number).name
+
+    def record_edit(self) -> None:
+        """Note that someone else has changed a file of the current step."""
+        self.has_edit = True
+
+    def stop_if_requested(self, failure: Exception) -> None:
+        """Raise Interrupted with the message of a failed step, unless the command may continue after that failure."""
+        if self._has_signal:
+            raise Interrupted(str(failure)) from None
+        if self.has_edit:
+            raise InterruptedByEdit(str(failure)) from None
 
     def check(self) -> None:
         """Raise Interrupted if a signal has arrived."""

@@ -2,22 +2,16 @@
 
 from __future__ import annotations
 
-import json
 import random
 import re
-from contextlib import redirect_stdout
 from datetime import timedelta
-from io import StringIO
 from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
 
-from acme_manager.agent.automatic_sync.reloads import RunningWebServers, WebServerReload
 from acme_manager.agent.automatic_sync.settings import AutomaticSyncSettings, load_settings
-from acme_manager.agent.automatic_sync.state import load_state
-from acme_manager.agent.cli import setup_host, sync, sync_steps
-from acme_manager.agent.cli.commands import AGENT
+from acme_manager.agent.cli import setup_host, sync_steps
 from acme_manager.agent.server.client import ServerClient
 from acme_manager.agent.server.errors import ServerUnavailable
 from acme_manager.agent.setup.automatic import runner
@@ -25,11 +19,11 @@ from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.host_request_client import HostRequestClient
 from acme_manager.agent.setup.journal.store import Journal
 from acme_manager.agent.setup.sync.model import CopyResult, SyncNotice
-from acme_manager.common.cli.commands import parse_command_line
 from acme_manager.common.util.clock import SystemClock
 from acme_manager.domain.hosts.migration import MigrationState, OrderState
 from acme_manager.domain.hosts.sync import ExaminedCertificate, NameStatus
 from tests.support.seeds import split_seeds
+from tests.unit.agent.cli.automatic_host import AutomaticHost
 from tests.unit.agent.cli.migrating_host import DEAD_NAME, FakeServer, MigratingHost
 from tests.unit.agent.cli.syncing_host import SyncingHost
 
@@ -37,50 +31,6 @@ pytestmark = pytest.mark.exhaustive
 
 MINUTE = 60
 DAY = 86400
-
-
-class AutomaticHost(SyncingHost):
-    """Has automatic sync on, and a clock that the test moves. `has_unloaded_edits` stands in for the web server."""
-
-    def __init__(self, root, monkeypatch, capsys):
-        super().__init__(root, monkeypatch, capsys, "a.test")
-        self.unix_now = SystemClock().now().timestamp()
-        self.has_unloaded_edits = False
-        monkeypatch.setattr(runner, "_read_clock", lambda: self.unix_now)
-        monkeypatch.setattr(runner, "observe_web_servers", self._observe_web_servers)
-        monkeypatch.setattr(
-            runner, "verify_names", lambda _, names, **_options: dict(zip(names, map(self._verify, names), strict=True))
-        )
-        assert self.run_sync("--automatic")["changed"]
-
-    @property
-    def state(self):
-        return load_state(self.places.get_certificate_dir())
-
-    def run_sync(self, *flags):
-        self.events.clear()
-        with redirect_stdout(StringIO()) as document:
-            self.exit_code = sync.main(parse_command_line(AGENT, ["sync", "--json", f"--root={self.root}", *flags]))
-        self.output = self._capsys.readouterr().err
-        return json.loads(document.getvalue() or "null")
-
-    def run(self, *, after_seconds=0):
-        """Perform a run, and return the state of each name that stays without its certificate."""
-        self.unix_now += after_seconds
-        self.run_sync("--automatic-run")
-        return {name: record.state.value for name, record in self.state.names.items()}
-
-    def fail_orders(self, *names):
-        self.order_states.clear()
-        self.on_request = lambda _path: self.order_states.update(dict.fromkeys(names, OrderState.FAILED))
-
-    def read_site(self, name):
-        return next(block for block in self.sites.read_text().split("server {") if f"server_name {name}" in block)
-
-    def _observe_web_servers(self, *_):
-        edited_since = self.unix_now if self.has_unloaded_edits else 0
-        reload = WebServerReload(web_server="nginx", generation="1", loaded_digest="", edited_since=edited_since)
-        return RunningWebServers(reloads={"nginx.conf": reload}, digest="digest", reload_signals=())
 
 
 @pytest.fixture(name="host")
