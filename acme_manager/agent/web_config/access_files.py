@@ -11,17 +11,24 @@ from pathlib import Path
 
 from acme_manager.agent.web_config.apache import parse_apache_config
 from acme_manager.agent.web_config.files import ConfigFiles
-from acme_manager.agent.web_config.model import Directive, WebConfigUnreadable, list_arguments, walk_directives
+from acme_manager.agent.web_config.model import (
+    Directive,
+    WebConfigBroken,
+    WebConfigUnreadable,
+    list_arguments,
+    walk_directives,
+)
 
 _DEFAULT_FILE_NAME = ".htaccess"
 _MAX_ENTRIES = 100_000  # per site; the folders nearest to the document root are searched first
-_MAX_FILE_BYTES = 1 << 20
+_MAX_SITE_MEBIBYTES = 2  # of all files of a site
 
 
 def read_access_files(site: Directive, inherited: Sequence[Directive], server_root: Path) -> Iterator[Directive]:
     """Yield the directives of the files above and below a site's document root, and below the site's aliases.
 
     `inherited` are the directives outside the virtual hosts. Unless some folder allows overrides, Apache reads no file.
+    Raises WebConfigUnreadable if the files exceed a limit.
     """
     directives = [*inherited, *site.children]
     nested = list(walk_directives(directives))
@@ -31,9 +38,15 @@ def read_access_files(site: Directive, inherited: Sequence[Directive], server_ro
     names = [_DEFAULT_FILE_NAME, *list_arguments(directives, "accessfilename")]
     aliases = [directive.words[-1] for directive in walk_directives(site.children) if directive.name == "alias"]
     roots = [server_root / folder for folder in (*list_arguments(directives, "documentroot")[-1:], *aliases)]
+    total_bytes = 0
     for folder in (*{parent for root in roots for parent in root.parents}, *_list_folders(roots)):
         for name in names:
-            yield from _parse_file(folder / name)
+            path = folder / name
+            with suppress(OSError, WebConfigBroken):  # for a file with a syntax error, Apache answers with an error
+                total_bytes += path.stat().st_size
+                if total_bytes > _MAX_SITE_MEBIBYTES << 20:
+                    raise WebConfigUnreadable(f"the site's {name} files exceed {_MAX_SITE_MEBIBYTES} MiB with {path}")
+                yield from parse_apache_config(ConfigFiles().read_text(path), path)
 
 
 def _list_folders(roots: Iterable[Path]) -> Iterator[Path]:
@@ -55,11 +68,3 @@ def _list_folders(roots: Iterable[Path]) -> Iterator[Path]:
                     with suppress(OSError):
                         if entry.is_dir():
                             pending.append(Path(entry.path))
-
-
-def _parse_file(path: Path) -> Sequence[Directive]:
-    """Return a file's directives. For a file that can't be read or parsed, Apache answers with an error."""
-    with suppress(OSError, WebConfigUnreadable):
-        if path.stat().st_size <= _MAX_FILE_BYTES:
-            return parse_apache_config(ConfigFiles().read_text(path), path)
-    return ()

@@ -24,6 +24,7 @@ from acme_manager.agent.web_config.model import (
     ServerSites,
     Site,
     SiteAddress,
+    WebConfigUnreadable,
     build_syntax_error,
     list_arguments,
     split_host_and_port,
@@ -33,6 +34,7 @@ APACHE_PROCESS_NAMES = ("apache2", "httpd", "httpd-event", "httpd-prefork", "htt
 """The names on Debian, on Red Hat, and on SUSE, which has one program for each multi-processing module."""
 
 _MAX_CACHED_FILES = 4096
+_MAX_SECTION_DEPTH = 100
 _LINE = re.compile(r"(?:\\\r?\n|[^\n])++\n?")
 _CONTINUATION = re.compile(r"\\\r?\n")
 _WORD = re.compile(r""""((?:\\.|[^"\\])*+)"?|'([^']*+)'?|(\S+)""")
@@ -59,6 +61,8 @@ def parse_apache_config(text: str, path: Path) -> Sequence[Directive]:
             siblings.append(replace(section, end=match.end(), children=directives, body_start=section.end))
             directives = siblings
         elif line.startswith("<"):
+            if len(open_sections) == _MAX_SECTION_DEPTH:
+                raise WebConfigUnreadable(f"{path} nests more than {_MAX_SECTION_DEPTH} sections")
             line = line[1:].rpartition(">")[0]
             open_sections.append((Directive(_split_words(line) or [""], path, *match.span(), line=line), directives))
             directives = []

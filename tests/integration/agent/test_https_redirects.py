@@ -293,6 +293,25 @@ def test_site_whose_other_files_lead_back_to_http_gets_no_redirect(
     assert (f"a rule in {tmp_path / file} redirects to HTTP," in "".join(change.warnings)) is may_loop
 
 
+@pytest.mark.parametrize(
+    ("text", "reason"),
+    [
+        pytest.param("<IfModule a>\n" * 1200 + "</IfModule>\n" * 1200, "nests more than 100 sections", id="depth"),
+        pytest.param(f"#{'x' * 800_000}\n", "files exceed 2 MiB", id="size"),
+    ],
+)
+def test_site_whose_access_files_exceed_a_limit_gets_https_without_a_redirect(text, reason, tmp_path, monkeypatch):
+    anchor = "RewriteRule ^ /disabled"
+    host = RedirectingHost("apache2", tmp_path, monkeypatch, anchor, f"DocumentRoot FOLDER/www\n{OVERRIDES}\n{anchor}")
+    for folder in ("a", "b", "c"):
+        (tmp_path / "www" / folder).mkdir(parents=True)
+        (tmp_path / "www" / folder / ".htaccess").write_text(text)
+    change = host.plan(NEW)
+    assert host.file in change.served_files
+    assert not INCLUDE_LINE.search(change.edits[0].after)
+    assert reason in "".join(change.warnings)
+
+
 MARKED_REDIRECT = """    # BEGIN acme-manager redirect to HTTPS
     # Only for: default.example.test
     set $acme_manager_request "$server_port $http_x_forwarded_proto $host$request_uri";

@@ -90,6 +90,10 @@ class AutomaticRun:
         except (AcmeManagerError, OSError) as error:
             self._state = record_error(self._state, str(error), _read_clock())
             raise
+        except Exception as error:  # its message could contain the text of a file
+            message = f"the run has failed with an unexpected {type(error).__name__}: see the log of automatic sync"
+            self._state = record_error(self._state, message, _read_clock())
+            raise
         finally:
             if not is_dry_run:
                 save_state(self._folder, replace(self._state, last_run_at=_read_clock()))

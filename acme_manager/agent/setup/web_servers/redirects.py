@@ -26,7 +26,7 @@ from acme_manager.agent.setup.web_servers.sites import (
     find_default_site,
     group_by_address,
 )
-from acme_manager.agent.web_config.model import HTTP_PORT, HTTPS_PORT, Directive, walk_directives
+from acme_manager.agent.web_config.model import HTTP_PORT, HTTPS_PORT, Directive, WebConfigUnreadable, walk_directives
 from acme_manager.agent.web_config.site_roles import has_redirect_to_own_name
 from acme_manager.domain.certificates.wildcards import get_covering_wildcard, is_name_covered
 from acme_manager.domain.text.name_lists import format_truncated_name_list
@@ -356,10 +356,13 @@ class RedirectPlanner:
         return self._explain_loop(site, names)
 
     def _explain_loop(self, site: EditableSite, names: Sequence[str]) -> str:
-        """Return which file sends the names' visitors from HTTPS back to HTTP; empty if there is no such file."""
+        """Return which file may send the names' visitors from HTTPS back to HTTP; empty if there is no such file."""
         tls_sites = [tls_site for name in names for tls_site in self._https_sites_by_name.get(name, ())]
         for serving_site in dict.fromkeys([site, *tls_sites]):
-            file = self._context.find_redirect_to_http(serving_site, {*site.names, *names})
+            try:
+                file = self._context.find_redirect_to_http(serving_site, {*site.names, *names})
+            except WebConfigUnreadable as error:  # the site's users write these files, so no other site may fail
+                return f"{error}, so the agent can't rule out a loop with a redirect to HTTP"
             if file:
                 return f"a rule in {file} redirects to HTTP, and the two redirects could form a loop"
         return ""

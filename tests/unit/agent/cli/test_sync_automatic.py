@@ -52,6 +52,15 @@ def test_run_adds_a_site_and_drops_nothing(host):
     assert [(change.kind, change.names) for change in host.state.changes] == [("order", ("new.test",))]
 
 
+def test_run_that_ends_with_an_unexpected_error_is_reported_and_retried(host, monkeypatch):
+    monkeypatch.setattr(runner, "HostSync", Mock(side_effect=RecursionError("a line of a file")))
+    with pytest.raises(RecursionError):
+        host.run()
+    assert "unexpected RecursionError" in host.state.error
+    assert "a line of a file" not in host.state.error
+    assert host.state.is_retry_due(host.unix_now + DAY)
+
+
 def test_log_of_a_run_has_no_lines_of_a_site(host):
     host.add_site("new.test")
     host.run()
