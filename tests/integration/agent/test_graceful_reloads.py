@@ -13,10 +13,10 @@ import trio
 from acme_manager.agent.setup.transaction import comparison
 from acme_manager.agent.setup.transaction.apply import ChangeRolledBack, WebServerTransaction
 from acme_manager.agent.setup.transaction.interruption import defer_interruption
-from acme_manager.agent.setup.transaction.visits import visit_tls_site
 from acme_manager.agent.setup.web_servers.change import ConfigFileEdit, WebServerConfigChange, WebServerDriver
 from acme_manager.agent.setup.web_servers.key_types import NewCertificate
 from acme_manager.common.tls_probe.target import ProbeTarget
+from acme_manager.common.tls_probe.visits import visit_tls_site
 from acme_manager.domain.certificates.client_validation import TrustStore
 from tests.integration.agent.web_server import NAME, WebServer
 from tests.support.program import Program

@@ -7,9 +7,9 @@ import ssl
 import attrs
 import pytest
 
-from acme_manager.agent.setup.transaction.visits import visit_tls_site
 from acme_manager.agent.setup.web_servers.change import WebServerRefused
 from acme_manager.common.tls_probe.target import ProbeTarget
+from acme_manager.common.tls_probe.visits import visit_tls_site
 from tests.integration.agent.web_server import KINDS, NAME, WebServer
 from tests.support.self_signed import write_certificate
 

@@ -20,12 +20,12 @@ from acme_manager.agent.setup.transaction.losses import (
     describe_unrestored_visit,
 )
 from acme_manager.agent.setup.transaction.redirect_visits import RedirectFollower
-from acme_manager.agent.setup.transaction.visits import Visit, visit_plain_site, visit_tls_site
 from acme_manager.agent.setup.web_servers.routing import Address, NameOutcome
 from acme_manager.common.errors import Conflict
 from acme_manager.common.tls_probe.judge import CertificateJudge
 from acme_manager.common.tls_probe.leaf import ECDSA, RSA, LeafCertificate
 from acme_manager.common.tls_probe.target import ProbeTarget
+from acme_manager.common.tls_probe.visits import Visit, visit_plain_site, visit_tls_site
 from acme_manager.common.util.clock import SystemClock
 from acme_manager.common.util.concurrency import map_concurrently
 from acme_manager.domain.certificates.client_validation import TrustStore

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
-from acme_manager.agent.setup.transaction.visits import Visit
 from acme_manager.agent.setup.web_servers.routing import UNKNOWN_NAME, NameOutcome
 from acme_manager.agent.web_config.model import HTTP_PORT, HTTPS_PORT
 from acme_manager.common.tls_probe.judge import CertificateJudge
 from acme_manager.common.tls_probe.leaf import LeafCertificate
+from acme_manager.common.tls_probe.visits import Visit
 from acme_manager.domain.certificates.verdict import REJECTION_CODES, Verdict, VerdictCode
 
 _MIN_REDIRECT_STATUS = 300

@@ -9,10 +9,10 @@ import trio
 
 from acme_manager.agent.setup.transaction.addresses import find_local_host
 from acme_manager.agent.setup.transaction.interruption import Interruption
-from acme_manager.agent.setup.transaction.visits import Visit, visit_https_start_page, visit_plain_site
 from acme_manager.agent.setup.web_servers.routing import Address, NameOutcome, list_hosts_behind
 from acme_manager.agent.web_config.model import ANY_ADDRESS, ANY_IPV6_ADDRESS, HTTP_PORT, HTTPS_PORT
 from acme_manager.common.tls_probe.target import ProbeTarget
+from acme_manager.common.tls_probe.visits import Visit, visit_https_start_page, visit_plain_site
 from acme_manager.common.util.concurrency import map_concurrently
 
 _MAX_CONCURRENT_VISITS = 8

@@ -9,9 +9,9 @@ import pytest
 
 from acme_manager.agent.setup.transaction import comparison
 from acme_manager.agent.setup.transaction.losses import VisitComparer
-from acme_manager.agent.setup.transaction.visits import Visit
 from acme_manager.agent.setup.web_servers.key_types import SiteCertificate
 from acme_manager.agent.setup.web_servers.routing import Listener, NameOutcome, compare_listeners
+from acme_manager.common.tls_probe.visits import Visit
 
 
 @pytest.mark.parametrize("scheme", ["http", "https"])

@@ -12,7 +12,6 @@ import attrs
 import h11
 import trio
 
-from acme_manager.agent.web_config.model import HTTP_PORT, HTTPS_PORT
 from acme_manager.common.tls_probe.handshake import (
     PROXY_HEADER,
     TLS_VERSIONS,
@@ -29,6 +28,7 @@ from acme_manager.domain.certificates.keys import UNREADABLE_X509
 from acme_manager.domain.certificates.wildcards import is_name_covered
 
 _RESPONSE_TIMEOUT_SECONDS = 3.0
+_DEFAULT_PORTS = frozenset({80, 443})
 
 
 @attrs.define(kw_only=True)
@@ -126,9 +126,9 @@ async def _request_start_page(stream: trio.abc.Stream, target: ProbeTarget, name
     if not name or "*" in name or target.application_protocol:
         return
     host = f"[{name}]" if ":" in name else name
-    if target.port not in {HTTP_PORT, HTTPS_PORT}:
+    if target.port not in _DEFAULT_PORTS:
         host += f":{target.port}"
-    headers = [("Host", host), ("User-Agent", "acme-manager-setup"), ("Accept", "*/*"), ("Connection", "close")]
+    headers = [("Host", host), ("User-Agent", "acme-manager"), ("Accept", "*/*"), ("Connection", "close")]
     client = h11.Connection(h11.CLIENT)
     with trio.move_on_after(_RESPONSE_TIMEOUT_SECONDS), suppress(trio.BrokenResourceError, h11.ProtocolError):
         await stream.send_all(client.send(h11.Request(method="GET", target="/", headers=headers)))
