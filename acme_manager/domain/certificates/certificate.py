@@ -374,6 +374,7 @@ class FieldUsage(enum.Flag):
 
     COLUMN = enum.auto()  # a sortable column of the certificate table
     SEARCH = enum.auto()  # the search of the web UI
+    HIDDEN_SEARCH = enum.auto()  # the same search, for random values: see `build_hidden_search_text`
     API_SORT = enum.auto()  # the API's list
     API_SEARCH = enum.auto()
 
@@ -421,15 +422,19 @@ CERTIFICATE_FIELDS = (
     CertificateField(
         "renewal_date", "Unadjusted renewal date", FieldChangeEffect.READ_ONLY, FieldUsage.COLUMN | FieldUsage.API_SORT
     ),
-    # Searches correct typos only with the words of the fields above this line.
-    CertificateField("serial", "Serial", FieldChangeEffect.READ_ONLY, _EVERYWHERE),
+    CertificateField(
+        "serial",
+        "Serial",
+        FieldChangeEffect.READ_ONLY,
+        FieldUsage.COLUMN | FieldUsage.HIDDEN_SEARCH | FieldUsage.API_SORT,
+    ),
     CertificateField("updated_at", "Changed", FieldChangeEffect.READ_ONLY, FieldUsage.COLUMN | FieldUsage.API_SORT),
     CertificateField("renewal_count", "Renewals", FieldChangeEffect.READ_ONLY, FieldUsage.COLUMN | FieldUsage.API_SORT),
     CertificateField("encryption", "Encryption", FieldChangeEffect.READ_ONLY, FieldUsage.COLUMN),
-    CertificateField("fingerprint", "Fingerprint", FieldChangeEffect.READ_ONLY, FieldUsage.SEARCH),
-    CertificateField("leaf_sha256", "SHA-256 fingerprint", FieldChangeEffect.READ_ONLY, FieldUsage.SEARCH),
+    CertificateField("fingerprint", "Fingerprint", FieldChangeEffect.READ_ONLY, FieldUsage.HIDDEN_SEARCH),
+    CertificateField("leaf_sha256", "SHA-256 fingerprint", FieldChangeEffect.READ_ONLY, FieldUsage.HIDDEN_SEARCH),
     CertificateField("acme_client", "ACME client", FieldChangeEffect.READ_ONLY, FieldUsage.COLUMN | FieldUsage.SEARCH),
-    CertificateField("acme_account", "ACME account", FieldChangeEffect.READ_ONLY, FieldUsage.SEARCH),
+    CertificateField("acme_account", "ACME account", FieldChangeEffect.READ_ONLY, FieldUsage.HIDDEN_SEARCH),
 )
 """Defines how the API, the web UI, the audit log and the agent treat each field."""
 

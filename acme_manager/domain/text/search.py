@@ -5,7 +5,7 @@ from __future__ import annotations
 import ipaddress
 import re
 import string
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from collections.abc import Set as AbstractSet
 from contextlib import suppress
 
@@ -13,7 +13,12 @@ import msgspec
 
 from acme_manager.common.errors import InvalidRequest
 from acme_manager.common.portable.key_types import KEY_TYPE_PATTERN, recognize_key_type
-from acme_manager.domain.certificates.names import clean_pasted_name, fold_for_search, normalize_name
+from acme_manager.domain.certificates.names import (
+    clean_pasted_name,
+    fold_for_search,
+    normalize_for_search,
+    normalize_name,
+)
 from acme_manager.domain.certificates.serials import normalize_serial
 from acme_manager.domain.certificates.wildcards import get_covering_wildcard
 from acme_manager.domain.limits.sizes import MAX_SEARCH_WORDS, MAX_TEXT_BYTES, count_utf8_bytes
@@ -173,9 +178,25 @@ def parse_pasted_serial(text: str) -> str:
     return readings[-1] if readings else normalize_serial(number)
 
 
-def matches_search_terms(terms: SearchTerms, text: str) -> bool:
-    """Return True if a text contains a spelling of every term."""
-    return all(any(spelling in text for spelling in spellings) for spellings in terms)
+def matches_search_terms(terms: SearchTerms, text: str, hidden_text: str = "") -> bool:
+    """Return True if a spelling of every term is in a text, or in the result of `build_hidden_search_text`."""
+    return all(
+        any(spelling in text or (hidden_text and to_hidden_spelling(spelling) in hidden_text) for spelling in spellings)
+        for spellings in terms
+    )
+
+
+def build_hidden_search_text(values: Iterable[str]) -> str:
+    """Return the search text for values that nobody has named, such as serial numbers, fingerprints and key types."""
+    return normalize_for_search(f" {' '.join(values)} ")
+
+
+def to_hidden_spelling(spelling: str) -> str:
+    """Return what to look for in a hidden search text, where a short word must be a whole value.
+
+    `db1` is part of many fingerprints, and `ec2` of a key type. A user who selects all results expects neither.
+    """
+    return spelling if len(spelling) >= _MIN_UNLABELED_NUMBER_CHARACTERS else f" {spelling} "
 
 
 def _list_search_spellings(word: str) -> Sequence[str]:

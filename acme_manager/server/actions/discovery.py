@@ -30,7 +30,12 @@ from acme_manager.domain.discovery.discovered import (
 )
 from acme_manager.domain.health.status_labels import OUTDATED_ON_HOST_LABEL
 from acme_manager.domain.refs import ObjectKind, Ref
-from acme_manager.domain.text.search import GlobalQuery, matches_search_terms, parse_global_query
+from acme_manager.domain.text.search import (
+    GlobalQuery,
+    build_hidden_search_text,
+    matches_search_terms,
+    parse_global_query,
+)
 from acme_manager.domain.times import SECONDS_PER_DAY, format_rfc3339, parse_timestamp
 from acme_manager.server.actions.access.permissions import Viewer
 from acme_manager.server.http_server.requests.request import current_request, current_services
@@ -111,17 +116,17 @@ def matches_discovered_certificate(certificate: DiscoveryEntry, query: GlobalQue
     identifiers = (text for seen in certificate.observations for text in (seen.serial, seen.sha256, seen.sha1))
     if query.identifiers and not query.identifiers.isdisjoint(map(normalize_serial, identifiers)):
         return True
-    return matches_search_terms(query.terms, _build_discovery_search_text(certificate))
+    hidden_text = build_hidden_search_text(
+        [certificate.about.serial, build_key_search_text(certificate.about.encryption)]
+    )
+    return matches_search_terms(query.terms, _build_discovery_search_text(certificate), hidden_text)
 
 
 def _build_discovery_search_text(certificate: DiscoveryEntry) -> str:
     places = (
         f"{location.place} {location.file} {location.program} {location.by}" for location in certificate.observations
     )
-    key = build_key_search_text(certificate.about.encryption)
-    return normalize_for_search(
-        " ".join((certificate.about.names, certificate.about.issuer, certificate.about.serial, key, *places))
-    )
+    return normalize_for_search(" ".join((certificate.about.names, certificate.about.issuer, *places)))
 
 
 def _build_discovery_csv_row(certificate: DiscoveryEntry) -> tuple[str, ...]:

@@ -20,7 +20,12 @@ from acme_manager.domain.endpoints.endpoint import HTTPS_PORT, EndpointParams, M
 from acme_manager.domain.endpoints.status import EndpointStatus, split_monitorable_names
 from acme_manager.domain.limits.sizes import validate_field_sizes
 from acme_manager.domain.refs import ObjectKind
-from acme_manager.domain.text.search import matches_search_terms, parse_search_terms
+from acme_manager.domain.text.search import (
+    SearchTerms,
+    build_hidden_search_text,
+    matches_search_terms,
+    parse_search_terms,
+)
 from acme_manager.server.actions.access.owners import check_new_owner, require_default_owner
 from acme_manager.server.actions.access.permissions import Viewer
 from acme_manager.server.actions.certificates.details import find_visible_certificate
@@ -68,14 +73,16 @@ async def search_endpoints(viewer: Viewer, text: str, owner: str, certificate_ke
         async for status in CooperativeIterator(statuses)
         if owner in {"", status.endpoint.owner}
         and (not certificate_key or certificate_key in status.certificate_keys)
-        and (not terms or matches_search_terms(terms, _build_search_text(status)))
+        and (not terms or _matches_search(status, terms))
     ]
 
 
-def _build_search_text(status: EndpointStatus) -> str:
+def _matches_search(status: EndpointStatus, terms: SearchTerms) -> bool:
     addresses = (result.address for result in status.state.addresses)
-    certificates = (f"{served.names} {served.issuer} {served.serial}" for served in status.state.certificates)
-    return normalize_for_search(" ".join((status.endpoint.qualified_title, *addresses, *certificates)))
+    certificates = (f"{served.names} {served.issuer}" for served in status.state.certificates)
+    text = normalize_for_search(" ".join((status.endpoint.qualified_title, *addresses, *certificates)))
+    serials = build_hidden_search_text(served.serial for served in status.state.certificates)
+    return matches_search_terms(terms, text, serials)
 
 
 def list_certificate_endpoints(viewer: Viewer, certificate_key: str) -> list[EndpointStatus]:

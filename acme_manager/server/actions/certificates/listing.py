@@ -26,7 +26,7 @@ from acme_manager.domain.certificates.names import (
 )
 from acme_manager.domain.hosts.key_exchange import CsrRequest
 from acme_manager.domain.text.go_json import JsonFragments
-from acme_manager.domain.text.search import parse_search_terms
+from acme_manager.domain.text.search import build_hidden_search_text, parse_search_terms, to_hidden_spelling
 from acme_manager.domain.times import parse_go_time
 from acme_manager.server.http_server.requests.query import MAX_INTEGER_PARAMETER, describe_sort_choices
 from acme_manager.server.http_server.requests.request import current_services
@@ -146,7 +146,10 @@ class CertificateListQuery(CertificateLookupQuery, frozen=True, kw_only=True):
     """The query string of GET `/api/v1/certificate/metadata`: filters, sort order and paging."""
 
     q: Annotated[
-        str, Meta(description="Only certificates whose names, issuer, labels or serial number contain this text")
+        str,
+        Meta(
+            description="Only certificates with this text in a name, the issuer or a label, or with this serial number"
+        ),
     ] = ""
     label: Annotated[
         list[str], Meta(description="Only certificates with this label (`key` or `key=value`); can be repeated")
@@ -195,7 +198,7 @@ class CertificateListRequest:
         self.domain = clean_pasted_name(query.domain)
         self.name = query.name
         self.q = fold_for_search(query.q)
-        self.serials = words[0] if len(words) == 1 else ()  # serial numbers that `q` may mean, in stored form
+        self.serial_spellings = [*map(to_hidden_spelling, words[0])] if len(words) == 1 else []
         self.labels = parse_label_filter(query.label)
         self.sort = query.sort.removeprefix("-")
         self.descending = query.sort.startswith("-")
@@ -311,7 +314,8 @@ class CertificateListRequest:
         return getattr(certificate, _CHANGE_TIME_FIELDS[self.sort]) if self.sort in _CHANGE_TIME_FIELDS else 0
 
     def _matches_search_text(self, certificate: Certificate) -> bool:
-        return certificate.serial in self.serials or any(
+        serial = build_hidden_search_text([certificate.serial])
+        return any(spelling in serial for spelling in self.serial_spellings) or any(
             self.q in normalize_for_search(getattr(certificate, field)) for field in _SEARCHED_FIELDS
         )
 

@@ -7,7 +7,7 @@ from cryptography.hazmat.primitives import hashes
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.certificates.titles import build_certificate_page_url
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
-from tests.unit.server.api.harness import Api, open_api
+from tests.unit.server.api.harness import ADMIN, Api, open_api
 from tests.unit.server.services.harness import ALICE, certificate_params
 from tests.unit.server.services.monitoring.catalogue.harness import certificate
 from tests.unit.server.web.browser import Browser, Page, administrator, owner
@@ -92,13 +92,28 @@ async def test_truncated_results_link_to_the_full_list() -> None:
         assert first[0].startswith("00.web.example")
 
 
-async def test_name_matches_rank_before_serial_number_matches() -> None:
+@pytest.mark.guarantee
+async def test_short_word_matches_no_part_of_a_hidden_value() -> None:
     async with open_api() as api:
-        for number in range(10):
-            api.harness.state.publish_certificate(certificate(f"{number}.example", serial=f"a0012{number}"))
-        api.harness.state.publish_certificate(certificate("www-0012.example"))
+        for record in (
+            certificate("serial.example", serial="7adb1ec2456789ff"),
+            certificate("digest.example", fingerprint="0db1" * 16, leaf_sha256="1db1" * 16, acme_account="adb1c"),
+            certificate("key.example", serial="4d", key_type="ec256"),
+            certificate("db1.ec2.example"),
+        ):
+            api.harness.state.publish_certificate(record)
         admin = await administrator(api)
-        assert hits(await admin.get("find?q=0012"))["Certificates"][0].startswith("www-0012.example")
+        for word, domain in {
+            "db1": "db1.ec2.example",
+            "ec2": "db1.ec2.example",
+            "7adb1ec2": "serial.example",
+            "serial=4D": "key.example",
+        }.items():
+            for route in ("certificates", "certificate/metadata"):
+                response = await api.client.get(f"/api/v1/{route}?q={word}", headers=ADMIN)
+                assert [listed["domain"] for listed in await response.get_json()] == [domain], (route, word)
+        (hit,) = hits(await admin.get("find?q=db1"))["Certificates"]
+        assert hit.startswith("db1.ec2.example")
 
 
 @pytest.mark.exhaustive

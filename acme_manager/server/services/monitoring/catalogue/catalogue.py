@@ -409,6 +409,7 @@ class CertificateCatalogue:
                 self._searched_at = math.inf
                 async for row in CooperativeIterator(self._rows.list_visible_rows(ALL_CERTIFICATES)):
                     row.cached_search_text = ""
+                    row.cached_hidden_search_text = ""
             await self._plans.evict_idle_cache()
             await trio.sleep(_MIN_REFRESH_INTERVAL_SECONDS)
             with trio.move_on_after(_IDLE_REFRESH_SECONDS):

@@ -34,6 +34,7 @@ from acme_manager.domain.health.condition import (
 )
 from acme_manager.domain.health.health import NOT_VERIFIED, Health, HealthReason
 from acme_manager.domain.renewal.plan import get_validity_period
+from acme_manager.domain.text.search import build_hidden_search_text
 from acme_manager.domain.times import SECONDS_PER_DAY
 
 ROWS_PER_BATCH = 500
@@ -42,8 +43,7 @@ _SORT_SAMPLE_ROWS = 2000
 _MAX_PIVOTS = 64
 _split_labels_cached = lru_cache(maxsize=4096)(split_labels)  # most certificates share their labels with others
 _SEARCHED_FIELDS = list_fields_with_usage(FieldUsage.SEARCH)
-USER_CHOSEN_FIELD_COUNT = _SEARCHED_FIELDS.index("serial")
-"""The number of leading lines in a row's search text that hold values chosen by users."""
+_HIDDEN_SEARCHED_FIELDS = list_fields_with_usage(FieldUsage.HIDDEN_SEARCH)
 EMPTY_FILTER_VALUE = "-"
 """Selects an empty value in a query, where an empty text means no filter."""
 
@@ -89,15 +89,23 @@ class CatalogueRow(msgspec.Struct, kw_only=True, eq=False, gc=False):
     is_verified: bool = False  # recently verified as served
     urgency: int = 0
     cached_search_text: str = ""
+    cached_hidden_search_text: str = ""
 
     @property
     def search_text(self) -> str:
-        """All searchable text, casefolded. Built at the first search."""
+        """The names, labels and other text that users have chosen, casefolded. Built at the first search."""
         if not self.cached_search_text:
             lines = [getattr(self.certificate, field) for field in _SEARCHED_FIELDS]
-            lines.append(build_key_search_text(self.key_type))
             self.cached_search_text = normalize_for_search("\n".join(lines))
         return self.cached_search_text
+
+    @property
+    def hidden_search_text(self) -> str:
+        """The serial number, the fingerprints and the key type, for `to_hidden_spelling`. Built at the first search."""
+        if not self.cached_hidden_search_text:
+            values = [getattr(self.certificate, field) for field in _HIDDEN_SEARCHED_FIELDS]
+            self.cached_hidden_search_text = build_hidden_search_text([*values, build_key_search_text(self.key_type)])
+        return self.cached_hidden_search_text
 
     @property
     def lifetime_days(self) -> float:

@@ -20,14 +20,13 @@ from acme_manager.domain.health.condition import CertificateCondition, Condition
 from acme_manager.domain.health.health import Health
 from acme_manager.domain.health.status import Status, describe_certificate
 from acme_manager.domain.renewal.plan import RenewalPlan, ValidityPeriod
-from acme_manager.domain.text.search import matches_search_terms, parse_search_terms
+from acme_manager.domain.text.search import matches_search_terms, parse_search_terms, to_hidden_spelling
 from acme_manager.domain.times import SECONDS_PER_DAY
 from acme_manager.server.services.monitoring.catalogue.row import (
     EMPTY_FILTER_VALUE,
     FILTER_PROPERTIES,
     LIFETIME_CLASSES,
     SORT_KEYS,
-    USER_CHOSEN_FIELD_COUNT,
     WEAKNESSES,
     CatalogueRow,
     classify_lifetime,
@@ -78,10 +77,13 @@ class CatalogueQuery(msgspec.Struct, frozen=True, kw_only=True):
         One pass per criterion is faster than a single pass for all.
         """
         for word, *variants in parse_search_terms(self.q):  # variants are rare, and checking for them doubles the time
+            hidden_word = to_hidden_spelling(word)
             rows = [
                 row
                 for row in rows
-                if word in row.search_text or (variants and any(variant in row.search_text for variant in variants))
+                if word in row.search_text
+                or hidden_word in row.hidden_search_text
+                or (variants and matches_search_terms([variants], row.search_text, row.hidden_search_text))
             ]
         if self.domain or self.name or self.serial or self.fingerprint:
             field_filter = CertificateFieldFilter(
@@ -401,11 +403,7 @@ async def collect_search_vocabulary(rows: Sequence[CatalogueRow]) -> frozenset[s
     """Return the words in the names, owners, issuers and labels of certificates."""
     words = set[str]()
     async for batch in iter_row_batches(rows):
-        words.update(
-            _WORD.findall(
-                "\n".join({text for row in batch for text in row.search_text.split("\n")[:USER_CHOSEN_FIELD_COUNT]})
-            )
-        )
+        words.update(_WORD.findall("\n".join({text for row in batch for text in row.search_text.split("\n")})))
     return frozenset(words)
 
 
