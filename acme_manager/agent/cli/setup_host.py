@@ -117,7 +117,7 @@ def _reject_flags_beside_separate_commands(flags: SetupFlags) -> None:
 def _reload_web_server(server: WebServerDriver) -> int:
     server.require_safe_to_run(())
     if server.is_running:  # the reload commands of Apache and HAProxy would start a stopped web server
-        server.test_and_reload()
+        server.test_and_reload("reload")
     else:
         print(f"{server.kind.name} is not running, and will read the certificate when it starts.")
     return 0

@@ -24,6 +24,7 @@ import msgspec
 import structlog
 import trio
 
+from acme_manager.agent.hooks.outside_unit import find_direct_reload_command
 from acme_manager.common.sandbox.program import describe_why_not_executable
 from acme_manager.common.util.files import build_program_search_path, create_memory_file
 
@@ -154,8 +155,18 @@ async def run_hook_command(command: HookCommand, changed_identities: Sequence[st
     """Run a command to completion, and return its error message; empty on success.
 
     A command that needs a shell but has none is not run. The command does not get the agent's token. At its timeout it
-    is terminated, together with every process that it has started.
+    is terminated, together with every process that it has started. A web server that runs outside its systemd unit is
+    reloaded directly.
     """
+    error = await _run_command(command, changed_identities, environ)
+    direct_reload = await trio.to_thread.run_sync(find_direct_reload_command, command.text, error) if error else ""
+    if not direct_reload:
+        return error
+    _log.warning("the web server runs outside its systemd unit, and is reloaded directly", command=direct_reload)
+    return await _run_command(HookCommand(text=direct_reload, timeout=command.timeout), changed_identities, environ)
+
+
+async def _run_command(command: HookCommand, changed_identities: Sequence[str], environ: Mapping[str, str]) -> str:
     if await trio.to_thread.run_sync(command.needs_missing_shell):
         return (
             f"'{command.program}' was not run: the command contains {command.first_shell_syntax}, {SHELL_SYNTAX_ADVICE}"

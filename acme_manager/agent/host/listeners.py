@@ -117,6 +117,14 @@ def find_tcp_listeners() -> list[TcpListener]:
     return [listener for group in sockets_by_address.values() for listener in _merge_sockets_of_address(group)]
 
 
+def find_listeners_outside_unit(programs: Collection[str], unit: str) -> list[TcpListener]:
+    """Return the listeners of these programs outside containers; empty if the systemd unit has one of them. Blocks."""
+    listeners = [
+        listener for listener in find_tcp_listeners() if listener.program in programs and not listener.service.container
+    ]
+    return [] if any(listener.service.unit == unit for listener in listeners) else listeners
+
+
 def _merge_sockets_of_address(sockets: Sequence[TcpListener]) -> Iterable[TcpListener]:
     """Return one listener for each service. Sockets with a common process, as nginx has them, are not independent."""
     processes = set[tuple[int, int]]()

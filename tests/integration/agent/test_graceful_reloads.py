@@ -1,4 +1,4 @@
-"""A transaction judges the new workers, although a reload returns while the old workers still answer."""
+"""A transaction judges the new workers, although a reload may return early, or succeed without any effect."""
 
 from __future__ import annotations
 
@@ -10,9 +10,10 @@ import time
 import pytest
 import trio
 
-from acme_manager.agent.setup.transaction import comparison
+from acme_manager.agent.setup.transaction import apply, comparison
 from acme_manager.agent.setup.transaction.apply import ChangeRolledBack, WebServerTransaction
 from acme_manager.agent.setup.transaction.interruption import defer_interruption
+from acme_manager.agent.setup.web_servers import change
 from acme_manager.agent.setup.web_servers.change import ConfigFileEdit, WebServerConfigChange, WebServerDriver
 from acme_manager.agent.setup.web_servers.key_types import NewCertificate
 from acme_manager.common.tls_probe.target import ProbeTarget
@@ -22,6 +23,7 @@ from tests.integration.agent.web_server import NAME, WebServer
 from tests.support.program import Program
 from tests.support.self_signed import write_certificate
 
+TEST_AND_RELOAD = WebServerDriver.test_and_reload
 RELOAD_DELAY_SECONDS = 1.0
 RELOAD_SIGNALS = {"nginx": signal.SIGHUP, "apache2": signal.SIGUSR1, "haproxy": signal.SIGUSR2}
 APACHE_SETTINGS = "LoadModule alias_module /usr/lib/apache2/modules/mod_alias.so\nUser #65534\nGroup #65534\n"
@@ -109,3 +111,23 @@ def test_edit_that_the_user_has_not_loaded_is_no_loss_of_the_change(host):
 def test_loaded_configuration_needs_one_reload(host):
     host.change_config(host.server.config.read_text() + "# a route\n")
     assert len(host.reloads) == 1
+
+
+def test_web_server_outside_its_unit_is_reloaded_without_systemd(host, tmp_path, monkeypatch):
+    commands = []
+    monkeypatch.setattr(WebServerDriver, "test_and_reload", TEST_AND_RELOAD)
+    monkeypatch.setattr(change, "SYSTEMD_RUNTIME_DIR", tmp_path)
+    monkeypatch.setattr(change, "run_host_command", lambda command: commands.append(command) or "")
+    with pytest.raises(ChangeRolledBack, match=r"(?s)status 403 instead of status 204.*answer as before"):
+        host.change_config(host.format_config(403))
+    assert commands == [host.driver.build_test_command()] * 2
+
+
+@pytest.mark.parametrize("host", ["nginx"], indirect=True)
+def test_rejected_reload_is_rolled_back_with_the_logged_error(host, monkeypatch):
+    monkeypatch.setattr(WebServerDriver, "test_and_reload", lambda *_: host.program.send(signal.SIGHUP))
+    monkeypatch.setattr(apply, "RELOAD_TIMEOUT_SECONDS", 2)
+    before = host.server.config.read_text()
+    with pytest.raises(ChangeRolledBack, match=r'rejected the reload: open\(\) "/missing/a.log" failed \(2: No such'):
+        host.change_config(before.replace("access_log off", "access_log /missing/a.log"))
+    assert host.server.config.read_text() == before

@@ -12,15 +12,12 @@ import msgspec
 from acme_manager.agent.automatic_sync.reloads import forget_reloads
 from acme_manager.agent.automatic_sync.settings import AUTOMATIC_SYNC_UNIT, AutomaticSyncSettings, get_settings_path
 from acme_manager.agent.automatic_sync.state import AutomaticSyncState, get_state_path, load_state, save_state
+from acme_manager.agent.host.agent_program import locate_agent_program
 from acme_manager.agent.host.identity import get_reported_host_name
 from acme_manager.agent.setup.enrollment.enroller import HostEnroller
 from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
-from acme_manager.agent.setup.installation.agent_service import (
-    locate_agent_program,
-    read_unit_properties,
-    start_agent_service,
-)
+from acme_manager.agent.setup.installation.agent_service import read_unit_properties, start_agent_service
 from acme_manager.agent.setup.left_out import list_left_out_names
 from acme_manager.agent.setup.site_observation import record_site_history
 from acme_manager.common.errors import AcmeManagerError, Conflict

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import sys
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -14,7 +13,7 @@ from acme_manager.common.cli.goflags import parse_flags_or_exit
 from acme_manager.common.cli.installed import InstalledPackageDefaults
 from acme_manager.common.config.writing import write_config_file_atomically
 from acme_manager.common.errors import Conflict
-from acme_manager.common.installation.host_commands import HostCommandFailed, find_executable, run_host_command
+from acme_manager.common.installation.host_commands import HostCommandFailed, run_host_command
 
 _DROP_IN_FILE = f"etc/systemd/system/{AGENT_SERVICE}.service.d/exports.conf"
 _READ_ONLY_SETTINGS = ("ProtectSystem", "ProtectHome", "ReadOnlyPaths")
@@ -28,11 +27,6 @@ def read_agent_flags(places: AgentInstallation, environ: dict[str, str]) -> Agen
         [f"--client.config-path={places.config}"], environ
     )
     return parse_flags_or_exit(AgentFlags, "acme-manager-client", words)
-
-
-def locate_agent_program() -> Path:
-    """Return the absolute path of `acme-manager-client`, for commands that run with another PATH, such as cron's."""
-    return Path(find_executable(AGENT_SERVICE) or sys.argv[0]).absolute()
 
 
 def is_agent_service_enabled(places: AgentInstallation) -> bool:

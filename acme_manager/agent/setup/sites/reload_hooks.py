@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import shlex
 
-from acme_manager.agent.setup.installation.agent_service import locate_agent_program
+from acme_manager.agent.host.agent_program import locate_agent_program
 from acme_manager.agent.setup.web_servers.change import WebServerDriver
 from acme_manager.agent.setup.web_servers.detection import WEB_SERVERS, get_web_server_name
 from acme_manager.common.installation.host_commands import SYSTEMD_RUNTIME_DIR

@@ -27,16 +27,19 @@ from acme_manager.agent.setup.web_servers.change import (
     WebServerDriver,
 )
 from acme_manager.agent.setup.web_servers.processes import (
+    explain_ignored_reload,
     has_unloaded_edits,
     list_accepting_workers,
     list_listening_addresses,
 )
 from acme_manager.common.errors import AcmeManagerError, Conflict
 from acme_manager.common.installation.host_commands import HostCommandFailed, run_host_command
+from acme_manager.common.util.clock import SystemClock
 from acme_manager.domain.certificates.client_validation import TrustStore
 
 _WORKER_POLL_INTERVAL_SECONDS = 0.01
 _WORKER_POLLS_PER_SOCKET_SEARCH = 25  # a worker with open connections closes its sockets long before it exits
+_RELOAD_TIME_PER_TEST_TIME = 3  # the main process reads a large configuration as slowly as the test does
 
 
 class ChangeRolledBack(AcmeManagerError):
@@ -119,21 +122,33 @@ class WebServerTransaction:
         self._load_files(RELOAD_IF_RUNNING)
 
     def _load_files(self, systemctl_verb: str) -> None:
-        """Reload, and wait until the old workers accept no connections. A reload command only sends a signal."""
+        """Reload, and wait until the old workers accept no connections. A reload command only sends a signal.
+
+        Raises HostCommandFailed, also if the web server keeps all its old workers.
+        """
         if self.stays_stopped:
             self.server.test_configuration()
             return
         old_workers = list_accepting_workers(self.server, self._ports)
+        reload_unix_time = SystemClock().now().timestamp()
+        start_time = time.monotonic()
         self.server.test_and_reload(systemctl_verb)
-        deadline = time.monotonic() + RELOAD_TIMEOUT_SECONDS
+        timeout_seconds = RELOAD_TIMEOUT_SECONDS + _RELOAD_TIME_PER_TEST_TIME * (time.monotonic() - start_time)
+        if old_workers and self._wait_for_workers(old_workers, timeout_seconds) == old_workers:
+            raise HostCommandFailed(explain_ignored_reload(self.server, self._ports, reload_unix_time))
+
+    def _wait_for_workers(self, workers: set[tuple[int, int]], timeout_seconds: float) -> set[tuple[int, int]]:
+        """Wait until some workers accept no connections. Return the workers that still do at the timeout."""
+        deadline = time.monotonic() + timeout_seconds
         for number in count(1):
-            if not old_workers or time.monotonic() >= deadline:
-                return
+            if not workers or time.monotonic() >= deadline:
+                break
             self.interruption.check()
             time.sleep(_WORKER_POLL_INTERVAL_SECONDS)
-            old_workers = {worker for worker in old_workers if is_process_running(*worker)}
-            if old_workers and number % _WORKER_POLLS_PER_SOCKET_SEARCH == 0:
-                old_workers &= list_accepting_workers(self.server, self._ports)
+            workers = {worker for worker in workers if is_process_running(*worker)}
+            if workers and number % _WORKER_POLLS_PER_SOCKET_SEARCH == 0:
+                workers &= list_accepting_workers(self.server, self._ports)
+        return workers
 
     def _require_success(self, result: ComparisonResult, *, was_listening: bool) -> None:
         self.interruption.check()
@@ -158,7 +173,8 @@ class WebServerTransaction:
                 disable_apache_modules(list_enabled_apache_modules() - modules)
             for module in sorted(modules - list_enabled_apache_modules()):
                 run_host_command(["a2enmod", "-q", module])
-            self._load_files("reload-or-restart" if was_listening else RELOAD_IF_RUNNING)
+            has_exited = was_listening and not list_listening_addresses(self.server.process_names)
+            self._load_files("reload-or-restart" if has_exited else RELOAD_IF_RUNNING)
         except HostCommandFailed as error:
             problems.append(str(error))
         if changed_paths:  # the sites may answer differently because of that change

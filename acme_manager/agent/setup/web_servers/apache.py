@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import signal
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase
@@ -512,6 +513,7 @@ WEB_SERVER = WebServerDriver(
     process_names=APACHE_PROCESS_NAMES,
     build_test_command=lambda: find_test_command("apache"),
     reload_command=["apachectl", "graceful"],
+    reload_signal=signal.SIGUSR1,
     locate_main_file=lambda: _locate_main_file(ConfigFiles()),
     plan_edits=AliasPlanner(
         read_sites=read_editable_sites, insert_names=_insert_names, plan_certificate=_plan_edits

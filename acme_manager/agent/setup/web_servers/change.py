@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import signal
 from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
 from difflib import unified_diff
 from fnmatch import fnmatchcase
@@ -14,6 +15,7 @@ from typing import TypeVar
 
 import msgspec
 
+from acme_manager.agent.host.listeners import find_listeners_outside_unit, find_main_process, list_worker_processes
 from acme_manager.agent.setup.web_servers.key_types import NameMatch, NewCertificate, SiteCertificate, find_best_match
 from acme_manager.agent.setup.web_servers.readings import ConfigReadings
 from acme_manager.agent.setup.web_servers.root_only import require_writable_only_by_root
@@ -24,6 +26,7 @@ from acme_manager.agent.setup.web_servers.routing import (
     choose_local_address,
     compare_listeners,
 )
+from acme_manager.agent.verification.web_servers import WebServerConfigCache
 from acme_manager.agent.web_config.files import ConfigFiles
 from acme_manager.agent.web_config.model import Directive, ServerSites
 from acme_manager.agent.web_config.site_roles import is_generated_file
@@ -256,6 +259,7 @@ class WebServerDriver(msgspec.Struct, frozen=True, kw_only=True):
     list_code_files: Callable[[ConfigFiles], Iterable[Path]]
     read_sites: Callable[[ConfigFiles], ServerSites] | None = None
     helper_programs: Sequence[str] = ()  # other programs that the commands run
+    reload_signal: signal.Signals | None = None  # for a main process that runs outside the systemd unit
     validating_reload_arguments: str = ""  # with which the program sends its reload signal only for valid files
     shares_ports: bool = False  # a new site can use any port that the web server has already opened
 
@@ -394,8 +398,14 @@ class WebServerDriver(msgspec.Struct, frozen=True, kw_only=True):
         run_host_command(self.build_test_command())
 
     def test_and_reload(self, systemctl_verb: str = RELOAD_IF_RUNNING) -> None:
-        """Validate the configuration, and reload the web server. Raises HostCommandFailed."""
+        """Validate the configuration, and reload the web server. Raises HostCommandFailed.
+
+        A web server that runs outside its systemd unit gets a signal. systemd would not reload that instance, and a
+        start of the unit would fail at the ports, and destroy the PID file.
+        """
         command = self.build_reload_command(systemctl_verb)
+        if command[0] == "systemctl" and self._reload_outside_unit(command[-1]):
+            return
         if not self._is_validated_by(command):
             self.test_configuration()
         try:
@@ -403,6 +413,30 @@ class WebServerDriver(msgspec.Struct, frozen=True, kw_only=True):
         except HostCommandFailed:
             self.test_configuration()  # unlike systemctl, the test names the line that is wrong
             raise
+
+    def _reload_outside_unit(self, unit: str) -> bool:
+        """Reload the instance that uses the main file outside the unit. Return False if there is no such instance."""
+        if self.reload_signal is None:
+            return False
+        configs = WebServerConfigCache().read_configs(find_listeners_outside_unit(self.process_names, unit))
+        for listener, config in configs.items():
+            main_process = find_main_process(listener)
+            real_paths = map(os.path.realpath, config.files.accessed_paths)
+            if main_process is None or os.path.realpath(self.locate_main_file()) not in real_paths:
+                continue
+            pid = int(main_process[0].name)
+            if not list_worker_processes(listener):
+                raise HostCommandFailed(
+                    f"{self.kind.name} can't be reloaded, because it runs outside its systemd unit and without a "
+                    f"master process: run `sudo kill {pid}`, and then `sudo systemctl start {unit}`"
+                )
+            self.test_configuration()
+            try:
+                os.kill(pid, self.reload_signal)
+            except OSError as error:
+                raise HostCommandFailed(f"{self.kind.name} (PID {pid}) can't be reloaded: {error.strerror}") from None
+            return True
+        return False
 
     def _is_validated_by(self, command: Sequence[str]) -> bool:
         """Return True if systemd reloads the running service with a command that first loads all files itself."""

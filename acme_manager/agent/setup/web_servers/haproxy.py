@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import signal
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from itertools import chain, count, pairwise, product
@@ -461,6 +462,7 @@ WEB_SERVER = WebServerDriver(
     process_names=["haproxy"],
     build_test_command=lambda: build_haproxy_test_command(_list_config_paths()),
     reload_command=["service", "haproxy", "reload"],
+    reload_signal=signal.SIGUSR2,
     locate_main_file=lambda: CONFIG,
     plan_edits=_plan_edits,
     read_listeners=_read_listeners,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import signal
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import lru_cache, partial
@@ -536,6 +537,7 @@ WEB_SERVER = WebServerDriver(
     process_names=["nginx"],
     build_test_command=lambda: find_test_command("nginx"),
     reload_command=["nginx", "-s", "reload"],
+    reload_signal=signal.SIGHUP,
     validating_reload_arguments=" -s reload ; ignore_errors=no ",  # as `systemctl show` prints them
     locate_main_file=lambda: _locate_configuration()[1],
     plan_edits=AliasPlanner(

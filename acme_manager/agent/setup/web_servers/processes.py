@@ -6,6 +6,7 @@ import os
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 
+from acme_manager.agent.hooks.rejected_reloads import find_reload_error
 from acme_manager.agent.host.listeners import (
     TcpListener,
     find_tcp_listeners,
@@ -75,8 +76,16 @@ def has_unloaded_edits(server: WebServerDriver, ports: Collection[int]) -> bool:
 
 def list_accepting_workers(server: WebServerDriver, ports: Collection[int]) -> set[tuple[int, int]]:
     """Return the PID and start time of each worker that accepts connections at these ports."""
-    listeners = [listener for listener in _find_listeners(server.process_names) if listener.port in ports]
-    return {worker for listener in listeners for worker in list_worker_processes(listener)}
+    return {worker for listener in _find_listeners_at(server, ports) for worker in list_worker_processes(listener)}
+
+
+def explain_ignored_reload(server: WebServerDriver, ports: Collection[int], reload_unix_time: float) -> str:
+    """Return the message for a reload that has replaced no worker at these ports, with the error from the logs."""
+    errors = (find_reload_error(listener, reload_unix_time) for listener in _find_listeners_at(server, ports))
+    error = next(filter(None, errors), "")
+    if error:
+        return f"{server.kind.name} has rejected the reload: {error}"
+    return f"{server.kind.name} has not loaded its files after the reload, and keeps its old workers: see its error log"
 
 
 def _has_changed_since_reload(config: WebServerConfig, listeners: Collection[TcpListener]) -> bool:
@@ -100,6 +109,10 @@ def _is_pid_file_newer(config: WebServerConfig) -> bool:
 
 def _find_listeners(programs: Collection[str]) -> Sequence[TcpListener]:
     return [listener for listener in find_tcp_listeners() if listener.program in programs and not listener.network]
+
+
+def _find_listeners_at(server: WebServerDriver, ports: Collection[int]) -> Sequence[TcpListener]:
+    return [listener for listener in _find_listeners(server.process_names) if listener.port in ports]
 
 
 def _read_running_configs(programs: Collection[str]) -> Mapping[TcpListener, WebServerConfig]:

@@ -15,6 +15,7 @@ import trio
 from structlog.testing import capture_logs
 from trio.testing import MockClock
 
+from acme_manager.agent.hooks import outside_unit
 from acme_manager.agent.hooks.command import CHANGED_ENV_VAR, HookCommand, run_hook_command
 from acme_manager.common.util.concurrency import run_in_background
 from tests.support.mounts import MOUNTS
@@ -30,6 +31,24 @@ async def test_arguments_are_split_without_running_a_shell(tmp_path: Path) -> No
     target = tmp_path / "a b; touch $HOME"
     assert await run(f"touch {shlex.quote(str(target))}") == ""
     assert target.exists()
+
+
+@pytest.mark.parametrize("is_running", [True, False])
+async def test_web_server_outside_its_stopped_unit_is_reloaded_directly(tmp_path, monkeypatch, is_running) -> None:
+    scripts = {
+        "systemctl": "echo httpd.service is not active, cannot reload.; exit 1",
+        "acme-manager-client": f'echo "$@" >{tmp_path}/arguments',
+    }
+    for name, script in scripts.items():
+        (tmp_path / name).write_text(f"#!/bin/sh\n{script}\n")
+        (tmp_path / name).chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.setattr(outside_unit, "find_listeners_outside_unit", lambda *_: ["httpd"] if is_running else [])
+    error = await run_hook_command(HookCommand(text="systemctl reload httpd", timeout=30), ["one"], os.environ)
+    if is_running:
+        assert (error, (tmp_path / "arguments").read_text()) == ("", "setup --reload=apache\n")
+    else:
+        assert "is not active" in error
 
 
 async def test_shell_runs_the_command_when_enabled(tmp_path: Path) -> None:
