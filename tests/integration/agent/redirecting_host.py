@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import re
 from unittest.mock import Mock, patch
 
 import attrs
 import httpx
+import trio
 
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.journal.store import Journal
@@ -107,11 +109,25 @@ class RedirectingHost(Host):
         ):
             return sync_redirects.plan_redirect_step(facts, Mock(), SyncOptions(**options))
 
-    def plan_undo(self):
-        commands = [read_originals(record) for record in Journal(self.places).list_changes()]
+    def plan_undo(self, count=None):
+        """Plan the undo of the `count` most recent changes, by default of all."""
+        commands = [read_originals(record) for record in Journal(self.places).list_changes()[:count]]
         restoration = plan_site_restoration(read_site_facts(get_web_server_name(self.driver), commands, ()), commands)
         assert not restoration.refusals
         return WebServerFacts(self.places).predict_restoration(self.driver, restoration.edits)
+
+
+async def send_request(target, *, method="GET", host=NEW):
+    """Send a request line to port 80 as it is. Return the status, and the target of any redirect."""
+    header = f"Host: {host}\r\n" if host else ""
+    response = b""
+    with trio.fail_after(WAIT_TIMEOUT_SECONDS):
+        async with await trio.open_tcp_stream(ADDRESS, 80) as stream:
+            await stream.send_all(f"{method} {target} HTTP/1.0\r\n{header}\r\n".encode())
+            async for data in stream:
+                response += data
+    location = re.search(r"(?m)^Location: (\S+)", response.decode())
+    return int(response.split()[1]), location[1] if location else ""
 
 
 async def get_location(name, path="/page", **headers):

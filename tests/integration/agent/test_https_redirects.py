@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+from http import HTTPStatus
 from unittest.mock import Mock
 
 import pytest
@@ -13,11 +14,11 @@ from acme_manager.agent.setup.sites import switching
 from acme_manager.agent.setup.sync import redirects as sync_redirects
 from acme_manager.agent.setup.transaction import comparison
 from acme_manager.agent.setup.transaction.interruption import defer_interruption
-from acme_manager.agent.setup.web_servers import ipv6_clients
+from acme_manager.agent.setup.web_servers import ipv6_clients, redirect_rules
 from acme_manager.agent.setup.web_servers.change import ConfigFileEdit
 from acme_manager.domain.certificates.client_validation import TrustStore
 from acme_manager.domain.hosts.sync import HttpsResult
-from tests.integration.agent.redirecting_host import CONFIGS, NEW, RedirectingHost, get_location
+from tests.integration.agent.redirecting_host import CONFIGS, NEW, RedirectingHost, get_location, send_request
 from tests.integration.agent.routed_host import CHALLENGE, OTHER_CHALLENGE, get, write_edits
 from tests.support.loopback_address import ADDRESS
 from tests.support.self_signed import write_certificate
@@ -58,8 +59,15 @@ async def test_redirect_keeps_the_url_and_spares_challenges_and_proxies(kind, is
         for path in ("/", "/private", "/a%20b%3Fc%0D%0A%C3%A4?d=e%26f&g=%3F"):
             assert await get_location(NEW, path) == f"https://{NEW}{path}"
         assert await get("http", NEW, "/page") == (200, "content")
-        assert await get_location(NEW, **{"X-Forwarded-Proto": "https"}) == 200
-        assert await get_location(NEW, **{"X-Forwarded-Proto": "http"}) == f"https://{NEW}/page"
+        for method, status in {"GET": 301, "HEAD": 301, "POST": 308, "PUT": 308, "VERSION-CONTROL": 308}.items():
+            assert await send_request("/a%20b?c=d", method=method) == (status, f"https://{NEW}/a%20b?c=d")
+        assert await send_request(f"http://{NEW}/page?a") == (301, f"https://{NEW}/page?a")
+        for path in (f"{OTHER_CHALLENGE}/../../../page", f"{OTHER_CHALLENGE}?page=private"):
+            assert await send_request(path) == (301, f"https://{NEW}{path}")
+        for protocol in ("https", "HTTPS", "https, http", "wss"):
+            assert await get_location(NEW, **{"X-Forwarded-Proto": protocol}) == 200
+        for protocol in ("http", "ws", "http, https"):
+            assert await get_location(NEW, **{"X-Forwarded-Proto": protocol}) == f"https://{NEW}/page"
         assert (await get_location(f"{NEW.upper()}:80")).lower() == f"https://{NEW}/page"
         assert [await get_location(name) for name in (DEFAULT, WWW)] == [200, 200]
         assert await get_location(NEW, CHALLENGE) == 200
@@ -74,6 +82,7 @@ async def test_default_site_redirects_only_the_names_that_have_the_certificate(k
     async with host.running():
         assert await get_location(DEFAULT) == f"https://{DEFAULT}/page"
         assert [await get_location(name) for name in (WWW, ADDRESS, f"x{DEFAULT}")] == [200, 200, 200]
+        assert await send_request("/page", host="") == (200, "")
     host.apply(host.plan(DEFAULT, WWW, redirects=False))
     async with host.running():
         assert [await get_location(name) for name in (WWW, ADDRESS)] == [f"https://{WWW}/page", 200]
@@ -360,7 +369,9 @@ async def test_marked_redirect_for_any_name_is_narrowed_and_undone(is_default, i
     apply_recorded_edits(
         host.places, "nginx", [ConfigFileEdit(path=edit.path, before=edit.before, after=after)], [str(host.file)]
     )
-    assert not host.plan_later_step().subjects
+    step = host.plan_later_step()
+    assert (step.updated_names, step.narrowed_sites) == ([NEW], [])
+    assert "BEGIN" not in step.change.edits[0].after
     old, new = (f"listen {ADDRESS}:80; server_name {DEFAULT}", f"listen {ADDRESS}:81; server_name {DEFAULT}")
     if not is_default:
         old, new = (f"server_name {NEW}", f"server_name {NEW} {WWW}")
@@ -395,6 +406,25 @@ async def test_redirect_follows_the_names_of_the_certificate(kind, tmp_path, mon
         assert not host.plan_later_step(OPEN).subjects
         async with host.running():
             assert [await get_location(name) for name in (NEW, WWW)] == [f"https://{NEW}/page", target]
+
+
+@each_web_server
+def test_undo_of_an_added_name_keeps_the_redirect_after_an_update_of_its_rules(kind, tmp_path, monkeypatch):
+    host = RedirectingHost(kind, tmp_path, monkeypatch)
+    file = tmp_path / f"acme-manager/{NEW}/redirect-to-https.conf"
+    with monkeypatch.context() as release:
+        release.setattr(redirect_rules, "_STATUS_BY_METHOD_PATTERN", {"[^ ]+": HTTPStatus.MOVED_PERMANENTLY})
+        host.apply(host.plan(NEW))
+        host.add_name(NEW, WWW)
+        expected = [host.server.config.read_text(), file.read_text()]
+        host.apply(host.plan(NEW, WWW))
+    assert not host.plan_later_step(site_names=[DEFAULT]).subjects
+    step = host.plan_later_step(redirects_to_https=False)
+    assert (step.updated_names, [edit.path for edit in step.change.edits]) == ([NEW, WWW], [file])
+    write_edits(step.change.edits)
+    assert not host.plan_later_step().subjects
+    write_edits(host.plan_undo(count=1).edits)
+    assert [host.server.config.read_text(), file.read_text()] == expected
 
 
 @each_web_server

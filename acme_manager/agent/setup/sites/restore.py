@@ -32,6 +32,7 @@ from acme_manager.agent.setup.web_servers.change import (
 )
 from acme_manager.agent.setup.web_servers.redirect_files import (
     is_redirect_file,
+    is_same_redirect,
     list_included_redirect_names,
     list_unused_redirect_files,
     plan_redirect_removal,
@@ -163,7 +164,7 @@ class _Reversal:
         texts = dict(self._configuration.texts)
         restored_texts = {}
         for path, after in saved.after.items():
-            text = restore_unchanged_text(texts.get(path, ""), saved.before[path], after)
+            text = _restore_unchanged_file(path, texts.get(path, ""), saved.before[path], after)
             if text is not None and after != saved.before[path]:
                 restored_texts[path] = text
         for site in self._sites:
@@ -296,6 +297,11 @@ class _Reversal:
         for path in created_files:
             if not any(str(path) in text for text in self._configuration.texts.values()):
                 self._configuration.update({path: ""})
+
+
+def _restore_unchanged_file(path: Path, text: str, before: str, after: str) -> str | None:
+    """Return a file's earlier text; None after a later edit. An update of a redirect's rules is no such edit."""
+    return before if is_same_redirect(path, text, after) else restore_unchanged_text(text, before, after)
 
 
 def _match(site: SiteBlock, change: ChangedSite) -> _Match:

@@ -29,6 +29,7 @@ from acme_manager.agent.setup.web_servers.change import WebServerConfigChange, W
 from acme_manager.agent.setup.web_servers.detection import get_web_server_name
 from acme_manager.agent.setup.web_servers.key_types import NewCertificate
 from acme_manager.agent.setup.web_servers.processes import require_main_file_in_use
+from acme_manager.agent.setup.web_servers.redirect_files import is_same_redirect
 from acme_manager.agent.setup.web_servers.redirects import (
     MissingRedirect,
     RedirectPlanner,
@@ -49,18 +50,20 @@ class RedirectStep:
     """The change that redirects some `names`, and the notices about the names that stay as they are.
 
     `narrowed_sites` has the first name of each site whose redirect loses the names without a certificate.
+    `updated_names` keep their redirect, and get this release's rules.
     """
 
     server: WebServerDriver | None = None
     change: WebServerConfigChange = attrs.field(factory=lambda: WebServerConfigChange(edits=()))
     names: Sequence[str] = ()
     narrowed_sites: Sequence[str] = ()
+    updated_names: Sequence[str] = ()
     notices: Sequence[SyncNotice] = ()
 
     @property
     def subjects(self) -> Sequence[str]:
         """The names that the change is about; empty if the step changes nothing."""
-        return list(dict.fromkeys([*self.names, *self.narrowed_sites]))
+        return list(dict.fromkeys([*self.names, *self.narrowed_sites, *self.updated_names]))
 
     def describe(self) -> Iterator[str]:
         """Yield the lines for the plan."""
@@ -70,6 +73,9 @@ class RedirectStep:
         if self.narrowed_sites:
             sites = format_truncated_name_list(self.narrowed_sites)
             yield f"\nThe redirect to HTTPS in the site of {sites} will cover only names that have a certificate."
+        if self.updated_names:
+            names = format_truncated_name_list(self.updated_names)
+            yield f"\nThe redirect to HTTPS of {names} will use status 308 for other methods than GET and HEAD."
 
     def describe_result(self) -> Iterator[str]:
         """Yield the lines for the applied change."""
@@ -78,10 +84,12 @@ class RedirectStep:
         if self.narrowed_sites:
             sites = format_truncated_name_list(self.narrowed_sites)
             yield f"\nThe redirect to HTTPS in the site of {sites} covers only names that have a certificate."
+        if self.updated_names:
+            yield f"\nThe redirect to HTTPS of {format_truncated_name_list(self.updated_names)} is updated."
 
 
 def plan_redirect_step(facts: HostFacts, host: HostEnroller, options: SyncOptions) -> RedirectStep:
-    """Return the redirects that can be added now, or that have to be narrowed. Changes nothing. Raises OSError."""
+    """Return the redirects that can be added, narrowed or updated. Changes nothing. Raises OSError."""
     server = facts.web_servers.on_port_80
     if server is None or options.keeps_site_files or get_web_server_name(server) not in _CONTEXT_READERS:
         return RedirectStep()
@@ -116,6 +124,7 @@ def _plan_step(server: WebServerDriver, facts: HostFacts, host: HostEnroller, op
             planner.add(item.site, ready)
             added_names += ready
         notices += (_describe_obstacle(planner, item, names, obstacle) for obstacle, names in names_by_obstacle.items())
+    updated_names = planner.update_rules(lambda names: _is_selected(names, options))
     if not planner.redirects:
         return RedirectStep(notices=notices)
     edits = planner.plan_own_edits()
@@ -125,6 +134,7 @@ def _plan_step(server: WebServerDriver, facts: HostFacts, host: HostEnroller, op
         change=change,
         names=list(dict.fromkeys(added_names)),
         narrowed_sites=narrowed_sites,
+        updated_names=updated_names,
         notices=notices,
     )
 
@@ -135,6 +145,8 @@ def apply_redirect_step(facts: HostFacts, step: RedirectStep, command: ChangeMet
     recorder = CommandRecorder(
         Journal(facts.places), replace(command, was_enabled=is_agent_service_enabled(facts.places))
     )
+    # An update of the rules is not recorded, or else it would keep `setup --undo` from the last real change.
+    recorded_edits = [edit for edit in step.change.edits if not is_same_redirect(edit.path, edit.before, edit.after)]
     with defer_interruption() as interruption:
         transaction = WebServerTransaction(
             server=step.server,
@@ -147,12 +159,12 @@ def apply_redirect_step(facts: HostFacts, step: RedirectStep, command: ChangeMet
             require_main_file_in_use(step.server)
             with (
                 recorder.recording(),
-                recorder.recording_site_edits(get_web_server_name(step.server), step.change.edits),
+                recorder.recording_site_edits(get_web_server_name(step.server), recorded_edits),
             ):
                 transaction.run()
         except (AcmeManagerError, OSError) as error:
             interruption.stop_if_requested(error)
-            problem = "keeps its redirect to HTTPS unchanged" if step.narrowed_sites else "is not redirected to HTTPS"
+            problem = "is not redirected to HTTPS" if step.subjects == step.names else "keeps its redirect unchanged"
             return SyncNotice(subjects=step.subjects, message=f"{problem}: {error}", is_failure=True)
     return None
 

@@ -37,6 +37,7 @@ from acme_manager.agent.setup.web_servers.key_types import NewCertificate
 from acme_manager.agent.setup.web_servers.local_proxies import find_apache_proxied_names
 from acme_manager.agent.setup.web_servers.name_planner import NamePlanner
 from acme_manager.agent.setup.web_servers.redirect_files import FOLDER_NAME, RedirectFiles
+from acme_manager.agent.setup.web_servers.redirect_rules import format_apache_rules
 from acme_manager.agent.setup.web_servers.redirects import RedirectContext, RedirectPlanner, describe_missing_redirect
 from acme_manager.agent.setup.web_servers.routing import ANY_HOSTS, Address, Listener, find_listening_host
 from acme_manager.agent.setup.web_servers.sites import EditableSite, SiteEdit, SiteFinder, build_site_listeners
@@ -75,7 +76,6 @@ from acme_manager.agent.web_config.site_roles import (
     list_content_sources,
 )
 from acme_manager.common.installation.host_commands import find_executable, run_host_command
-from acme_manager.common.net.http01 import ACME_CHALLENGE_PATH
 from acme_manager.domain.hosts.service_snippets import APACHE
 
 _Result = TypeVar("_Result")
@@ -319,36 +319,8 @@ def _find_host_without_port_443(directives: Sequence[Directive], site_host: str)
 def _describe_redirect_files(files: ConfigFiles) -> RedirectFiles:
     folder = _locate_main_file(files).parent / FOLDER_NAME  # a relative path would start at /srv/www on SUSE
     return RedirectFiles(
-        files=files, folder=folder, include_prefix=f"IncludeOptional {folder}/", format_rule=_format_redirect
+        files=files, folder=folder, include_prefix=f"IncludeOptional {folder}/", format_rule=format_apache_rules
     )
-
-
-def _format_redirect(names_pattern: str) -> Sequence[str]:
-    """Return the redirect for port 80, except for challenges, and for requests that have reached a proxy with TLS.
-
-    Unlike a conditional `Redirect`, a rewrite rule applies before a site asks for a password. The engine is switched on
-    only for the redirected requests, because it would activate the site's disabled rules. The path is taken from the
-    request line, which keeps its encoding. With `UseCanonicalName`, SERVER_NAME would not be the requested name.
-    """
-    challenges = ACME_CHALLENGE_PATH.replace(".", "[.]")
-    conditions = [
-        f"%{{SERVER_PORT}} -eq {HTTP_PORT}",
-        "%{HTTP:X-Forwarded-Proto} in {'', 'http'}",
-        f"%{{THE_REQUEST}} =~ m#^[A-Z]+ (?!{challenges})/#",
-        f"%{{HTTP_HOST}} =~ m#^({names_pattern})[.]?(:[0-9]+)?$#i",
-    ]
-    expression = " && ".join(conditions)
-    return [
-        "<IfModule mod_rewrite.c>",
-        f"    <If \"%{{HTTPS}} == 'off' && {expression}\">",
-        "        RewriteEngine on",
-        "    </If>",
-        "    RewriteCond %{HTTPS} =off",
-        f'    RewriteCond expr "{expression}"',
-        '    RewriteCond "%{HTTP_HOST} %{THE_REQUEST}" "^([^: ]+)[^ ]* [A-Z]+ ([^? ]+)"',
-        "    RewriteRule ^ https://%1%2 [R=301,NE,END]",
-        "</IfModule>",
-    ]
 
 
 def list_modules_to_enable(names: Sequence[str]) -> Sequence[str]:

@@ -302,7 +302,10 @@ def _add_tls_binds(files: ConfigFiles, binds: Sequence[Directive], new: NewCerti
         options = "".join(_SOCKET_OPTION.findall(" ".join(bind.words)))
         line = f"\n{margin}bind {','.join(f'{host}:{HTTPS_PORT}' for host in hosts)}{options} ssl crt {new.file}"
         replacements.append(Replacement(bind.end, bind.end, line))
-    reason = "a frontend of HAProxy has no list of its names. Add an `http-request redirect scheme https` rule yourself"
+    reason = (
+        "a frontend of HAProxy has no list of its names. Add the rule `http-request redirect scheme https code 308 "
+        "unless { ssl_fc }` yourself"
+    )
     warnings = [describe_missing_redirect(new.names, reason)] if new.redirects_to_https else []
     return WebServerConfigChange(edits=build_file_edits(files, {binds[0].path: replacements}), warnings=warnings)
 

@@ -29,6 +29,7 @@ from acme_manager.agent.setup.web_servers.key_types import NewCertificate
 from acme_manager.agent.setup.web_servers.local_proxies import find_nginx_proxied_names
 from acme_manager.agent.setup.web_servers.name_planner import NamePlanner
 from acme_manager.agent.setup.web_servers.redirect_files import FOLDER_NAME, RedirectFiles
+from acme_manager.agent.setup.web_servers.redirect_rules import format_nginx_rules
 from acme_manager.agent.setup.web_servers.redirects import RedirectContext, RedirectPlanner
 from acme_manager.agent.setup.web_servers.routing import Address, Listener
 from acme_manager.agent.setup.web_servers.sites import (
@@ -70,7 +71,6 @@ from acme_manager.agent.web_config.site_roles import (
     list_names_without_certbot_redirect,
 )
 from acme_manager.common.installation.host_commands import find_executable, run_host_command
-from acme_manager.common.net.http01 import ACME_CHALLENGE_PATH
 from acme_manager.common.util.files import get_file_fingerprints
 from acme_manager.domain.hosts.service_snippets import NGINX
 
@@ -324,23 +324,12 @@ def _describe_redirect_files(files: ConfigFiles, folder: Path) -> RedirectFiles:
         folder=folder / FOLDER_NAME,
         include_prefix=f"include {FOLDER_NAME}/",
         include_suffix=";",
-        format_rule=_format_redirect,
+        format_rule=format_nginx_rules,
     )
 
 
 def _read_block(files: ConfigFiles, site: EditableSite) -> str:
     return convert_newlines(files.read_text(site.block.path)[site.block.start : site.block.end])
-
-
-def _format_redirect(names_pattern: str) -> Sequence[str]:
-    """Return the redirect for port 80, except for challenges, and for requests that have reached a proxy with TLS."""
-    challenges = ACME_CHALLENGE_PATH.removeprefix("/").replace(".", "[.]")
-    return [
-        'set $acme_manager_request "$server_port $http_x_forwarded_proto $host$request_uri";',
-        f'if ($acme_manager_request ~ "^{HTTP_PORT} (http)? ({names_pattern})/(?!{challenges})") {{',
-        "    return 301 https://$host$request_uri;",
-        "}",
-    ]
 
 
 def _list_file_pairs(directives: Sequence[Directive]) -> Sequence[Sequence[str]]:

@@ -16,6 +16,7 @@ from textwrap import wrap
 import attrs
 
 from acme_manager.agent.setup.web_servers.change import ConfigFileEdit, Replacement, get_body_indentation
+from acme_manager.agent.setup.web_servers.redirect_rules import are_rules_outdated
 from acme_manager.agent.web_config.files import ConfigFiles, join_path
 from acme_manager.agent.web_config.model import Directive
 
@@ -52,6 +53,7 @@ class SiteRedirect:
     waiting_names: Sequence[str] = ()
     blocked_names: Sequence[str] = ()
     is_for_any_name: bool = False
+    has_outdated_rules: bool = False
     file: Path | None = None
 
 
@@ -78,15 +80,18 @@ class RedirectFiles:
         marked = _MARKED_LINES.search(text, block.start, block.end)
         names = list[str]()
         is_for_any_name = False
+        has_outdated_rules = False
         for rules in filter(_DIRECTIVE_LINE.search, (marked[0] if marked else "", included)):
             listed = _read_labeled_names(rules, _NAMES_LABEL)
             names += listed or site_names
             is_for_any_name = is_for_any_name or not listed
+            has_outdated_rules = has_outdated_rules or are_rules_outdated(rules)
         return SiteRedirect(
             names=list(dict.fromkeys(names)),
             waiting_names=_read_labeled_names(included, _WAITING_LABEL),
             blocked_names=_read_labeled_names(included, _BLOCKED_LABEL),
             is_for_any_name=is_for_any_name,
+            has_outdated_rules=has_outdated_rules,
             file=file,
         )
 
@@ -169,6 +174,14 @@ def list_included_redirect_names(text: str, block: Directive, texts: Mapping[Pat
 def is_redirect_file(path: Path) -> bool:
     """Return True for a file that the agent writes for a redirect."""
     return path.name == f"{_FILE_STEM}.conf" and path.parent.parent.name == FOLDER_NAME
+
+
+def is_same_redirect(path: Path, text: str, other_text: str) -> bool:
+    """Return True if two texts of a redirect's file list the same names, whichever release has written their rules."""
+    if not (is_redirect_file(path) and text and other_text):
+        return False
+    labels = (_NAMES_LABEL, _WAITING_LABEL, _BLOCKED_LABEL)
+    return all(_read_labeled_names(text, label) == _read_labeled_names(other_text, label) for label in labels)
 
 
 def list_unused_redirect_files(paths: Iterable[Path], texts: Collection[str]) -> Sequence[Path]:

@@ -148,6 +148,21 @@ class RedirectPlanner:
         """Plan a site's redirect without the names that have no certificate."""
         self._set_redirect(site, attrs.evolve(site.redirect, names=self._list_certified_names(site)))
 
+    def update_rules(self, is_selected: Callable[[Collection[str]], bool]) -> Sequence[str]:
+        """Plan the present rules for the selected redirects that have outdated rules, and return their names."""
+        updated_names = list[str]()
+        for site in self._sites:
+            redirect = site.redirect
+            if not redirect.has_outdated_rules or not is_selected([*site.names, *redirect.names]):
+                continue
+            if redirect.file:
+                self.redirects.setdefault(site, redirect)
+            elif site not in self.redirects and not site.obstacle and self._list_certified_names(site):
+                self.narrow(site)  # marked lines give way to a file
+            if site in self.redirects:
+                updated_names += self.redirects[site].names
+        return list(dict.fromkeys(updated_names))
+
     def list_names_without_port_80(self) -> Iterator[tuple[EditableSite, Sequence[str]]]:
         """Yield each site on port 80 that lacks names of its TLS site, with those names."""
         finders = [self._context.index_sites(group) for group in self._http_groups.values()]

@@ -25,6 +25,7 @@ _FOREIGN_FOLDERS = ("etc/nginx/", "etc/apache2/", "etc/acme-manager-apache/", "e
 _CERTIFICATE_LINE = re.compile(r"(?:ssl_certificate|SSLCertificateFile) ([^\s;]+)")
 _NAME_LINE = re.compile(r"(?:server_name|ServerName) ([^\s;]+)")
 _REDIRECT_INCLUDE = re.compile(r"(?:include|IncludeOptional) (\S+/redirect-to-https\*\.conf)")
+_REDIRECT_STATUS = re.compile(r"(?:return |R=)(\d+)")
 _ROUTE_INCLUDE = re.compile(r"(?:include|IncludeOptional) (\S+/challenge-route\*\.conf)")
 _RELAY_ADDRESS = "127.0.0.1:402"
 
@@ -88,6 +89,10 @@ class ReleasedHost(Host):
             for name, text in self._read_sites().items()
             if f"({name.replace('.', '[.]')})" in self._read_included_files(_REDIRECT_INCLUDE, text)
         }
+
+    def list_redirect_statuses(self, name: str) -> list[str]:
+        """Return the status codes in the agent's redirect of a site."""
+        return _REDIRECT_STATUS.findall(self._read_included_files(_REDIRECT_INCLUDE, self._read_sites()[name]))
 
     def read_foreign_files(self) -> dict[str, str]:
         """Return the files of the web server and of certbot."""

@@ -341,6 +341,15 @@ def test_undo_gives_port_80_back_once_postfix_has_left_the_agent(host):
 @on_hosts("0.7.0/automatic-nginx", "0.7.0/automatic-apache")
 def test_host_with_automatic_sync_and_host_keys_continues_and_is_undone(host):
     names = {*ALL_SITES, "added.test"}
+    with case("the first run changes only the rules of the redirect, and leaves nothing to undo"):
+        files = read_installed_files(host)
+        assert host.list_redirect_statuses("added.test") == ["301"]
+        assert "308" in host.run(AUTOMATIC_RUN)
+        assert host.list_redirect_statuses("added.test") == ["301", "308"]
+        assert has_reloaded_web_server(host)
+        changed = [name for name, file in read_installed_files(host).items() if file != files.get(name)]
+        assert [name.rpartition("/")[2] for name in changed] == ["redirect-to-https.conf"]
+
     with case("idle runs change nothing"):
         files = read_installed_files(host)
         host.run_agent()
