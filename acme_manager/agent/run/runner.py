@@ -176,6 +176,7 @@ class AgentRunner:
     service_changes: ServiceChangeTracker = attrs.field(factory=ServiceChangeTracker)
     delivery_scheduler: DeliveryPassScheduler = attrs.field(factory=DeliveryPassScheduler)
     failed_orders: dict[str, OrderRetryState] = attrs.field(factory=dict)  # by identity
+    lost_names: set[str] = attrs.field(factory=set)  # that the last run has found missing on the server
     unwritten_changes: list[StateChange] = attrs.field(factory=list)  # to the state file, on a full disk
     unconfigured: Collection[str] = ()  # identities that are not verified, as `setup` has yet to configure their sites
     sends_next_csrs: bool = True  # False: the run leaves the CSRs for the next renewals to a later run
@@ -427,7 +428,14 @@ class AgentRunner:
         problem_steps = await self._record_config_and_renew_credentials(prepared)
 
         _log_planned_steps(prepared.steps)
-        executor = PlanExecutor(context=prepared.context, backup=prepared.backup, failed_orders=self.failed_orders)
+        self.lost_names.clear()
+        executor = PlanExecutor(
+            context=prepared.context,
+            backup=prepared.backup,
+            failed_orders=self.failed_orders,
+            compare_sites=partial(self._compare_sites_before_verification, prepared.context),
+            lost_names=self.lost_names,
+        )
         await executor.repair_damaged_links(prepared.plan_input)
         hooks = HookRunner(context=prepared.context, environ=self.environ)
         to_verify = [identity for identity in prepared.identities_to_verify if identity not in self.unconfigured]
@@ -503,6 +511,15 @@ class AgentRunner:
             web_servers = self.verifier.prober.local_web_servers
             entries = context.state_file.entries
             return await self.site_monitor.compare(context.config, entries, web_servers, read_only=read_only)
+        return None
+
+    async def _compare_sites_before_verification(self, context: RunContext) -> SiteComparison | None:
+        """Like `compare_sites`, but for the web servers as they are now. Stores nothing."""
+        if not (context.common.verify or context.common.discover):
+            return None
+        with isolate_optional_task(OptionalTask.DISCOVERY, self.metrics, SITES_TIMEOUT_SECONDS):
+            web_servers = (await self.verifier.prober.find_sites()).local_web_servers
+            return await SiteMonitor().compare(context.config, context.state_file.entries, web_servers, read_only=True)
         return None
 
     async def build_automatic_sync_report(self, context: RunContext) -> AutomaticSyncReport | None:

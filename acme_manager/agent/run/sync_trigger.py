@@ -1,7 +1,7 @@
 """Starts the unit of automatic sync when a run is due. The agent's service itself never edits a site.
 
 A run is due after a web server has loaded a change, when the server's verification of a waiting name has another
-result, when a person has decided a proposal, and when the time for a retry has come.
+result, when the server has lost a name, when a person has decided a proposal, and when the time for a retry has come.
 """
 
 from __future__ import annotations
@@ -65,6 +65,8 @@ class AutomaticSyncTrigger:
         self._signals = self._read_signals()
         self._web_servers: RunningWebServers | None = None  # None: has to be observed again
         self._verified_web_servers: object = None
+        self._lost_names = frozenset[str]()  # as of the agent's last run
+        self._has_new_lost_name = False
         self._next_name_poll = 0.0  # on Trio's clock
         self._last_status: object = None
         self._consecutive_run_count = 0
@@ -78,7 +80,11 @@ class AutomaticSyncTrigger:
             self._observe_soon()
 
     def notice_verification(self) -> None:
-        """Notice the edits and the started web servers that the agent's last run has seen."""
+        """Notice the edits, the started web servers and the lost names that the agent's last run has seen."""
+        if not self._lost_names.issuperset(self._runner.lost_names):
+            self._has_new_lost_name = True
+            self._wakeup.notify()
+        self._lost_names = frozenset(self._runner.lost_names)
         web_servers = self._runner.verifier.prober.local_web_servers
         if web_servers != self._verified_web_servers:
             self._verified_web_servers = web_servers
@@ -146,8 +152,9 @@ class AutomaticSyncTrigger:
         self._stopped_delays = iter(_STOPPED_BACKOFF)
         if unloaded or not SYSTEMD_RUNTIME_DIR.is_dir():  # without systemd, cron starts the runs
             return _IDLE_POLL_INTERVAL_SECONDS
-        has_loaded_change = web_servers.digest != state.examined_digest
-        if has_loaded_change or state.is_retry_due(self._unix_now) or await self._has_server_news(common, state):
+        has_change = web_servers.digest != state.examined_digest or self._has_new_lost_name
+        if has_change or state.is_retry_due(self._unix_now) or await self._has_server_news(common, state):
+            self._has_new_lost_name = False
             await self._run_unit(folder, state)
             await trio.sleep(_RERUN_BACKOFF.get_delay(self._consecutive_run_count))
             self._consecutive_run_count += 1

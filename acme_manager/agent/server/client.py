@@ -229,16 +229,20 @@ class ServerClient(FailoverClient):
             stored_certificate_from_json, await self._send_read_request("GET", _build_certificate_api_path(certificate))
         )
 
-    async def is_version_revoked(self, entry: CertificateStateEntry, fingerprint: str) -> bool | None:
+    async def is_version_revoked(
+        self, entry: CertificateStateEntry, fingerprint: str, *, issued_at: int = 0
+    ) -> bool | None:
         """Return True if the certificate's version with this fingerprint is revoked, or about to be.
 
-        Return None if the server does not provide that information.
+        Return None if the server does not provide that information. A version that the server doesn't list shares the
+        fate of all versions that were current at `issued_at` (Unix milliseconds) or later.
         """
         query = _build_certificate_id_params(entry) | {"versions": "true"}
         with suppress(ServerRejectedRequest):
             document = await self._send_read_request("GET", f"/certificate/metadata?{urlencode(query)}")
             return self._parse_response_document(
-                lambda certificates: _is_fingerprint_revoked(certificates[0].get("versions"), fingerprint), document
+                lambda certificates: _is_fingerprint_revoked(certificates[0].get("versions"), fingerprint, issued_at),
+                document,
             )
         return None
 
@@ -492,13 +496,23 @@ def _build_certificate_api_path(certificate: Certificate | CertificateStateEntry
     return f"{path}?name={quote(certificate.name, safe='')}" if certificate.name else path
 
 
-def _is_fingerprint_revoked(versions: Sequence[Mapping[str, Any]] | None, fingerprint: str) -> bool | None:
+def _is_fingerprint_revoked(
+    versions: Sequence[Mapping[str, Any]] | None, fingerprint: str, issued_at: int
+) -> bool | None:
     if versions is None:  # from the Go program
         return None
     matching = [version for version in versions if version["fingerprint"] == fingerprint]
     if not matching:  # revoked versions are destroyed, and their fingerprints may be lost
-        return any(version["destroyed"] for version in versions)
+        candidates = _select_versions_current_since(versions, issued_at) if issued_at else versions
+        return any(version["destroyed"] or version["unrevoked"] for version in candidates)
     return not any(version["valid"] and not version["unrevoked"] for version in matching)
+
+
+def _select_versions_current_since(versions: Sequence[Mapping[str, Any]], unix_ms: int) -> Sequence[Mapping[str, Any]]:
+    """Return the version that was current at a time, and all later versions."""
+    creation_times = [datetime.fromisoformat(version["created"]).timestamp() * 1000 for version in versions]
+    start = max((created for created in creation_times if created <= unix_ms), default=0)
+    return [version for version, created in zip(versions, creation_times, strict=True) if created >= start]
 
 
 def _parse_certificate_list(document: Any) -> Sequence[ListedCertificate]:

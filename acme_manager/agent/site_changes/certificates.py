@@ -69,6 +69,7 @@ def read_managed_certificates(
             names=names,
             is_fixed=not config.only_installs(identity) or bool(entry and entry.imported),
             has_other_uses=configured is None or _has_other_uses(configured, evidence.get(identity, NO_EVIDENCE)),
+            lost_names=entry.lost_names if entry else (),
         )
 
 

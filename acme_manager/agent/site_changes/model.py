@@ -17,6 +17,7 @@ class ManagedCertificate(msgspec.Struct, frozen=True, kw_only=True):
 
     `is_fixed` is true if `sync` can't change the names: the configuration requests the certificate, or it was imported.
     `has_other_uses` is true if the entry also supplies an export, a destination or a service other than a web server.
+    `lost_names` are among the `names`, but the server no longer has them, for example after a restore.
     """
 
     identity: str
@@ -24,6 +25,7 @@ class ManagedCertificate(msgspec.Struct, frozen=True, kw_only=True):
     names: Sequence[str]
     is_fixed: bool = False
     has_other_uses: bool = False
+    lost_names: Sequence[str] = ()
 
 
 class SiteSource(msgspec.Struct, frozen=True, array_like=True):
@@ -221,6 +223,23 @@ class SiteComparison(msgspec.Struct, frozen=True, kw_only=True):
     hidden_names: Sequence[HiddenName] = ()
     excluded_names: Collection[str] = ()
     read_errors: Collection[str] = ()
+
+    def list_present_sites(self, identity: str) -> list[ComparedSite]:
+        """Return the sites that have a certificate, without the entries that stand for its former sites."""
+        unserved_names = self.list_unserved_names(identity)
+        return [site for site in self.sites if site.identity == identity and not unserved_names.issuperset(site.names)]
+
+    def list_unserved_names(self, identity: str) -> set[str]:
+        """Return the names of a certificate that certainly neither a site nor another service of this host serves."""
+        names = {
+            unchanged.name
+            for unchanged in self.unchanged_names
+            if unchanged.identity == identity and unchanged.reason is UnchangedReason.NEVER_LISTED
+        }
+        for change in self.changes:
+            if change.certificate and change.certificate.identity == identity:
+                names.update(change.certificate.names if change.is_unused else change.dropped_names)
+        return names
 
     def list_skipped_names(self) -> list[str]:
         """Return the names whose sites stay as they are until a person names them."""

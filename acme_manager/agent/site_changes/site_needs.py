@@ -112,6 +112,7 @@ class SiteExaminer:
         has_other_files = any(name not in aliases for name in unbound) or bool(unserved and present is None)
         if has_other_files and unbound:
             missing += self._list_names_of_old_files(group, certificate)
+        missing += [lost for lost in certificate.lost_names if any(is_name_covered([lost], name) for name in wanted)]
         status = SiteStatus.CURRENT
         if has_other_files:
             status = SiteStatus.OTHER_FILES

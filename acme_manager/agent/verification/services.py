@@ -96,12 +96,7 @@ class LocalServiceProber:
     @property
     def local_web_servers(self) -> Mapping[WebServerConfig, str]:
         """The configuration and the program of each web server outside containers, as of the last probes."""
-        ports = self._host.ports.items()
-        return {
-            sites.config: listener.program
-            for listener, sites in ports
-            if sites.config and not listener.service.container
-        }
+        return self._host.local_web_servers
 
     def record_file_read(self, service: LocalServiceId, identity: str) -> bool:
         """Record that a service has opened a certificate. Return True if the services should be probed soon."""

@@ -118,6 +118,15 @@ class HostSites:
     ports: dict[TcpListener, PortSites] = attrs.field(factory=dict)
     unreachable: list[UnreachableSite] = attrs.field(factory=list)
 
+    @property
+    def local_web_servers(self) -> Mapping[WebServerConfig, str]:
+        """The configuration and the program of each web server outside containers."""
+        return {
+            sites.config: listener.program
+            for listener, sites in self.ports.items()
+            if sites.config and not listener.service.container
+        }
+
     def get_sites_at(self, target: ProbeTarget) -> PortSites:
         """Return the sites at the address in a `check`; empty if that is not a local web server's."""
         by_address: dict[str, PortSites] = {}

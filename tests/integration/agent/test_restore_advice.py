@@ -20,6 +20,7 @@ from tests.support.request_defaults import with_cli_defaults
 LOST_CHANGES = {
     "renewed": ["certificate renew alice/renewed"],
     "names": ["certificate update alice/names --add-domain '*.api.example.test' --remove-domain old.example.test"],
+    "revoked": ["certificate update alice/revoked --add-domain late.example.test"],
     "primary": ["certificate update alice/primary --domain new.example.test --key-type ec384"],
     "issuer": [f"certificate update alice/issuer --new-issuer {CLIENT_ISSUER}"],
     "moved": [f"operation move --name moved --new-issuer {CLIENT_ISSUER}"],
@@ -67,11 +68,14 @@ async def test_advised_commands_bring_back_names_key_type_and_issuer(tmp_path: P
         assert len(problems) == len(LOST_CHANGES), problems
         await run_command("cluster review-restore --complete")
         assert "*.api.example.test" in await run_command("certificate renew alice/names --dry-run", check=False)
-        unadvised = await site.api.post("/api/v1/certificate/renew", json={"name": "names"})
-        unadvised.raise_for_status()
+        for name in ("names", "revoked"):  # against the advice
+            (await site.api.post("/api/v1/certificate/renew", json={"name": name})).raise_for_status()
+        await run_command(f"issuer revoke {SERVER_ISSUER} --file {agent.certificates / 'revoked.crt'}")
         problems = (await agent.once("--client.pull-only")).problems
         assert describe_installed("names") == before["names"]
+        assert describe_installed("revoked") != before.pop("revoked")
+        assert any("lacks *.api.example.test" in problem for problem in problems)
         for line in re.findall(r"`acme-manager ([^`]+)`", "\n".join(problems)):
             await run_command(line)
         await eventually(is_up_to_date)
-        assert {name: describe_installed(name) for name in LOST_CHANGES} == before
+        assert {name: describe_installed(name) for name in before} == before

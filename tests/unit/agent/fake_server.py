@@ -35,6 +35,7 @@ from acme_manager.domain.certificates.certificate import (
     encode_quoted_text,
 )
 from acme_manager.domain.certificates.disclosure import hash_public_key
+from acme_manager.domain.certificates.issued import list_current_and_previous_serials
 from acme_manager.domain.certificates.keys import (
     DEFAULT_KEY_TYPE,
     build_x509_name,
@@ -106,7 +107,7 @@ class Server:
     async def fetch_certificate(self, certificate: Certificate | CertificateStateEntry) -> StoredCertificate:
         return self._find(certificate)
 
-    async def is_version_revoked(self, _entry: CertificateStateEntry, fingerprint: str) -> bool | None:
+    async def is_version_revoked(self, _entry: CertificateStateEntry, fingerprint: str, **_options: int) -> bool | None:
         return fingerprint in self.recalled if self.reports_versions else None
 
     async def list_hosts_using_certificate(
@@ -251,9 +252,11 @@ class Server:
         leaf, chain = self.sign_csr(csr)
         pem = leaf + chain if requested.bundle else leaf
         leaf_info = parse_leaf_certificate(leaf)
+        previous_serials = list_current_and_previous_serials(current.certificate) if current else ()
         certificate = certificate_from_json(
             {
                 **certificate_to_json(requested),
+                "others": ",".join(f"{serial}:0:0" for serial in previous_serials),
                 "fingerprint": hash_pem_text(pem),
                 "serial": leaf_info.serial,
                 "encryption": leaf_info.encryption,

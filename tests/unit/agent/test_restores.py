@@ -91,21 +91,24 @@ async def test_newer_imported_certificate_is_kept_with_the_advice_to_import_it(h
     assert host.server.calls == []
 
 
-@pytest.mark.parametrize(("days", "forced"), [(0, True), (85, False)])
-async def test_lost_name_is_kept_until_a_reload_or_shortly_before_expiry(
-    host: Host, days: int, *, forced: bool
-) -> None:
+@pytest.mark.parametrize("release", ["reload", "expiry", "revocation"])
+async def test_lost_name_is_kept_until_a_reload_a_revocation_or_shortly_before_expiry(host: Host, release: str) -> None:
     host.configure(WWW, backup=True)
     await host.run()
     snapshot = dict(host.server.stored)
     host.configure(WWW | {"san": "api.example.com,new.example.com"}, backup=True)
     await host.run()
     host.server.stored = snapshot
-    assert "--add-domain new.example.com" in (await host.run(pull_only=True)).problems[0]
     renewed = host.server.renew_by_itself(NAME).cert
-    assert "lacks names that were lost" in (await host.run(pull_only=True)).problems[0]
-    host.clock.at += timedelta(days=days)
-    await host.run(pull_only=True, forced=forced)
+    host.clock.at += timedelta(days=86)
+    (problem,) = (await host.run(pull_only=True)).problems
+    assert "lacks new.example.com" in problem
+    assert "--add-domain new.example.com" in problem
+    if release == "expiry":
+        host.clock.at += timedelta(days=1)
+    elif release == "revocation":
+        host.server.recalled.add(hash_pem_text(read_installed_pair(host)[0]))
+    await host.run(pull_only=True, forced=release == "reload")
     assert read_installed_pair(host)[0] == renewed
 
 

@@ -19,10 +19,12 @@ from acme_manager.agent.run.apply.fetcher import CertificateFetcher
 from acme_manager.agent.run.apply.host_keys import HostKeySteps
 from acme_manager.agent.run.apply.installer import CertificateInstaller
 from acme_manager.agent.run.apply.keys import PrivateKeyProvider
+from acme_manager.agent.run.apply.lost_names import LostNameGuard
 from acme_manager.agent.run.apply.model import ORDER_BACKOFF, OlderVersionRefused, OrderRetryState
 from acme_manager.agent.run.apply.orders import CertificateOrderer
 from acme_manager.agent.run.plan.model import PlanInput, PlannedStep, StepAction
 from acme_manager.agent.server.errors import KeyRefused, OrderFailed, ServerRejectedRequest, ServerUnavailable
+from acme_manager.agent.site_changes.model import SiteComparison
 from acme_manager.agent.state.state_file import collecting_state_write_errors
 from acme_manager.common.errors import AcmeManagerError, OrderInProgress
 from acme_manager.domain.certificates.certificate import Certificate
@@ -52,9 +54,13 @@ def _classify_error(step: PlannedStep, error: Exception) -> ManualStepCode:
     return ManualStepCode.OTHER
 
 
+async def _compare_no_sites() -> None:
+    """Stand in for the comparison in a command that installs nothing."""
+
+
 @attrs.frozen(kw_only=True)
 class PlanExecutor:
-    """Applies planned steps."""
+    """Applies planned steps. `LostNameGuard` describes `compare_sites`, and fills `lost_names`."""
 
     context: RunContext
     backup: VaultKeyBackup | None = None
@@ -62,6 +68,8 @@ class PlanExecutor:
     # Received from the server in this run, by identity.
     received_certificates: dict[str, Certificate] = attrs.field(factory=dict)
     failed_orders: dict[str, OrderRetryState] = attrs.field(factory=dict)  # by identity, including earlier runs
+    compare_sites: Callable[[], Awaitable[SiteComparison | None]] = _compare_no_sites
+    lost_names: set[str] = attrs.field(factory=set)
     _unrepaired_links: dict[str, str] = attrs.field(factory=dict, init=False)  # the error, by identity
 
     def is_in_order_backoff(self, step: PlannedStep) -> bool:
@@ -219,6 +227,9 @@ class PlanExecutor:
         return CertificateInstaller(
             context=self.context,
             backup=self.backup,
+            lost_names=LostNameGuard(
+                context=self.context, compare_sites=self.compare_sites, noticed_names=self.lost_names
+            ),
             nonfatal_errors=self.nonfatal_errors,
             received_certificates=self.received_certificates,
         )

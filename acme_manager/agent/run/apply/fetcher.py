@@ -21,7 +21,6 @@ from acme_manager.agent.run.apply.model import OlderVersionRefused, PlannedStepF
 from acme_manager.agent.run.apply.orders import CertificateOrderer
 from acme_manager.agent.run.apply.restore_advice import (
     describe_older_server_version,
-    describe_renewal_without_lost_names,
     find_lost_issuer_move,
     find_lost_names,
 )
@@ -92,7 +91,6 @@ class CertificateFetcher:
         key = await self.keys.find_matching_key(step, stored)
         if key:
             if step.action is StepAction.FETCH and self.installer.installs_files(step.identity):
-                await self._fail_if_lost_names_are_missing(step, stored)
                 await self._postpone_if_not_yet_valid(step, stored)
             await self.installer.store_received_certificate(step, stored, key)
             return
@@ -143,9 +141,9 @@ class CertificateFetcher:
                 await self.installer.fail_if_expired_replaces_valid(step, stored)
             await self.host_keys.recover(step, certificate, is_server_behind=True)
             return
-        if step.action is StepAction.FETCH:
-            await self._fail_if_lost_names_are_missing(step, stored)
         if not await self.host_keys.sender.find_key(step.identity, certificate):
+            # The successor would have the same names.
+            await self.installer.lost_names.fail_if_needed_name_is_lost(step.identity, stored)
             await self.host_keys.recover(step, certificate)
             return
         if step.action is StepAction.FETCH:
@@ -210,11 +208,8 @@ class CertificateFetcher:
         needs_person = stored.certificate.renewer is Renewer.PERSON or find_lost_issuer_move(stored.certificate, entry)
         if needs_person or self.context.config.only_installs(step.identity) or step.configured is None:
             installed = await self.installer.read_installed_files(step)
-            if entry and self.context.config.only_installs(
-                step.identity
-            ):  # otherwise, the configuration decides the names
-                lost_names = find_lost_names(stored, installed.certificate)
-                await self.context.state_file.update_entry(step.identity, lost_names=lost_names)
+            if entry and self.context.config.only_installs(step.identity):  # or the configuration decides the names
+                await self.installer.lost_names.record(step.identity, find_lost_names(stored, installed.certificate))
             raise OlderVersionRefused(describe_older_server_version(stored, installed.certificate, entry))
         _log.info(
             "the server's copy of the certificate is older than the one on this host; requesting a new certificate",
@@ -228,18 +223,6 @@ class CertificateFetcher:
                 await self.orderer.build_order_params(step.configured, key)
             )
         await self.installer.store_received_certificate(step, renewed, await self.keys.find_matching_key(step, renewed))
-
-    async def _fail_if_lost_names_are_missing(self, step: PlannedStep, stored: StoredCertificate) -> None:
-        """Raise PlannedStepFailed if a restored server has renewed the certificate without the names that it lost."""
-        entry = self.context.state_file.entries.get(step.identity)
-        if not (entry and entry.lost_names) or self.context.forced:
-            return
-        installed = await self.installer.read_installed_files(step)
-        if hash_pem_text(installed.certificate) != entry.fingerprint:  # the version to keep is gone
-            return
-        problem = describe_renewal_without_lost_names(stored, installed.certificate, entry, self.context.clock.now())
-        if problem:
-            raise PlannedStepFailed(problem)
 
     async def _postpone_if_not_yet_valid(self, step: PlannedStep, stored: StoredCertificate) -> None:
         """Raise OrderInProgress if the certificate only becomes valid in a few minutes, and the installed one lasts.

@@ -18,6 +18,7 @@ from acme_manager.agent.files.install import InstallRefused
 from acme_manager.agent.files.key_copies import sync_permissions_of_stored_versions
 from acme_manager.agent.files.key_origins import AgentKey
 from acme_manager.agent.monitoring.manual_steps import Topic, build_general_step
+from acme_manager.agent.run.apply.lost_names import LostNameGuard
 from acme_manager.agent.run.apply.model import PlannedStepFailed, require_configured_certificate
 from acme_manager.agent.run.plan.diff import (
     digest_configured_settings,
@@ -44,6 +45,7 @@ class CertificateInstaller:
 
     context: RunContext
     backup: VaultKeyBackup | None
+    lost_names: LostNameGuard
     nonfatal_errors: list[ManualStep]  # failed backups are added
     received_certificates: dict[str, Certificate]  # stored certificates are added, by identity
 
@@ -115,6 +117,7 @@ class CertificateInstaller:
     async def store_received_certificate(self, step: PlannedStep, stored: StoredCertificate, key: str) -> None:
         """Store a certificate from the server in the backup, on this host, or both, as configured."""
         await self.fail_if_expired_replaces_valid(step, stored)
+        await self.lost_names.fail_if_needed_name_is_lost(step.identity, stored)
         self.received_certificates[step.identity] = stored.certificate
         self._report_fingerprint_mismatch(step, stored)
         on_device = step.configured is not None and step.configured.device_key  # `destinations` delivers it
@@ -227,6 +230,8 @@ class CertificateInstaller:
                 else ()
             )
             await self._write_state_entry(step, metadata, installed_fingerprint, files)
+        elif entry.lost_names:  # the server has the installed version again
+            await self.lost_names.record(step.identity, ())
 
     async def _write_state_entry(
         self, step: PlannedStep, metadata: Certificate, installed_fingerprint: str, files: tuple[str, ...]

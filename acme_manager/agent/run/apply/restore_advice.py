@@ -7,15 +7,17 @@ backup from the issuer of the backup. This module has no side effects.
 from __future__ import annotations
 
 import shlex
+from collections.abc import Sequence
 from datetime import datetime
 
 from acme_manager.agent.state.model import CertificateStateEntry
 from acme_manager.domain.certificates.certificate import IMPORTED_ISSUER, Certificate, StoredCertificate
+from acme_manager.domain.certificates.custody import KeyHolder
 from acme_manager.domain.certificates.keys import encryption_to_key_type, parse_leaf_certificate
 from acme_manager.domain.certificates.wildcards import is_name_covered
 from acme_manager.domain.hosts.report_phrases import OLDER_VERSION_ERROR
+from acme_manager.domain.text.name_lists import format_truncated_name_list
 
-_MAX_HOLD_LIFETIME_FRACTION = 0.9  # an expired certificate would break all names, not only the lost names
 _PROBLEM = f"{OLDER_VERSION_ERROR} of the certificate, for example after a restore, so this host keeps its version"
 _IMPORT_ADVICE = (
     "import this host's certificate files with `acme-manager certificate import FILE`. Include the key file only if "
@@ -35,18 +37,21 @@ def find_lost_names(stored: StoredCertificate, installed_pem: str) -> tuple[str,
     return tuple(name for name in installed_names if not is_name_covered(server_names, name))
 
 
-def describe_renewal_without_lost_names(
-    stored: StoredCertificate, installed_pem: str, entry: CertificateStateEntry, now: datetime
+def describe_version_without_names(
+    stored: StoredCertificate,
+    installed_pem: str,
+    entry: CertificateStateEntry,
+    names: Sequence[str],
+    hold_until: datetime,
+    *,
+    has_site: bool,
 ) -> str:
-    """Return why a version from after a restore must not replace the installed version yet; empty if it may."""
-    installed = parse_leaf_certificate(installed_pem)
-    hold_until = installed.not_before + (installed.not_after - installed.not_before) * _MAX_HOLD_LIFETIME_FRACTION
-    if now >= hold_until or set(entry.lost_names).isdisjoint(find_lost_names(stored, installed_pem)):
-        return ""
+    """Return the problem that a newer version lacks needed names, and how to get the names back or to give them up."""
+    alternative = "remove them from their sites" if has_site else "run: systemctl reload acme-manager-client"
     return (
-        f"the server's new version lacks names that were lost in a restore, so this host keeps its version until "
-        f"{hold_until:%Y-%m-%d}. {_format_advice(stored, installed_pem, entry)}. To give up the names instead, run: "
-        "systemctl reload acme-manager-client"
+        f"the server's new version lacks {format_truncated_name_list(names)}, for example after a restore, so this "
+        f"host keeps its version until {hold_until:%Y-%m-%d}. {_format_advice(stored, installed_pem, entry)}. To give "
+        f"up the names instead, {alternative}"
     )
 
 
@@ -110,7 +115,8 @@ def _list_update_options(
     if server_names - installed_names:  # the restored server takes this host for a user of these names
         options.append("--allow-in-use")
     has_other_key_type = installed_leaf.encryption != server_leaf.encryption
-    if stored.certificate.csr and (options or has_other_key_type):  # the CSR determines the names and the key
+    has_supplied_csr = stored.certificate.key_holder is KeyHolder.HOST  # for a host key, the server asks the agent
+    if has_supplied_csr and (options or has_other_key_type):  # the CSR determines the names and the key
         options += ["--csr", "LATEST_CSR_FILE"]
     elif has_other_key_type:
         options += ["--key-type", encryption_to_key_type(installed_leaf.encryption)]

@@ -41,6 +41,7 @@ class Service:
         self.proposal_state = MigrationState.PROPOSED
         get_settings_path(self.config_file).write_text("{}")
         self.runner = Mock(automatic_sync=AutomaticSyncReporter(), open_server_client=self._open_server_client)
+        self.runner.lost_names = set()
         self.runner.flags.config_path = str(self.config_file)
         self.runner.last_configuration.common = CommonSection(certificate_dir=folder)
         self.runner.clock.now = lambda: datetime.fromtimestamp(self.unix_now, UTC)
@@ -107,6 +108,13 @@ async def fixture_service(tmp_path, monkeypatch, autojump_clock):
 
 async def test_idle_host_starts_no_run_and_sends_no_request(service, autojump_clock):
     assert (await service.count_runs(24 * HOUR), service.request_count) == (0, 0)
+
+
+async def test_each_newly_lost_name_starts_one_run(service, autojump_clock):
+    for lost_names, run_count in (({"a.test"}, 1), ({"a.test"}, 0), ({"a.test", "b.test"}, 1), (set(), 0)):
+        service.runner.lost_names = lost_names
+        service.trigger.notice_verification()
+        assert await service.count_runs(5) == run_count
 
 
 async def test_only_a_loaded_change_starts_a_run(service, autojump_clock):

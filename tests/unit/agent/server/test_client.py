@@ -262,6 +262,17 @@ async def test_version_counts_as_revoked_if_revoked_or_destroyed_on_the_server(v
         )
 
 
+@pytest.mark.parametrize(("destroyed_year", "revoked"), [(2021, False), (2022, True), (2024, True)])
+async def test_lost_version_is_not_affected_by_a_revocation_before_it(destroyed_year: int, *, revoked: bool) -> None:
+    versions = [
+        {"fingerprint": "", "created": f"{year}-01-01T00:00:00Z", "destroyed": year == destroyed_year, "unrevoked": ""}
+        for year in (2025, 2024, 2022, 2021)
+    ]
+    entry = CertificateStateEntry(issuer="ca", domain="www.example.com")
+    async with manager(Servers(httpx.Response(200, json=[{"versions": versions}]))) as api:
+        assert await api.is_version_revoked(entry, "lost", issued_at=1_700_000_000_000) is revoked  # in 2023
+
+
 async def test_hosts_use_a_certificate_if_they_reported_it_within_a_day_of_server_time() -> None:
     def host(name: str, at: str, **facts: Any) -> dict[str, Any]:
         return {"host": name, "reported_at": at, "fingerprint": "f", **facts}

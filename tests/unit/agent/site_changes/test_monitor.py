@@ -105,6 +105,35 @@ async def test_reports_follow_the_sites(web: WebHost) -> None:
     assert await web.report() == [site(BOTH, "removed", certificate="web"), site("new.test", "left_out")]
 
 
+@pytest.mark.parametrize("cause", ["restore", "restore and removed site name", "edit"])
+async def test_site_keeps_a_name_that_the_server_has_lost_and_asks_for_it_again(web: WebHost, cause: str) -> None:
+    server = web.host.server
+    request = {"name": "web", "domain": "a.test", "issuer": "ca"}
+    await server.update_certificate(request)
+    snapshot = dict(server.stored)
+    complete = await server.update_certificate(request | {"san": "www.a.test"})
+    await web.report()
+    if cause == "edit":
+        await server.update_certificate(request)
+    else:
+        server.stored = snapshot
+    renewed = server.renew_by_itself("web")
+    if cause == "restore and removed site name":
+        web.write_sites("a.test")
+    web.runner = web.host.runner()  # has not seen the web server yet
+
+    result = await web.runner.plan_and_apply(forced=cause == "restore")
+
+    if cause != "restore":
+        assert (web.host.text("web.crt"), web.runner.lost_names) == (renewed.cert, set())
+        return
+    assert (web.host.text("web.crt"), web.runner.lost_names) == (complete.cert, {"www.a.test"})
+    assert "remove them from their sites" in result.problems[0]
+    assert await web.report() == [site(BOTH, "names_changed", certificate="web", added_names=["www.a.test"])]
+    server.stored["web"] = complete  # from a later backup
+    assert await web.report() == [site(BOTH, "current", certificate="web")]
+
+
 async def test_leftover_file_is_discovered_while_a_site_serves_it(
     web: WebHost, monkeypatch: pytest.MonkeyPatch
 ) -> None:
