@@ -24,6 +24,7 @@ class StreamEvent(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     list_version: str = ""  # of the caller's whole list; empty: the caller can't reuse any list
     redeliver: dict[str, int] = {}
     csr_asked_at: int = 0  # Unix milliseconds of the latest request for a CSR that an order waits for; 0: none
+    loop_seen_at: int = 0  # Unix seconds of the latest check that has found a name in a redirect loop; 0: no loop
     report_due: bool = False  # only a report can show that another machine has not replaced the caller's machine
     reconnect_within: int = 0  # seconds over which clients spread their next requests if the stream is interrupted
     final: bool = False  # the digest has changed, or the time is over; without this event, the stream was interrupted

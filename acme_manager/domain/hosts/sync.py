@@ -84,10 +84,20 @@ class NameVerificationParams:
 
 
 class HttpsResult(msgspec.Struct, frozen=True, kw_only=True):
-    """Whether port 443 works wherever the host has answered on port 80. `detail` is a clause about a failure."""
+    """Whether port 443 works wherever the host has answered on port 80. `detail` is a clause about a failure.
+
+    `fingerprints` has the SHA-256 hash of each certificate that the server has got for the name, in hexadecimal.
+    """
 
     is_reachable: bool
     detail: str = ""
+    fingerprints: tuple[str, ...] = ()
+
+
+class RedirectLoops(msgspec.Struct, frozen=True, kw_only=True):
+    """The names of the caller's certificates whose start page on port 443 redirects to itself."""
+
+    names: tuple[str, ...]
 
 
 class NameResult(msgspec.Struct, frozen=True, kw_only=True):

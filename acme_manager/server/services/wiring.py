@@ -508,6 +508,7 @@ def _build_status(
         indexes=host_indexes,
         discovered_expiry=catalogue.discovered_expiry,
         isolation=health.isolation,
+        endpoints=features.endpoints.registry,
     )
     dismissed_steps = DismissedChecklistSteps(deps)
     backups = build_backup_services(deps, health.backup, dismissed_steps, core.audit)

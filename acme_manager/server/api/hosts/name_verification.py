@@ -1,4 +1,4 @@
-"""`/api/v1/sync/challenge` and `/api/v1/sync/verification`: a host has the server verify that names reach the host."""
+"""The routes below `/api/v1/sync` with which a host learns where its names lead, as the server sees them."""
 
 from __future__ import annotations
 
@@ -6,7 +6,13 @@ from quart import Blueprint, Response
 
 from acme_manager.common.errors import AccessDenied
 from acme_manager.domain.access.token import Token
-from acme_manager.domain.hosts.sync import SYNC_API_PATH, NameChallenge, NameVerification, NameVerificationParams
+from acme_manager.domain.hosts.sync import (
+    SYNC_API_PATH,
+    NameChallenge,
+    NameVerification,
+    NameVerificationParams,
+    RedirectLoops,
+)
 from acme_manager.server.api.hosts.agent_exchange import announces_nodes
 from acme_manager.server.http_server.forwarding.forward import runs_on_leader
 from acme_manager.server.http_server.openapi import WRITE_PROBLEMS, describe_route
@@ -47,6 +53,19 @@ async def verify_host_names() -> Response:
     require_agent_token()
     params = await read_json_body(NameVerificationParams)
     return json_response(await current_services().hosts.name_verifier.verify(_require_host_token(), params))
+
+
+@routes.post("/redirect-loops")
+@describe_route({200: RedirectLoops}, problems=(*WRITE_PROBLEMS, 403))
+@announces_nodes
+@runs_on_leader()
+async def list_redirect_loops() -> Response:
+    """List the names of the calling host's certificates that redirect in a loop.
+
+    The names are those of the automatic endpoints that have this problem. Requires an agent's token.
+    """
+    loops = current_services().features.endpoints.registry.list_redirect_loops(_require_host_token().read_access)
+    return json_response(RedirectLoops(names=tuple(sorted(loops))))
 
 
 def _require_host_token() -> Token:

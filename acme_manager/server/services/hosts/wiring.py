@@ -18,6 +18,7 @@ from acme_manager.server.services.access.wiring import AccessServices
 from acme_manager.server.services.core import CoreServices
 from acme_manager.server.services.features.discovery.expiry import DiscoveredExpiryMonitor
 from acme_manager.server.services.features.discovery.inventory import DiscoveryInventory
+from acme_manager.server.services.features.endpoints.registry import EndpointRegistry
 from acme_manager.server.services.hosts.access.enrollment import HostEnrollment, HostTokenBinder
 from acme_manager.server.services.hosts.access.inspector import HostAccessInspector
 from acme_manager.server.services.hosts.access.name_verifier import NameVerifier
@@ -107,6 +108,7 @@ def build_host_services(  # noqa: PLR0913 one parameter for each dependency
     indexes: HostIndexes,
     discovered_expiry: DiscoveredExpiryMonitor,
     isolation: IsolationMonitor,
+    endpoints: EndpointRegistry,
 ) -> HostServices:
     """Build the remaining host services, and bundle them with the parts that were built earlier."""
     tasks = deps.tasks
@@ -147,5 +149,6 @@ def build_host_services(  # noqa: PLR0913 one parameter for each dependency
             catalogue,
             isolation,
             host_csrs=core.orders.host_csr_store,
+            endpoints=endpoints,
         ),
     )

@@ -427,6 +427,7 @@ HOST_API = (
     ),
     Route("POST /api/v1/sync/challenge", Principal.HOST_TOKEN, json={}, changes=False),
     Route("POST /api/v1/sync/verification", Principal.HOST_TOKEN, json={"names": ["*.new.example"]}, changes=False),
+    Route("POST /api/v1/sync/redirect-loops", Principal.HOST_TOKEN, changes=False),
     Route("POST /api/v1/sync/examination", Principal.HOST_TOKEN, json={"removed_uids": ["{uid}"]}, changes=False),
     Route(
         "POST /api/v1/sync",

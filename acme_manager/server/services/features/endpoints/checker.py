@@ -24,6 +24,7 @@ from acme_manager.server.services.features.endpoints.budget import CheckBudget
 from acme_manager.server.services.features.endpoints.rechecks import RecheckScheduler
 from acme_manager.server.services.features.endpoints.recorder import EndpointCheckRecorder
 from acme_manager.server.services.features.endpoints.registry import EndpointRegistry
+from acme_manager.server.services.features.endpoints.start_pages import check_for_redirect_loop
 from acme_manager.server.services.features.endpoints.validation import build_address_refusal, get_server_address_policy
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
@@ -159,7 +160,8 @@ class EndpointChecker:
     async def _check(self, endpoint: MonitoredEndpoint) -> None:
         plan = await self.plan_probe(endpoint)
         report = await self._prober.probe(endpoint, self.get_address_policy(endpoint), plan.confirmed, plan.key_types)
-        await self._recorder.record(endpoint, report)
+        is_looping = await check_for_redirect_loop(endpoint, report)
+        await self._recorder.record(endpoint, report, is_looping=is_looping)
 
     async def plan_probe(self, endpoint: MonitoredEndpoint) -> ProbePlan:
         """On any node, plan a probe for each key type of the owner's certificates for the endpoint's name."""

@@ -45,6 +45,7 @@ from acme_manager.domain.endpoints.certificate_rules import (
 )
 from acme_manager.domain.endpoints.endpoint import AutomaticEndpoint, MonitoredEndpoint
 from acme_manager.domain.endpoints.probe_report import AddressProbeReport, EndpointProbeReport
+from acme_manager.domain.endpoints.redirect_loops import record_redirect_loop
 from acme_manager.domain.endpoints.state import (
     AddressResult,
     EndpointProblem,
@@ -105,8 +106,13 @@ class EndpointCheckRecorder:
             registry=deps.context.registry,
         )
 
-    async def record(self, endpoint: MonitoredEndpoint, report: EndpointProbeReport) -> None:
-        """Publish the result of a check, unless the endpoint has changed meanwhile. Raises NotLeader, NoQuorum."""
+    async def record(
+        self, endpoint: MonitoredEndpoint, report: EndpointProbeReport, *, is_looping: bool | None = None
+    ) -> None:
+        """Publish the result of a check, unless the endpoint has changed meanwhile. Raises NotLeader, NoQuorum.
+
+        `is_looping` says whether the site's start page redirects to itself, if that is known.
+        """
         address_by_chain = {probed.chain: probed.address for probed in reversed(report.addresses) if probed.chain}
         results: dict[str, AddressResult] = {}  # by chain
         problems: list[EndpointProblem] = []
@@ -138,6 +144,7 @@ class EndpointCheckRecorder:
         state = self._discard_problems_of_deleted_site(endpoint, state)
         state = self._await_report_of_deletion(endpoint, previous, state)
         state = self._await_installation(previous, state)
+        state = record_redirect_loop(previous, state, is_looping=is_looping)
         self._registry.results.put(endpoint.key, replace(state, omitted_addresses=report.omitted_addresses))
         codes = {problem.code for problem in state.problems}
         if codes != {problem.code for problem in previous.problems} or state.validated_in != previous.validated_in:

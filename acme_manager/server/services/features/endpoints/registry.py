@@ -18,6 +18,7 @@ from acme_manager.domain.endpoints.automatic import MonitoredName
 from acme_manager.domain.endpoints.automatic_rules import serves_only_other_certificates
 from acme_manager.domain.endpoints.certificate_rules import has_current_serial
 from acme_manager.domain.endpoints.endpoint import AutomaticEndpoint, MonitoredEndpoint
+from acme_manager.domain.endpoints.redirect_loops import find_redirect_loop
 from acme_manager.domain.endpoints.state import (
     FAILURES_BEFORE_ALERT,
     EndpointEvidence,
@@ -99,6 +100,7 @@ class EndpointRegistry:
         self._statuses: dict[str, EndpointStatus] = {}  # by ID
         self._statuses_before_retry: dict[str, EndpointStatus] = {}  # by ID; one timeout must not predict an outage
         self._problem_ids: set[str] = set()
+        self._looping_ids: set[str] = set()
         self._ids_by_certificate: dict[str, set[str]] = {}
         self._certificate_listeners: list[Callable[[str], None]] = []
         self._automatic: dict[str, AutomaticEndpoint] = {}  # by key, including those that are not checked now
@@ -241,6 +243,15 @@ class EndpointRegistry:
         """Return the statuses of all endpoints that have a problem."""
         return self._iter_statuses(sorted(self._problem_ids), self._deps.clock.now())
 
+    def list_redirect_loops(self, access: CertificateAccessFilter) -> dict[str, int]:
+        """Return the names of accessible certificates that redirect in a loop, each with the time of its last check."""
+        check_times = {}
+        for status in map(self._statuses.__getitem__, self._looping_ids):
+            certificates = filter(None, map(self._deps.state.certificates.get, status.certificate_keys))
+            if any(map(access.covers, certificates)):
+                check_times[status.endpoint.host] = status.state.checked_at
+        return check_times
+
     async def list_unverified_alert_keys(self) -> set[str]:
         """Return the keys of alerts that may be missing only because an endpoint has no result yet."""
         statuses = CooperativeIterator(tuple(self._statuses.values()))
@@ -308,6 +319,7 @@ class EndpointRegistry:
     def _remove_status(self, endpoint_id: str) -> set[str]:
         """Remove a status from all indexes, and return the keys of its certificates."""
         self._problem_ids.discard(endpoint_id)
+        self._looping_ids.discard(endpoint_id)
         status = self._statuses.pop(endpoint_id, None)
         certificate_keys = status.certificate_keys if status else set()
         for certificate_key in certificate_keys:
@@ -322,3 +334,5 @@ class EndpointRegistry:
             self._ids_by_certificate.setdefault(certificate_key, set()).add(endpoint_id)
         if status.health.reasons:
             self._problem_ids.add(endpoint_id)
+        if find_redirect_loop(status.state):
+            self._looping_ids.add(endpoint_id)

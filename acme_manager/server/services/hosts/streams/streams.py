@@ -26,6 +26,7 @@ from acme_manager.server.services.access.freshness import AccessFreshness
 from acme_manager.server.services.access.tokens.service import Tokens
 from acme_manager.server.services.activity.long_poll import CertificateLongPoll
 from acme_manager.server.services.certificate_store.host_csrs import HostCsrStore
+from acme_manager.server.services.features.endpoints.registry import EndpointRegistry
 from acme_manager.server.services.hosts.reports.machines import Agent
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.server.services.hosts.status.catalogue import HostCatalogue
@@ -75,6 +76,7 @@ class AgentStreams:
     _hosts: HostCatalogue
     _isolation: IsolationMonitor
     _host_csrs: HostCsrStore
+    _endpoints: EndpointRegistry
     open_count: int = attrs.field(default=0, init=False)
     _stream_opened: WakeupEvent = attrs.field(factory=WakeupEvent, init=False)
     _is_cut_off: bool = attrs.field(default=False, init=False)
@@ -164,6 +166,7 @@ class AgentStreams:
             list_version="" if is_renewal_due else snapshot.list_version,
             redeliver=dict(self._reports.pending_redeliveries(token.username, is_visible, request.agent.host)),
             csr_asked_at=to_unix_milliseconds(snapshot.csr_asked_at) if snapshot.csr_asked_at else 0,
+            loop_seen_at=max(self._endpoints.list_redirect_loops(request.access).values(), default=0),
             report_due=self._reports.machines.is_report_due(request.agent),
             reconnect_within=self.open_count // (_RECONNECTS_PER_SECOND_AND_NODE * max(self._other_node_count, 1)),
             final=is_final,

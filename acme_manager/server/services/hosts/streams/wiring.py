@@ -7,6 +7,7 @@ from prometheus_client import Gauge
 from acme_manager.server.services.access.wiring import AccessServices
 from acme_manager.server.services.activity.wiring import ActivityServices
 from acme_manager.server.services.certificate_store.host_csrs import HostCsrStore
+from acme_manager.server.services.features.endpoints.registry import EndpointRegistry
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.server.services.hosts.reports.renames import HostRenames
 from acme_manager.server.services.hosts.status.catalogue import HostCatalogue
@@ -28,6 +29,7 @@ def build_agent_streams(  # noqa: PLR0913 one parameter for each dependency
     isolation: IsolationMonitor,
     *,
     host_csrs: HostCsrStore,
+    endpoints: EndpointRegistry,
 ) -> AgentStreams:
     """Create the service that generates the event streams of agents."""
     streams = AgentStreams(
@@ -40,6 +42,7 @@ def build_agent_streams(  # noqa: PLR0913 one parameter for each dependency
         hosts=hosts,
         isolation=isolation,
         host_csrs=host_csrs,
+        endpoints=endpoints,
     )
     open_streams = Gauge(
         "acme_manager_event_streams",

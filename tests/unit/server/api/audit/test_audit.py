@@ -28,6 +28,7 @@ EXEMPT = {
     "reports.submit_host_report",
     "migrating_agents.wait_for_host_migration",
     "name_verification.create_name_challenge",
+    "name_verification.list_redirect_loops",
     "name_verification.verify_host_names",
     "syncing_agents.examine_host_sync",
     "discovery.submit_discovered_certificates",

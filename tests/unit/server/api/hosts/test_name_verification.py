@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import os
 import ssl
 from contextlib import asynccontextmanager, suppress
@@ -211,7 +212,34 @@ async def test_port_443_is_checked_only_where_the_host_has_answered(tmp_path, mo
         assert await Host(api, "bob", permission=None).check_https(tmp_path / "a", names) == [None] * 4
         assert not connected_addresses
         assert await Host(api).check_https(tmp_path / "a", names) == [is_reachable, is_reachable, None, None]
-        assert connected_addresses == ([] if port_443 == "closed" else [own])
+        assert connected_addresses == {"closed": [], "tls": [own, own]}.get(port_443, [own])
+        nursery.cancel_scope.cancel()
+
+
+@pytest.mark.exhaustive
+@needs_root
+async def test_server_returns_the_certificate_that_each_name_gets_on_port_443():
+    ca = trustme.CA()
+    leaves = {name: ca.issue_cert(name) for name in ("a.test", "b.test")}
+
+    def select_certificate(connection, name, _context):
+        selected = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        leaves[name].configure_cert(selected)
+        connection.context = selected
+
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.sni_callback = select_certificate
+
+    async def answer(stream):
+        with suppress(trio.BrokenResourceError):
+            await trio.SSLStream(stream, context, server_side=True).do_handshake()
+
+    check = https_check.HttpsCheck()
+    async with trio.open_nursery() as nursery:
+        await nursery.start(partial(trio.serve_tcp, answer, 443, host=ADDRESS))
+        for name, leaf in leaves.items():
+            der = ssl.PEM_cert_to_DER_cert(leaf.cert_chain_pems[0].bytes().decode())
+            assert (await check.check_name(name, [ADDRESS])).fingerprints == (hashlib.sha256(der).hexdigest(),)
         nursery.cancel_scope.cancel()
 
 

@@ -90,8 +90,7 @@ async def open_site(**options):
     network = SimulatedNetwork()
     clock = MovableClock()
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("acme_manager.common.tls_probe.endpoint.EndpointProber.resolve", network.resolve)
-        patch.setattr("acme_manager.common.tls_probe.sampling.fetch_served_certificate", network.fetch)
+        network.install(patch)
         patch.setattr(
             "acme_manager.server.services.features.endpoints.trust.read_system_roots", lambda: [MEMORY_ROOT.certificate]
         )

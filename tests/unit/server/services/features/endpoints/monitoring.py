@@ -17,6 +17,7 @@ from acme_manager.common.config.model import CommonConfig
 from acme_manager.common.tls_probe.leaf import LeafCertificate
 from acme_manager.common.tls_probe.starttls import TlsHandshakeRefused, TlsUnavailable
 from acme_manager.common.tls_probe.target import ProbeTarget
+from acme_manager.common.tls_probe.visits import Visit
 from acme_manager.domain.alerts.alert import Alert
 from acme_manager.domain.endpoints.address_policy import IpAddress
 from tests.fakes.hierarchy import make_ca, to_pem
@@ -44,10 +45,19 @@ class SimulatedNetwork:
 
     servers: dict[str, str | Exception] = attrs.field(factory=dict)
     by_key_type: dict[str, str | Exception] = attrs.field(factory=dict)  # beside the default of each server
+    start_page: Visit = attrs.field(factory=lambda: Visit(status=200))
     connections: list[ProbeTarget] = attrs.field(factory=list)
 
     async def resolve(self, _host: str) -> set[IpAddress]:
         return set(map(ip_address, self.servers))
+
+    async def visit(self, _target: ProbeTarget, _name: str) -> Visit:
+        return self.start_page
+
+    def install(self, patch: pytest.MonkeyPatch) -> None:
+        patch.setattr("acme_manager.common.tls_probe.endpoint.EndpointProber.resolve", self.resolve)
+        patch.setattr("acme_manager.common.tls_probe.sampling.fetch_served_certificate", self.fetch)
+        patch.setattr("acme_manager.server.services.features.endpoints.start_pages.visit_https_start_page", self.visit)
 
     async def fetch(self, target: ProbeTarget, _name: str, key_type: str = "") -> LeafCertificate:
         self.connections.append(target)
@@ -92,8 +102,7 @@ class Monitor:
 async def open_monitor(**options: Any) -> AsyncIterator[Monitor]:
     network = SimulatedNetwork({"127.0.0.1": issue_chain()})
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("acme_manager.common.tls_probe.endpoint.EndpointProber.resolve", network.resolve)
-        patch.setattr("acme_manager.common.tls_probe.sampling.fetch_served_certificate", network.fetch)
+        network.install(patch)
         patch.setattr(
             "acme_manager.server.services.features.endpoints.trust.read_system_roots", lambda: [ROOT.certificate]
         )
