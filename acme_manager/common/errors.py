@@ -7,7 +7,7 @@ http_server/responses/problem_kinds.py). Adapters translate every foreign except
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 import msgspec
 
@@ -572,9 +572,12 @@ class IssuanceFailed(AcmeManagerError):
     certificate_key: str = ""
     """The key of the ordered certificate, if known."""
 
-    def __init__(self, message: str, problem: AcmeProblemDocument | None = None) -> None:
+    def __init__(
+        self, message: str, problem: AcmeProblemDocument | None = None, *, unvalidated_names: Iterable[str] = ()
+    ) -> None:
         super().__init__(message)
         self.problem = problem
+        self.unvalidated_names = frozenset(unvalidated_names)  # without `*.`, if `problem` does not list them
 
 
 class OrderLost(IssuanceFailed):
@@ -583,6 +586,10 @@ class OrderLost(IssuanceFailed):
 
 class DomainValidationFailed(IssuanceFailed):
     """The CA has checked a challenge, and did not accept it. `problem` is the challenge's error."""
+
+
+class ValidationStalled(DomainValidationFailed):
+    """The CA has left the validation of some of an order's names open for too long, without reporting an error."""
 
 
 class DnsRecordMissed(DomainValidationFailed):

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 
 import attrs
 import trio
 
 from acme_manager.common.errors import IssuerUnavailable
-from acme_manager.common.ports.challenges import ChallengeSolver
+from acme_manager.common.ports.challenges import Challenge, ChallengeSolver
 from acme_manager.common.ports.issuance import IssuanceStep, IssuedChain, Issuer, OrderRequest, PlacedOrder
 from acme_manager.common.util.clock import SystemClock
 from acme_manager.domain.certificates.certificate import Certificate
@@ -38,6 +39,7 @@ class FakeOrder:
     issuer: str = "ca"
     status: str = "pending"
     last_failure: IssuerUnavailable | None = None
+    validation: None = None  # no current version limits the wait
 
     async def save_placed_order(self, order: PlacedOrder) -> None:
         await self.placed(order)
@@ -49,6 +51,11 @@ class FakeOrder:
     async def report_csr_status(self, *, is_sent: bool) -> None: ...
 
     def report_download(self) -> None: ...
+
+    def awaiting_validation(self) -> AbstractContextManager[None]:
+        return nullcontext()
+
+    def report_open_challenges(self, challenges: Sequence[Challenge]) -> None: ...
 
     def accept(self, issued: IssuedChain) -> AcceptedChain:
         """Run the version check. The current version has no dates, so only a mismatch with the request counts."""

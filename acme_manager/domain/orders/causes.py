@@ -120,13 +120,11 @@ def classify_issuance_error(error: errors.AcmeManagerError) -> IssuanceFailureCa
         return IssuanceFailureCause(name=host_key_cause, cure=FailureRecovery.PERSON, sentence=str(error))
     name, recovery = _determine_cause_and_recovery(error)
     counted = not isinstance(error, errors.Unavailable) or isinstance(error, errors.IssuerUnavailable)
-    allows_fallback = recovery is FailureRecovery.ANOTHER_CA or name in {
-        _PAUSED,
-        _ACCOUNT,
-        PRIVATE_CA,
-        _WRONG_CERTIFICATE,
-        _HELD,
-    }
+    allows_fallback = (
+        recovery is FailureRecovery.ANOTHER_CA
+        or name in {_PAUSED, _ACCOUNT, PRIVATE_CA, _WRONG_CERTIFICATE, _HELD}
+        or isinstance(error, errors.ValidationStalled)  # the CA may only be slow
+    )
     return IssuanceFailureCause(
         name=name,
         cure=recovery,
@@ -233,7 +231,7 @@ def _classify_acme_problem(
 ) -> tuple[str, FailureRecovery]:
     """Return the cause and recovery of an ACME problem. With subproblems, the hardest one to fix decides."""
     if problem is None:
-        return "rejected", FailureRecovery.TIME
+        return default[0], FailureRecovery.TIME
     if any(is_key_refusal(leaf.code, leaf.detail) for leaf in iter_leaf_problems(problem)):
         return REFUSED_KEY, FailureRecovery.PERSON
     kinds = [_CAUSE_BY_ACME_PROBLEM.get(leaf.code, default) for leaf in iter_leaf_problems(problem)]

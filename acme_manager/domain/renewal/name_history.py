@@ -12,24 +12,12 @@ from datetime import datetime, timedelta
 import msgspec
 from msgspec.structs import replace
 
-from acme_manager.common.errors import (
-    AcmeManagerError,
-    DnsFailed,
-    DomainValidationFailed,
-    IssuanceFailed,
-    IssuerRateLimited,
-)
+from acme_manager.common.errors import AcmeManagerError, IssuanceFailed, IssuerRateLimited, OrderLost, OrderStalled
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.names import Identifier
-from acme_manager.domain.orders.causes import FailureRecovery, classify_issuance_error, iter_leaf_problems
+from acme_manager.domain.orders.causes import FailureRecovery, classify_issuance_error
+from acme_manager.domain.renewal.rejected_names import find_rejected_names
 
-# The ACME problems (RFC 8555 section 6.7) that are about one name, and neither about the CA nor about the account.
-_REJECTION_CODES = frozenset(
-    {"caa", "connection", "dns", "dnssec", "incorrectResponse", "rejectedIdentifier", "tls", "unauthorized"}
-)
-_CA_FAULT_CODES = frozenset({"rateLimited", "serverInternal"})
-MOVED_ZONE_PROBLEM = "movedZone"
-"""Stands for an ACME error code if a name's zone has left the DNS provider, so that no CA can validate the name."""
 # By the number of failed returns. The last delay repeats.
 _RETURN_DELAYS = (
     timedelta(minutes=15),
@@ -59,7 +47,7 @@ class NameRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The evidence about one wanted name.
 
     - `rejections`: in how many orders the CA has rejected the name since the name was last issued.
-    - `problem`: the ACME error code of the last rejection, or `MOVED_ZONE_PROBLEM`.
+    - `problem`: the ACME error code of the last rejection, or its substitute from rejected_names.py.
     - `failed_returns`, `attempted_at`: the number and the last time of the failed orders with a missing name.
     """
 
@@ -104,10 +92,12 @@ class OrderFailure(msgspec.Struct, frozen=True, kw_only=True):
 
     - `rejected`: the names that a CA itself has rejected, each with the ACME error code. A name whose zone has moved
       counts too, although its order ends before the CA validates.
+    - `is_refused`: a CA has responded, but has refused the order or has not finished it.
     - `is_temporary`: the CA or this cluster was unavailable, or a rate limit was reached.
     """
 
     rejected: Mapping[str, str] = {}
+    is_refused: bool = False
     is_rate_limited: bool = False
     is_temporary: bool = False
 
@@ -121,33 +111,20 @@ def summarize_failure(errors: Sequence[AcmeManagerError], ordered: Sequence[Iden
     """Combine the errors that one order has met at its own CA and at each fallback CA."""
     rejected: dict[str, str] = {}
     for error in errors:
-        rejected |= _find_rejected_names(error, ordered)
+        rejected |= find_rejected_names(error, ordered)
     causes = map(classify_issuance_error, errors)
     return OrderFailure(
         rejected=rejected,
+        is_refused=any(map(_is_refusal, errors)),
         is_rate_limited=any(isinstance(error, IssuerRateLimited) for error in errors),
         is_temporary=all(cause.cure is FailureRecovery.ANOTHER_CA or not cause.counted for cause in causes),
     )
 
 
-def _find_rejected_names(error: AcmeManagerError, ordered: Sequence[Identifier]) -> dict[str, str]:
-    """Return the names that the CA's own problem document names. A failed authorization also fails its wildcard."""
-    if isinstance(error, DnsFailed):
-        return {str(identifier): MOVED_ZONE_PROBLEM for identifier in ordered if identifier.base in error.moved_names}
-    if not isinstance(error, IssuanceFailed) or error.problem is None:
-        return {}
-    is_validation = isinstance(error, DomainValidationFailed)
-    codes = {
-        problem.identifier.lower(): problem.code
-        for problem in iter_leaf_problems(error.problem)
-        if problem.code in _REJECTION_CODES or (is_validation and problem.code not in _CA_FAULT_CODES)
-    }
-    return {
-        str(identifier): codes[name]
-        for identifier in ordered
-        for name in (identifier.base, str(identifier))
-        if name in codes
-    }
+def _is_refusal(error: AcmeManagerError) -> bool:
+    if isinstance(error, OrderLost | OrderStalled):
+        return True
+    return isinstance(error, IssuanceFailed) and error.problem is not None and not isinstance(error, IssuerRateLimited)
 
 
 def record_rejections(history: NameHistory, order: Certificate, failure: OrderFailure, now: datetime) -> NameHistory:

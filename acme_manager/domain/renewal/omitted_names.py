@@ -1,8 +1,8 @@
 """Decides which of a certificate's wanted names an order leaves out, so that one name never makes the others expire.
 
 No order starts without a name that the current version has. It gives up such a name only after its own first attempt
-has failed, and in two cases: the CA has rejected the name repeatedly and the version is about to expire, or the name
-has pointed elsewhere for two days and would hold back an added name. See docs/internals/renewals.md.
+has failed, and in two cases: the CA keeps refusing the name and the version is about to expire, or the name has
+pointed elsewhere for two days and would hold back an added name. See docs/internals/renewals.md.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ import msgspec
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.renewal.name_history import NameHistory, NameReadiness, NameRecord, OrderFailure, format_names
 from acme_manager.domain.renewal.plan import get_validity_period
+from acme_manager.domain.renewal.rejected_names import OPEN_VALIDATION_PROBLEM
 from acme_manager.domain.renewal.thresholds import NAME_OMISSION
 
 MIN_REJECTIONS = 3
@@ -71,10 +72,10 @@ class NameSituation(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def overdue_names(self) -> frozenset[str]:
-        """The names that the CA has rejected repeatedly, once the deadline has passed."""
+        """The names whose rejection is confirmed, once the deadline has passed."""
         if not self.is_past_deadline:
             return frozenset()
-        return frozenset(name for name in self.issued_names if self.history.get(name).rejections >= MIN_REJECTIONS)
+        return frozenset(name for name in self.issued_names if _is_rejection_confirmed(self.history.get(name)))
 
     @property
     def departed_names(self) -> frozenset[str]:
@@ -85,6 +86,11 @@ class NameSituation(msgspec.Struct, frozen=True, kw_only=True):
         record = self.history.get(name)
         since = record.readiness_since or self.now
         return record.readiness is NameReadiness.ELSEWHERE and self.now - since >= DEPARTURE_PERIOD
+
+    @property
+    def _suspected_names(self) -> frozenset[str]:
+        """The names to which a refusal without a name is attributed, once the deadline has passed."""
+        return self.departed_names if self.is_past_deadline else frozenset()
 
     @property
     def announced_names(self) -> frozenset[str]:
@@ -154,7 +160,7 @@ class NameSituation(msgspec.Struct, frozen=True, kw_only=True):
         if not dropped or not remaining:
             return None
         omitted = format_names(order.missing_identifiers) | dropped
-        gives_up_name_early = bool((omitted & self.issued_names) - self.overdue_names)
+        gives_up_name_early = bool((omitted & self.issued_names) - self.overdue_names - self._suspected_names)
         if (purpose is OrderPurpose.RETURN or gives_up_name_early) and not self._adds_name(remaining):
             return None
         return omitted
@@ -175,6 +181,8 @@ class NameSituation(msgspec.Struct, frozen=True, kw_only=True):
             return rejected | self._select_rejected_elsewhere(omittable & ordered)
         if failure.is_rate_limited:  # a CA accepts no order with a name that has failed too often
             return (self.overdue_names | self.missing_names) & ordered
+        if failure.is_refused and self._suspected_names & ordered:
+            return (self._suspected_names | self.missing_names) & ordered
         return frozenset() if failure.is_temporary else self.missing_names & ordered
 
     def find_latest_retry_time(self) -> datetime | None:
@@ -192,6 +200,11 @@ class NameSituation(msgspec.Struct, frozen=True, kw_only=True):
             record.rejected_at and self.now - record.rejected_at < _CONFIRMATION_DELAY for record in records
         )
         return self.now + _CONFIRMATION_DELAY if is_recent else None
+
+
+def _is_rejection_confirmed(record: NameRecord) -> bool:
+    """Return True after repeated rejections, or after an open validation, which has used up the time for repeats."""
+    return record.rejections >= MIN_REJECTIONS or record.problem == OPEN_VALIDATION_PROBLEM
 
 
 def _is_still_rejected(record: NameRecord, latest_rejection: datetime | None) -> bool:

@@ -226,7 +226,8 @@ class AcmeOrderSteps(msgspec.Struct, frozen=True, kw_only=True):
                 reason = f"the authorization for {failed[0].name} is {failed[0].status}"
                 if problems:
                     reason = f"an earlier validation has failed: {format_problem(problems[0], validating=True)}"
-                raise OrderLost(f"issuer '{self.config.name}': {reason}")
+                names = [problem.identifier for problem in problems]  # some CAs reuse a failed authorization
+                raise OrderLost(f"issuer '{self.config.name}': {reason}", unvalidated_names=names)
             return [
                 self._build_challenge(
                     authorization, self._select_offered_challenge(authorization, challenge_type), request

@@ -6,8 +6,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
 
 import attrs
 import structlog
@@ -27,11 +27,12 @@ from acme_manager.common.errors import (
     OrderLost,
     OrderStalled,
     StaleOrder,
+    ValidationStalled,
 )
 from acme_manager.common.ports.challenges import Challenge, ChallengeRecord, ChallengeSolver
 from acme_manager.common.ports.issuance import IssuanceStep, IssuedChain, Issuer, OrderRequest, PlacedOrder
 from acme_manager.common.util.concurrency import run_in_background
-from acme_manager.domain.certificates.certificate import StoredCertificate
+from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
 from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.certificates.keys import reject_hidden_csr_names
 from acme_manager.domain.certificates.lifetime import compute_lifetime_days_to_request
@@ -43,6 +44,7 @@ from acme_manager.domain.orders.order import (
     WaitForOrderStep,
     choose_next_order_step,
 )
+from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.domain.text.sentences import append_sentence
 from acme_manager.domain.versions.model import IssuingCa
 from acme_manager.server.services.activity.attempts import IssuanceStepPublisher
@@ -50,6 +52,7 @@ from acme_manager.server.services.orders import changes
 from acme_manager.server.services.orders.acceptance import AcceptedChain, OrderAcceptance
 from acme_manager.server.services.orders.open_orders import OpenOrders
 from acme_manager.server.services.orders.records import OrderRecord
+from acme_manager.server.services.orders.validation_wait import ValidationWait
 from acme_manager.server.services.runtime.jobs import InterimJobResponse, Job
 from acme_manager.server.services.settings import Settings
 
@@ -90,11 +93,13 @@ class ActiveOrder:
     open_orders: OpenOrders
     progress: IssuanceStepPublisher
     max_background_seconds: float  # how long the order may continue without its callers
+    compute_seconds_until_omission: Callable[[Certificate], float]  # until an order may leave names out
     acceptance: OrderAcceptance
     current: StoredCertificate | None  # the version that the order replaces
     on_ca_failure: Callable[[AcmeManagerError], None] = lambda _error: None
     ca: IssuingCa | None = None  # the CA that has the order, even if the configuration changes meanwhile
     last_failure: IssuerUnavailable | None = attrs.field(default=None, init=False)  # None after a usable response
+    validation: ValidationWait | None = attrs.field(default=None, init=False)  # while the CA validates names
     cancel_scope: trio.CancelScope = attrs.field(factory=trio.CancelScope, init=False)
     cancel_message: str = attrs.field(default="", init=False)
     _is_csr_sent: bool = attrs.field(default=False, init=False)  # to any CA
@@ -139,13 +144,15 @@ class ActiveOrder:
     async def running_at_ca(self, slot: AsyncExitStack) -> AsyncIterator[None]:
         """Apply the order's deadline to a block that talks to the CA. The slot is freed once the callers stop waiting.
 
-        Raises IssuanceTimedOut, OrderStalled, DnsFailed or `last_failure` at the deadline. The next request resumes the
-        order, or places a new one if `max_background_seconds` have passed: some CAs never finish an order.
+        Raises IssuanceTimedOut, OrderStalled, ValidationStalled, DnsFailed or `last_failure` at the deadline. The next
+        request resumes the order, or places a new one if `max_background_seconds` have passed: some CAs never finish an
+        order.
         """
         self._timeout_scope = trio.CancelScope()
         self._slot = slot
         self._stage = ""
         self.last_failure = None
+        self.validation = None
         self._in_background = False
         self._restart_timeout()
         with self._timeout_scope:
@@ -154,14 +161,42 @@ class ActiveOrder:
         if self._timeout_scope.cancelled_caught and self._in_background:
             if trio.current_time() >= self._background_deadline:
                 await self.open_orders.delete_record(self.record)
-            if self._stage == _STAGE_PRESENTING:  # the CA has not been asked to validate anything
+            if self._stage == _STAGE_PRESENTING and self.validation is None:  # the CA has nothing to validate yet
                 raise DnsFailed(f"the order timed out: {self._stage}", cause="propagation")
             if self.last_failure is not None:
                 raise self.last_failure
-            raise OrderStalled(f"issuer '{self.issuer}': the order timed out: {self._stage}")
+            raise self._build_stall_error("the order timed out")
         if self._timeout_scope.cancelled_caught:
             limit = f"{self.settings.common.cert_timeout:g} s (common.cert_timeout)"
             raise IssuanceTimedOut(f"the order was not finished within {limit}: repeat the request to resume the order")
+
+    def _build_stall_error(self, summary: str, retry_seconds: float = _DEFAULT_RETRY_SECONDS) -> AcmeManagerError:
+        prefix = f"issuer '{self.issuer}': {summary}"
+        if self.validation is None:
+            return OrderStalled(f"{prefix}: {self._stage}", retry_seconds)
+        names = self.validation.stalled_names
+        if not names:
+            return OrderStalled(f"{prefix}: {_STAGE_VALIDATING}", retry_seconds)
+        reason = f"the CA has not finished validating {format_truncated_name_list(sorted(names))}, and reports no error"
+        return ValidationStalled(f"{prefix}: {reason}", unvalidated_names=names)
+
+    @contextmanager
+    def awaiting_validation(self) -> Iterator[None]:
+        """Track the validations that the block requests. If the block fails, their last state explains the failure."""
+        self.validation = ValidationWait(
+            ordered_names=frozenset(identifier.base for identifier in self.request.identifiers),
+            min_seconds=self.settings.common.cert_timeout,
+            compute_seconds_until_deadline=lambda: self.compute_seconds_until_omission(self.record.certificate),
+        )
+        yield
+        self.validation = None
+
+    def report_open_challenges(self, challenges: Sequence[Challenge]) -> None:
+        """Record the open validations. Raises ValidationStalled or OrderStalled if the order can wait no longer."""
+        if self.validation is not None:
+            self.validation.record_open_names(challenge.identifier.value for challenge in challenges)
+            if self.validation.remaining_seconds <= 0:
+                raise self._build_stall_error("the current certificate can't wait any longer")
 
     def _restart_timeout(self) -> None:
         self._timeout_scope.deadline = trio.current_time() + self.settings.common.cert_timeout
@@ -217,6 +252,8 @@ class ActiveOrder:
 
     def report_step(self, step: IssuanceStep) -> None:
         """Publish that the order has reached a step, and update the interim response."""
+        if step is IssuanceStep.ORDERED:
+            self.validation = None  # of an order that the CA has lost
         if step in _STAGE_AFTER_STEP:
             self._stage = _STAGE_AFTER_STEP[step]
             self.last_failure = None
@@ -258,9 +295,7 @@ class ActiveOrder:
         config = self.settings.issuers.get(self.issuer)
         has_fallback = config is not None and bool(config.fallback)
         if self._stage == _STAGE_VALIDATING and not self._in_background and has_fallback:
-            raise self.last_failure or OrderStalled(
-                f"issuer '{self.issuer}': the order is taking too long: {self._stage}", next_poll_seconds
-            )
+            raise self.last_failure or self._build_stall_error("the order is taking too long", next_poll_seconds)
         if not self._in_background:
             self._in_background = True
             self._background_deadline = trio.current_time() + self.max_background_seconds
@@ -373,15 +408,17 @@ class OrderDriver:
                 async with self.solver.present(traces) as deferred_traces:
                     if not deferred_traces:
                         order.report_step(IssuanceStep.PRESENTED)
-                        return await self._validate_final_challenges(placed, challenges)
+                        with order.awaiting_validation():
+                            return await self._validate_final_challenges(placed, challenges)
                     deferred = [
                         challenge
                         for challenge, trace in zip(challenges, traces, strict=False)
                         if trace in deferred_traces
                     ]
-                    placed = await self._validate_challenge_batch(
-                        placed, [challenge for challenge in challenges if challenge not in deferred]
-                    )
+                    with order.awaiting_validation():
+                        placed = await self._validate_challenge_batch(
+                            placed, [challenge for challenge in challenges if challenge not in deferred]
+                        )
                 challenges = deferred
                 traces = tuple(deferred_traces)
         except (IssuanceFailed, ChallengeFailed):
@@ -403,7 +440,7 @@ class OrderDriver:
                 return await self._poll_until_ready(
                     placed, OrderPollTimer(order, order.deadline - _FINAL_POLL_MARGIN_SECONDS)
                 )
-            await self._recheck_challenges(placed)
+            order.report_open_challenges(await self._recheck_challenges(placed))
 
     async def _recheck_challenges(self, placed: CaOrder) -> Sequence[Challenge]:
         """Return the open challenges of a pending order, after retrying failed attempts. Raises if one has failed.
@@ -446,6 +483,8 @@ class OrderDriver:
             async with poller.polling_attempt():
                 placed = await issuer.poll_order(placed, order.deadline)
                 pending = await self._recheck_challenges(replace(placed, authorizations=authorizations))
+            if order.last_failure is None:
+                order.report_open_challenges(pending)
         return replace(placed, answered=False)
 
     async def _poll_until_deadline(self, placed: CaOrder, deadline: float) -> CaOrder:
@@ -518,8 +557,11 @@ class OrderDriver:
             if not isinstance(step, WaitForOrderStep):
                 break
             if placed.status is AcmeStatus.PENDING and not placed.finalized and trio.current_time() >= recheck_at:
+                pending = None
                 with trio.move_on_at(poller.callers_deadline), suppress(IssuerUnavailable):  # polls detect outages
-                    await self._recheck_challenges(placed)
+                    pending = await self._recheck_challenges(placed)
+                if pending is not None:
+                    self.order.report_open_challenges(pending)
                 recheck_at = trio.current_time() + _CHALLENGE_RECHECK_SECONDS
             await poller.sleep_before_next_poll(step.at - trio.current_time())
             async with poller.polling_attempt():
@@ -589,8 +631,11 @@ class OrderPollTimer:
         await self._sleep_or_move_to_background(self._retry_delay)
 
     async def sleep_before_next_poll(self, requested_seconds: float) -> None:
-        """Sleep as long as the CA requests, and longer as the order gets older."""
-        await self._sleep_or_move_to_background(max(requested_seconds, self.elapsed_seconds / 10))
+        """Sleep as long as the CA requests, and longer as the order gets older, but not past a validation's time."""
+        seconds = max(requested_seconds, self.elapsed_seconds / 10)
+        if self.order.validation is not None:
+            seconds = min(seconds, max(self.order.validation.remaining_seconds, _DEFAULT_RETRY_SECONDS))
+        await self._sleep_or_move_to_background(seconds)
 
     async def _sleep_or_move_to_background(self, seconds: float) -> None:
         seconds = min(seconds, _MAX_CA_SILENCE_SECONDS)

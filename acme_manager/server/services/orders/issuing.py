@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 
 import attrs
 import structlog
@@ -104,11 +105,14 @@ class IssuanceService:
         job: Job[StoredCertificate],
     ) -> tuple[ActiveOrder, AcceptedChain]:
         """Run an order. If it fails only for names that may be left out, order again without those names."""
+        compute_seconds_until_omission = partial(
+            self.omitted_names.compute_seconds_until_deadline, current=current.certificate if current else None
+        )
         order_count = 1
         while True:
             ca_failures: list[AcmeManagerError] = []
             try:
-                return await self.runner.run(record, current, job, ca_failures.append)
+                return await self.runner.run(record, current, job, ca_failures.append, compute_seconds_until_omission)
             except AcmeManagerError as error:
                 if current is None:
                     raise

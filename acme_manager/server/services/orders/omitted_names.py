@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
 
@@ -96,6 +97,17 @@ class OmittedNames:
             return frozenset()
         adds_name = not format_names(certificate.identifiers).issuperset(new_names)
         return situation.missing_names | situation.departed_names if adds_name else situation.missing_names
+
+    def compute_seconds_until_deadline(self, order: Certificate, current: Certificate | None) -> float:
+        """Return how long an order can wait for single names. Infinite if no order with fewer names can follow."""
+        if current is None or len(order.issued_identifiers) < 2:
+            return math.inf
+        if not (self.can_omit_names(order) and self.can_omit_names(current)):
+            return math.inf
+        situation = self.build_situation(current)
+        if situation.is_past_deadline:
+            return 0.0
+        return math.inf if situation.deadline is None else (situation.deadline - situation.now).total_seconds()
 
     def determine_purpose(self, requested: Certificate, current: Certificate, reason: str) -> OrderPurpose:
         """Return the purpose of an order with this reason."""

@@ -14,7 +14,7 @@ from acme_manager.common.errors import (
     IssuanceFailed,
 )
 from acme_manager.common.ports.issuance import PlacedOrder
-from acme_manager.domain.certificates.certificate import StoredCertificate
+from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
 from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.server.services.activity.attempts import IssuanceStepPublisher
 from acme_manager.server.services.orders import last_resort
@@ -57,6 +57,7 @@ class OrderRunner:
         current: StoredCertificate | None,
         job: Job[StoredCertificate],
         on_ca_failure: Callable[[AcmeManagerError], None],
+        compute_seconds_until_omission: Callable[[Certificate], float],
     ) -> tuple[ActiveOrder, AcceptedChain]:
         """Return the completed order and its certificate. Raises the errors of the steps of ports.Issuer.
 
@@ -69,6 +70,7 @@ class OrderRunner:
             open_orders=self.open_orders,
             progress=self.progress,
             max_background_seconds=self._max_background_seconds(current),
+            compute_seconds_until_omission=compute_seconds_until_omission,
             acceptance=self.acceptance,
             current=current,
             on_ca_failure=on_ca_failure,

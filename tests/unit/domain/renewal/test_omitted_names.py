@@ -13,6 +13,9 @@ from acme_manager.common.errors import (
     IssuanceFailed,
     IssuerRateLimited,
     IssuerUnavailable,
+    OrderLost,
+    OrderStalled,
+    ValidationStalled,
 )
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.names import parse_san
@@ -40,6 +43,8 @@ READY = NameRecord(readiness=NameReadiness.READY, readiness_since=NOW)
 TEMPORARY = OrderFailure(is_temporary=True)
 RATE_LIMIT = OrderFailure(is_temporary=True, is_rate_limited=True)
 OTHER_FAILURE = OrderFailure()
+REFUSAL = summarize_failure([IssuanceFailed("", AcmeProblemDocument("about:blank", "refused"))], ())
+STALL = summarize_failure([OrderStalled("")], ())
 
 
 def build_gone(duration, rejections=1):
@@ -69,8 +74,12 @@ def reject(*names):
     return OrderFailure(rejected=dict.fromkeys(names, "unauthorized"))
 
 
-def build_problem(code, name=""):
-    return AcmeProblemDocument(f"urn:ietf:params:acme:error:{code}", identifier=name)
+def build_problem(code, name="", detail=""):
+    return AcmeProblemDocument(f"urn:ietf:params:acme:error:{code}", detail, identifier=name)
+
+
+def build_refusal(code, detail):
+    return IssuanceFailed("", build_problem(code, detail=detail))
 
 
 @pytest.mark.parametrize(("lifetime", "lead_time"), [(90 * DAY, 3 * DAY), (20 * DAY, 2 * DAY), (10 * HOUR, HOUR)])
@@ -96,6 +105,12 @@ def test_deadline_is_three_days_or_a_tenth_of_the_lifetime_before_the_expiry(lif
         ({B: REPEATED}, {"left": DAY}, OTHER_FAILURE, None),
         ({B: REPEATED}, {"left": DAY}, RATE_LIMIT, {B}),
         ({B: REPEATED}, {}, RATE_LIMIT, None),
+        ({B: build_gone(2 * DAY, 0)}, {"left": DAY}, REFUSAL, {B}),
+        ({B: build_gone(2 * DAY, 0)}, {"left": DAY}, STALL, {B}),
+        ({B: build_gone(2 * DAY, 0)}, {"left": DAY}, TEMPORARY, None),
+        ({B: build_gone(2 * DAY, 0)}, {"left": DAY}, OTHER_FAILURE, None),
+        ({B: build_gone(2 * DAY, 0)}, {}, REFUSAL, None),
+        ({B: build_gone(DAY, 0)}, {"left": DAY}, REFUSAL, None),
         ({}, {"missing_names": B}, reject(B), {B}),
         ({}, {"missing_names": B}, OTHER_FAILURE, {B}),
         ({}, {"missing_names": B}, TEMPORARY, None),
@@ -191,7 +206,19 @@ def test_only_a_long_absence_ends_the_backoff(absence, failed_returns):
         (DomainValidationFailed("", build_problem("dns", B)), {B, f"*.{B}"}),
         (IssuanceFailed("", build_problem("rejectedIdentifier", f"*.{B}")), {f"*.{B}"}),
         (IssuanceFailed("", build_problem("caa", A.upper())), {A}),
-        (IssuanceFailed("", build_problem("badCSR", A)), set()),
+        (IssuanceFailed("", build_problem("malformed", A)), {A}),
+        (build_refusal("rejectedIdentifier", f'Error creating new order :: Cannot issue for "{B}": forbidden'), {B}),
+        (build_refusal("rejectedIdentifier", f'Cannot issue for "*.{B}": forbidden'), {f"*.{B}"}),
+        (build_refusal("rejectedIdentifier", f"www.{A} is refused, see https://{B}/help or ask ca@{B}"), set()),
+        (build_refusal("caa", f"rechecking caa: While processing CAA for *.{B}: CAA record for {B} ..."), {f"*.{B}"}),
+        (build_refusal("rateLimited", f"... certificates for {A}, {B} and ... https://ca.test/unpause?jwt"), {A, B}),
+        (build_refusal("rateLimited", f'too many failed authorizations (5) for "{A}" in the last 1h0m0s'), {A}),
+        (build_refusal("rateLimited", f'too many certificates (50) already issued for "{A}"'), set()),
+        (build_refusal("badCSR", f"The policy forbids {A.upper()}."), {A}),
+        (build_refusal("badCSR", f"The key for {A} is too small"), set()),
+        (ValidationStalled("", unvalidated_names=[B]), {B, f"*.{B}"}),
+        (OrderLost("", unvalidated_names=[A]), {A}),
+        (OrderLost(A), set()),
         (DomainValidationFailed("", build_problem("serverInternal", A)), set()),
         (DomainValidationFailed(A, build_problem("unauthorized")), set()),
         (IssuerRateLimited("", build_problem("rateLimited", A), None), set()),

@@ -11,9 +11,10 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from acme_manager.common.errors import DomainValidationFailed
+from acme_manager.common.errors import DomainValidationFailed, OrderLost
 from acme_manager.common.ports.issuance import PlacedOrder
 from acme_manager.domain.orders.causes import CHALLENGE, classify_issuance_error
+from acme_manager.domain.renewal.rejected_names import find_rejected_names
 from acme_manager.server.acme_server.problems import to_acme_problem
 from tests.fakes.clock import elapsed
 from tests.unit.server.issuance.ca_quirks import CaQuirks
@@ -80,6 +81,15 @@ async def test_order_with_an_invalid_challenge_is_not_resumed(autojump_clock: Mo
         order = await issuer.place_order(make_request(), math.inf)
         await issue(issuer, resume=PlacedOrder(order.url))
     assert (len(ca.placed), ca.given_up) == (2, ["1"])
+
+
+async def test_reused_failed_authorization_counts_as_a_rejection_of_its_name(autojump_clock: MockClock) -> None:
+    request = make_request()
+    async with open_test_issuer(PendingOrderCa(fails_at=0, authorization_status="invalid")) as issuer:
+        order = await issuer.place_order(request, math.inf)
+        with pytest.raises(OrderLost) as caught:
+            await issuer.get_pending_challenges(order, request, "dns-01", math.inf)
+    assert list(find_rejected_names(caught.value, request.identifiers)) == [str(request.identifiers[0])]
 
 
 async def test_invalid_challenge_of_another_type_is_ignored(autojump_clock: MockClock) -> None:

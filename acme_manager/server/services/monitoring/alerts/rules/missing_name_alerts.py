@@ -16,13 +16,23 @@ from acme_manager.domain.alerts.visibility import Subject, Visibility
 from acme_manager.domain.certificates.titles import build_certificate_page_url
 from acme_manager.domain.orders.validation_advice import Http01Fault, build_validation_steps
 from acme_manager.domain.refs import ObjectKind, Ref
-from acme_manager.domain.renewal.name_history import MOVED_ZONE_PROBLEM, NameReadiness, NameRecord
+from acme_manager.domain.renewal.name_history import NameReadiness, NameRecord
 from acme_manager.domain.renewal.omitted_names import NameSituation
+from acme_manager.domain.renewal.rejected_names import (
+    MOVED_ZONE_PROBLEM,
+    OPEN_VALIDATION_PROBLEM,
+    REUSED_FAILURE_PROBLEM,
+)
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.server.services.hosts.name_lookup import collect_sites_by_host
 from acme_manager.server.services.monitoring.alerts.node_state import NodeState
 
 _CODE = "missing names"
+_CAUSE_BY_PROBLEM = {
+    MOVED_ZONE_PROBLEM: "The zone has moved to other name servers.",
+    OPEN_VALIDATION_PROBLEM: "The CA has left the validation open, without reporting an error.",
+    REUSED_FAILURE_PROBLEM: "The CA keeps reusing a failed validation.",
+}
 
 
 class MissingNames(msgspec.Struct, ProblemFacts, frozen=True):
@@ -61,12 +71,12 @@ def _build_problem(situation: NameSituation, state: NodeState) -> Problem:
         cause = "The server finds no address, or another machine."
         if have_zones_moved:
             failure = f"DNS-01 can't validate {format_truncated_name_list(names)}"
-            cause = "The zone has moved to other name servers."
+            cause = _CAUSE_BY_PROBLEM[MOVED_ZONE_PROBLEM]
         sites_by_host = collect_sites_by_host(state.sources.reports, certificate)
         steps = build_validation_steps(Http01Fault.NAME_MOVED, certificate, names, (), sites_by_host)
     else:
         codes = sorted({record.problem for record in records.values() if record.problem})
-        cause = f"The CA's last error was '{', '.join(codes)}'." if codes else ""
+        cause = " ".join(_CAUSE_BY_PROBLEM.get(code, f"The CA's last error was '{code}'.") for code in codes)
         steps = fill_arguments(entry.steps, {"CERTIFICATE": certificate.key})
     ref = Ref(kind=ObjectKind.CERTIFICATE, name=certificate.key, owner=certificate.owner)
     return Problem(
