@@ -98,7 +98,9 @@ def _format_deployment_deadline(deployment: JsonObject) -> str:
 
 
 def _describe_version(version: JsonObject) -> str:
-    problem = version.get("unrevoked") or version.get("error") or version.get("revocation_unknown")
+    if version.get("unrevoked"):
+        return f"not revoked yet: {version['unrevoked']}"
+    problem = version.get("error") or version.get("revocation_unknown")
     if problem:
         return str(problem)
     if version.get("revoked"):

@@ -19,6 +19,7 @@ from acme_manager.common.storage import keys
 from acme_manager.domain.access.session import compute_truncated_sha256
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.limits.sizes import truncate_text
+from acme_manager.domain.refs import ObjectKind, resolve_uid
 from acme_manager.domain.relations import HISTORY
 from acme_manager.server.services.collections.batch import write_batch
 from acme_manager.server.services.collections.declaration import Declaration, Retention, ShareValues
@@ -76,6 +77,17 @@ class FollowUps:
         """Return the follow-ups by ID."""
         now = self._clock.now()
         return {id: follow_up for id, follow_up in self._collection.table.items() if not follow_up.is_expired(now)}
+
+    def list_for_certificate(self, kind: FollowUpKind, certificate: Certificate) -> list[FollowUp]:
+        """Return the open follow-ups about a certificate's versions, also from before a rename. The oldest is first."""
+        follow_ups = (
+            follow_up
+            for follow_up in self.list_open().values()
+            if follow_up.kind is kind
+            and follow_up.certificate_uid is not None
+            and resolve_uid(ObjectKind.CERTIFICATE, follow_up.name, follow_up.certificate_uid) == certificate.ref.uid
+        )
+        return sorted(follow_ups, key=lambda follow_up: follow_up.at)
 
     async def record(
         self, kind: FollowUpKind, subject: Certificate | str, reason: str, *, expires_at: datetime | None = None

@@ -65,6 +65,7 @@ from acme_manager.server.services.monitoring.alerts.fixes.certificate_cause impo
 from acme_manager.server.services.monitoring.alerts.fixes.certificate_fix import CertificateFixes
 from acme_manager.server.services.monitoring.alerts.grouping import CertificateCase
 from acme_manager.server.services.monitoring.catalogue.views import CatalogueEntry
+from acme_manager.server.services.runtime.follow_ups import FollowUpKind
 from acme_manager.server.web.access.approvals import build_approval_rows_for_queued_request, build_queued_request_row
 from acme_manager.server.web.access.viewer import get_current_viewer
 from acme_manager.server.web.alerts import find_cause_action
@@ -240,6 +241,9 @@ def _build_properties_context(viewer: Viewer, entry: CatalogueEntry, stored: Sto
         "lookalike_names": services.certificates.actions.find_confusable_names(record, viewer.read_access),
         "shared_names": services.certificates.shared_names.names_shared_by_new_certificate(record.key),
         "pending_revocations": current_services().revocation.statuses.list_for_certificate(record),
+        "manual_revocations": services.monitoring.alerts.follow_ups.list_for_certificate(
+            FollowUpKind.MANUAL_REVOCATION, record
+        ),
         "second_certificates": describe_second_certificates(viewer, record),
         "unmonitored_names": list_unmonitored_names(record, endpoints) if endpoints else (),
         "get_actor_purpose": services.access.tokens.get_actor_purpose,
@@ -280,7 +284,8 @@ async def _build_actions_context(
             is_for_clients=is_for_clients,
             has_hosts=bool(entry.deployment.total_hosts),
         )
-    default_action = "install" if installation and awaits_installation(entry) else ""
+    is_to_be_revoked = bool(stored.versions and stored.versions[0].unrevoked)
+    default_action = "install" if installation and awaits_installation(entry) and not is_to_be_revoked else ""
     usage = CertificatePurpose.CLIENT if prefers_client else ""
     other_usage = "" if prefers_client else CertificatePurpose.CLIENT
     other_purpose_link = build_certificate_page_url(record, tab="installation", usage=other_usage)

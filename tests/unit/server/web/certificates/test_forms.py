@@ -7,7 +7,7 @@ import base64
 import attrs
 import pytest
 
-from acme_manager.common.errors import IssuerUnavailable
+from acme_manager.common.errors import IssuanceFailed, IssuerUnavailable
 from acme_manager.domain.access.filter import ALL_CERTIFICATES
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.certificates.certificate import CertificateId
@@ -261,6 +261,30 @@ async def test_pending_revocation_is_on_the_page_and_in_one_alert_even_after_a_r
         assert f"{first.certificate.serial} is not revoked yet: the CA does not answer" in page.text
         (alert,) = await (await api.client.get("/api/v1/alerts", headers=api.token())).get_json()
         assert alert["title"] == "The certificate alice/test/example.com is not revoked yet"
+
+
+@pytest.mark.exhaustive
+async def test_refused_revocation_stays_on_the_page_until_the_alert_is_dismissed() -> None:
+    async def before(step: str) -> None:
+        if step == "revoke":
+            raise IssuanceFailed("the CA answers 403")
+
+    async with open_api(before=before) as api:
+        await api.services.certificates.actions.request(ALICE, certificate_params())
+        admin = await administrator(api)
+        address = f"certificate?{EXAMPLE_QUERY}"
+        assert any("Install" in button.text for button in (await admin.get(address)).root.all("a", class_="primary"))
+        await admin.submit(await form_on(admin, "certificate-revoke"), reason="superseded", confirm="example.com")
+        await api.settle()
+        page = await admin.get(address)
+        assert "The CA has refused to revoke the version" in page.text
+        assert "the CA answers 403" in page.text
+        assert "still valid" in page.text
+        assert not page.root.all("a", class_="primary")
+
+        follow_ups = api.services.monitoring.alerts.follow_ups
+        await follow_ups.dismiss(*follow_ups.list_open())
+        assert "refused to revoke" not in (await admin.get(address)).text
 
 
 async def csrf_token_of(browser: Browser) -> str:
