@@ -29,13 +29,18 @@ class Authority:
     certificate: x509.Certificate
     key: PrivateKey
 
-    def issue(self, *names, start=START, end=END, extensions=()):
+    def issue(self, *names, start=START, end=END, extensions=(), serial=None):
         """Return a leaf for LEAF_KEY. A name is a text, or a GeneralName of any type."""
         alternative_names = [
             identifier_to_general_name(parse_identifier(name)) if isinstance(name, str) else name for name in names
         ]
         builder = x509.CertificateBuilder(
-            self.certificate.subject, x509.Name([]), LEAF_KEY.public_key(), x509.random_serial_number(), start, end
+            self.certificate.subject,
+            x509.Name([]),
+            LEAF_KEY.public_key(),
+            serial or x509.random_serial_number(),
+            start,
+            end,
         )
         builder = builder.add_extension(x509.SubjectAlternativeName(alternative_names), critical=True)
         for extension in extensions:

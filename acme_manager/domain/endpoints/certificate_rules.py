@@ -12,6 +12,7 @@ from acme_manager.domain.audit.sanitize import sanitize_audit_text
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.certificates.issued import find_previous_serials_in_use
+from acme_manager.domain.certificates.names import collect_certificate_names
 from acme_manager.domain.certificates.verdict import Verdict, VerdictCode
 from acme_manager.domain.endpoints.state import (
     MISSING_CERTIFICATE_PREFIX,
@@ -180,23 +181,38 @@ def _check_version(served: ServedChain, now: datetime) -> Iterator[EndpointProbl
             certificate=_get_record_key(served),
         )
         return
-    record = served.record
+    expiry = served.verdict.not_after
+    record = served.managed
+    if served.expected is not None and not _can_stand_for(record, served.expected):
+        yield EndpointProblem(
+            code=EndpointProblemCode.OUTDATED,
+            reason=f"the served certificate (serial {served.serial}) is not the expected certificate",
+            outage_at=int(expiry.timestamp()),
+            certificate=served.expected.key,
+        )
+        return
     if record is None or served.is_current:
         return
     has_client = record.renewer is Renewer.CLIENT
     if has_client and served.serial in find_previous_serials_in_use(record, to_unix_milliseconds(now)):
         return  # several ACME clients can share a record, and each client renews its own certificate
-    expiry = served.verdict.not_after
     issued_at = from_unix_milliseconds(record.issued_at)
     if now < issued_at + _compute_deployment_period(expiry - issued_at):
         return
-    relation = "an earlier version of" if served.managed else "not"
     yield EndpointProblem(
         code=EndpointProblemCode.OUTDATED,
-        reason=f"the served certificate (serial {served.serial}) is {relation} the managed certificate",
+        reason=f"the served certificate (serial {served.serial}) is an earlier version of the managed certificate",
         outage_at=int(expiry.timestamp()),
         certificate=record.key,
     )
+
+
+def _can_stand_for(managed: Certificate | None, expected: Certificate) -> bool:
+    """Return True for a managed certificate with the expected names. A service can have one for each key type."""
+    if managed is None:
+        return False
+    expected_names = collect_certificate_names(expected.domain, expected.san)
+    return collect_certificate_names(managed.domain, managed.san) == expected_names
 
 
 def _compute_deployment_period(time_left: timedelta) -> timedelta:

@@ -288,14 +288,32 @@ async def test_endpoints_verify_a_managed_certificate_and_find_an_old_version() 
 async def test_outdated_certificate_is_reported_a_week_before_expiry_if_possible(days_left, deployment_hours) -> None:
     async with open_monitor() as monitor:
         request = {"name": "shop", "domain": SHOP, "issuer": "test"}
-        await monitor.send("POST", "certificate", request, status=201, headers=monitor.api.token())
+        earlier = await monitor.send("POST", "certificate", request, status=201, headers=monitor.api.token())
+        await monitor.send("POST", "certificate/renew", {"name": "shop"}, headers=monitor.api.token())
         expiry = monitor.api.services.clock.now() + timedelta(days=days_left)
-        monitor.network.servers["127.0.0.1"] = issue_chain(end=expiry)
+        monitor.network.servers["127.0.0.1"] = issue_chain(end=expiry, serial=int(earlier["serial"], 16))
         await monitor.add(certificate="alice/shop")
         _, codes = await monitor.run_checks(hours=deployment_hours - 0.5)
         assert "endpoint_outdated" not in codes
         _, codes = await monitor.run_checks(hours=1)
         assert "endpoint_outdated" in codes
+
+
+@pytest.mark.exhaustive
+async def test_another_certificate_than_the_expected_one_gets_no_deployment_period() -> None:
+    async with open_monitor() as monitor:
+
+        async def request(name: str, domain: str) -> str:
+            body = {"name": name, "domain": domain, "issuer": "test"}
+            return (await monitor.send("POST", "certificate", body, status=201, headers=monitor.api.token()))["cert"]
+
+        await request("shop", SHOP)
+        await monitor.add(allow_untrusted=True, certificate="alice/shop")
+        for chain in (issue_chain("other.example.test"), await request("default", "default.example.test")):
+            monitor.network.servers["127.0.0.1"] = chain
+            assert await monitor.run_checks(hours=1) == ("at_risk", ["endpoint_outdated"])
+        monitor.network.servers["127.0.0.1"] = await request("second-key-type", SHOP)
+        assert await monitor.run_checks(hours=1) == HEALTHY
 
 
 @pytest.mark.exhaustive
