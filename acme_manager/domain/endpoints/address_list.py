@@ -24,7 +24,10 @@ _HOST_NAME = re.compile(r"(?:[\w*-]+\.)+[^\W\d][\w-]+\.?")
 _HOST_AND_PORT = re.compile(r"(\[[^\]]+\]|[^:]+):[0-9]+")
 # Spreadsheets may add decimal places, and scanners and firewalls add the transport: 443/tcp, TCP/443 or TCP 443.
 _PORT = re.compile(r"(?:tcp[/:-]?)?([0-9]{1,5})(?:[.,]0+|/tcp)?", re.IGNORECASE)
-_PORT_HEADING = re.compile(r"\bports?\b", re.IGNORECASE)
+# A port with a thousands separator, such as 5,001. In 25,465, both numbers can be ports.
+_GROUPED_PORT = re.compile(r"(1?[0-9]|[0-9]{2}(?=.0(?!00)))[.,']([0-9]{3})")
+_HEADING_WORD = re.compile(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+")  # also in RemotePort and port_number
+_PORT_HEADING_WORD = re.compile(r"(?:tcp|tls|ssl|remote)?port(?:s|n[or]|num(?:[bm]er)?)?", re.IGNORECASE)
 _ADDRESS_HEADING = re.compile(
     r"add?ress|url|host|domain|fqdn|endpoint|site|dns|server|common.?name|^(?:name|certificate|subject|cn)$",
     re.IGNORECASE,
@@ -60,7 +63,9 @@ class AddressList(NamedTuple):
     """The addresses in a text. `column` is the heading of their column, or else its number; empty without headings."""
 
     addresses: list[ListedAddress]
-    column: str
+    column: str = ""
+    port_column: str = ""
+    ignored_columns: Sequence[str] = ()
 
 
 class _HeadingFit(enum.IntEnum):
@@ -91,16 +96,27 @@ def read_address_list(text: str) -> AddressList:
         raise InvalidRequest("the text has no address, such as shop.example.com or 192.168.1.20:8443", "text")
     headings = max(rows[:first_data], key=_rate_as_headings, default=None)
     if headings is None or _rate_as_headings(headings) < (False, 2):
-        found: Iterator[ListedAddress] = chain.from_iterable(map(_read_plain_row, rows))
-        heading = ""
-    else:
-        column = _choose_address_column(headings, rows)
-        found = _read_table(headings, rows, column)
-        heading = " ".join(headings.get_cell(column).split()) or str(column + 1)
+        return AddressList(_collect_addresses(chain.from_iterable(map(_read_plain_row, rows))))
+    column = _choose_address_column(headings, rows)
+    port_column = _choose_port_column(headings, column)
+    ignored = (other for other, cell in enumerate(headings.cells) if cell and other not in {column, port_column})
+    return AddressList(
+        addresses=_collect_addresses(_read_table(headings, rows, column, port_column)),
+        column=_name_column(headings, column),
+        port_column="" if port_column is None else _name_column(headings, port_column),
+        ignored_columns=[_name_column(headings, other) for other in ignored],
+    )
+
+
+def _collect_addresses(found: Iterator[ListedAddress]) -> list[ListedAddress]:
     addresses = list(islice(found, _MAX_ROWS + 1))
     if len(addresses) > _MAX_ROWS:
         raise _build_size_error()
-    return AddressList(addresses, truncate_text(heading, _MAX_HEADING_CHARACTERS))
+    return addresses
+
+
+def _name_column(headings: _Row, column: int) -> str:
+    return truncate_text(" ".join(headings.get_cell(column).split()) or str(column + 1), _MAX_HEADING_CHARACTERS)
 
 
 def _read_rows(text: str) -> list[_Row]:
@@ -114,13 +130,18 @@ def _read_rows(text: str) -> list[_Row]:
     try:
         for cells in reader:
             if any(map(str.strip, cells)) and not cells[0].startswith(("# ", "sep=")):
-                rows.append(_Row(line, [cell.strip() for cell in cells]))
+                rows.append(_Row(line, [_normalize_cell(cell) for cell in cells]))
             if len(rows) > _MAX_ROWS:
                 raise _build_size_error()
             line = reader.line_num + 1
     except csv.Error as error:
         raise InvalidRequest(f"line {line} is not valid CSV ({error}): check its quotation marks", "text") from None
     return rows
+
+
+def _normalize_cell(cell: str) -> str:
+    port = _GROUPED_PORT.fullmatch(cell.strip())
+    return port[1] + port[2] if port else cell.strip()
 
 
 def _build_size_error() -> InvalidRequest:
@@ -167,9 +188,19 @@ def _choose_address_column(headings: _Row, rows: Sequence[_Row]) -> int:
     return max(sorted(host_columns.union(hosts_by_column)), key=rate_column)
 
 
-def _read_table(headings: _Row, rows: Sequence[_Row], address_column: int) -> Iterator[ListedAddress]:
-    port_columns = (column for column, cell in enumerate(headings.cells) if _PORT_HEADING.search(cell))
-    port_column = next((column for column in port_columns if column != address_column), None)
+def _choose_port_column(headings: _Row, address_column: int) -> int | None:
+    """Return the column whose heading has the word "port", and the fewest other words."""
+    word_counts = {}
+    for column, cell in enumerate(headings.cells):
+        words = _HEADING_WORD.findall(cell)
+        if column != address_column and any(map(_PORT_HEADING_WORD.fullmatch, words)):
+            word_counts[column] = len(words)
+    return min(word_counts, key=word_counts.__getitem__, default=None)
+
+
+def _read_table(
+    headings: _Row, rows: Sequence[_Row], address_column: int, port_column: int | None
+) -> Iterator[ListedAddress]:
     for row in rows:
         if row is headings:
             continue

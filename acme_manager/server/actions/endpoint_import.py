@@ -13,9 +13,10 @@ from acme_manager.common.errors import AccessDenied, InvalidRequest
 from acme_manager.common.tls_probe.target import STARTTLS_PROTOCOL_BY_PORT
 from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.access.token import Scope
-from acme_manager.domain.endpoints.address_list import ListedAddress, read_address_list
+from acme_manager.domain.endpoints.address_list import AddressList, ListedAddress, read_address_list
 from acme_manager.domain.endpoints.endpoint import EndpointParams, MonitoredEndpoint
 from acme_manager.domain.limits.sizes import MAX_ADDRESS_LIST_BYTES, limited_text_field, validate_field_sizes
+from acme_manager.domain.text.name_lists import format_truncated_name_list
 from acme_manager.server.actions.access.permissions import Viewer
 from acme_manager.server.actions.endpoints import add_endpoints_with_audit, resolve_owner
 from acme_manager.server.http_server.requests.request import current_request, current_services
@@ -54,11 +55,12 @@ class ImportedEndpointResponse(msgspec.Struct, frozen=True, kw_only=True):
 class EndpointImportResponse(msgspec.Struct, frozen=True, kw_only=True):
     """The result of an import or of its preview. `lan_addresses` is the value for `confirmed_addresses`.
 
-    `address_column` is the heading of the column that was read, or its number if the heading is blank. The field is
-    empty for a text without headings.
+    `address_column` is the heading of the column that was read, or its number if the heading is blank. `port_notice`
+    says where the ports come from. Both fields are empty for a text without headings.
     """
 
     address_column: str
+    port_notice: str
     rows: list[ImportedEndpointResponse]
     added: int
     lan_addresses: list[str]
@@ -102,10 +104,22 @@ async def import_endpoints(viewer: Viewer, params: ImportEndpointsParams) -> End
         current_request().skip_audit_as_recorded()
     return EndpointImportResponse(
         address_column=address_list.column,
+        port_notice=_describe_ports(address_list),
         rows=list(map(_describe_row, rows)),
         added=len(endpoints),
         lan_addresses=lan_addresses,
     )
+
+
+def _describe_ports(address_list: AddressList) -> str:
+    if address_list.port_column:
+        return f"The ports come from the column '{address_list.port_column}'."
+    if not address_list.column:
+        return ""
+    notice = "No column has the heading 'Port', so a host without a port gets port 443."
+    if address_list.ignored_columns:
+        notice += f" Ignored columns: {format_truncated_name_list(address_list.ignored_columns)}."
+    return notice
 
 
 async def _parse_rows(

@@ -161,6 +161,8 @@ def import_endpoints(session: Session, /, file: str, yes: bool, **settings: Any)
     body = {"text": read_csv_file(file), **omit_unset(settings)}
     result = session.client.post("/endpoints/import", {**body, "preview": True})
     rows = list(map(_describe_imported_row, result["rows"]))
+    if result.get("port_notice"):  # missing from a server of 0.7.0
+        rows.insert(0, result["port_notice"])
     if column := result["address_column"]:
         rows.insert(
             0, f"Addresses from the column '{column}'. To import another column, delete this column from the file."

@@ -85,6 +85,31 @@ def test_ports_and_protocols_in_other_notations(headings, address, port, expecte
     assert [listed.address for listed in read_address_list(f"{headings}{address},{port}").addresses] == [expected]
 
 
+@pytest.mark.parametrize("heading", ["port_number", "RemotePort", "TCPPort", "tls-ports", "PORT_NO", "Portnummer"])
+def test_port_column_is_read_and_named(heading):
+    address_list = read_address_list(f"Support,Host,Portal,{heading}\n24,a.example,1,5001")
+    assert (address_list.addresses, address_list.port_column) == ([(2, "a.example:5001")], heading)
+
+
+@pytest.mark.parametrize("heading", ["Puerto", "Support", "Export", "Portal", "REPORTS"])
+def test_other_column_of_numbers_is_no_port_column(heading):
+    address_list = read_address_list(f"Host,{heading}\na.example,5001")
+    assert (address_list.addresses, address_list.port_column) == ([(2, "a.example")], "")
+
+
+def test_heading_port_wins_over_a_longer_heading():
+    assert read_address_list("Host,LocalPort,Port\na.example,50123,8443").addresses == [(2, "a.example:8443")]
+
+
+@pytest.mark.parametrize(
+    ("cell", "ports"),
+    [("5,001", [5001]), ("8.443", [8443]), ("10,443", [10443]), ("25, 465", [25, 465]), ("443,993", [443, 993])],
+)
+def test_thousands_separator_does_not_split_a_port(cell, ports):
+    addresses = read_address_list(f'Host,Port\na.example,"{cell}"').addresses
+    assert addresses == [(2, f"a.example:{port}") for port in ports]
+
+
 def test_lines_without_an_address_are_reported():
     text = "Our sites,\nHost,Port\nprinter,\n\nfd00::1,25 465\nnas:5001,"
     assert read_address_list(text).addresses == [

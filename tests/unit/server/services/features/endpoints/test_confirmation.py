@@ -141,6 +141,7 @@ async def test_import_asks_once_for_all_lan_addresses(monkeypatch, tmp_path, int
         assert f"at {NAS}" in shown
         assert preview["address_column"] == "Host"
         assert "column Host" in shown.replace("'", "")
+        assert "The ports come from the column 'Port'." in shown
         assert {
             endpoint["address"]: (endpoint["confirmed_addresses"], endpoint["starttls"], endpoint["allow_untrusted"])
             for endpoint in await monitor.send("GET", "endpoints")
