@@ -292,7 +292,7 @@ AUDIT_ACTIONS: Mapping[str, AuditActionDescription] = {
     ),
     "problem.dismiss": AuditActionDescription("Dismissed an alert", detail="the alert"),
     "problem.unsilence": AuditActionDescription(
-        "Ended a silence", "ID of the silence", "the alert, and whether it got worse"
+        "Ended a silence", "ID of the silence", "the alert, and whether it ended or got worse"
     ),
     "dns_credentials.change": AuditActionDescription(
         "Added or edited DNS credentials", "name of the credentials", "`created` or `edited`, and the changed fields"

@@ -42,7 +42,8 @@ async def list_silences() -> Response:
 async def silence_alert(id: str) -> Response:
     """Silence an alert.
 
-    Notifications are held back until the silence expires, or the alert gets worse. The health status does not change.
+    Notifications are held back until the silence expires, or the alert ends or gets worse. The health status does not
+    change.
     A token needs the scope `update` and no restrictions, and silences only the receivers of its owner.
     """
     await require_viewer()

@@ -183,7 +183,7 @@ def dismiss_alert(session: Session, alert_id: str) -> None:
 @click.option("--reason", required=True, help="Why. The reason is recorded in the audit log.")
 @click.pass_obj
 def silence_alert(session: Session, alert_id: str, seconds: int, reason: str) -> None:
-    """Stop the notifications about an alert for a time, or until the alert gets worse."""
+    """Stop the notifications about an alert for a time, or until the alert ends or gets worse."""
     body = {"duration": f"{seconds}s", "reason": reason}
     silence = session.client.post(build_path("alerts", alert_id, "silence"), body)
     session.print_result(

@@ -14,7 +14,9 @@ from acme_manager.domain.access.filter import ALL_CERTIFICATES
 from acme_manager.domain.alerts.forecast import OutageForecast
 from acme_manager.domain.alerts.problem import Problem
 from acme_manager.domain.alerts.visibility import OwnerFilter, Reader
+from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.health.health import HealthTotals
+from acme_manager.server.services.activity.attempts import RUNNING
 from acme_manager.server.services.monitoring.alerts.grouping import iter_cases
 from acme_manager.server.services.monitoring.alerts.health.blocked_renewals import add_blocked_renewals
 from acme_manager.server.services.monitoring.alerts.health.forecasts import build_forecast
@@ -63,6 +65,10 @@ class AlertCollector(ProblemSources):
     def is_fault_on_host_unobservable(self, alert_key: str) -> bool:
         """Return True for the alert of a reported fault, while the host can't show whether the fault is over."""
         return self.hosts.is_fault_unobservable(alert_key)
+
+    def is_ordering(self, id: CertificateId) -> bool:
+        """Return True while an order runs, which takes the place of the problem of a failed request."""
+        return any(attempt.get("outcome") == RUNNING for attempt in self.attempts.latest_attempts(id)[:1])
 
     def is_alert_of_dismissed_host(self, alert_key: str) -> bool:
         """Return whether an alert is about a host that has been dismissed."""

@@ -8,7 +8,7 @@ notification stays silent. The next leader adopts that state, and reports that t
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Container, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import datetime, timedelta, tzinfo
 
 import attrs
@@ -151,13 +151,23 @@ class NotificationDispatcher:
         # Listed before the alerts are computed, so that a check which ends in between can't resolve an alert.
         hidden_keys = await self.alerts.list_hidden_alert_keys()
         owners = NamePatternMatcher(pattern for receiver in self.notifier.receivers for pattern in receiver.owners)
-        problems = await self.alerts.list_all_problems(owners.matches_name)
+        silence_owners = {silence.owner for silence in self.silencer.store.list_active()}
+        problems = await self.alerts.list_all_problems(
+            lambda owner: owner in silence_owners or owners.matches_name(owner)
+        )
         hidden_keys.update(problems.unlisted_keys)
+
+        def is_unobservable(key: str) -> bool:
+            return key in hidden_keys or self.alerts.is_fault_on_host_unobservable(key)
+
         await self.silencer.end_exceeded_silences(problems)
+        if problems.is_complete:
+            tracked = self._states.get(_AUDIT_LOG_RECEIVER.name, NotificationState()).problems
+            await self.silencer.end_resolved_silences(problems, tracked, is_unobservable, self.alerts.is_ordering)
         async for receiver in CooperativeIterator((_AUDIT_LOG_RECEIVER, *self.notifier.receivers)):
             name = receiver.name
             states[name], outgoing[name] = await self._plan_messages_for_receiver(
-                problems, receiver, self._states.get(name), hidden_keys
+                problems, receiver, self._states.get(name), is_unobservable
             )
         await self._store_states(states)
         for _, message in outgoing[_AUDIT_LOG_RECEIVER.name]:
@@ -175,7 +185,7 @@ class NotificationDispatcher:
         problems: ProblemList,
         receiver: NotificationReceiver,
         previous: NotificationState | None,
-        hidden_keys: Container[str],
+        is_unobservable: Callable[[str], bool],
     ) -> tuple[NotificationState, Sequence[TargetedMessage]]:
         address = await self.notifier.fingerprint_receiver_address(receiver, previous.address if previous else "")
         same_address = (other for other in self._states.values() if address and other.address == address)
@@ -200,10 +210,11 @@ class NotificationDispatcher:
             state = replace(state, attempts={})
         state = initialize_digest_month(state, current_time, calendar.zone)
         selected = _select_alerts_by_severity(alerts, receiver, state)
-        hidden_keys = {key for key in state.problems if key in hidden_keys or key in notified.recovering_keys}
-        hidden_keys.update(filter(self.alerts.is_fault_on_host_unobservable, state.problems))
-        if not problems.is_complete:
-            hidden_keys = state.problems
+        hidden_keys = {
+            key
+            for key in state.problems
+            if not problems.is_complete or is_unobservable(key) or key in notified.recovering_keys
+        }
         state = prune_lagging_targets(
             track_active_alerts(state, selected, unix_now, receiver.after, hidden_keys, incidents=incidents)
         )

@@ -10,6 +10,7 @@ from acme_manager.server.services.monitoring.alerts.notified_alerts import selec
 from tests.unit.server.api.audit.helpers import audited
 from tests.unit.server.services.features.endpoints.monitoring import SHOP, Monitor, issue_chain, open_monitor
 from tests.unit.server.services.harness import NOW
+from tests.unit.server.services.monitoring.notifications.harness import make_dispatcher
 from tests.unit.server.web.browser import administrator
 
 
@@ -22,8 +23,8 @@ async def add_expiring_endpoint(monitor: Monitor, port: int, days_left: int) -> 
 async def assert_silenced(monitor: Monitor, *, expected: bool) -> None:
     """Check the owner's receivers, the list of silences and the alert."""
     silencer = monitor.api.services.monitoring.silencer
+    await make_dispatcher(monitor.api.harness).send_due_notifications()
     problems = await monitor.api.services.monitoring.alerts.collector.list_all_problems()
-    await silencer.end_exceeded_silences(problems)
     silences = silencer.list_silences_of_receiver("alice".__eq__)
     notified = await select_notified_alerts(problems, "alice".__eq__, silences=silences)
     (key,) = notified.alerts
@@ -47,6 +48,7 @@ async def test_silence_ends_only_if_an_endpoint_gets_worse(event: str) -> None:
             states = monitor.api.services.monitoring.alerts.collector.endpoints.states
             for key, _ in list(states.items()):
                 states.remove(key)
+            await make_dispatcher(monitor.api.harness).send_due_notifications()  # the alert is unknown, and not over
             await monitor.run_checks(minutes=1)
             for endpoint in await monitor.send("GET", "endpoints"):
                 await monitor.send("POST", f"endpoints/{endpoint['id']}/check")

@@ -1,7 +1,8 @@
-"""Silences hold back notifications, survive a failover, and end when their alert gets worse."""
+"""Silences hold back notifications, survive a failover, and end when their alert ends or gets worse."""
 
 from __future__ import annotations
 
+import json
 import random
 from datetime import datetime, timedelta
 
@@ -10,6 +11,7 @@ import pytest
 
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
 from acme_manager.domain.orders.causes import clear_renewal_failures
+from acme_manager.domain.times import format_rfc3339
 from acme_manager.server.services.monitoring.notifications import silences
 from tests.unit.server.services.monitoring.notifications.site import (
     ADMINISTRATORS,
@@ -46,7 +48,7 @@ class Model:
         for caller, silence in list(self.silences.items()):
             problems = self.list_problems(caller)
             is_worse = any(level > silence.levels.get(key, HEALTHY) for key, level in problems.items())
-            if now >= silence.expires_at or (is_worse and problems.keys() & silence.levels.keys()):
+            if now >= silence.expires_at or is_worse or problems.keys().isdisjoint(silence.levels):
                 del self.silences[caller]
 
     def needs_notification(self, receiver: str) -> bool:
@@ -104,6 +106,38 @@ async def test_random_sequences_agree_with_the_model(seed: int, monkeypatch: pyt
                     assert model.needs_notification(receiver)
                     notified.add(receiver)
             assert set(filter(model.needs_notification, site.headers)) <= notified
+
+
+@pytest.mark.parametrize("was_dispatched", [False, True])
+async def test_silence_ends_with_its_alert(was_dispatched: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with open_site(monkeypatch) as site:
+        await site.set_level("alice", "a.shop.test", FAILING)
+        await site.silence("shop.test")
+        if was_dispatched:
+            assert not await site.dispatch()
+        await site.set_level("alice", "a.shop.test", HEALTHY)
+        await site.dispatch()
+        assert await site.call("GET", "silences") == []
+        await site.set_level("alice", "a.shop.test", FAILING)
+        assert ("alice", "shop.test") in await site.dispatch(minutes=1)
+        await site.api.settle()
+        assert "the alert has ended" in str(await site.call("GET", "audit?action=problem.unsilence"))
+
+
+async def test_silence_of_a_failed_request_outlasts_another_attempt(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with open_site(monkeypatch) as site:
+
+        def record_attempt(outcome: str) -> None:
+            time = format_rfc3339(site.clock.at)
+            attempt = {"began": time, "ended": time, "outcome": outcome, "reason": "requested", "error": "no zone"}
+            site.api.harness.cluster.put("attempt/alice/test/a.shop.test", json.dumps([attempt]).encode())
+
+        record_attempt("failed")
+        await site.silence("shop.test")
+        for outcome in ("failed", "running", "failed"):
+            record_attempt(outcome)
+            assert not await site.dispatch(minutes=1)
+            assert await site.call("GET", "silences")
 
 
 async def test_recreated_certificate_inherits_no_silence(monkeypatch: pytest.MonkeyPatch) -> None:
