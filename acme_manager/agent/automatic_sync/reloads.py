@@ -2,7 +2,7 @@
 
 No web server tells what it has loaded. So the first observation after a reload compares the files' times with the time
 of the reload, and stores a digest of the files. Until the next reload, only the content counts: a `chmod`, a `touch` or
-a step of the clock changes nothing.
+a step of the clock changes nothing. The edits of automatic sync itself are no drafts: see `own_changes.py`.
 """
 
 from __future__ import annotations
@@ -12,10 +12,19 @@ import os
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
+from functools import cached_property
 from pathlib import Path
 
 import msgspec
+from msgspec.structs import replace
 
+from acme_manager.agent.automatic_sync.own_changes import (
+    FileDigests,
+    OwnChange,
+    compute_file_digest,
+    load_own_changes,
+    save_own_changes,
+)
 from acme_manager.agent.files.folders import lock_folder, write_text_durably
 from acme_manager.agent.files.layout import RELOADS_FILE_PREFIX
 from acme_manager.agent.host.identity import get_reported_host_name
@@ -43,13 +52,15 @@ class WebServerReload(msgspec.Struct, frozen=True, kw_only=True):
     """What is known about a web server's last reload.
 
     `generation` tells one reload from the next. `loaded_digest` is empty if the files have changed before anything has
-    observed the reload. `edited_since` is the Unix time from which the files have differed, or 0.
+    observed the reload. `edited_since` is the Unix time from which the files have had drafts, or 0.
     """
 
     web_server: str  # "nginx", "apache" or "haproxy"
     generation: str
     loaded_digest: str
+    loaded_files: FileDigests = {}
     edited_since: float = 0
+    has_own_edits: bool = False  # only the unfinished change of automatic sync is not loaded
 
 
 class RunningWebServers(msgspec.Struct, frozen=True, kw_only=True):
@@ -64,7 +75,7 @@ class RunningWebServers(msgspec.Struct, frozen=True, kw_only=True):
     reload_signals: Sequence[Path]
 
     def list_unloaded(self) -> list[str]:
-        """Return the web servers whose files have edits that nobody has reloaded."""
+        """Return the web servers whose files have drafts: a person's edits that nobody has reloaded."""
         return [reload.web_server for reload in self.reloads.values() if reload.edited_since]
 
 
@@ -76,13 +87,14 @@ def observe_web_servers(folder: Path, configs: WebServerConfigCache) -> RunningW
         if config.files.accessed_paths:
             listeners_by_config[config].append(listener)
     stored = load_reloads(folder)
+    own_changes = load_own_changes(folder)
     reloads = {}
     digests = []
     signals = list[Path]()
     for config, listeners in listeners_by_config.items():
         main_file = str(config.files.accessed_paths[0])
         server = _RunningServer(config, listeners)
-        reloads[main_file] = server.compare(stored.get(main_file), SystemClock().now().timestamp())
+        reloads[main_file] = server.compare(stored.get(main_file), own_changes, SystemClock().now().timestamp())
         digests.append(server.digest)
         signals += server.list_reload_signals()
     if reloads != stored:
@@ -100,7 +112,8 @@ def load_reloads(folder: Path) -> Mapping[str, WebServerReload]:
 
 
 def forget_reloads(folder: Path) -> None:
-    """Delete the last observation. Raises OSError."""
+    """Delete the last observation, and the records of unfinished changes. Raises OSError."""
+    save_own_changes(folder, {})
     _get_path(folder).unlink(missing_ok=True)
 
 
@@ -128,8 +141,17 @@ class _RunningServer:
         self._folders = [path for path in files.accessed_paths if path not in self._texts and path.is_dir()]
         self.digest = compute_digest(f"{path}\0{self._texts[path]}" for path in sorted(self._texts, key=str))
 
-    def compare(self, last: WebServerReload | None, unix_now: float) -> WebServerReload:
-        """Return the reload, with the time since which the files differ from what was loaded."""
+    @cached_property
+    def _file_digests(self) -> FileDigests:
+        return {
+            bytes(path): compute_file_digest(text.encode("utf-8", "surrogateescape"))
+            for path, text in self._texts.items()
+        }
+
+    def compare(
+        self, last: WebServerReload | None, own_changes: Mapping[str, OwnChange], unix_now: float
+    ) -> WebServerReload:
+        """Return the reload, with the time since which the files have had drafts."""
         generation, reload_time = self._identify_reload()
         if last and last.generation == generation:
             loaded_digest = last.loaded_digest
@@ -137,13 +159,17 @@ class _RunningServer:
             loaded_digest = self.digest
         else:
             loaded_digest = ""
-            last = None
-        edited_since = 0.0
-        if loaded_digest != self.digest:
-            edited_since = last.edited_since if last and last.edited_since else unix_now
-        return WebServerReload(
-            web_server=self._name, generation=generation, loaded_digest=loaded_digest, edited_since=edited_since
-        )
+        reload = WebServerReload(web_server=self._name, generation=generation, loaded_digest=loaded_digest)
+        if loaded_digest == self.digest:
+            return replace(reload, loaded_files=self._file_digests)
+        # After a reload that nothing has observed, the files of the reload before show whether a person has edited.
+        loaded_files = last.loaded_files if last else {}
+        own_change = own_changes.get(self._name)
+        if own_change and loaded_files and own_change.explains(loaded_files, self._file_digests):
+            return replace(reload, loaded_files=loaded_files, has_own_edits=True)
+        if last and last.generation == generation:
+            return replace(reload, loaded_files=loaded_files, edited_since=last.edited_since or unix_now)
+        return replace(reload, edited_since=unix_now)
 
     def list_reload_signals(self) -> Sequence[Path]:
         """Return Apache's PID file, or else the kernel's list of the main process's children."""

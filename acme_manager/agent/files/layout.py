@@ -17,6 +17,7 @@ EVIDENCE_FILE_PREFIX = ".acme-manager-client.verified."  # followed by the host 
 SITE_HISTORY_FILE_PREFIX = ".acme-manager-client.sites."  # followed by the host name
 AUTOMATIC_SYNC_STATE_FILE_PREFIX = ".acme-manager-client.automatic-sync."  # followed by the host name
 RELOADS_FILE_PREFIX = ".acme-manager-client.reloads."  # followed by the host name
+OWN_CHANGES_FILE_PREFIX = ".acme-manager-client.own-changes."  # followed by the host name
 AUTOMATIC_SYNC_SETTINGS_FILE_NAME = "automatic-sync.json"  # beside the configuration
 SETUP_RECORDS_FOLDER_NAME = "set-ups"  # beside a configuration that the install command has changed
 SITE_LINKS_FOLDER_NAME = "sites"  # has a folder with links for each name, from `sync --files-only`

@@ -33,6 +33,7 @@ from acme_manager.agent.setup.plan.bindings import BindingPlan, plan_bindings
 from acme_manager.agent.setup.plan.planner import HostPlan
 from acme_manager.agent.setup.plan.routes import list_names_to_route, plan_route_addition
 from acme_manager.agent.setup.sites.name_results import list_name_results, list_unserved_names
+from acme_manager.agent.setup.transaction.drafts import require_no_drafts
 from acme_manager.agent.setup.transaction.interruption import Interruption, defer_interruption
 from acme_manager.agent.setup.web_servers.detection import get_web_server_name
 from acme_manager.agent.setup.web_servers.routing import NameOutcome
@@ -122,6 +123,7 @@ class Deployment:
             self._session.enroll()
             if self._configs is None:
                 return
+            require_no_drafts()  # the hook of a changed certificate reloads the web server
             self._record_entries()
             entries = [result.plan.entry for result in self._active if result.plan.entry]
             if self._session.accepts_server_keys:
@@ -161,6 +163,7 @@ class Deployment:
         if self._configs is None:
             return []
         switches = [switch for result in results for switch in result.plan.switches if switch.reloads_web_server]
+        self._places.write_config(self._configs.fallback)  # so that a kill leaves no used entry without its hook
         try:
             with ExitStack() as records:
                 for result in results:
@@ -171,9 +174,11 @@ class Deployment:
                         self._configs.final, results, comparison.confirmed, are_others_unchanged=are_others_unchanged
                     )
         except (AcmeManagerError, OSError):
-            if interruption.has_edit:  # the changed file may use the certificate, whose renewals then need a reload
-                self._places.write_config(self._configs.final)
-            elif not any(result.binding.requires_all_sites for result in results):
+            if interruption.has_edit:  # the changed file may use the certificate, so the hooks stay
+                raise
+            if any(result.binding.requires_all_sites for result in results):
+                self._places.write_config(self._configs.initial)
+            else:
                 with suppress(AcmeManagerError, OSError):  # the server should show the result, the user the cause
                     self._configure_agent(self._configs.fallback, results, confirmed=None)
             raise

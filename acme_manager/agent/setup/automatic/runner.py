@@ -10,7 +10,6 @@ import attrs
 import trio
 from msgspec.structs import replace
 
-from acme_manager.agent.automatic_sync.reloads import RunningWebServers, observe_web_servers
 from acme_manager.agent.automatic_sync.settings import AutomaticSyncSettings
 from acme_manager.agent.automatic_sync.state import load_state, save_state
 from acme_manager.agent.host.certificate_chains import read_chain
@@ -28,6 +27,7 @@ from acme_manager.agent.setup.automatic.outcomes import (
     record_error,
     record_run,
 )
+from acme_manager.agent.setup.automatic.recovery import revert_unloaded_changes
 from acme_manager.agent.setup.enrollment.enroller import HostEnroller
 from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.journal.store import Journal
@@ -36,10 +36,10 @@ from acme_manager.agent.setup.name_verification import verify_names
 from acme_manager.agent.setup.site_observation import compare_host_sites
 from acme_manager.agent.setup.sync.model import CopyResult, SyncNotice, SyncOptions, TaskState
 from acme_manager.agent.setup.sync.runner import HostSync, SyncResult
+from acme_manager.agent.setup.transaction.drafts import DraftProtection, protecting_drafts
 from acme_manager.agent.setup.transaction.interruption import InterruptedByEdit
 from acme_manager.agent.site_changes.model import SiteComparison
 from acme_manager.agent.verification.name_lookup import find_names_without_visitors
-from acme_manager.agent.verification.web_servers import RUNNING_CONFIGS
 from acme_manager.common.errors import AcmeManagerError
 from acme_manager.common.tls_probe.leaf import LeafCertificate
 from acme_manager.common.util.clock import SystemClock
@@ -55,10 +55,6 @@ CarryOut = Callable[[SyncOptions, Callable[[], HostSync]], SyncResult]
 """Finishes the changes of earlier commands, calls the function that plans, and applies the plan."""
 
 
-class UnloadedEdits(AcmeManagerError):
-    """A web server's files have edits that a person has not reloaded, and that automatic sync must not load."""
-
-
 class AutomaticRun:
     """One run, which needs the journal's lock unless it is a dry run. Raises AcmeManagerError and OSError."""
 
@@ -66,12 +62,12 @@ class AutomaticRun:
         self._host = host
         self._folder = host.places.get_certificate_dir()
         self._state = load_state(self._folder)
+        self._drafts = DraftProtection(self._folder)
         self._options = SyncOptions(
             redirects_to_https=not settings.no_redirect,
             keeps_site_files=settings.files_only,
             waits_for_confirmation=False,
             is_automatic=True,
-            before_reload=self._observe_loaded_files,
             after_copy_step=self._record_copies,
         )
         self._findings = RunFindings(result=SyncResult(), unix_now=_read_clock())
@@ -82,10 +78,13 @@ class AutomaticRun:
     def run(self, carry_out: CarryOut, *, is_dry_run: bool) -> SyncResult:
         """Make the changes, and store what the next run and the agent's reports need, also after an error."""
         try:
-            return self._run(carry_out, is_dry_run=is_dry_run)
-        except (UnloadedEdits, InterruptedByEdit) as error:  # the next run plans again, without a backoff
+            with protecting_drafts(self._drafts):
+                return self._run(carry_out, is_dry_run=is_dry_run)
+        except InterruptedByEdit as error:  # the next run plans again, without a backoff
             self.waits_for_reload = True
             self._state = replace(self._state, examined_digest="")
+            if self._drafts.unloaded_rollback:
+                self._state = record_error(self._state, self._drafts.unloaded_rollback, _read_clock())
             return SyncResult(notices=[SyncNotice(subjects=(), message=str(error), is_failure=True)])
         except (AcmeManagerError, OSError) as error:
             self._state = record_error(self._state, str(error), _read_clock())
@@ -99,20 +98,17 @@ class AutomaticRun:
                 save_state(self._folder, replace(self._state, last_run_at=_read_clock()))
 
     def _run(self, carry_out: CarryOut, *, is_dry_run: bool) -> SyncResult:
-        digest = self._observe_loaded_files().digest
+        if not is_dry_run:
+            revert_unloaded_changes(self._drafts)
+        digest = self._drafts.observe_loaded_files().digest
         # From before the run, so that a reload during the run starts another run.
         self._state = replace(self._state, examined_digest=digest)
         result = carry_out(self._options, self._plan)
+        if self._drafts.has_found_drafts:
+            raise InterruptedByEdit("Automatic sync has left out a step, because a web server had unloaded edits.")
         if not is_dry_run:
             self._record(result)
         return result
-
-    def _observe_loaded_files(self) -> RunningWebServers:
-        web_servers = observe_web_servers(self._folder, RUNNING_CONFIGS)
-        unloaded = " and ".join(web_servers.list_unloaded())
-        if unloaded:
-            raise UnloadedEdits(f"Automatic sync waits until you reload {unloaded}, whose files have unloaded edits.")
-        return web_servers
 
     def _record_copies(self, copies: CopyResult) -> None:
         self._state = record_copies(self._state, copies, _read_clock())
@@ -152,6 +148,7 @@ class AutomaticRun:
             has_waiting_redirect=bool(sync.redirects.notices),
         )
         sync.add_notices(self._describe_holds())
+        self._drafts.observe_loaded_files()  # or else the plan may order or propose the names of a draft
         return sync
 
     def _list_missing_names(self) -> Collection[str]:

@@ -67,7 +67,6 @@ class CopyStep:
 
     def __init__(self, places: AgentInstallation, options: SyncOptions) -> None:
         self._places = places
-        self._options = options
         self._plan = _CopyPlan() if options.keeps_site_files else _plan_copies(options.site_names)
 
     @property
@@ -108,7 +107,6 @@ class CopyStep:
         """Make one change, and return why it has failed; empty after a success. Raises AcmeManagerError to stop."""
         from acme_manager.agent.setup.transaction.apply import WebServerTransaction  # noqa: PLC0415 rarely needed
 
-        self._options.before_reload()
         server = apache.WEB_SERVER
         with defer_interruption() as interruption:
             try:

@@ -23,7 +23,6 @@ class SyncOptions:
     waits_for_confirmation: bool = True
     is_automatic: bool = False  # no person has started the command
     held_names: Collection[str] = frozenset()  # whose sites and certificates stay as they are, without a notice
-    before_reload: Callable[[], object] = lambda: None  # raises AcmeManagerError to stop the command
     after_copy_step: Callable[[CopyResult], object] = lambda _result: None  # before any step that needs the server
 
 

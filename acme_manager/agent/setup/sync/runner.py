@@ -176,7 +176,6 @@ class HostSync:
         self._result.notices += [notice for notice in step.notices if notice not in self._result.notices]
         if not step.subjects:
             return
-        self._options.before_reload()
         failure = apply_redirect_step(facts, step, build_sync_metadata(step.subjects, "", self._group))
         if failure:
             self._result.notices.append(failure)
@@ -220,7 +219,6 @@ class HostSync:
     ) -> HostResult:
         from acme_manager.agent.setup.apply.runner import apply_plan  # noqa: PLC0415 most commands have no work
 
-        self._options.before_reload()
         run = apply_plan(facts, plan, output, session)
         self._result.agent_problems = run.agent_problems
         return run
@@ -228,7 +226,6 @@ class HostSync:
     def _deploy(self, facts: HostFacts, plan: HostPlan, session: SyncSession, output: Output) -> None:
         from acme_manager.agent.setup.obtain.runner import obtain_and_deploy  # noqa: PLC0415 see `_apply`
 
-        self._options.before_reload()
         run = obtain_and_deploy(facts, plan, session.list_wanted(), session, output)
         self._result.agent_problems = run.deployed.agent_problems
         results = session.report(run)

@@ -18,6 +18,7 @@ from acme_manager.agent.setup.obtain.results import RequestResult
 from acme_manager.agent.setup.sync.candidates import CandidateBuilder, build_sync_proposal
 from acme_manager.agent.setup.sync.decisions import NameChecks, TaskReview
 from acme_manager.agent.setup.sync.model import SyncNotice, SyncOptions, SyncPlan, SyncTask, TaskResult, TaskState
+from acme_manager.agent.setup.transaction.drafts import require_no_drafts
 from acme_manager.domain.hosts.migration import MigrationStatus, OrderState, SelectedCertificate, SwitchOutcome
 from acme_manager.domain.hosts.sync import NameResult, NameStatus
 
@@ -102,7 +103,7 @@ class SyncSession(RequestSession):
 
     def prepare_sites(self, obtained: Sequence[WantedCertificate]) -> Sequence[WantedCertificate]:
         """Mark the names whose port 443 the server can't reach, so that their redirects wait."""
-        self._options.before_reload()  # the orders may have taken minutes
+        require_no_drafts()  # the orders may have taken minutes
         if self._options.keeps_site_files:
             return obtained
         names = [name for certificate in obtained for name in certificate.expected.names]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from functools import partial
 from itertools import count
 from pathlib import Path
 
@@ -13,6 +14,14 @@ import trio
 
 from acme_manager.agent.host.listeners import is_process_running
 from acme_manager.agent.setup.transaction.comparison import RELOAD_TIMEOUT_SECONDS, ComparisonResult, SiteComparison
+from acme_manager.agent.setup.transaction.drafts import (
+    UnloadedEdits,
+    forget_own_change,
+    observe_last_reload,
+    record_own_change,
+    report_unloaded_rollback,
+    require_no_drafts,
+)
 from acme_manager.agent.setup.transaction.edited_files import EditedFiles
 from acme_manager.agent.setup.transaction.interruption import Interruption
 from acme_manager.agent.setup.transaction.scope import select_outcomes_to_compare
@@ -71,7 +80,8 @@ class WebServerTransaction:
         """Make the change, and compare what clients get before and after. An error in the block also rolls back.
 
         Raises ChangeRolledBack after any loss, error or interruption, and other errors before anything has changed.
-        A file is written or restored only while the file is exactly as this command has read or written it.
+        A file is written or restored only while the file is exactly as this command has read or written it. Under
+        automatic sync, a draft stops the change, and no reload loads the draft.
         """
         loaded_paths = self.server.require_safe_to_run(self.change.edits).loaded_paths
         files = EditedFiles(self.server, self.change.edits, loaded_paths, self.interruption)
@@ -95,17 +105,39 @@ class WebServerTransaction:
         trio.run(comparison.record_baseline)
         files.require_unchanged()
         modules = list_enabled_apache_modules()
+        with self._noticing_drafts():
+            record_own_change(self.server, self.change.edits, sorted(set(self.change.modules) - modules))
+        is_loaded = False
         try:
             self._apply(files)
+            is_loaded = True
             result = trio.run(comparison.compare)
             self._require_success(result, was_listening=was_listening)
             yield result
         except BaseException as error:
             self.interruption.ignore()
-            report = self._roll_back(files, comparison, modules, was_listening=was_listening)
+            try:
+                report = self._roll_back(files, comparison, modules, was_listening=was_listening)
+            except UnloadedEdits:
+                report = (
+                    f"The agent's edits of {self.server.kind.name} are reverted, except in files that have changed."
+                )
+                if is_loaded:
+                    report += " The failed change stays loaded until you reload, which also loads your unloaded edits."
+                    report_unloaded_rollback(f"{error}\n{report}")
             if isinstance(error, AcmeManagerError | OSError):
                 raise ChangeRolledBack(f"{error}\n{report}") from None  # noqa: ASYNC104 not for a cancellation
             error.add_note(report)
+            raise
+        forget_own_change(self.server)
+
+    @contextmanager
+    def _noticing_drafts(self) -> Iterator[None]:
+        """Have a draft end the command instead of only this step."""
+        try:
+            yield
+        except UnloadedEdits:
+            self.interruption.record_edit()
             raise
 
     @property
@@ -124,18 +156,21 @@ class WebServerTransaction:
     def _load_files(self, systemctl_verb: str) -> None:
         """Reload, and wait until the old workers accept no connections. A reload command only sends a signal.
 
-        Raises HostCommandFailed, also if the web server keeps all its old workers.
+        Raises HostCommandFailed, also if the web server keeps all its old workers, and UnloadedEdits.
         """
         if self.stays_stopped:
             self.server.test_configuration()
             return
         old_workers = list_accepting_workers(self.server, self._ports)
         reload_unix_time = SystemClock().now().timestamp()
-        start_time = time.monotonic()
-        self.server.test_and_reload(systemctl_verb)
+        with self._noticing_drafts():
+            require_no_drafts(self.server)  # also before the test, whose failure a draft may cause
+            start_time = time.monotonic()
+            self.server.test_and_reload(systemctl_verb, partial(require_no_drafts, self.server))
         timeout_seconds = RELOAD_TIMEOUT_SECONDS + _RELOAD_TIME_PER_TEST_TIME * (time.monotonic() - start_time)
         if old_workers and self._wait_for_workers(old_workers, timeout_seconds) == old_workers:
             raise HostCommandFailed(explain_ignored_reload(self.server, self._ports, reload_unix_time))
+        observe_last_reload()
 
     def _wait_for_workers(self, workers: set[tuple[int, int]], timeout_seconds: float) -> set[tuple[int, int]]:
         """Wait until some workers accept no connections. Return the workers that still do at the timeout."""
@@ -161,8 +196,12 @@ class WebServerTransaction:
     def _roll_back(
         self, files: EditedFiles, comparison: SiteComparison, modules: set[str], *, was_listening: bool
     ) -> str:
-        """Restore as much as possible, and return what the user needs to know about the result."""
+        """Restore as much as possible, and return what the user needs to know about the result.
+
+        Raises UnloadedEdits if the files are restored, but a draft prevents the reload.
+        """
         name = self.server.kind.name
+        observe_last_reload()  # which may be a person's
         changed_paths, problems = files.restore()
         if problems:
             return "\n  - ".join(
@@ -175,7 +214,8 @@ class WebServerTransaction:
                 run_host_command(["a2enmod", "-q", module])
             has_exited = was_listening and not list_listening_addresses(self.server.process_names)
             self._load_files("reload-or-restart" if has_exited else RELOAD_IF_RUNNING)
-        except HostCommandFailed as error:
+            forget_own_change(self.server)
+        except (HostCommandFailed, OSError) as error:
             problems.append(str(error))
         if changed_paths:  # the sites may answer differently because of that change
             listed = ", ".join(map(str, changed_paths))

@@ -51,6 +51,10 @@ class EditedFiles:
             self._started_edits.append(edit)
             write_or_remove_file(edit, edit.after)
 
+    def assume_written(self) -> None:
+        """Have `restore` revert the edits that an earlier process may have made."""
+        self._started_edits = list(self._edits)
+
     def restore(self) -> RestoreResult:
         """Revert the edits in the files that nobody else has changed. Keep each new file that such a change names."""
         result = RestoreResult(changed_paths=[], problems=[])

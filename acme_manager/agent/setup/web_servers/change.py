@@ -397,24 +397,28 @@ class WebServerDriver(msgspec.Struct, frozen=True, kw_only=True):
         """Have the web server validate its configuration. Raises HostCommandFailed."""
         run_host_command(self.build_test_command())
 
-    def test_and_reload(self, systemctl_verb: str = RELOAD_IF_RUNNING) -> None:
+    def test_and_reload(
+        self, systemctl_verb: str = RELOAD_IF_RUNNING, before_reload: Callable[[], object] = lambda: None
+    ) -> None:
         """Validate the configuration, and reload the web server. Raises HostCommandFailed.
 
         A web server that runs outside its systemd unit gets a signal. systemd would not reload that instance, and a
-        start of the unit would fail at the ports, and destroy the PID file.
+        start of the unit would fail at the ports, and destroy the PID file. `before_reload` follows the test, which
+        can take seconds, and may raise an error to prevent the reload.
         """
         command = self.build_reload_command(systemctl_verb)
-        if command[0] == "systemctl" and self._reload_outside_unit(command[-1]):
+        if command[0] == "systemctl" and self._reload_outside_unit(command[-1], before_reload):
             return
         if not self._is_validated_by(command):
             self.test_configuration()
+        before_reload()
         try:
             run_host_command(command)
         except HostCommandFailed:
             self.test_configuration()  # unlike systemctl, the test names the line that is wrong
             raise
 
-    def _reload_outside_unit(self, unit: str) -> bool:
+    def _reload_outside_unit(self, unit: str, before_reload: Callable[[], object]) -> bool:
         """Reload the instance that uses the main file outside the unit. Return False if there is no such instance."""
         if self.reload_signal is None:
             return False
@@ -431,6 +435,7 @@ class WebServerDriver(msgspec.Struct, frozen=True, kw_only=True):
                     f"master process: run `sudo kill {pid}`, and then `sudo systemctl start {unit}`"
                 )
             self.test_configuration()
+            before_reload()
             try:
                 os.kill(pid, self.reload_signal)
             except OSError as error:

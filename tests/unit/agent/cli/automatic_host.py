@@ -11,6 +11,7 @@ from acme_manager.agent.automatic_sync.state import load_state
 from acme_manager.agent.cli import sync
 from acme_manager.agent.cli.commands import AGENT
 from acme_manager.agent.setup.automatic import runner
+from acme_manager.agent.setup.transaction import drafts
 from acme_manager.common.cli.commands import parse_command_line
 from acme_manager.common.util.clock import SystemClock
 from acme_manager.domain.hosts.migration import OrderState
@@ -25,7 +26,7 @@ class AutomaticHost(SyncingHost):
         self.unix_now = SystemClock().now().timestamp()
         self.has_unloaded_edits = False
         monkeypatch.setattr(runner, "_read_clock", lambda: self.unix_now)
-        monkeypatch.setattr(runner, "observe_web_servers", self._observe_web_servers)
+        monkeypatch.setattr(drafts, "observe_web_servers", self._observe_web_servers)
         monkeypatch.setattr(
             runner, "verify_names", lambda _, names, **_options: dict(zip(names, map(self._verify, names), strict=True))
         )
