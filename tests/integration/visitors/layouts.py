@@ -17,11 +17,18 @@ IPV4 = "127.0.0.1"
 SECOND_IPV4 = "127.0.0.5"  # the only address that sites name
 IPV6 = "::1"
 PATHS = ("/", "/old/")
+APPLICATION_PATH = "/app/"
+PRIVATE_PATH = "/private/"  # which each site refuses over HTTPS, as for a missing client certificate
+PRIVATE_PAGE = "private/index.html"
 _ANY_IPV4 = "*"
 _ANY_IPV6 = "[::]"
 _BACK_TO_HTTP = {
     "nginx": "if ($https) { return 301 http://$host$request_uri; }\n",
     "apache2": "RewriteEngine on\nRewriteCond %{HTTPS} on\nRewriteRule ^ http://%{HTTP_HOST}%{REQUEST_URI} [R=301,L]\n",
+}
+_REFUSAL_OVER_HTTPS = {
+    "nginx": [f"location {PRIVATE_PATH} {{ if ($https) {{ return 403; }} }}"],
+    "apache2": [f"<Location {PRIVATE_PATH}>", "Require expr %{HTTPS} == 'off'", "</Location>"],
 }
 
 
@@ -38,7 +45,7 @@ class Site:
 class Layout:
     """A random host, whose `files` grow with each site."""
 
-    def __init__(self, web_server: WebServer, rng: Random, domain: str) -> None:
+    def __init__(self, web_server: WebServer, rng: Random, domain: str, application_url: str) -> None:
         self.files: dict[Path, str] = {}
         self.sites: list[Site] = []
         self.ipv6_names: set[str] = set()  # that have an AAAA record
@@ -46,6 +53,7 @@ class Layout:
         self._is_nginx = web_server is NGINX
         self._rng = rng
         self._domain = domain
+        self._application_url = application_url
         self._has_aaaa_records = rng.random() < 0.5
         self._has_dual_stack_socket = self._is_nginx and rng.random() < 0.2
         self._write_main_file()
@@ -124,6 +132,8 @@ class Layout:
         text = self._web_server.main_text
         if self._web_server is APACHE:
             text = text.replace("Listen 443", self._rng.choice(["Listen 443"] * 3 + ["Listen 0.0.0.0:443"]))
+            for module in ("proxy", "proxy_http"):
+                text += f"LoadModule {module}_module /usr/lib/apache2/modules/mod_{module}.so\n"
             text += f"UseCanonicalName {self._rng.choice(['On', 'Off'])}\n"
             text += "<Directory /var/www>\n    AllowOverride All\n</Directory>\n"
         self.files[self._web_server.main_file] = text
@@ -144,10 +154,16 @@ class Layout:
     def _write_content(self, label: str, *, may_loop: bool) -> Sequence[str]:
         """Write a site's pages, and return the lines that serve them."""
         root = Path("/var/www", self._domain, label)
-        for page in ("index.html", "old/index.html"):
+        for page in ("index.html", "old/index.html", PRIVATE_PAGE):
             self.files[root / page] = f"{label}: {page}"
         line = f"root {root};" if self._is_nginx else f"DocumentRoot {root}"
         lines = [self._write_snippet(f"{label}-root", f"{line}\n") if self._rng.random() < 0.4 else line]
+        backend = f"{self._application_url}/{label}/"
+        if self._is_nginx:
+            lines.append(f"location {APPLICATION_PATH} {{ proxy_pass {backend}; }}")
+        else:
+            lines.append(f"ProxyPass {APPLICATION_PATH} {backend}")
+        lines += _REFUSAL_OVER_HTTPS[self._web_server.program]
         rule = _BACK_TO_HTTP[self._web_server.program]
         if may_loop and self._is_nginx:
             lines.append(f"location /old/ {{ {self._write_snippet(f'{label}-old', rule)} }}")

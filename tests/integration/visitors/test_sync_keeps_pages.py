@@ -24,8 +24,9 @@ from tests.integration.install.certificates import (
 )
 from tests.integration.install.host import ROOTS_FILE, Host, build_stop_script, open_host
 from tests.integration.site import case
-from tests.integration.visitors.layouts import IPV4, IPV6, Layout, Site
-from tests.integration.visitors.visitor import Result, Visit, Visitor
+from tests.integration.visitors.application import run_application
+from tests.integration.visitors.layouts import APPLICATION_PATH, IPV4, IPV6, Layout, Site
+from tests.integration.visitors.visitor import POSTED_BODY, Result, Visit, Visitor
 from tests.support import closing_check
 from tests.support.mounts import MOUNTS
 from tests.support.namespace_hosts import why_no_hosts
@@ -48,14 +49,16 @@ Results = Mapping[Visit, Result]
 class Trial:
     """One host, on which sites are added and disabled. The methods raise AssertionError at the first fault."""
 
-    def __init__(self, server: Server, host: Host, visitor: Visitor, name: str, seed: int, folder: Path) -> None:
+    def __init__(
+        self, server: Server, host: Host, visitor: Visitor, name: str, seed: int, folder: Path, application_url: str
+    ) -> None:
         self._server = server
         self._host = host
         self._visitor = visitor
         self._name = name
         self._rng = Random(seed)
         self._web_server: WebServer = APACHE if seed % 2 else NGINX
-        self._layout = Layout(self._web_server, self._rng, f"{self._name}.example.test")
+        self._layout = Layout(self._web_server, self._rng, f"{self._name}.example.test", application_url)
         self._written: set[Path] = set()
         self._transcript = folder / f"{self._name}.transcript"
 
@@ -70,6 +73,7 @@ class Trial:
             await self._expect(
                 partial(find_lost_pages, before), partial(find_sites_without_redirect, sites, before, output)
             )
+            await self._expect_lossless_redirects(sites)
             added += sites
         disabled = self._rng.choice(added)
         self._host.locate(disabled.path).unlink()
@@ -173,6 +177,20 @@ class Trial:
         names = [*(name for site in self._layout.sites for name in site.names), "unknown.example.test"]
         return await trio.to_thread.run_sync(self._visitor.visit_all, names, self._layout.ipv6_names)
 
+    async def _expect_lossless_redirects(self, sites: Sequence[Site]) -> None:
+        """Check that a POST passes each redirect with its body, and that no request for a page bypasses a redirect."""
+        results = await self._visit()
+        labels_by_url = {f"http://{site.names[0]}/": site.label for site in sites}
+        for visit, result in results.items():
+            label = labels_by_url.get(visit.url)
+            if not (label and result.url.startswith("https:") and result.page.startswith(f"{label}:")):
+                continue
+            name = urlsplit(visit.url).hostname
+            posted = results[Visit(f"http://{name}{APPLICATION_PATH}", visit.addresses, "POST")]
+            assert posted == Result(f"https://{name}{APPLICATION_PATH}", f"{label}: POST {POSTED_BODY}")
+            requests = self._visitor.list_requests_with_private_page(name, visit.addresses)
+            assert await trio.to_thread.run_sync(list, requests) == [], f"see {self._transcript}"
+
     async def _expect(self, *checks: Callable[[Results], Iterable[str]]) -> None:
         for seconds in BACKOFF_SECONDS:
             await trio.sleep(seconds)
@@ -244,9 +262,15 @@ def list_trials() -> Iterator[object]:
         yield pytest.param(trials, id=f"from{first}", marks=pytest.mark.long)
 
 
+@pytest.fixture(name="application_url")
+def fixture_application_url() -> Iterator[str]:
+    with run_application() as url:
+        yield url
+
+
 @pytest.mark.parametrize("trials", list(list_trials()))
 async def test_visitors_keep_every_page_and_get_the_new_sites(
-    tmp_path: Path, trials: Sequence[tuple[str, int]]
+    tmp_path: Path, application_url: str, trials: Sequence[tuple[str, int]]
 ) -> None:
     source = extract_commit(AGENT_COMMIT, tmp_path / "source") if AGENT_COMMIT else THIS_CHECKOUT
     async with open_server(tmp_path, sections=TLS) as server, open_host(tmp_path, source) as host:
@@ -257,4 +281,4 @@ async def test_visitors_keep_every_page_and_get_the_new_sites(
             reason = "the visitor judges the sites, some of which the layout hides at some addresses"
             closing_check.allow("unseen", "old_served", "not_served", "alert", about=name, reason=reason)
             with case(scenario, f"seed {seed}"):
-                await SCENARIOS[scenario](Trial(server, host, Visitor(roots), name, seed, tmp_path))
+                await SCENARIOS[scenario](Trial(server, host, Visitor(roots), name, seed, tmp_path, application_url))
