@@ -1,8 +1,8 @@
 """Requests an HTTP-01 challenge as a CA does.
 
 The model is Boulder, the software of Let's Encrypt. Its redirect rules are those of the Baseline Requirements
-(3.2.2.4.19), which bind all public CAs. Boulder prefers IPv6 for every request. It falls back to IPv4 only if a
-connection can't be opened, and only for the first URL.
+(3.2.2.4.19), which bind all public CAs. Boulder prefers IPv6 for every URL, and falls back to IPv4 only if the
+connection can't be opened. Redirects and fallbacks count toward one limit (va/http.go, as of December 2026).
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import enum
 import errno
 import socket
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from urllib.parse import quote
 
@@ -24,11 +25,11 @@ from acme_manager.common.errors import DnsFailed, InvalidRequest
 from acme_manager.common.net.http01 import ACME_CHALLENGE_PATH
 from acme_manager.domain.certificates.names import IdentifierType, parse_identifier
 from acme_manager.domain.endpoints.address_policy import AddressPolicy, is_forbidden_address
-from acme_manager.server.http01.single_request import DEFAULT_PORTS, send_single_request
+from acme_manager.server.http01.single_request import DEFAULT_PORTS, SingleResponse, send_single_request
 
 _TIMEOUT_SECONDS = 5.0  # for a request with its redirects; a relay gives up on the server after 4 s
 _CONNECT_TIMEOUT_SECONDS = 3.5  # tells a port that drops packets from a slow web server
-_MAX_REDIRECTS = 10
+_MAX_REQUESTS = 10
 _MAX_RESPONSE_BYTES = 64 * 1024
 _MAX_DISPLAYED_URL_CHARACTERS = 360
 _REDIRECT_STATUSES = frozenset({301, 302, 307, 308})
@@ -65,7 +66,8 @@ class RequestEnd(enum.Enum):
     ANSWERED = enum.auto()  # with a response that is no redirect
     NOT_SENT = enum.auto()  # no CA connects to such an address
     CLOSED = enum.auto()  # the first connection could not be opened
-    NO_ANSWER = enum.auto()  # after the first connection was open
+    CLOSED_AFTER_REDIRECT = enum.auto()  # the connection to a redirect's target could not be opened
+    NO_ANSWER = enum.auto()  # after a connection was open
     TOKEN_LOST = enum.auto()  # in a redirect, whose target therefore can't answer the challenge
     BAD_REDIRECT = enum.auto()  # that a CA can't follow
     OTHER_PORT = enum.auto()  # a redirect that only a private CA may follow
@@ -103,23 +105,26 @@ class _RedirectNotFollowed(Exception):
 class ChallengeRequest:
     """One request for a token at one address of a name.
 
-    A redirect within the name stays at `address`. If the name has a `preferred_address`, a redirect that keeps the path
-    goes there instead. Without `redirect_targets`, no redirect to another name is followed.
+    A redirect within the name stays at `address`. If the name has an `other_address`, of the other IP version, a
+    redirect that keeps the path tries both, IPv6 first. Without `redirect_targets`, no redirect to another name is
+    followed.
     """
 
     name: str
     token: str
     address: str
-    preferred_address: str = ""
+    other_address: str = ""
     redirect_targets: RedirectTargets | None = None
     _urls: list[httpx.URL] = attrs.field(factory=list, init=False)
     _current_address: str = attrs.field(default="", init=False)
+    _request_count: int = attrs.field(default=0, init=False)
 
     async def send(self) -> RequestOutcome:
         """Send the request, and follow its redirects. Failures are a part of the outcome."""
         host = f"[{self.name}]" if ":" in self.name else self.name
         self._urls = [httpx.URL(f"http://{host}{ACME_CHALLENGE_PATH}{self.token}")]
         self._current_address = self.address
+        self._request_count = int(bool(self.other_address) and is_ipv6(self.other_address))  # which a CA tries first
         if is_forbidden_address(ip_address(self.address)):
             return self._build_outcome(RequestEnd.NOT_SENT, f"a CA can't connect to the address {self.address}")
         try:
@@ -133,15 +138,10 @@ class ChallengeRequest:
             return self._describe_error(error)
 
     async def _follow_redirects(self) -> RequestOutcome:
+        addresses: Sequence[str] = [self.address]
         while True:
             url = self._urls[-1]
-            response = await send_single_request(
-                url,
-                self._current_address,
-                _HEADERS,
-                connect_timeout=_CONNECT_TIMEOUT_SECONDS,
-                max_body_bytes=_MAX_RESPONSE_BYTES,
-            )
+            response = await self._request_with_fallback(addresses)
             if not (response.status in _STATUSES_WITH_LOCATION and "location" in response.headers):
                 outcome = self._build_outcome(RequestEnd.ANSWERED, "")
                 return attrs.evolve(outcome, status=response.status, body=response.body)
@@ -151,7 +151,29 @@ class ChallengeRequest:
                 problem = f"{self._current_address} redirects the challenge request to an invalid URL"
                 return self._build_outcome(RequestEnd.BAD_REDIRECT, problem)
             self._check_redirect(response.status)
-            self._current_address = await self._select_address(self._urls[-1])
+            addresses = await self._select_addresses(self._urls[-1])
+
+    async def _request_with_fallback(self, addresses: Sequence[str]) -> SingleResponse:
+        """Request the last URL at the first address that accepts a connection."""
+        *preferred_addresses, last_address = addresses
+        for address in preferred_addresses:
+            with suppress(httpx.ConnectError, httpx.ConnectTimeout):
+                return await self._request_at(address)
+        return await self._request_at(last_address)
+
+    async def _request_at(self, address: str) -> SingleResponse:
+        if self._request_count == _MAX_REQUESTS:
+            reason = f", but Let's Encrypt gives up after {_MAX_REQUESTS} requests"
+            raise _RedirectNotFollowed(RequestEnd.BAD_REDIRECT, reason)
+        self._request_count += 1
+        self._current_address = address
+        return await send_single_request(
+            self._urls[-1],
+            address,
+            _HEADERS,
+            connect_timeout=_CONNECT_TIMEOUT_SECONDS,
+            max_body_bytes=_MAX_RESPONSE_BYTES,
+        )
 
     def _check_redirect(self, status: int) -> None:
         """Raise _RedirectNotFollowed if a validation would fail at the last redirect."""
@@ -166,15 +188,15 @@ class ChallengeRequest:
             raise _RedirectNotFollowed(RequestEnd.OTHER_PORT, ", but public CAs connect only to ports 80 and 443")
         if target in earlier_urls:
             raise _RedirectNotFollowed(RequestEnd.BAD_REDIRECT, " in a loop")
-        if len(earlier_urls) > _MAX_REDIRECTS:
-            raise _RedirectNotFollowed(RequestEnd.BAD_REDIRECT, f" after {_MAX_REDIRECTS} other redirects")
 
-    async def _select_address(self, target: httpx.URL) -> str:
-        """Return the address for a redirect's target. Raises _RedirectNotFollowed."""
+    async def _select_addresses(self, target: httpx.URL) -> Sequence[str]:
+        """Return the address for a redirect's target, and perhaps a fallback. Raises _RedirectNotFollowed."""
         if _get_host(target) == self.name:
             # One address of a name must not be able to choose the path that another address gets.
             keeps_path = target.path == self._urls[0].path
-            return self.preferred_address if self.preferred_address and keeps_path else self.address
+            if self.other_address and keeps_path:
+                return sorted([self.address, self.other_address], key=is_ipv6, reverse=True)
+            return [self.address]
         if self.redirect_targets is None:
             raise _RedirectNotFollowed(RequestEnd.NOT_FOLLOWED, ", which is another name")
         addresses = await _resolve_redirect_target(_get_host(target), self.redirect_targets.resolve)
@@ -184,7 +206,10 @@ class ChallengeRequest:
             refusal = "the server has no IPv6 connectivity"
         if refusal:
             raise _RedirectNotFollowed(RequestEnd.NOT_FOLLOWED, f", which was not checked, because {refusal}")
-        return address
+        fallback = next((other for other in addresses if not is_ipv6(other)), address)
+        if fallback == address or self.redirect_targets.policy.explain_refusal(ip_address(fallback)):
+            return [address]
+        return [address, fallback]
 
     def _describe_error(self, error: Exception) -> RequestOutcome:
         address = self._current_address
@@ -200,7 +225,7 @@ class ChallengeRequest:
         if len(self._urls) > 1:
             url = self._urls[-1]
             problem = f"after a redirect to port {url.port or DEFAULT_PORTS[url.scheme]}, {problem}"
-            end = RequestEnd.NO_ANSWER
+            end = RequestEnd.CLOSED_AFTER_REDIRECT if is_connect_error else RequestEnd.NO_ANSWER
         return attrs.evolve(self._build_outcome(end, problem), is_timeout=is_timeout)
 
     def _build_outcome(self, end: RequestEnd, problem: str) -> RequestOutcome:

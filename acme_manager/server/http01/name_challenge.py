@@ -22,6 +22,7 @@ class Responder(enum.Enum):
     REDIRECT = enum.auto()  # to another name, so the answer proves nothing about this name
     UNKNOWN = enum.auto()  # no response, an error page, or a redirect that a CA can't follow
     CLOSED = enum.auto()  # the address has accepted no connection
+    CLOSED_AFTER_REDIRECT = enum.auto()  # the address redirects to a port at which it accepts no connection
     NOT_ROUTABLE = enum.auto()  # an IPv6 address, on a server without IPv6
 
 
@@ -58,6 +59,7 @@ async def probe_name_challenge(name: str, address: str, challenge: ChallengeWith
     if outcome.end is not RequestEnd.ANSWERED:
         responders = {
             RequestEnd.CLOSED: Responder.CLOSED,
+            RequestEnd.CLOSED_AFTER_REDIRECT: Responder.CLOSED_AFTER_REDIRECT,
             RequestEnd.TOKEN_LOST: Responder.OTHER,
             RequestEnd.NOT_FOLLOWED: Responder.REDIRECT,
         }

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from ipaddress import ip_address
 
 import attrs
 
@@ -10,6 +11,7 @@ from acme_manager.common.errors import ChallengeNotFound
 from acme_manager.common.net.http01 import PROBE_TOKEN, RELAY_WITHOUT_SERVER
 from acme_manager.common.util.concurrency import map_concurrently
 from acme_manager.domain.alerts.runbook import get_runbook_entry
+from acme_manager.domain.endpoints.address_policy import is_forbidden_address
 from acme_manager.domain.orders.validation_advice import Http01Fault
 from acme_manager.server.http01.ca_request import (
     ChallengeRequest,
@@ -68,14 +70,16 @@ async def check_http01_reachability(
     addresses, because only earlier tests can tell whether this server should reach them.
     """
     probed = _select_probed_addresses(addresses)
-    ipv6_address = next((address for address in probed if is_ipv6(address) and has_route(address)), "")
+    allowed = [address for address in probed if not is_forbidden_address(ip_address(address))]
+    ipv6_address = next((address for address in allowed if is_ipv6(address) and has_route(address)), "")
+    ipv4_address = next((address for address in allowed if not is_ipv6(address)), "")
 
     async def send_request(address: str) -> RequestOutcome:
         request = ChallengeRequest(
             name=domain,
             token=PROBE_TOKEN,
             address=address,
-            preferred_address="" if is_ipv6(address) else ipv6_address,
+            other_address=ipv4_address if is_ipv6(address) else ipv6_address,
             redirect_targets=redirect_targets,
         )
         return await request.send()
@@ -124,11 +128,10 @@ def _fails_only_over_ipv6(failure: RequestOutcome, outcomes: Mapping[str, Reques
 
 def _describe_ipv6_failure(result: ReachabilityResult, failure: RequestOutcome) -> ReachabilityResult:
     """Return a failure. A timeout stays unknown, because this server's own IPv6 connectivity may be broken."""
-    situation = "after a redirect" if failure.is_redirected else "once a connection is open"
     return attrs.evolve(
         result,
         ok=None if failure.is_timeout else False,
-        detail=f"{result.detail}; a CA does not fall back to IPv4 {situation}",
+        detail=f"{result.detail}; a CA does not fall back to IPv4 once a connection is open",
         fault=None,
         advice=f"make the web server answer at {failure.address} as it does over IPv4, or delete that AAAA record",
     )
@@ -145,7 +148,7 @@ def _evaluate_outcome(address: str, outcome: RequestOutcome) -> ReachabilityResu
             return attrs.evolve(unknown, ok=False, detail=detail, fault=fault)
         case RequestEnd.NOT_SENT | RequestEnd.CLOSED:
             return attrs.evolve(unknown, fault=Http01Fault.UNREACHABLE, failed_address="")
-        case RequestEnd.NO_ANSWER:
+        case RequestEnd.NO_ANSWER | RequestEnd.CLOSED_AFTER_REDIRECT:
             return attrs.evolve(unknown, fault=Http01Fault.REDIRECTED if outcome.is_redirected else None)
         case RequestEnd.NOT_FOLLOWED:
             return attrs.evolve(unknown, has_external_redirect=True)

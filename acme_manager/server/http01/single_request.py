@@ -67,14 +67,20 @@ async def open_connection(address: str, port: int) -> trio.SocketStream:
 
 
 async def _connect(url: httpx.URL, address: str, timeout: float) -> trio.abc.Stream:
+    """Raise ConnectError or ConnectTimeout only for a closed port. After a failed handshake, a CA tries no fallback."""
     try:
         with trio.fail_after(timeout):
             stream = await open_connection(address, url.port or DEFAULT_PORTS[url.scheme])
-        return await _start_tls(stream, url, timeout) if url.scheme == "https" else stream
     except trio.TooSlowError:
         raise httpx.ConnectTimeout("the connection has timed out") from None
     except _NETWORK_ERRORS as error:
         raise _explain(httpx.ConnectError, error) from error
+    try:
+        return await _start_tls(stream, url, timeout) if url.scheme == "https" else stream
+    except trio.TooSlowError:
+        raise httpx.ReadTimeout("the TLS handshake has timed out") from None
+    except _NETWORK_ERRORS as error:
+        raise _explain(httpx.ReadError, error) from error
 
 
 async def _start_tls(stream: trio.SocketStream, url: httpx.URL, timeout: float) -> trio.abc.Stream:

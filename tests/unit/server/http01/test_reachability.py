@@ -118,11 +118,14 @@ async def test_slow_lookup_of_a_redirect_is_not_blamed_on_the_site(network, auto
     assert (result.ok, "DNS lookup has failed" in result.detail) == (None, True)
 
 
-@pytest.mark.parametrize(("count", "ok"), [(10, True), (11, False)])
-async def test_ten_redirects_are_followed(network, count, ok):
+@pytest.mark.parametrize(
+    ("addresses", "count", "ok"),
+    [([IPV4], 9, True), ([IPV4], 10, False), ([IPV6, IPV4], 4, True), ([IPV6, IPV4], 5, False)],
+)
+async def test_redirects_and_fallbacks_share_ten_requests(network, addresses, count, ok):
     responses = iter([*(respond(302, location=f"{PATH}?{number}") for number in range(count)), OWN_RESPONSE])
     network.sites[IPV4, 80] = lambda _request: next(responses)
-    assert (await check()).ok is ok
+    assert (await check(*addresses)).ok is ok
 
 
 async def test_redirect_chooses_no_path_at_another_address(network):
@@ -132,13 +135,26 @@ async def test_redirect_chooses_no_path_at_another_address(network):
     assert (IPV6, 443) not in network.connections
 
 
+@pytest.mark.parametrize(("name", "ok"), [("other.test", True), ("internal.test", None)])
+async def test_redirect_to_another_name_falls_back_only_to_an_allowed_address(network, name, ok):
+    lookup = MemoryLookup({"other.test A": [ALLOWED], "internal.test A": [INTERNAL], f"{name} AAAA": [IPV6]})
+    common = CommonConfig(endpoint_networks=(ip_network(ALLOWED), ip_network(IPV6)))
+    serve(network, respond(301, location=f"http://{name}{PATH}"))
+    serve(network, OWN_RESPONSE, ALLOWED)
+    result = await check_http01_reachability(NAME, [IPV4], RedirectTargets.from_config(lookup.list_addresses, common))
+    assert result.ok is ok
+    assert network.connections == [(IPV4, 80), (IPV6, 80), *([(ALLOWED, 80)] if ok else [])]
+
+
 def validate_as_lets_encrypt(responses):
-    """Return the result by the rules of letsencrypt.org/docs/ipv6-support. None stands for a closed port."""
+    """Return the result by the rules of Boulder's va/http.go. None stands for a closed port."""
     response = responses[IPV6, 80]
     if response is None:
         response = responses[IPV4, 80]
     if response == TO_PORT_443:
         response = responses[IPV6, 443]
+        if response is None:
+            response = responses[IPV4, 443]
     return response == OWN_RESPONSE
 
 
@@ -158,14 +174,11 @@ async def test_check_never_passes_where_lets_encrypt_fails_and_passes_where_all_
             assert result.ok, responses
 
 
-@pytest.mark.parametrize(
-    ("ipv6_response", "ipv4_response"), [(None, TO_PORT_443), (TO_PORT_443, TO_PORT_443), (b"", OWN_RESPONSE)]
-)
-async def test_ipv6_fault_without_a_fallback_fails_with_its_own_advice(network, ipv6_response, ipv4_response):
+@pytest.mark.parametrize(("ipv6_port", "ipv4_response"), [(443, TO_PORT_443), (80, OWN_RESPONSE)])
+async def test_ipv6_fault_without_a_fallback_fails_with_its_own_advice(network, ipv6_port, ipv4_response):
     serve(network, ipv4_response)
     serve(network, OWN_RESPONSE, IPV4, 443)
-    if ipv6_response is not None:
-        serve(network, ipv6_response, IPV6)
+    serve(network, b"", IPV6, ipv6_port)
     result = await check(IPV6, IPV4)
     assert (result.ok, "does not fall back to IPv4" in result.detail) == (False, True)
     assert result.remedy == f"make the web server answer at {IPV6} as it does over IPv4, or delete that AAAA record"

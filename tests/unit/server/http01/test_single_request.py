@@ -73,6 +73,6 @@ async def test_https_request_sends_the_name_and_accepts_any_certificate():
     assert (result.body, server_names) == (b"body", [NAME])
 
 
-async def test_port_without_tls_is_a_connection_error():
-    with pytest.raises(httpx.ConnectError, match="it does not speak TLS"):
+async def test_port_without_tls_is_not_a_closed_port():
+    with pytest.raises(httpx.ReadError, match="it does not speak TLS"):
         await request(b"HTTP/1.1 400 Bad Request\r\n\r\n", "https")

@@ -101,14 +101,13 @@ def _combine_answers(answers: Sequence[tuple[str, ChallengeAnswer]]) -> NameStat
     IPv4 alone decides on a server without IPv6, and wherever a CA would fall back to IPv4. A host that answers at all
     IPv4 addresses could validate the name at any CA that uses IPv4.
     """
-    has_ipv4 = any(not is_ipv6(address) for address, _ in answers)
-    can_fall_back = has_ipv4 and not any(answer.is_redirected for _, answer in answers)
-    responders = {
-        answer.responder
-        for address, answer in answers
-        if not (can_fall_back and answer.responder is Responder.CLOSED and is_ipv6(address))
-    }
-    responders.discard(Responder.NOT_ROUTABLE)
+    ipv4_answers = [answer for address, answer in answers if not is_ipv6(address)]
+    ipv6_responders = {answer.responder for address, answer in answers if is_ipv6(address)} - {Responder.NOT_ROUTABLE}
+    if ipv4_answers:
+        ipv6_responders.discard(Responder.CLOSED)
+        if all(answer.is_redirected for answer in ipv4_answers):  # so the port of the fallback has been checked
+            ipv6_responders.discard(Responder.CLOSED_AFTER_REDIRECT)
+    responders = ipv6_responders | {answer.responder for answer in ipv4_answers}
     if responders == {Responder.HOST}:
         return NameStatus.REACHES_HOST
     if Responder.HOST in responders and responders & {Responder.OTHER, Responder.REDIRECT}:

@@ -73,7 +73,9 @@ async def test_answers_at_one_address_decide_the_status(network, responses, stat
     ("ipv4_response", "other_address", "other_response", "status"),
     [
         (PROOF, IPV6, None, "reaches_host"),
-        (TO_PORT_443, IPV6, None, "unreachable"),
+        (TO_PORT_443, IPV6, None, "reaches_host"),
+        (TO_PORT_443, IPV6, TO_PORT_443, "reaches_host"),
+        (PROOF, IPV6, TO_PORT_443, "unreachable"),
         (PROOF, IPV6, b"", "unreachable"),
         (PROOF, IPV6, respond(404), "shared"),
         (respond(404), IPV6, None, "elsewhere"),
