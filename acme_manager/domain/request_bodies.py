@@ -30,7 +30,7 @@ def _restriction_field(default: Any, *mistaken_names: str) -> Any:
 class CertificateEditParams(CertificateParams):
     """The body of PUT `/api/v1/certificate`: the fields of a new certificate, and two more fields.
 
-    - `allow_in_use`: apply the update even if it loses names in use.
+    - `allow_in_use`: apply the update even if holders lose names in use, or may reject or not get the new version.
     - `moved_from`: the current ID of the certificate, if the other fields give it another ID, such as `OWNER/NAME`.
     """
 
@@ -263,6 +263,7 @@ class OperationParams:
     - `new_key_type`: with `replace`, the type of the new keys. Does not apply to keys that a host or an ACME client
       generates.
     - `to`: the new issuer for `move`, or the new owner for `transfer`.
+    - `allow_in_use`: with `move`, also move certificates in use to a CA that their clients may not trust.
     - `days`: spread the work over this many days.
     - `share`: run a drill on this percentage of the selection, spread over hosts and owners.
     - `any_time`: with `days` or `share`, also work outside the times at which renewals are allowed.
@@ -286,6 +287,7 @@ class OperationParams:
     same_key: bool = False  # replace, with reason keyCompromise: hosts may keep their keys
     end_tokens: tuple[str, ...] = ()  # replace, with reason keyCompromise: IDs of tokens to revoke first
     to: str = ""  # move: the new issuer; transfer: the new owner
+    allow_in_use: bool = False  # move: confirms that clients may reject the new certificates
     new_key_type: str = ""  # replace: ec256, rsa3072, ...
     days: int = 0  # replace: spread over this many days; 0: as fast as the CAs allow
     any_time: bool = False  # replace, with days or share: also when `common.renewal_windows` allows no renewals

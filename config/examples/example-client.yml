@@ -77,7 +77,7 @@ certificate:
     # pkcs12_legacy: false       # true: 3DES encryption, for Windows Server 2016 and older devices
     # key_format: pkcs8          # or traditional
     # key_renewal: keep          # or renew, for a new key when the certificate is reissued
-    # allow_in_use: false        # true: drop a name even if another host or an endpoint serves the name
+    # allow_in_use: false        # true: change the names or the issuer even if that harms another holder
     # owner: haproxy
     # group: haproxy
     # check: 127.0.0.1:443       # verify that this address serves the certificate

@@ -13,7 +13,7 @@ from acme_manager.admin_cli.api.session import Session
 from acme_manager.admin_cli.commands.certificates.lookup import CertificateRef
 from acme_manager.admin_cli.commands.certificates.order import WaitingForHost, cancel_running_order, explain_csr_wait
 from acme_manager.admin_cli.declarative.changes import Change
-from acme_manager.admin_cli.declarative.impacts import list_lost_names
+from acme_manager.admin_cli.declarative.impacts import needs_confirmation
 from acme_manager.admin_cli.declarative.model import CERTIFICATE, ENDPOINT, ISSUER, TEAM, TOKEN, Kind
 from acme_manager.admin_cli.declarative.server_settings import Secrets, change_server_settings, sort_by_dependency
 from acme_manager.admin_cli.declarative.server_state import ExistingResource, build_request_body
@@ -328,7 +328,7 @@ def _change_certificate(client: ApiClient, change: Change, version_after_rename:
     body["revoke"] = False
     if moved_from:
         body["moved_from"] = moved_from
-    if list_lost_names(change):  # as the plan has shown
+    if needs_confirmation(change):  # as the plan has shown
         body["allow_in_use"] = True
     reference = CertificateRef.from_json(change.existing.record)
     if change.cancels_order:

@@ -69,28 +69,29 @@ def list_disruptive_changes(changes: Sequence[Change]) -> list[Change]:
     ]
 
 
-def list_lost_names(change: Change) -> list[str]:
-    """Return the names in use that an update takes from a certificate."""
-    return list(change.impact["lost_names"]) if change.impact else []
+def needs_confirmation(change: Change) -> bool:
+    """Return True if the server refuses the update of a certificate without `allow_in_use`."""
+    impact = change.impact or {}
+    return bool(impact.get("needs_confirmation") or impact.get("lost_names"))  # 0.7.0 has only `lost_names`
 
 
 def reject_disruptive_changes(changes: Sequence[Change]) -> None:
     """Raise CliError if a change deletes or renames something that is in use, or whose use is unknown.
 
-    An update counts only for DNS credentials, or if a certificate loses names in use.
+    An update counts only for DNS credentials, or if the server asks for a confirmation.
     Existing jobs rely on other updates, for example to narrow a token.
     """
     disruptive = [
         change
         for change in list_disruptive_changes(changes)
-        if change.action in {"delete", "rename"} or change.kind is DNS_CREDENTIALS or list_lost_names(change)
+        if change.action in {"delete", "rename"} or change.kind is DNS_CREDENTIALS or needs_confirmation(change)
     ]
     if not disruptive:
         return
     lines = [f"the plan has {format_count(len(disruptive), 'change')} to resources in use. Nothing was changed."]
     for change in disruptive:
         summary = change.impact["summary"] if change.impact else "The server can't tell whether it is in use."
-        lost_names = list_lost_names(change)
+        lost_names = change.impact["lost_names"] if change.impact else ()
         if lost_names:
             summary = f"Loses {', '.join(lost_names)}. {summary}"
         name = strip_default_owner(change.old_name or change.name)

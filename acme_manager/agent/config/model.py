@@ -183,7 +183,7 @@ class ConfiguredCertificate(CertificateParams):
     post_cmd_run: str = ""  # after this certificate has changed, in addition to common.post_cmd_run
     service: Annotated[str, parse_service_name] = ""  # the service's name; empty: derived from the hook
     rollback: bool = False  # return to the previous version if the post command fails
-    allow_in_use: bool = False  # drop a name even if another host or an endpoint serves the name
+    allow_in_use: bool = False  # change the names or the issuer even if that harms another holder
     exports: tuple[CertificateExport, ...] = ()
     destinations: tuple[str, ...] = ()  # get it one after the other, by their names
     device_key: bool = False  # its only destination makes the key, which never leaves it

@@ -69,8 +69,10 @@ class AutomationParams(ImportedCertificateParams):
     - `name`, `domain`: the certificate's name or, if the certificate has no name, its primary domain.
     - `issuer`: the ACME issuer or private CA that renews the certificate from now on.
     - `dns_challenge`, `http_challenge`: override that issuer's default challenge.
+    - `allow_in_use`: switch a certificate in use even if its clients may not trust the new CA.
     """
 
     issuer: str = ""
+    allow_in_use: bool = False
     dns_challenge: str = ""
     http_challenge: str = attrs.field(default="", converter=to_stored_challenge_name)

@@ -81,6 +81,7 @@ class BulkOperationPreviewResponse(msgspec.Struct, frozen=True, kw_only=True):
     - `selection`: send this value when you start the operation, so that it starts only for these certificates. Empty
       for `ari` and for drills.
     - `impact`: the hosts and clients that the revocations affect; null if the operation revokes nothing.
+    - `needs_confirmation`: true if a move starts only with `allow_in_use`. The first of the `warnings` says why.
     """
 
     total: int
@@ -95,6 +96,7 @@ class BulkOperationPreviewResponse(msgspec.Struct, frozen=True, kw_only=True):
     certificates: list[str]
     selection: str
     impact: Impact | None
+    needs_confirmation: bool
     formula: str
 
 
@@ -172,6 +174,9 @@ async def start_issuer_move() -> Response:
     Renews each selected certificate at the issuer `to`, which also handles all later renewals. The certificate's
     `issuer` field and its API path stay the same; `issued_by` and `moved_to` show the new issuer. With `preview`,
     nothing is changed, and the response is an estimate.
+
+    A move of certificates in use to a CA that their clients may not trust fails with 400, unless `allow_in_use` is
+    true.
     """
     return await _start_or_preview_operation(BulkOperationKind.MOVE)
 

@@ -31,6 +31,7 @@ from acme_manager.server.services.hosts.access.enrollment import HostTokenBinder
 from acme_manager.server.services.hosts.name_lookup import HostNameLookup
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.server.services.hosts.token_users import TokenUsers
+from acme_manager.server.services.impact.edit_harms import EditHarmFinder
 from acme_manager.server.services.impact.name_uses import NameUseFinder
 from acme_manager.server.services.impact.version_check import VersionChecker
 from acme_manager.server.services.issuer_settings.store import IssuerSettingsStore
@@ -104,11 +105,10 @@ def build_core(deps: NodeDeps, owners: OwnerDirectory, ports: CorePorts) -> Core
 
     revocation = build_revocation_services(deps, activity.progress, certificate_audit)
     name_uses = NameUseFinder(deps=deps, reports=host_reports, endpoints=ports.endpoints)
-    version_checker = VersionChecker(
-        deps=deps,
-        revoked=revocation.revoked,
-        name_uses=name_uses,
-        downloads=DownloadedCopies(deps, activity.fetches, host_reports),
+    downloads = DownloadedCopies(deps, activity.fetches, host_reports)
+    version_checker = VersionChecker(deps=deps, revoked=revocation.revoked, name_uses=name_uses, downloads=downloads)
+    edit_harms = EditHarmFinder(
+        deps=deps, reports=host_reports, downloads=downloads, name_uses=name_uses, version_checker=version_checker
     )
     orders = build_order_services(
         deps,
@@ -122,6 +122,7 @@ def build_core(deps: NodeDeps, owners: OwnerDirectory, ports: CorePorts) -> Core
         before_create=host_token_binder.update_bindings,
         version_checker=version_checker,
         name_uses=name_uses,
+        edit_harms=edit_harms,
         clients=ports.clients,
         get_renames=lambda: edit_renames,
     )

@@ -340,8 +340,10 @@ async def submit_start_bulk_operation(_viewer: Viewer, form: Form) -> Response:
             f"check the selection, then type {total} to confirm",
             _CONFIRMATION_FIELD,
         )
+    # The preview has warned about each CA that clients may not trust, so the typed number confirms the move.
     started, _ = await start_bulk_operation_with_audit(
-        draft.chosen, attrs.evolve(draft.params, selection=form["selection"])
+        draft.chosen,
+        attrs.evolve(draft.params, selection=form["selection"], allow_in_use=True),
     )
     return redirect_to("operation", id=started.id, flash="started")
 

@@ -57,12 +57,14 @@ async def test_host_with_both_kinds_of_entry_follows_a_shared_certificate(tmp_pa
             rename = {"id": "alice/shared", "new_id": "alice/renamed"}
             (await api.post("/api/v1/certificate/rename", json=rename)).raise_for_status()
         await install_and_check("renamed")
-        await run_command(f"certificate update alice/renamed --new-issuer {CLIENT_ISSUER} --key-type ec384 --yes")
+        await run_command(
+            f"certificate update alice/renamed --new-issuer {CLIENT_ISSUER} --key-type ec384 --yes --allow-in-use"
+        )
         last = await install_and_check("renamed")
         assert last.public_key() != first.public_key()
 
         await run_command("certificate rename alice/renamed --no-name --yes")
-        await run_command(f"certificate update www.example.test --issuer {SERVER_ISSUER}")
+        await run_command(f"certificate update www.example.test --issuer {SERVER_ISSUER} --allow-in-use")
         assert (await agent.once()).exit_code == OK
         assert x509.load_pem_x509_certificate((agent.certificates / "shared.crt").read_bytes()) != last
         await run_command("certificate update www.example.test --domain new.example.test --allow-in-use")

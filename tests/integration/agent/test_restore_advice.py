@@ -22,10 +22,10 @@ LOST_CHANGES = {
     "names": ["certificate update alice/names --add-domain '*.api.example.test' --remove-domain old.example.test"],
     "revoked": ["certificate update alice/revoked --add-domain late.example.test"],
     "primary": ["certificate update alice/primary --domain new.example.test --key-type ec384"],
-    "issuer": [f"certificate update alice/issuer --new-issuer {CLIENT_ISSUER}"],
-    "moved": [f"operation move --name moved --new-issuer {CLIENT_ISSUER}"],
+    "issuer": [f"certificate update alice/issuer --new-issuer {CLIENT_ISSUER} --allow-in-use"],
+    "moved": [f"operation move --name moved --new-issuer {CLIENT_ISSUER} --allow-in-use"],
     "both": [
-        f"operation move --name both --new-issuer {CLIENT_ISSUER}",
+        f"operation move --name both --new-issuer {CLIENT_ISSUER} --allow-in-use",
         "certificate update alice/both --add-domain api.example.test",
     ],
 }

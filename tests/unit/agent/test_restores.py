@@ -120,7 +120,7 @@ async def test_lost_move_is_reported_instead_of_renewing_at_the_former_issuer(ho
     host.server.stored[NAME] = attrs.evolve(moved, certificate=moved.certificate.with_renewal_issuer("new-ca"))
     await host.run()
     host.server.stored = snapshot
-    assert "--new-issuer new-ca`" in (await host.run()).problems[0]
+    assert "--new-issuer new-ca --allow-in-use`" in (await host.run()).problems[0]
     assert read_installed_pair(host)[0] == moved.cert
 
 

@@ -33,6 +33,7 @@ from acme_manager.admin_cli.parsing.options import (
     reason_option,
 )
 from acme_manager.admin_cli.prompts.confirmation import (
+    allow_in_use_option,
     confirmation_options,
 )
 from acme_manager.admin_cli.resources.impact import describe_impact
@@ -117,10 +118,14 @@ def revoke(session: Session, /, **options: Any) -> int:
     "--new-issuer", "to", required=True, metavar="ISSUER", help="The issuer for these certificates and their renewals."
 )
 @_selection_options
+@allow_in_use_option
 @no_wait_option
 @click.pass_obj
 def move(session: Session, /, **options: Any) -> int:
-    """Migrate the selected certificates to another CA."""
+    """Migrate the selected certificates to another CA.
+
+    If certificates are in use, and their clients may not trust the new CA, --yes also needs --allow-in-use.
+    """
     return _start_operation(session, "move", "Reissue {} from the new issuer?", options)
 
 
@@ -147,7 +152,9 @@ COMMANDS = (renew, replace, revoke, move, transfer, label)
 
 
 def _build_body(options: dict[str, Any]) -> JsonObject:
-    body = {name: value for name, value in options.items() if name not in {"yes", "no_wait", "serial_file"}}
+    body = {
+        name: value for name, value in options.items() if name not in {"yes", "no_wait", "serial_file", "allow_in_use"}
+    }
     body["key_types"] = [normalize_key_type(key_type) for key_type in options["key_types"]]
     if options["serial_file"] is not None:
         serials = read_text_file(options["serial_file"]).replace(",", " ").split()
@@ -170,6 +177,8 @@ def _start_operation(session: Session, kind: str, question: str, options: dict[s
         return ExitCode.SUCCESS if session.is_dry_run else ExitCode.FAILED
     print_note(_describe_preview(preview, limit=_MAX_CERTIFICATES_IN_PROMPT))
     confirm(question.format(format_count(preview["total"], "certificate")), yes=options["yes"])
+    if preview.get("needs_confirmation") and (options["allow_in_use"] or not options["yes"]):
+        body["allow_in_use"] = True
     operation = client.post(path, _bind_to_preview(body, preview, options), timeout_seconds=ORDER_TIMEOUT_SECONDS)
     if options["no_wait"] or "days" in body or "share" in body:
         follow = format_command("operation", "wait", operation["id"])

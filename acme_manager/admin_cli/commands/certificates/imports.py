@@ -244,13 +244,18 @@ def cancel_csr(session: Session, certificate: str, owner: str | None, yes: bool)
 )
 @click.option("--dns-challenge", metavar="PROVIDER", help="Validate with DNS-01 at this provider; see 'dns show'.")
 @click.option("--http-challenge", metavar="SOLVER", help="Validate with HTTP-01, such as with 'builtin'.")
+@allow_in_use_option
 @confirmation_options
 @click.pass_obj
-def automate_renewal(session: Session, /, certificate: str, owner: str | None, yes: bool, **settings: Any) -> None:
+def automate_renewal(
+    session: Session, /, certificate: str, owner: str | None, yes: bool, allow_in_use: bool, **settings: Any
+) -> None:
     """Switch an imported certificate to automatic renewal.
 
     The server orders a certificate for the same names now. Its hosts need no change. If the order fails, the imported
     certificate stays. With --dry-run, the exit code is 4 if a check fails.
+
+    If the certificate is in use, and its clients may not trust the new CA, --yes also needs --allow-in-use.
     """
     reference = find_certificate(session.client, certificate, owner, None)
     client = session.client
@@ -272,6 +277,8 @@ def automate_renewal(session: Session, /, certificate: str, owner: str | None, y
     end_if_dry_run(session, action, warning=warning, objects=changes, impacts=impacts, findings=findings)
     confirm_action(session, action, yes=yes, warning=warning, objects=changes, impacts=impacts)
     body = {**_identify(reference), **omit_unset(settings), **choice}
+    if (allow_in_use or not yes) and any(impact.get("needs_confirmation") for impact in impacts):
+        body["allow_in_use"] = True
     with show_progress(f"Ordering from {issuer}"):
         record = _post(session.client, "/certificate/automate", reference.owner, body)
     session.print_result(

@@ -93,8 +93,8 @@ def update_certificate(
 
     An order gets the same checks as a new request. With --dry-run, the exit code is 4 if a check fails.
 
-    If a host or an endpoint serves a name that would be lost, the command asks for confirmation. With --yes, or without
-    a terminal, the command then needs --allow-in-use.
+    The command asks for confirmation if a name in use would be lost, or if a host or client may reject the new
+    certificate or can't use it. With --yes, or without a terminal, the command then needs --allow-in-use.
     """
     reject_dry_run_without_checks(dry_run=session.is_dry_run, skip_checks=options["skip_checks"])
     client = session.client

@@ -78,7 +78,8 @@ def _format_advice(stored: StoredCertificate, installed_pem: str, entry: Certifi
     if next_issuer == IMPORTED_ISSUER and (certificate.imported or certificate.next_issuer != next_issuer):
         return f"To fix this, {_IMPORT_ADVICE}"
     if certificate.imported:  # the import comes first, because `automate` orders the names that the server has
-        automate = _format_command("certificate", "automate", certificate.key, "--new-issuer", next_issuer or "ISSUER")
+        options = ["--new-issuer", next_issuer or "ISSUER", "--allow-in-use"]
+        automate = _format_command("certificate", "automate", certificate.key, *options)
         return f"To fix this, {_IMPORT_ADVICE}. If the server renewed the certificate, then run {automate}"
     commands = []
     options = _list_update_options(stored, installed_pem, entry)
@@ -89,7 +90,7 @@ def _format_advice(stored: StoredCertificate, installed_pem: str, entry: Certifi
         selection = ["--serial", certificate.serial]
         if options:  # the update changes the serial number
             selection = ["--owner", certificate.owner, "--name", certificate.name or certificate.domain]
-        commands.append(_format_command("operation", "move", *selection, "--new-issuer", moved_to))
+        commands.append(_format_command("operation", "move", *selection, "--new-issuer", moved_to, "--allow-in-use"))
     if commands:
         return f"Don't renew: the server has lost an edit. To fix this, run {' and then '.join(commands)}"
     return f"To fix this, run {_format_command('certificate', 'renew', certificate.key)}"
@@ -112,8 +113,6 @@ def _list_update_options(
             options += ["--add-domain", name]
         for name in sorted(server_names - installed_names):
             options += ["--remove-domain", name]
-    if server_names - installed_names:  # the restored server takes this host for a user of these names
-        options.append("--allow-in-use")
     has_other_key_type = installed_leaf.encryption != server_leaf.encryption
     has_supplied_csr = stored.certificate.key_holder is KeyHolder.HOST  # for a host key, the server asks the agent
     if has_supplied_csr and (options or has_other_key_type):  # the CSR determines the names and the key
@@ -122,6 +121,9 @@ def _list_update_options(
         options += ["--key-type", encryption_to_key_type(installed_leaf.encryption)]
     if entry and entry.issuer != stored.certificate.issuer:
         options += ["--new-issuer", entry.issuer]
+    # The restored server takes this host for a user of the older version's names, key and CA.
+    if server_names - installed_names or "--csr" in options or "--new-issuer" in options:
+        options.append("--allow-in-use")
     return options
 
 

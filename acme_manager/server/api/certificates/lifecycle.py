@@ -159,9 +159,9 @@ async def update_certificate() -> Response:
 
     If the CA has not confirmed a revocation, the update still succeeds, and `still_valid` and `warnings` say so.
 
-    An update that loses a name in use fails with 400, unless `allow_in_use` is true. A name is in use if a host other
-    than the caller serves the name, or an endpoint that a person has added. If an update removes names that any
-    dependent may need, the response has an `impact`.
+    An update that harms a holder other than the caller fails with 400, unless `allow_in_use` is true: the update loses
+    a name in use, moves to a CA that clients may not trust, has a CSR for a key that the holder lacks, or exceeds what
+    the holder's token allows. If an update removes names that any dependent may need, the response has an `impact`.
 
     With `moved_from`, the certificate gets its new ID together with its new version, and keeps its ID if the order
     fails. A token can only name a certificate without a name after a new primary domain, with `wildcard` for `*`.

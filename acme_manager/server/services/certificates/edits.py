@@ -53,7 +53,7 @@ class CertificateEdits(CertificateRequests, MetadataEdits):
         """Update a certificate: reissue it if the changes require that, else only change its metadata.
 
         `versions` lists the versions that the caller expects (Certificate.version); None accepts any. `on_changes` is
-        called with a readable summary of the changes. Without `allow_in_use`, an update that loses a name in use fails.
+        called with a readable summary of the changes. Without `allow_in_use`, an update that harms a holder fails.
         With `moved_from`, that certificate is updated, and gets the ID in `params` together with its new version.
 
         Raises CertificateNotFound and Outdated in addition to the errors of `request`.
@@ -130,10 +130,12 @@ class CertificateEdits(CertificateRequests, MetadataEdits):
                 runs_concurrently=revoke_reason is None,
             )
         reject_acme_client_certificate(current)
+        move_to = params.move_to if changes.is_move(current, params.move_to) else ""
+        # A forbidden edit can't be confirmed, and a refused edit must send no approval request.
+        self._authorization.check_limits(caller, requested, move_to=move_to)
         if not allow_in_use:
-            self._name_uses.reject_lost_names(current, requested, caller.id)
-        if changes.is_move(current, params.move_to):
-            self._authorization.check_limits(caller, requested, move_to=params.move_to)
+            self._edit_harms.reject_harmful_edit(current, requested, caller.id, reason)
+        if move_to:
             self._authorization.authorize_new_issuer(caller, replace(requested, issuer=params.move_to))
         else:
             self._authorization.authorize_certificate(caller, requested, request_approval=True)

@@ -62,7 +62,7 @@ class OrderJobs(CertificateReader):
         self._issuing = orders.issuing
         self._get_renames = orders.get_renames
         self._acceptance = orders.acceptance
-        self._name_uses = orders.name_uses
+        self._edit_harms = orders.edit_harms
         self._host_csrs = orders.host_csrs
         self._pending_revocations = revocation.pending
         self._limits = limits

@@ -98,6 +98,7 @@ class Impact(msgspec.Struct, frozen=True, kw_only=True):
     - `outage_at`: the earliest outage; null if every dependent recovers automatically.
     - `warnings`: sentences about a pinned key that is replaced, and about other records that are affected.
     - `lost_names`: of a certificate's update, the lost names in use, for which the update needs `allow_in_use`.
+    - `needs_confirmation`: true if the server refuses a certificate's update without `allow_in_use`, for any reason.
     """
 
     kind: str
@@ -115,6 +116,7 @@ class Impact(msgspec.Struct, frozen=True, kw_only=True):
     outage_at: datetime | None = None
     warnings: Sequence[str] = ()
     lost_names: Sequence[str] = ()
+    needs_confirmation: bool = False
 
 
 class AffectedRecords(msgspec.Struct, frozen=True):

@@ -13,6 +13,7 @@ from acme_manager.domain.access.token import has_token_expired
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.names import parse_san_leniently
 from acme_manager.domain.certificates.wildcards import is_name_covered
+from acme_manager.domain.endpoints.status import EndpointStatus
 from acme_manager.domain.hosts.host_report import InstalledCertificate
 from acme_manager.domain.text.comma_lists import split_comma_list
 from acme_manager.domain.text.name_lists import format_truncated_name_list
@@ -22,6 +23,11 @@ from acme_manager.server.services.hosts.reports.record import UNVERIFIED_AFTER, 
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.server.services.hosts.reports.verified_sites import select_used_names
 from acme_manager.server.services.runtime.dependencies import NodeDeps
+
+CONFIRMATION_ADVICE = (
+    "To continue anyway, add --allow-in-use, or set 'allow_in_use' to true in the API request or in the agent's entry "
+    "for the certificate"
+)
 
 
 @attrs.frozen
@@ -49,8 +55,7 @@ class NameUseFinder:
         places = format_truncated_name_list(dict.fromkeys(loss.place for loss in losses))
         raise InvalidRequest(
             f"{shorten_id(current.key)} was not changed, because names in use would stop working: {names}. "
-            f"Their users include {places}. Remove the names there first. To continue anyway, add --allow-in-use, or "
-            "set 'allow_in_use' to true in the API request or in the agent's entry for the certificate",
+            f"Their users include {places}. Remove the names there first. {CONFIRMATION_ADVICE}",
             "allow_in_use",
         )
 
@@ -84,13 +89,12 @@ class NameUseFinder:
         thousands of hosts may have one certificate, and reading their sites is slow.
         """
         all_names = _list_names(certificate)
-        for status in self.endpoints.list_statuses_of_certificate(certificate.key):
-            if any(served.managed == certificate.key for served in status.state.certificates):
-                name = status.endpoint.requested_name
-                names = {name} if is_name_covered(valid_names, name) else all_names
-                yield NameUse(f"the endpoint {status.endpoint.title}", names)
+        for status in self.iter_serving_endpoints(certificate):
+            name = status.endpoint.requested_name
+            names = {name} if is_name_covered(valid_names, name) else all_names
+            yield NameUse(f"the endpoint {status.endpoint.title}", names)
         holdings = self.reports.list_holdings(certificate)
-        own_key = self._find_host_of_caller(certificate, holdings, caller_id) if caller_id else ""
+        own_key = self.find_host_of_caller(certificate, holdings, caller_id) if caller_id else ""
         stale_before = to_unix_milliseconds(self.deps.clock.now() - UNVERIFIED_AFTER)
         unclaimed_names = set(all_names)
         for host, installed in holdings:
@@ -102,7 +106,13 @@ class NameUseFinder:
             unclaimed_names -= names
             yield NameUse(f"the host {host.report.host}", {*names, *split_comma_list(installed.extra_names)})
 
-    def _find_host_of_caller(
+    def iter_serving_endpoints(self, certificate: Certificate) -> Iterator[EndpointStatus]:
+        """Yield the endpoints that a person has added, and whose last check has found a certificate."""
+        for status in self.endpoints.list_statuses_of_certificate(certificate.key):
+            if any(served.managed == certificate.key for served in status.state.certificates):
+                yield status
+
+    def find_host_of_caller(
         self, certificate: Certificate, holdings: Collection[tuple[HostReport, InstalledCertificate]], caller_id: str
     ) -> str:
         """Return the key of the report whose agent sends an edit; empty if there is none, or several are possible.

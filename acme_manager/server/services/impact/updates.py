@@ -34,6 +34,7 @@ from acme_manager.domain.times import from_unix_milliseconds
 from acme_manager.domain.versions.model import Candidate, Verdict
 from acme_manager.server.services.collections.batch import write_batch
 from acme_manager.server.services.impact.analysis import ImpactAnalyzer, describe_flaws
+from acme_manager.server.services.impact.edit_harms import EditHarmFinder
 from acme_manager.server.services.impact.holders import Holder, HolderFinder
 from acme_manager.server.services.impact.losses import CertificateLoss, CertificateLosses, LossKind
 from acme_manager.server.services.impact.model import Dependent, DependentKind, Impact, ImpactAction
@@ -47,7 +48,7 @@ from acme_manager.server.services.runtime.dependencies import NodeDeps
 _DNS_LOOKUP_TIMEOUT_SECONDS = 3.0  # for all names
 _UNDO_WINDOW = timedelta(minutes=15)
 _UNCOVERED_EDIT_EFFECT = "Its token doesn't allow the new names or issuer, so it gets no further version."
-_LOST_KEY_EFFECT = "The server won't have the new private key, so the host can't download that key."
+_LOST_KEY_EFFECT = "The server won't have the new private key, so that key can't be downloaded."
 _NARROWED_ACCESS_EFFECT = "Its token no longer allows it to get the renewed certificate."
 
 
@@ -59,6 +60,7 @@ class UpdateAnalyzer:
     _analyzer: ImpactAnalyzer
     _holders: HolderFinder
     _name_uses: NameUseFinder
+    _edit_harms: EditHarmFinder
     _side_effects: SideEffectFinder
     _token_dependents: TokenDependentFinder
     _version_checker: VersionChecker
@@ -101,8 +103,8 @@ class UpdateAnalyzer:
                 "matching."
             )
         warnings += describe_flaws(verdict)
-        edited = _apply_edit(certificate, names, issuer, csr)
-        cut_off, receiving_hosts = await self._split_holders_by_access(certificate, edited)
+        edited = _apply_edit(certificate, names, issuer, csr).with_renewal_issuer(move_to or ordering_issuer)
+        cut_off, receiving_hosts = await self._split_holders_by_access(certificate, edited, caller_id)
         cut_off_labels = {dependent.label for dependent in cut_off}
         if revoke is not None:
             cut_off = [replace(dependent, outage_at=self._deps.clock.now()) for dependent in cut_off]
@@ -113,7 +115,14 @@ class UpdateAnalyzer:
         new_names = parse_san_leniently(",".join(names))
         losses = self._name_uses.list_losses(certificate, new_names, move_to or ordering_issuer, caller_id)
         lost_names = sorted({name for loss in losses for name in loss.names})
-        return replace(impact, serial=certificate.serial, warnings=warnings, lost_names=lost_names)
+        harms = self._edit_harms.list_harms(certificate, edited, caller_id, revoke)
+        return replace(
+            impact,
+            serial=certificate.serial,
+            warnings=warnings,
+            lost_names=lost_names,
+            needs_confirmation=bool(lost_names or harms),
+        )
 
     async def analyze_issuer_change(self, certificate: Certificate, issuer: str) -> Impact:
         """Return the impact of reissuing an otherwise unchanged certificate from another issuer."""
@@ -165,22 +174,22 @@ class UpdateAnalyzer:
         return self._analyzer.summarize("token", token.id, dependents)
 
     async def _split_holders_by_access(
-        self, certificate: Certificate, edited: Certificate
+        self, certificate: Certificate, edited: Certificate, caller_id: str
     ) -> tuple[list[Dependent], set[str]]:
         """Return the holders that can't get an edited certificate, and the names of the hosts that can."""
         cut_off = []
         receiving_hosts = set()
         now = self._deps.clock.now()
+        loses_key = self._edit_harms.takes_key_from_holders(certificate, edited, caller_id)
         async for holder in CooperativeIterator(await self._analyzer.list_holders(certificate)):
             tokens = filter(None, map(self._deps.state.tokens.get, holder.token_ids))
-            readers = [token for token in tokens if _can_get_renewal(holder, token)]
-            if not readers:
-                continue
-            if not any(token.read_access.covers(edited) for token in readers):
+            is_host = holder.kind is DependentKind.HOST
+            is_script = holder.kind is DependentKind.API_CLIENT and not holder.is_manual_copy
+            if self._edit_harms.cuts_off_tokens(holder.token_ids, certificate, edited):
                 cut_off.append(holder.to_dependent(_UNCOVERED_EDIT_EFFECT, holder.get_earliest_expiry(now)))
-            elif holder.kind is DependentKind.HOST and edited.csr and not certificate.csr:
+            elif loses_key and (is_host or (is_script and holder.may_have_key)):
                 cut_off.append(holder.to_dependent(_LOST_KEY_EFFECT, holder.get_earliest_expiry(now)))
-            elif holder.kind is DependentKind.HOST:
+            elif is_host and any(_can_get_renewal(holder, token) for token in tokens):
                 receiving_hosts.add(holder.name)
         return cut_off, receiving_hosts
 

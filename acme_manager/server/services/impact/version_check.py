@@ -87,7 +87,7 @@ class VersionChecker:
                 candidate = Candidate(
                     names=certificate.identifiers,
                     ca=identify_ca(issuer) if issuer else self.find_configured_ca(certificate.next_issuer),
-                    is_key_compromised=not certificate.has_managed_key and self._has_compromised_key(current),
+                    is_key_compromised=not certificate.has_managed_key and self.has_compromised_key(current),
                 )
                 for reason in self.check(current, candidate).list_reasons(kinds):
                     affected.setdefault(reason, []).append(certificate)
@@ -137,7 +137,8 @@ class VersionChecker:
         status = self.revoked.get_key_status(key_hash, holder)
         return replace(candidate, is_key_compromised=status is KeyStatus.COMPROMISED)
 
-    def _has_compromised_key(self, current: StoredCertificate) -> bool:
+    def has_compromised_key(self, current: StoredCertificate) -> bool:
+        """Return whether the key of a version is known to be compromised."""
         return self.revoked.get_key_status(_hash_key(current), current.certificate) is KeyStatus.COMPROMISED
 
     def is_withdrawn(self, current: StoredCertificate) -> bool:
@@ -147,7 +148,7 @@ class VersionChecker:
         return (
             self.deps.state.serials.look_up(certificate).is_revoked
             or bool(renewal.defect)
-            or self._has_compromised_key(current)
+            or self.has_compromised_key(current)
         )
 
     def _list_names_in_use(self, current: StoredCertificate, candidate: Candidate) -> set[str]:

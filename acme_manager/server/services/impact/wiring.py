@@ -12,6 +12,7 @@ from acme_manager.server.services.deployments.downloads import DownloadedCopies
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.server.services.hosts.token_users import TokenUsers
 from acme_manager.server.services.impact.analysis import ImpactAnalyzer
+from acme_manager.server.services.impact.edit_harms import EditHarmFinder
 from acme_manager.server.services.impact.holders import HolderFinder
 from acme_manager.server.services.impact.losses import CERTIFICATE_LOSSES
 from acme_manager.server.services.impact.name_uses import NameUseFinder
@@ -73,11 +74,15 @@ def build_impact_services(  # noqa: PLR0913 one parameter for each dependency
         side_effects=side_effects,
         version_checker=version_checker,
     )
+    edit_harms = EditHarmFinder(
+        deps=deps, reports=reports, downloads=downloads, name_uses=name_uses, version_checker=version_checker
+    )
     updates = UpdateAnalyzer(
         deps=deps,
         analyzer=analyzer,
         holders=holders,
         name_uses=name_uses,
+        edit_harms=edit_harms,
         side_effects=side_effects,
         token_dependents=token_dependents,
         version_checker=version_checker,

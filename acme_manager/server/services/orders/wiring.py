@@ -16,6 +16,7 @@ from acme_manager.server.services.certificate_store.take_over import Certificate
 from acme_manager.server.services.hosts.key_holders import KeyHolders
 from acme_manager.server.services.hosts.name_lookup import HostNameLookup
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
+from acme_manager.server.services.impact.edit_harms import EditHarmFinder
 from acme_manager.server.services.impact.name_uses import NameUseFinder
 from acme_manager.server.services.impact.version_check import VersionChecker
 from acme_manager.server.services.issuers.dns_status import DnsStatusRecords
@@ -60,6 +61,7 @@ class OrderServices:
     omitted_names: OmittedNames
     version_checker: VersionChecker
     name_uses: NameUseFinder
+    edit_harms: EditHarmFinder
     acceptance: OrderAcceptance
     dns_status: DnsStatusRecords
     renewal_tests: RenewalTestResults
@@ -80,6 +82,7 @@ def build_order_services(  # noqa: PLR0913 one parameter for each dependency
     before_create: BeforeCreateHook,
     version_checker: VersionChecker,
     name_uses: NameUseFinder,
+    edit_harms: EditHarmFinder,
     clients: OrderingClients,
     get_renames: GetOrderRenames,
 ) -> OrderServices:
@@ -207,6 +210,7 @@ def build_order_services(  # noqa: PLR0913 one parameter for each dependency
         omitted_names=omitted_names,
         version_checker=version_checker,
         name_uses=name_uses,
+        edit_harms=edit_harms,
         acceptance=acceptance,
         dns_status=dns_status,
     )

@@ -160,6 +160,7 @@ async def submit_automation(viewer: Viewer, form: Form) -> Response:
     analyzer = current_services().update_impact
     impact = await analyzer.analyze_issuer_change(certificate, params.issuer)
     require_confirmed_impact(form, impact)
+    params = attrs.evolve(params, allow_in_use=impact.in_use)
     order, notes = await complete_update(viewer, caller, build_order_params(certificate, params), certificate)
     if notes:
         params = attrs.evolve(params, dns_challenge=order.dns_challenge)

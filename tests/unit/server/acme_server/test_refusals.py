@@ -181,7 +181,7 @@ async def test_renewal_uses_the_issuer_that_certificate_was_moved_to() -> None:
         closed = True
         server.harness.issuer_health.record_check("test", AcmeDirectoryUnavailable("the CA does not answer"))
         await server.harness.operations.start_operation(
-            BulkOperationKind.MOVE, OperationParams(all=True, to="second"), "a test"
+            BulkOperationKind.MOVE, OperationParams(all=True, to="second", allow_in_use=True), "a test"
         )
         for _ in range(2):
             await client.certificate("www.example.com")

@@ -76,7 +76,7 @@ class QueuedRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     rights: dict[str, Any] = {}  # of a person without a stored token, in the form of a token
     login: dict[str, Any] = {}  # that person's session, without its ID
     edited: dict[str, Any] = {}  # the certificate before the edit; empty for a new certificate
-    allow_in_use: bool = False  # the requester has confirmed that the edit loses names in use
+    allow_in_use: bool = False  # the requester has confirmed that the edit harms holders
     error: str = ""  # why it was refused after approval
 
     @property

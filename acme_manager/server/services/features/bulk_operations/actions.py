@@ -191,6 +191,8 @@ class BulkOperations:
                 raise InvalidRequest(f"there is nothing to do for this selection{explanation}{suggestion}")
             tracker.check_serials_unambiguous()
             tracker.check_target_issuer_allowed(self.authorization)
+            if not params.allow_in_use:
+                await self._reject_harmful_operation(draft, [*selected, *ari_candidates])
             confirmed = await record_selection(self.directives, draft, ari_candidates or selected)
             await self.deps.ring.confirm_leadership()
             if before_start is not None:
@@ -199,6 +201,15 @@ class BulkOperations:
         _log_operation_event("operation started", operation, total=total)
         await self._store.prune_finished()
         return operation
+
+    async def _reject_harmful_operation(self, draft: BulkOperation, selected: Sequence[Certificate]) -> None:
+        harm = await self.previewer.describe_harm(draft, selected)
+        if harm:
+            raise InvalidRequest(
+                f"nothing was changed, because {harm}. To continue anyway, add --allow-in-use, or set 'allow_in_use' "
+                "to true in the API request",
+                "allow_in_use",
+            )
 
     async def start_emergency(self, draft: BulkOperation, before_start: Callable[[], Awaitable[None]]) -> BulkOperation:
         """Run `before_start`, then start a key replacement or lock-out, however many operations are in progress.

@@ -56,6 +56,7 @@ from acme_manager.server.services.features.bulk_operations.selection import (
     compute_selection_digest,
 )
 from acme_manager.server.services.impact.analysis import ImpactAnalyzer
+from acme_manager.server.services.impact.edit_harms import EditHarm, EditHarmFinder
 from acme_manager.server.services.impact.model import Dependent, Impact, ImpactAction
 from acme_manager.server.services.impact.side_effects import SideEffectFinder
 from acme_manager.server.services.impact.version_check import VersionChecker
@@ -97,7 +98,8 @@ class BulkOperationPreview(msgspec.Struct, frozen=True, kw_only=True):
     ARI, and no CA announces upcoming revocations. `unable` lists the certificates that are imported or can't get the
     new key type. `per_day` is the number of replacements per day, if they are spread over days. `certificates` has the
     keys of the selection, and `selection` is their digest; empty if the selection is random or may still grow.
-    `impact` is None unless the operation revokes certificates.
+    `impact` is None unless the operation revokes certificates. With `needs_confirmation`, the operation starts only
+    with `allow_in_use`, for the reason in the first warning.
     """
 
     total: int
@@ -113,6 +115,7 @@ class BulkOperationPreview(msgspec.Struct, frozen=True, kw_only=True):
     certificates: Sequence[str] = ()
     selection: str = ""
     impact: Impact | None = None
+    needs_confirmation: bool = False
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
@@ -127,6 +130,7 @@ class BulkOperationPreviewer:
     seconds_per_order: Callable[[str], float | None]  # mean at a CA since this node started; None before the first
     is_in_agent_config: Callable[[Certificate], bool]
     version_checker: VersionChecker
+    edit_harms: EditHarmFinder
     directives: BulkDirectives
 
     async def preview_operation(self, operation: BulkOperation, end_tokens: frozenset[str]) -> BulkOperationPreview:
@@ -177,6 +181,8 @@ class BulkOperationPreviewer:
             if moved
             else ()
         )
+        ari_candidates = filter(None, map(deps.state.certificates.get, tracker.candidates))
+        harm = await self.describe_harm(operation, [*selected, *ari_candidates])
         issuer_previews = {
             name: self._estimate_for_issuer(operation, name, number, orders_by_bucket[name])
             for name, number in issuers.items()
@@ -199,7 +205,9 @@ class BulkOperationPreviewer:
             host_keys=host_keys,
             readers=tuple(await tracker.list_tokens_reading_new_keys()),
             seconds=max(seconds, spread_seconds),
+            needs_confirmation=bool(harm),
             warnings=(
+                *([harm] if harm else ()),
                 *build_manual_step_warnings(manual_steps),
                 *_build_key_type_warnings(operation, len(unable), keys_in_agent_config),
                 *self._build_schedule_warnings(operation, seconds > spread_seconds),
@@ -219,6 +227,18 @@ class BulkOperationPreviewer:
             ),
             untold=bool(issuers_without_ari) and len(issuers_without_ari) == issuer_count,
         )
+
+    async def describe_harm(self, operation: BulkOperation, selected: Sequence[Certificate]) -> str:
+        """Return whose clients may reject the certificates of a move, and why; empty if the operation harms nobody."""
+        if operation.kind is not BulkOperationKind.MOVE:
+            return ""
+        places = dict[str, None]()
+        reason = ""
+        async for certificate in CooperativeIterator(selected):
+            for harm in self.edit_harms.list_harms(certificate, certificate.with_renewal_issuer(operation.to)):
+                places |= dict.fromkeys(harm.places)
+                reason = reason or harm.reason
+        return f"the move would affect {EditHarm(list(places), reason).describe()}" if places else ""
 
     async def _describe_version_flaws(self, operation: BulkOperation, selected: Sequence[Certificate]) -> list[str]:
         """Return what the version check says about the planned certificates."""

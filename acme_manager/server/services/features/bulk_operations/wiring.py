@@ -59,6 +59,7 @@ def build_bulk_services(
         side_effects=impact.side_effects,
         directives=directives,
         version_checker=core.orders.version_checker,
+        edit_harms=core.orders.edit_harms,
         seconds_per_order=IssuanceMetrics.for_registry(context.registry).get_mean_order_seconds,
         is_in_agent_config=lambda certificate: any(
             installed.listed for _, installed in reports.hosts_with_certificate(certificate.id)

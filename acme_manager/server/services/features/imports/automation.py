@@ -21,6 +21,7 @@ from acme_manager.domain.certificates.custody import CertificateAction
 from acme_manager.domain.imports.requests import AutomationParams
 from acme_manager.server.services.access.issuance_policy import CertificateAuthorizer
 from acme_manager.server.services.certificates.actions import CertificateService
+from acme_manager.server.services.impact.edit_harms import EditHarmFinder
 from acme_manager.server.services.preflight.validation import check_csr_has_new_key
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 from acme_manager.server.services.runtime.jobs import CertificateJobSpec
@@ -33,6 +34,7 @@ class RenewalAutomation:
     deps: NodeDeps
     certificates: CertificateService
     authorization: CertificateAuthorizer
+    edit_harms: EditHarmFinder
 
     async def switch(self, caller: Token, id: CertificateId, params: AutomationParams) -> Certificate:
         """Switch a certificate, and wait for its order. Raises Conflict, and as CertificateService.update does."""
@@ -57,6 +59,9 @@ class RenewalAutomation:
             raise InvalidRequest("choose the ACME issuer or private CA that is to renew the certificate", "issuer")
         ordered = self.certificates.validate_changes(caller, build_order_params(current, params), current)
         # Anybody can make a certificate to import, so the new issuer's rules apply to all of its names.
+        self.authorization.check_limits_of_new_issuer(caller, ordered)
+        if not params.allow_in_use:
+            self.edit_harms.reject_harmful_edit(current, current.with_renewal_issuer(params.issuer), caller.id)
         self.authorization.authorize_new_issuer(caller, ordered)
         check_csr_has_new_key(self.deps.state.directives.get_requirements(current), ordered, current)
         self.certificates.validate_csr_key(ordered.csr, ordered.key)

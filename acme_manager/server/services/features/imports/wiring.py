@@ -58,6 +58,8 @@ def build_import_services(deps: NodeDeps, core: CoreServices, analyzer: ImpactAn
             audit=core.certificate_audit,
         ),
         csrs=CsrService(deps=deps, targets=targets, store=csrs, key_reuse=key_reuse, revoked=revoked),
-        automation=RenewalAutomation(deps=deps, certificates=certificates, authorization=authorization),
+        automation=RenewalAutomation(
+            deps=deps, certificates=certificates, authorization=authorization, edit_harms=core.orders.edit_harms
+        ),
         orders=orders,
     )

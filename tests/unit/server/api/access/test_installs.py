@@ -118,7 +118,8 @@ async def test_only_a_person_takes_the_key_from_installing_hosts():
         for token in (web2, await create_token(api)):
             assert "web1" in str(await send(api, token, "PUT", "/certificate", update, 403))
         await send(api, web2, "DELETE", "/certificate/shared", status=403)
-        await send(api, None, "PUT", "/certificate?owner=alice", update)
+        await send(api, None, "PUT", "/certificate?owner=alice", update, 400)
+        await send(api, None, "PUT", "/certificate?owner=alice", update | {"allow_in_use": True})
 
 
 async def test_single_host_and_reinstalled_requester_can_replace_the_key():

@@ -1,0 +1,156 @@
+"""An edit whose new version another holder may reject, or can't use, needs a confirmation on every interface."""
+
+from __future__ import annotations
+
+import click
+import pytest
+from structlog.testing import capture_logs
+
+from acme_manager.domain.certificates.certificate import CertificateId
+from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
+from tests.unit.admin_cli.small_site import Site
+from tests.unit.server.api.harness import ADMIN, open_api
+from tests.unit.server.api.socket_server import serving
+from tests.unit.server.services.certificates.helpers import csr_for
+from tests.unit.server.services.features.imports.buyer import open_buyer
+from tests.unit.server.services.harness import token_params
+from tests.unit.server.services.orders.fallback_ca import second_ca
+from tests.unit.server.services.orders.faulty_ca import STAGING_URL, reconfigure
+from tests.unit.server.web.browser import administrator
+
+pytestmark = pytest.mark.exhaustive
+
+SHOP = "shop.example.com"
+REQUEST = {"name": "shop", "issuer": "test", "domain": SHOP}
+OTHER_CSR = {"csr": csr_for(SHOP)}
+
+
+def get_certificate(api):
+    return api.services.certificates.actions.get_metadata(CertificateId("alice", name="shop"))
+
+
+async def send(api, method, path, body=None, headers=ADMIN):
+    response = await api.client.open(f"/api/v1/{path}", method=method, json=body, headers=headers)
+    return response.status_code, await response.get_json()
+
+
+async def create_token(api, **restrictions):
+    params = token_params(username="alice", scope=("create", "read", "update"), **restrictions)
+    token, secret = await api.services.access.tokens.create_token(params)
+    return token.id, {"Authorization": f"Bearer {secret}"}
+
+
+def report(api, token_id="", **fields):
+    installed = InstalledCertificate(name="shop", fingerprint=get_certificate(api).fingerprint, **fields)
+    host_report = AgentHostReport(host="web1", certificates=(installed,))
+    api.services.hosts.reports.accept_report("alice", host_report, sender=token_id)
+
+
+@pytest.mark.parametrize(
+    ("holder", "caller", "settings", "edit", "reason"),
+    [
+        ("host", "admin", {}, {"issuer": "second"}, "another root"),
+        ("host", "other", {}, {"move_to": "second"}, "another root"),
+        ("host", "admin", {}, OTHER_CSR, "private key"),
+        ("host", "admin", {"csr": csr_for(SHOP)}, OTHER_CSR, "private key"),
+        ("host", "admin", {}, {"san": "shop.example.org"}, "no further version"),
+        ("host", "admin", {}, {"issuer": "second", "revoke": True}, "another root"),
+        ("script", "admin", {}, {"issuer": "second"}, "another root"),
+        ("script", "other", {}, OTHER_CSR, "private key"),
+        ("nobody", "admin", {}, {"issuer": "second"}, ""),
+        ("host", "holder", {}, {"issuer": "second"}, ""),
+        ("script", "holder", {}, {"issuer": "second"}, ""),
+        ("host", "admin", {}, {"key_type": "ec384", "revoke": True}, ""),
+        ("host", "other", {"csr": csr_for(SHOP)}, OTHER_CSR, ""),  # a renewal, as by a reinstalled host
+        ("host", "admin", {}, OTHER_CSR | {"revoke": True, "reason": "keyCompromise"}, ""),
+    ],
+)
+async def test_api_refuses_what_its_preview_predicts(holder, caller, settings, edit, reason):
+    async with open_api(fallback={"second": second_ca()}) as api:
+        holder_id, holder_headers = await create_token(api, domains=(SHOP,))
+        _, other_headers = await create_token(api)
+        headers = {"admin": ADMIN, "holder": holder_headers, "other": other_headers}[caller]
+        await send(api, "POST", "certificate?owner=alice", REQUEST | settings)
+        if holder == "host":
+            report(api, holder_id, listed=bool(settings))
+        elif holder == "script":
+            assert (await send(api, "GET", "certificate/shop", headers=holder_headers))[0] == 200
+        await api.services.activity.fetches.flush()
+        serial = get_certificate(api).serial
+        update = {field: edit[field] for field in ("issuer", "move_to", "csr") if field in edit}
+        update |= {"id": "alice/shop", "names": [SHOP, edit.get("san", "")]}
+        if edit.get("revoke"):
+            update["revocation_reason"] = edit.get("reason", "superseded")
+        _, preview = await send(api, "POST", "impact", {"action": "update", "certificate_updates": [update]}, headers)
+        (impact,) = preview["impacts"]
+        assert impact["needs_confirmation"] == bool(reason)
+
+        status, response = await send(api, "PUT", "certificate?owner=alice", REQUEST | edit, headers)
+
+        assert status == (400 if reason else 200), response
+        if reason:
+            assert impact["in_use"]  # so the web UI and the CLI ask
+            assert reason in response["detail"]
+            assert get_certificate(api).serial == serial
+            await send(api, "PUT", "certificate?owner=alice", REQUEST | edit | {"allow_in_use": True}, headers)
+        assert get_certificate(api).serial != serial
+
+
+async def test_bulk_move_needs_the_confirmation_that_its_preview_page_gives():
+    async with open_api(fallback={"second": second_ca()}) as api:
+        await send(api, "POST", "certificate?owner=alice", REQUEST)
+        report(api)
+
+        status, response = await send(api, "POST", "operations/move", {"all": True, "to": "second"})
+        assert (status, "the host web1" in response["detail"]) == (400, True)
+        assert not api.services.features.bulk.operations.list_operations()
+
+        browser = await administrator(api)
+        form = (await browser.get("operation-new")).form("operation-preview")
+        preview = await browser.submit(form, kind="move", issuers="test", to="second")
+        assert "would affect the host web1" in preview.text
+        assert (await browser.submit(preview.form("operation-start"), typed="1")).goes_to
+
+
+@pytest.mark.parametrize("confirmation", ["flag", "prompt"])
+@pytest.mark.parametrize(
+    "command",
+    [
+        "certificate update alice/shop --new-issuer second --skip-checks",
+        "operation move --all --new-issuer second --no-wait",
+        "apply --file {file}",
+    ],
+)
+async def test_command_needs_the_flag_unless_a_person_confirms(command, confirmation, monkeypatch, tmp_path):
+    file = tmp_path / "acme.yml"
+    file.write_text(f"version: 1\ncertificates: [{{owner: alice, name: shop, issuer: second, domain: {SHOP}}}]\n")
+    command = command.format(file=file)
+    with capture_logs():
+        async with open_api(fallback={"second": second_ca()}) as api, serving(api.client.app) as server:
+            site = Site(api, server.url)
+            await send(api, "POST", "certificate?owner=alice", REQUEST)
+            report(api)
+
+            assert "add --allow-in-use" in await site.run(f"{command} --yes", expect=1)
+            assert api.harness.state.get_renewal_issuer(get_certificate(api)) == "test"
+
+            if confirmation == "flag":
+                await site.run(f"{command} --yes --allow-in-use")
+            else:
+                for module in ("local_io.output", "prompts.confirmation", "commands.certificates.update"):
+                    monkeypatch.setattr(f"acme_manager.admin_cli.{module}.can_prompt", lambda: True)
+                monkeypatch.setattr(click, "confirm", lambda *_, **__: True)
+                assert "web1" in await site.run(command)
+            assert api.harness.state.get_renewal_issuer(get_certificate(api)) == "second"
+
+
+async def test_switch_of_an_import_to_a_staging_ca_needs_the_confirmation():
+    async with open_buyer() as buyer:
+        await buyer.buy()
+        buyer.install_on_host("web1")
+        reconfigure(buyer.api.harness, "test", ca_dir_url=STAGING_URL)
+
+        refusal = await buyer.send("POST", "certificate/automate", 400, name="shop", issuer="test")
+
+        assert "would affect the host web1" in refusal["detail"]
+        await buyer.send("POST", "certificate/automate", name="shop", issuer="test", allow_in_use=True)
