@@ -1,7 +1,8 @@
 """Starts the unit of automatic sync when a run is due. The agent's service itself never edits a site.
 
 A run is due after a web server has loaded a change, when the server's verification of a waiting name has another
-result, when the server has lost a name, when a person has decided a proposal, and when the time for a retry has come.
+result, when the server has lost a name or found a redirect loop, when a person has decided a proposal, and when the
+time for a retry has come.
 """
 
 from __future__ import annotations
@@ -66,14 +67,19 @@ class AutomaticSyncTrigger:
         self._web_servers: RunningWebServers | None = None  # None: has to be observed again
         self._verified_web_servers: object = None
         self._lost_names = frozenset[str]()  # as of the agent's last run
-        self._has_new_lost_name = False
+        self._loop_seen_at = 0  # the latest announcement of a redirect loop
+        self._is_run_requested = False
         self._next_name_poll = 0.0  # on Trio's clock
         self._last_status: object = None
         self._consecutive_run_count = 0
         self._stopped_delays = iter(_STOPPED_BACKOFF)
 
     def poll(self) -> None:
-        """Notice a reload, and a command's change of the settings or the state. Takes microseconds."""
+        """Notice a reload, a redirect loop, and a command's change of the settings or the state. Takes microseconds."""
+        loop_seen_at = self._runner.event_streams.loop_seen_at
+        if loop_seen_at not in {0, self._loop_seen_at}:
+            self._loop_seen_at = loop_seen_at
+            self._request_run()
         signals = self._read_signals()
         if signals != self._signals:
             self._signals = signals
@@ -82,8 +88,7 @@ class AutomaticSyncTrigger:
     def notice_verification(self) -> None:
         """Notice the edits, the started web servers and the lost names that the agent's last run has seen."""
         if not self._lost_names.issuperset(self._runner.lost_names):
-            self._has_new_lost_name = True
-            self._wakeup.notify()
+            self._request_run()
         self._lost_names = frozenset(self._runner.lost_names)
         web_servers = self._runner.verifier.prober.local_web_servers
         if web_servers != self._verified_web_servers:
@@ -116,6 +121,10 @@ class AutomaticSyncTrigger:
     @property
     def _unix_now(self) -> float:
         return self._runner.clock.now().timestamp()
+
+    def _request_run(self) -> None:
+        self._is_run_requested = True
+        self._wakeup.notify()
 
     def _observe_soon(self) -> None:
         self._web_servers = None
@@ -152,9 +161,9 @@ class AutomaticSyncTrigger:
         self._stopped_delays = iter(_STOPPED_BACKOFF)
         if unloaded or not SYSTEMD_RUNTIME_DIR.is_dir():  # without systemd, cron starts the runs
             return _IDLE_POLL_INTERVAL_SECONDS
-        has_change = web_servers.digest != state.examined_digest or self._has_new_lost_name
+        has_change = web_servers.digest != state.examined_digest or self._is_run_requested
         if has_change or state.is_retry_due(self._unix_now) or await self._has_server_news(common, state):
-            self._has_new_lost_name = False
+            self._is_run_requested = False
             await self._run_unit(folder, state)
             await trio.sleep(_RERUN_BACKOFF.get_delay(self._consecutive_run_count))
             self._consecutive_run_count += 1

@@ -47,6 +47,12 @@ class EventStreamFollower:
         event = self._reader.last_event if self._reader else None
         return event is not None and event.report_due
 
+    @property
+    def loop_seen_at(self) -> int:
+        """When the server has last found a redirect loop at a name of this host, by its latest event; otherwise 0."""
+        event = self._reader.last_event if self._reader else None
+        return event.loop_seen_at if event else 0
+
     async def wait_for_change(
         self, client: ServerClient, host: str, accept_redeliveries: AcceptRedeliveries, digest: str, timeout: float
     ) -> CertificateChangeEvent:

@@ -13,6 +13,7 @@ from acme_manager.domain.hosts.sync import (
     HttpsResult,
     NameResult,
     NameVerificationParams,
+    RedirectLoops,
 )
 
 
@@ -36,9 +37,17 @@ def verify_names(
 
 
 def check_https_port(host: HostEnroller, names: Collection[str]) -> Mapping[str, HttpsResult]:
-    """Return whether the server reaches port 443 for each name. Omits the names for which that is unknown."""
+    """Return what the server finds on port 443 of each name. Omits the names for which that is unknown."""
     try:
         results = verify_names(host, names, check_https=True)
     except AcmeManagerError:
         return {}
     return {name: result.https for name, result in results.items() if result.https}
+
+
+def fetch_looping_names(host: HostEnroller) -> Collection[str]:
+    """Return the names that redirect in a loop; none after an error, because the server announces a loop again."""
+    try:
+        return host.send_sync_request("/redirect-loops", {}, RedirectLoops).names
+    except AcmeManagerError:
+        return ()

@@ -46,6 +46,7 @@ class AutomaticChangeKind(enum.StrEnum):
     - `update`: names were added to a site's certificate.
     - `repair`: a site was pointed to the files of its managed certificate, or has got its challenge route back.
     - `redirect`: a site has got a redirect from HTTP to HTTPS.
+    - `loop`: a site has lost that redirect, because the server has found a redirect loop.
     - `copy`: the HTTPS block of an Apache site has followed an edit of the site's block for port 80.
     """
 
@@ -53,6 +54,7 @@ class AutomaticChangeKind(enum.StrEnum):
     UPDATE = "update"
     REPAIR = "repair"
     REDIRECT = "redirect"
+    LOOP = "loop"
     COPY = "copy"
 
 

@@ -17,6 +17,7 @@ from acme_manager.agent.setup.sync import redirects as sync_redirects
 from acme_manager.agent.setup.sync.model import SyncOptions
 from acme_manager.agent.setup.web_server_facts import WebServerFacts
 from acme_manager.agent.setup.web_servers.detection import get_web_server_name
+from acme_manager.domain.hosts.sync import RedirectLoops
 from tests.integration.agent.routed_host import APACHE_MODULES, Host
 from tests.support.loopback_address import ADDRESS
 from tests.support.program import WAIT_TIMEOUT_SECONDS
@@ -75,12 +76,12 @@ class RedirectingHost(Host):
         self.places = AgentInstallation(folder)
         (folder / "page").write_text("content")
 
-    def plan(self, *names, redirects=True, closed=()):
+    def plan(self, *names, redirects=True, https=None):
         write_certificate(self.file, "ECDSA", names)
         new = attrs.evolve(
             self.server.describe(self.file, "ECDSA", names),
             redirects_to_https=redirects,
-            names_with_closed_https_port=closed,
+            https_results=dict.fromkeys(names if https else (), https),
         )
         return self.driver.plan_change(new)
 
@@ -98,16 +99,17 @@ class RedirectingHost(Host):
         else:
             self.edit(f"ServerName {site_name}\n", f"ServerName {site_name}\nServerAlias {name}\n")
 
-    def plan_later_step(self, https=None, **options):
+    def plan_later_step(self, https=None, looping=(), **options):
         """Plan the last step of `sync`. `https` is the server's result for port 443 of each name."""
         places = Mock(get_certificate_dir=lambda: self.file.parent)
         facts = Mock(
             places=places, web_servers=Mock(on_port_80=self.driver, get_files=WebServerFacts(places).get_files)
         )
+        enroller = Mock(send_sync_request=Mock(return_value=RedirectLoops(names=looping)))
         with patch.object(
             sync_redirects, "check_https_port", lambda _, names: dict.fromkeys(names if https else (), https)
         ):
-            return sync_redirects.plan_redirect_step(facts, Mock(), SyncOptions(**options))
+            return sync_redirects.plan_redirect_step(facts, enroller, SyncOptions(**options))
 
     def plan_undo(self, count=None):
         """Plan the undo of the `count` most recent changes, by default of all."""

@@ -8,7 +8,9 @@ from http import HTTPStatus
 from unittest.mock import Mock
 
 import pytest
+from cryptography.hazmat.primitives.hashes import SHA256
 
+from acme_manager.agent.host.certificate_chains import read_chain
 from acme_manager.agent.server.client import HostEnrollment
 from acme_manager.agent.setup.sites import switching
 from acme_manager.agent.setup.sync import redirects as sync_redirects
@@ -460,7 +462,7 @@ CLOSED = HttpsResult(is_reachable=False, detail="port 443 does not answer")
 @pytest.mark.parametrize("name", [NEW, DEFAULT])
 async def test_redirect_waits_until_the_server_has_reached_port_443(kind, name, tmp_path, monkeypatch):
     host = RedirectingHost(kind, tmp_path, monkeypatch)
-    change = host.plan(name, closed=[name])
+    change = host.plan(name, https=CLOSED)
     assert not change.warnings
     host.apply(change)
     assert not host.plan(name).edits
@@ -484,9 +486,51 @@ async def test_redirect_waits_until_the_server_has_reached_port_443(kind, name, 
 
 
 @each_web_server
+def test_redirect_needs_a_certificate_of_this_host_on_port_443(kind, tmp_path, monkeypatch):
+    host = RedirectingHost(kind, tmp_path, monkeypatch)
+    proxy = HttpsResult(is_reachable=True, fingerprints=("0" * 64,))
+    change = host.plan(NEW, https=proxy)
+    assert not change.redirected_names
+    host.apply(change)
+    own = HttpsResult(is_reachable=True, fingerprints=(read_chain(host.file)[0].fingerprint(SHA256()).hex(),))
+    both = HttpsResult(is_reachable=True, fingerprints=(*own.fingerprints, *proxy.fingerprints))
+    for https in (proxy, both):
+        step = host.plan_later_step(https)
+        assert not step.change.edits
+        assert ["a proxy answers on port 443" in notice.message for notice in step.notices] == [True]
+    assert not host.plan_later_step(None).change.edits
+    assert host.plan_later_step(own).names == [NEW]
+
+    host.file = host.file.with_name("second.pem")  # the first site answers on port 443 until the second has TLS
+    assert not host.plan(DEFAULT, https=proxy).redirected_names
+    assert host.plan(DEFAULT, https=own).redirected_names == [DEFAULT]
+
+
+@each_web_server
+async def test_loop_ends_the_redirect_of_its_name_until_a_person_asks_again(kind, tmp_path, monkeypatch):
+    host = RedirectingHost(kind, tmp_path, monkeypatch)
+    host.add_name(NEW, WWW)
+    host.apply(host.plan(NEW, WWW))
+    assert not host.plan_later_step(OPEN, looping=[DEFAULT]).change.edits
+    step = host.plan_later_step(OPEN, looping=[WWW], held_names={NEW, WWW}, is_automatic=True)
+    assert (step.looping_names, len(step.change.edits)) == ([WWW], 1)
+    host.apply(step.change)
+    async with host.running():
+        assert [await get_location(name) for name in (NEW, WWW)] == [f"https://{NEW}/page", 200]
+    assert not host.plan(NEW, WWW).edits
+    step = host.plan_later_step(OPEN)
+    assert not step.change.edits
+    assert [f"sync {WWW}`" in notice.message for notice in step.notices] == [True]
+    step = host.plan_later_step(OPEN, site_names=[WWW])
+    assert step.names == [WWW]
+    host.apply(step.change)
+    assert host.plan_later_step(OPEN) == sync_redirects.RedirectStep(notices=[])
+
+
+@each_web_server
 def test_deleted_line_ends_the_wait_for_a_redirect(kind, tmp_path, monkeypatch):
     host = RedirectingHost(kind, tmp_path, monkeypatch)
-    host.apply(host.plan(NEW, closed=[NEW]))
+    host.apply(host.plan(NEW, https=CLOSED))
     (notice,) = host.plan_later_step(CLOSED).notices
     host.edit(re.findall("delete the line `(.*)`", notice.message)[0], "")
     assert host.plan_later_step(OPEN) == sync_redirects.RedirectStep(notices=[])

@@ -229,3 +229,5 @@ def _list_changes(findings: RunFindings) -> Iterator[AutomaticChange]:
         yield describe(AutomaticChangeKind.REPAIR, sorted(findings.rerouted_names))
     if result.redirected_names:
         yield describe(AutomaticChangeKind.REDIRECT, result.redirected_names)
+    if result.looping_names:
+        yield describe(AutomaticChangeKind.LOOP, result.looping_names)

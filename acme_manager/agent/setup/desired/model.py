@@ -13,6 +13,7 @@ from acme_manager.agent.setup.journal.changes import ChangeMetadata, ChangeRecor
 from acme_manager.agent.setup.targets.model import TargetPlan
 from acme_manager.agent.setup.web_servers.change import WebServerDriver
 from acme_manager.agent.site_changes.model import TlsAlias
+from acme_manager.domain.hosts.sync import HttpsResult
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
@@ -29,7 +30,7 @@ class Binding:
     replaces_exact: bool = False
     replaces_other_key_type: bool = False
     redirects_to_https: bool = False  # in the sites that get TLS, and for the names that certbot's redirect lacks
-    names_with_closed_https_port: Collection[str] = ()  # for the server; their redirects have to wait
+    https_results: Mapping[str, HttpsResult] = attrs.field(factory=dict)  # the server's, for the redirects
     only_drops_names: bool = False  # edits no site, or else a name without a site would give TLS to the default site
     dropped_names: Collection[str] = ()  # that the sites may lose
     skipped_names: Collection[str] = ()  # whose sites stay as they are, even if the certificate covers them

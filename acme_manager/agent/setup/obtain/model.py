@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 import attrs
 from msgspec.structs import replace
@@ -15,6 +15,7 @@ from acme_manager.agent.setup.inventory.model import Candidate
 from acme_manager.agent.setup.journal.store import Journal
 from acme_manager.agent.setup.web_servers.detection import WEB_SERVERS
 from acme_manager.agent.site_changes.model import TlsAlias
+from acme_manager.domain.hosts.sync import HttpsResult
 
 
 @attrs.frozen(kw_only=True, eq=False, repr=False)
@@ -36,7 +37,7 @@ class WantedCertificate:
     tls_aliases: Sequence[TlsAlias] = ()
     only_drops_names: bool = False
     redirects_to_https: bool = False
-    names_with_closed_https_port: Collection[str] = ()
+    https_results: Mapping[str, HttpsResult] = attrs.field(factory=dict)
 
     def bind(self, enrollment: HostEnrollment) -> Binding:
         """Return the binding with the issued certificate, or with `expected` for a preview."""
@@ -45,7 +46,7 @@ class WantedCertificate:
             web_servers=[WEB_SERVERS[name] for name in self.candidate.web_servers] or [None],
             requires_all_sites=True,
             redirects_to_https=self.redirects_to_https,
-            names_with_closed_https_port=self.names_with_closed_https_port,
+            https_results=self.https_results,
             only_drops_names=self.only_drops_names,
             dropped_names=self.dropped_names,
             skipped_names=self.skipped_names,

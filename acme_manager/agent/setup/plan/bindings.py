@@ -78,7 +78,7 @@ def _plan_binding(
         replaces_exact=binding.replaces_exact,
         replaces_other_key_type=binding.replaces_other_key_type,
         redirects_to_https=binding.redirects_to_https,
-        names_with_closed_https_port=binding.names_with_closed_https_port,
+        https_results=binding.https_results,
         dropped_names=binding.dropped_names,
         skipped_names=binding.skipped_names,
         tls_aliases=binding.tls_aliases,

@@ -41,6 +41,7 @@ from acme_manager.common.errors import AcmeManagerError, Conflict
 from acme_manager.common.installation.host_commands import SYSTEMD_RUNTIME_DIR
 from acme_manager.common.util.clock import SystemClock
 from acme_manager.domain.hosts.service_snippets import NGINX
+from acme_manager.domain.hosts.sync import HttpsResult
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 
 _NO_HOOK_NOTICE = (
@@ -54,7 +55,7 @@ class SwitchOptions(msgspec.Struct, frozen=True, kw_only=True):
     replaces_exact: bool = False
     replaces_other_key_type: bool = False
     redirects_to_https: bool = False
-    names_with_closed_https_port: Collection[str] = ()
+    https_results: Mapping[str, HttpsResult] = {}
     dropped_names: Collection[str] = ()
     skipped_names: Collection[str] = ()
     tls_aliases: Sequence[TlsAlias] = ()
@@ -126,7 +127,7 @@ def plan_site_switch(
         replaces_exact=options.replaces_exact,
         replaces_other_key_type=options.replaces_other_key_type,
         redirects_to_https=options.redirects_to_https and not enrollment.staging,
-        names_with_closed_https_port=options.names_with_closed_https_port,
+        https_results=options.https_results,
         earlier=[plan.certificate for plan in earlier_on_server],
         dropped_names=options.dropped_names,
         skipped_names=options.skipped_names,

@@ -1,14 +1,16 @@
 """Makes the redirects to HTTPS cover the names of the sites' certificates, as the last step of `sync`.
 
-While no site listens on port 443, the server can't tell whether a firewall blocks that port. The host's first TLS sites
-therefore get their redirects in this step too.
+While no site listens on port 443, the server can't tell whether that port leads to this host. The host's first TLS
+sites therefore get their redirects in this step too. The step also ends each redirect that has formed a loop.
 """
 
 from __future__ import annotations
 
 import os
+import shlex
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from functools import partial
 
 import attrs
 from msgspec.structs import replace
@@ -19,7 +21,7 @@ from acme_manager.agent.setup.installation.agent_service import is_agent_service
 from acme_manager.agent.setup.journal.changes import ChangeMetadata
 from acme_manager.agent.setup.journal.recording import CommandRecorder
 from acme_manager.agent.setup.journal.store import Journal
-from acme_manager.agent.setup.name_verification import check_https_port
+from acme_manager.agent.setup.name_verification import check_https_port, fetch_looping_names
 from acme_manager.agent.setup.plan.description import describe_edits
 from acme_manager.agent.setup.sync.model import SyncNotice, SyncOptions
 from acme_manager.agent.setup.transaction.apply import WebServerTransaction
@@ -50,7 +52,7 @@ class RedirectStep:
     """The change that redirects some `names`, and the notices about the names that stay as they are.
 
     `narrowed_sites` has the first name of each site whose redirect loses the names without a certificate.
-    `updated_names` keep their redirect, and get this release's rules.
+    `updated_names` keep their redirect, and get this release's rules. `looping_names` lose their redirect.
     """
 
     server: WebServerDriver | None = None
@@ -58,12 +60,13 @@ class RedirectStep:
     names: Sequence[str] = ()
     narrowed_sites: Sequence[str] = ()
     updated_names: Sequence[str] = ()
+    looping_names: Sequence[str] = ()
     notices: Sequence[SyncNotice] = ()
 
     @property
     def subjects(self) -> Sequence[str]:
         """The names that the change is about; empty if the step changes nothing."""
-        return list(dict.fromkeys([*self.names, *self.narrowed_sites, *self.updated_names]))
+        return list(dict.fromkeys([*self.names, *self.narrowed_sites, *self.updated_names, *self.looping_names]))
 
     def describe(self) -> Iterator[str]:
         """Yield the lines for the plan."""
@@ -76,6 +79,9 @@ class RedirectStep:
         if self.updated_names:
             names = format_truncated_name_list(self.updated_names)
             yield f"\nThe redirect to HTTPS of {names} will use status 308 for other methods than GET and HEAD."
+        if self.looping_names:
+            names = format_truncated_name_list(self.looping_names)
+            yield f"\nThe redirect to HTTPS of {names} will end, because visitors get a redirect loop."
 
     def describe_result(self) -> Iterator[str]:
         """Yield the lines for the applied change."""
@@ -86,10 +92,12 @@ class RedirectStep:
             yield f"\nThe redirect to HTTPS in the site of {sites} covers only names that have a certificate."
         if self.updated_names:
             yield f"\nThe redirect to HTTPS of {format_truncated_name_list(self.updated_names)} is updated."
+        if self.looping_names:
+            yield f"\nThe redirect to HTTPS of {format_truncated_name_list(self.looping_names)} has ended."
 
 
 def plan_redirect_step(facts: HostFacts, host: HostEnroller, options: SyncOptions) -> RedirectStep:
-    """Return the redirects that can be added, narrowed or updated. Changes nothing. Raises OSError."""
+    """Return the redirects that can be added, narrowed, updated or ended. Changes nothing. Raises OSError."""
     server = facts.web_servers.on_port_80
     if server is None or options.keeps_site_files or get_web_server_name(server) not in _CONTEXT_READERS:
         return RedirectStep()
@@ -118,12 +126,13 @@ def _plan_step(server: WebServerDriver, facts: HostFacts, host: HostEnroller, op
             narrowed_sites.append(names[0])
     added_names = list[str]()
     for item in missing:
-        names_by_obstacle = _group_by_obstacle(item, results)
+        names_by_obstacle = _group_by_obstacle(planner, item, results, options)
         ready = names_by_obstacle.pop("", [])
         if ready:
             planner.add(item.site, ready)
             added_names += ready
         notices += (_describe_obstacle(planner, item, names, obstacle) for obstacle, names in names_by_obstacle.items())
+    looping_names = planner.end_loops(partial(fetch_looping_names, host))  # an outage, so also for held names
     updated_names = planner.update_rules(lambda names: _is_selected(names, options))
     if not planner.redirects:
         return RedirectStep(notices=notices)
@@ -135,6 +144,7 @@ def _plan_step(server: WebServerDriver, facts: HostFacts, host: HostEnroller, op
         names=list(dict.fromkeys(added_names)),
         narrowed_sites=narrowed_sites,
         updated_names=updated_names,
+        looping_names=looping_names,
         notices=notices,
     )
 
@@ -175,28 +185,40 @@ def _is_selected(names: Collection[str], options: SyncOptions) -> bool:
     return not options.site_names or not set(options.site_names).isdisjoint(names)
 
 
-def _group_by_obstacle(missing: MissingRedirect, results: Mapping[str, HttpsResult]) -> dict[str, list[str]]:
-    """Return the names by what keeps them from their redirect. A port that was closed has to be seen open."""
+def _group_by_obstacle(
+    planner: RedirectPlanner, missing: MissingRedirect, results: Mapping[str, HttpsResult], options: SyncOptions
+) -> dict[str, list[str]]:
+    """Return the names by what keeps them from their redirect. Only a new result for port 443 undoes a bad result."""
+    redirect = missing.site.redirect
     names_by_obstacle = defaultdict[str, list[str]](list)
     for name in missing.names:
-        result = results.get(name)
-        obstacle = missing.obstacle
-        if result and not result.is_reachable:
-            obstacle = f"the server reaches port 80, but {result.detail}. Open that port in each firewall on the way"
-        elif not (obstacle or result) and name in missing.site.redirect.blocked_names:
+        obstacle = planner.explain_https_result(results.get(name)) or missing.obstacle
+        if not obstacle and name in redirect.looped_names and not _is_requested(missing, options):
             obstacle = (
-                "port 443 was closed earlier, and the server could not check that port again. Let the server reach "
-                "ports 80 and 443 of the name"
+                "its redirect has formed a loop. Have the proxy send the header `X-Forwarded-Proto: https`, or forward "
+                "to port 443"
+            )
+        if not obstacle and name in redirect.blocked_names and name not in results:
+            obstacle = (
+                "port 443 did not reach this host earlier, and the server could not check that port again. Let the "
+                "server reach ports 80 and 443 of the name"
             )
         names_by_obstacle[obstacle].append(name)
     return names_by_obstacle
 
 
+def _is_requested(missing: MissingRedirect, options: SyncOptions) -> bool:
+    """Return True if a person has named the site. A proxy with a copy of the certificate looks like this host."""
+    return not set(options.site_names).isdisjoint([*missing.site.names, *missing.names])
+
+
 def _describe_obstacle(
     planner: RedirectPlanner, missing: MissingRedirect, names: Sequence[str], obstacle: str
 ) -> SyncNotice:
-    message = f"is not redirected to HTTPS yet, because {obstacle}. Then run `{SYNC_COMMAND}` again."
     site = missing.site
+    has_looped = not set(names).isdisjoint(site.redirect.looped_names)
+    step = f"run `{SYNC_COMMAND} {shlex.quote(names[0])}`" if has_looped else f"run `{SYNC_COMMAND}` again"
+    message = f"is not redirected to HTTPS yet, because {obstacle}. Then {step}."
     if site.redirect.file and not site.redirect.names:
         line = planner.redirect_files.format_include_line(site.redirect.file)
         message += f" To do without this redirect, delete the line `{line}` from {site.block.path}."

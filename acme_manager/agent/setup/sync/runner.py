@@ -59,6 +59,7 @@ class SyncResult:
     has_pending_changes: bool = False  # the server has not confirmed a removal
     proposal: MigrationStatus | None = None
     redirected_names: Sequence[str] = ()  # in the last step, apart from those of the tasks
+    looping_names: Sequence[str] = ()  # that have lost their redirect
     agent_problems: Sequence[str] = ()
     linked_sites: Sequence[LinkedSite] = ()  # only with --files-only
     replaced_certificates: list[ClientCertificate] = attrs.field(factory=list)  # of other clients
@@ -182,6 +183,7 @@ class HostSync:
         else:
             self._result.has_changed = True
             self._result.redirected_names = step.names
+            self._result.looping_names = step.looping_names
             output(list(step.describe_result()))
 
     def _observe(self) -> HostFacts:

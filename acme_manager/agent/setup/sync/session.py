@@ -102,17 +102,16 @@ class SyncSession(RequestSession):
         ]
 
     def prepare_sites(self, obtained: Sequence[WantedCertificate]) -> Sequence[WantedCertificate]:
-        """Mark the names whose port 443 the server can't reach, so that their redirects wait."""
+        """Add what the server finds on port 443 of each name, which decides whether the name's redirect waits."""
         require_no_drafts()  # the orders may have taken minutes
         if self._options.keeps_site_files:
             return obtained
         names = [name for certificate in obtained for name in certificate.expected.names]
         results = {
-            **{name: result.https for name, result in self._verified.items()},
+            **{name: result.https for name, result in self._verified.items() if result.https},
             **check_https_port(self.host, [name for name in names if name not in self._verified]),
         }
-        closed = {name for name, result in results.items() if result and not result.is_reachable}
-        return [attrs.evolve(certificate, names_with_closed_https_port=closed) for certificate in obtained]
+        return [attrs.evolve(certificate, https_results=results) for certificate in obtained]
 
     def reaches_only_host(self, names: Sequence[str]) -> bool:
         """Return False for an order that a person has confirmed, or that a grant has allowed without a proof."""

@@ -11,11 +11,13 @@ from pathlib import Path
 import attrs
 import msgspec
 from cryptography import x509
+from cryptography.hazmat.primitives.hashes import SHA256
 
 from acme_manager.agent.site_changes.model import TlsAlias
 from acme_manager.common.util.files import get_file_fingerprints
 from acme_manager.domain.certificates.keys import LeafCertificateInfo, parse_leaf_certificate
 from acme_manager.domain.certificates.wildcards import get_covering_wildcard
+from acme_manager.domain.hosts.sync import HttpsResult
 
 _MAX_CACHED_FILES = 4096
 
@@ -34,6 +36,7 @@ class SiteCertificate(msgspec.Struct, frozen=True, kw_only=True):
     path: Path
     algorithm: str = ""
     names: tuple[str, ...] = ()
+    fingerprint: str = ""  # SHA-256, in hexadecimal; empty if the file is unreadable, or not installed yet
     expired: bool = False
     managed: bool = False  # the agent renews it
     is_retained: bool = False
@@ -80,7 +83,7 @@ class NewCertificate:
     replaces_exact: bool = False
     replaces_other_key_type: bool = False
     redirects_to_https: bool = False  # in the sites that get TLS, and for the names that certbot's redirect lacks
-    names_with_closed_https_port: Collection[str] = ()  # for the server; their redirects have to wait
+    https_results: Mapping[str, HttpsResult] = attrs.field(factory=dict)  # the server's, for the redirects
     earlier: Sequence[NewCertificate] = ()  # that the same change installs
     dropped_names: Collection[str] = ()  # that a person has given up, so that they need no certificate
     skipped_names: Collection[str] = ()  # whose sites stay as they are, even if the certificate covers them
@@ -168,6 +171,7 @@ class NewCertificate:
             path=file,
             algorithm=leaf.algorithm,
             names=tuple(name for name in leaf.names if name not in self.dropped_names),
+            fingerprint=leaf.fingerprint,
             expired=self.now is not None and leaf.not_after <= self.now,
             managed=managed,
             max_precedence=max_precedence,
@@ -179,6 +183,7 @@ class _LeafSummary(msgspec.Struct, frozen=True, kw_only=True):
 
     algorithm: str
     names: tuple[str, ...]
+    fingerprint: str
     not_after: datetime
     is_self_issued: bool
 
@@ -195,6 +200,7 @@ def _summarize_certificate_file(file: Path, _fingerprint: object) -> _LeafSummar
     return _LeafSummary(
         algorithm=leaf.encryption.partition("-")[0],
         names=tuple(map(str, leaf.names)),
+        fingerprint=parsed.fingerprint(SHA256()).hex(),
         not_after=leaf.not_after,
         is_self_issued=parsed.issuer == parsed.subject,
     )

@@ -28,7 +28,9 @@ _MAX_NAME_CHARACTERS_PER_RULE = 1500  # nginx reads at most 4 KiB per word, and 
 _HEADER = "# The redirect to HTTPS of ACME Manager's agent, which writes this file."
 _NAMES_LABEL = "# Only for: "
 _WAITING_LABEL = "# Not yet for: "
-_BLOCKED_LABEL = "# Port 443 was closed for: "
+_BLOCKED_LABEL = "# Port 443 did not reach this host for: "
+_ANY_BLOCKED_LABEL = f"(?:{_BLOCKED_LABEL}|# Port 443 was closed for: )"  # as release 0.7.0 wrote the label
+_LOOPED_LABEL = "# Ended after a loop for: "
 _INCLUDE_LINE = re.compile(
     rf"(?:^|(?<=\{{))[ \t]*(?:include|IncludeOptional) \S*{_FILE_REFERENCE.pattern}\*\.conf;?"
     r"[ \t]*(?:#[^\n]*)?\r?\n",
@@ -46,12 +48,13 @@ class SiteRedirect:
     """The agent's redirect in one site, with its `file`. Only marked lines can be for any name.
 
     The `waiting_names` get the redirect as soon as their visitors can reach HTTPS. For the `blocked_names` among them,
-    the server has found port 443 closed.
+    the server has not reached this host on port 443. The `looped_names` among them have lost their redirect in a loop.
     """
 
     names: Sequence[str] = ()
     waiting_names: Sequence[str] = ()
     blocked_names: Sequence[str] = ()
+    looped_names: Sequence[str] = ()
     is_for_any_name: bool = False
     has_outdated_rules: bool = False
     file: Path | None = None
@@ -89,7 +92,8 @@ class RedirectFiles:
         return SiteRedirect(
             names=list(dict.fromkeys(names)),
             waiting_names=_read_labeled_names(included, _WAITING_LABEL),
-            blocked_names=_read_labeled_names(included, _BLOCKED_LABEL),
+            blocked_names=_read_labeled_names(included, _ANY_BLOCKED_LABEL),
+            looped_names=_read_labeled_names(included, _LOOPED_LABEL),
             is_for_any_name=is_for_any_name,
             has_outdated_rules=has_outdated_rules,
             file=file,
@@ -138,6 +142,7 @@ class RedirectFiles:
     def _format(self, redirect: SiteRedirect) -> str:
         lines = [_HEADER, *(_WAITING_LABEL + name for name in redirect.waiting_names)]
         lines += (_BLOCKED_LABEL + name for name in redirect.blocked_names)
+        lines += (_LOOPED_LABEL + name for name in redirect.looped_names)
         lines += (_NAMES_LABEL + name for name in redirect.names)
         lines += (line for pattern in _list_name_patterns(redirect.names) for line in self.format_rule(pattern))
         return "".join(f"{line}\n" for line in lines)
@@ -180,7 +185,7 @@ def is_same_redirect(path: Path, text: str, other_text: str) -> bool:
     """Return True if two texts of a redirect's file list the same names, whichever release has written their rules."""
     if not (is_redirect_file(path) and text and other_text):
         return False
-    labels = (_NAMES_LABEL, _WAITING_LABEL, _BLOCKED_LABEL)
+    labels = (_NAMES_LABEL, _WAITING_LABEL, _ANY_BLOCKED_LABEL, _LOOPED_LABEL)
     return all(_read_labeled_names(text, label) == _read_labeled_names(other_text, label) for label in labels)
 
 

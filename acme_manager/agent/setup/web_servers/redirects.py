@@ -2,7 +2,7 @@
 
 A redirect covers only names that have a certificate, and follows that certificate's names.
 A name waits while some of its visitors could not follow the redirect: its site lacks port 443 at an address where the
-site has port 80, or the server has found port 443 closed.
+site has port 80, or the server has found port 443 closed or answered by a proxy.
 """
 
 from __future__ import annotations
@@ -29,6 +29,7 @@ from acme_manager.agent.setup.web_servers.sites import (
 from acme_manager.agent.web_config.model import HTTP_PORT, HTTPS_PORT, Directive, WebConfigUnreadable, walk_directives
 from acme_manager.agent.web_config.site_roles import has_redirect_to_own_name
 from acme_manager.domain.certificates.wildcards import get_covering_wildcard, is_name_covered
+from acme_manager.domain.hosts.sync import HttpsResult
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 
 _LISTABLE_NAME = re.compile(r"(?:\*\.)?[a-z0-9.-]+")
@@ -148,6 +149,43 @@ class RedirectPlanner:
         """Plan a site's redirect without the names that have no certificate."""
         self._set_redirect(site, attrs.evolve(site.redirect, names=self._list_certified_names(site)))
 
+    def end_loops(self, find_looping_names: Callable[[], Collection[str]]) -> Sequence[str]:
+        """Plan the end of the redirect for the names that loop, and return these names."""
+        redirects = {
+            site: self.redirects.get(site, site.redirect)
+            for site in self._sites
+            if site.redirect.names and (site.redirect.file or not site.obstacle)
+        }
+        looping = set(find_looping_names()) if redirects else set()
+        looping.update([get_covering_wildcard(name) for name in looping])
+        ended_names = list[str]()
+        for site, redirect in redirects.items():
+            names = [name for name in redirect.names if name in looping and name in site.redirect.names]
+            if not names:
+                continue
+            ended = attrs.evolve(
+                redirect,
+                names=[name for name in redirect.names if name not in names],
+                waiting_names=[*redirect.waiting_names, *names],
+                looped_names=[*redirect.looped_names, *names],
+            )
+            self._set_redirect(site, ended)
+            ended_names += names
+        return list(dict.fromkeys(ended_names))
+
+    def explain_https_result(self, result: HttpsResult | None) -> str:
+        """Return why the server's result for port 443 rules out a name's redirect; empty if it does not."""
+        if result is None:
+            return ""
+        if not result.is_reachable:
+            return f"the server reaches port 80, but {result.detail}. Open that port in each firewall on the way"
+        if self._own_fingerprints.issuperset(result.fingerprints):
+            return ""
+        return (
+            "a proxy answers on port 443, with a certificate that this host doesn't have, so the redirect could "
+            "form a loop. Let the proxy redirect to HTTPS, or pass TLS through to this host"
+        )
+
     def update_rules(self, is_selected: Callable[[Collection[str]], bool]) -> Sequence[str]:
         """Plan the present rules for the selected redirects that have outdated rules, and return their names."""
         updated_names = list[str]()
@@ -188,9 +226,14 @@ class RedirectPlanner:
         present = self.redirects.get(site, site.redirect)
         names = list(dict.fromkeys([*present.names, *names]))
         waiting = [name for name in dict.fromkeys([*present.waiting_names, *waiting_names]) if name not in names]
-        closed = self._new.names_with_closed_https_port
-        blocked = [name for name in waiting if name in closed or name in present.blocked_names]
-        self._set_redirect(site, attrs.evolve(present, names=names, waiting_names=waiting, blocked_names=blocked))
+        redirect = attrs.evolve(
+            present,
+            names=names,
+            waiting_names=waiting,
+            blocked_names=[name for name in waiting if name in present.blocked_names or self._is_blocked(name)],
+            looped_names=[name for name in waiting if name in present.looped_names],
+        )
+        self._set_redirect(site, redirect)
 
     def list_redirected_names(self) -> Sequence[str]:
         """Return the names that the planned redirects add."""
@@ -211,6 +254,9 @@ class RedirectPlanner:
         site_edits = build_file_edits(self.redirect_files.files, replacements)
         return [*site_edits, *self.redirect_files.plan_file_edits(self.redirects.values())]
 
+    def _is_blocked(self, name: str) -> bool:
+        return bool(self.explain_https_result(self._new.https_results.get(name)))
+
     def _set_redirect(self, site: EditableSite, redirect: SiteRedirect) -> None:
         """Plan a site's redirect in a file that no other site includes, as a copy of a site does at first."""
         is_shared = redirect.file is not None and self._file_users[redirect.file] > 1
@@ -220,6 +266,7 @@ class RedirectPlanner:
                 names=[name for name in redirect.names if name in site.names],
                 waiting_names=[name for name in redirect.waiting_names if name in site.names],
                 blocked_names=[name for name in redirect.blocked_names if name in site.names],
+                looped_names=[name for name in redirect.looped_names if name in site.names],
             )
         if is_shared or not redirect.file:
             name = [*redirect.names, *redirect.waiting_names, *site.redirect.names][0]
@@ -239,6 +286,12 @@ class RedirectPlanner:
     @cached_property
     def _proxied_names(self) -> Mapping[str, Path]:
         return self._context.find_proxied_names()
+
+    @cached_property
+    def _own_fingerprints(self) -> frozenset[str]:
+        """The certificates of all sites. Before a name has its certificate, the name gets that of a default site."""
+        files = {file for site in self._sites for file in site.certificate_files}
+        return frozenset(self._new.read_certificate(file).fingerprint for file in files)
 
     @cached_property
     def _file_users(self) -> Counter[Path]:
@@ -306,10 +359,10 @@ class RedirectPlanner:
         return [name for name in names if _LISTABLE_NAME.fullmatch(name) and self._new.match(name)]
 
     def _add_or_postpone(self, site: EditableSite, names: Sequence[str]) -> None:
-        """Plan a site's redirect. The last step of `sync` checks a closed port again, and reports the result."""
+        """Plan a site's redirect. The last step of `sync` checks port 443 again, and reports the result."""
         without_listener = [name for name in names if self._explain_missing_listener(site, name)]
-        closed = self._new.names_with_closed_https_port
-        ready = [name for name in names if name not in without_listener and name not in closed]
+        blocked = [name for name in names if name in site.redirect.looped_names or self._is_blocked(name)]
+        ready = [name for name in names if name not in without_listener and name not in blocked]
         if without_listener:
             self.notes.append(
                 f"HTTP requests for {format_truncated_name_list(without_listener)} are not redirected to HTTPS until "

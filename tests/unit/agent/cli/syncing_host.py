@@ -16,7 +16,7 @@ from acme_manager.agent.server.client import HostEnrollment, ServerClient
 from acme_manager.agent.server.errors import ServerRejectedRequest
 from acme_manager.agent.setup.enrollment.enroller import HostEnroller
 from acme_manager.agent.setup.facts import HostFacts
-from acme_manager.agent.setup.sync import planning, session
+from acme_manager.agent.setup.sync import planning, redirects, session
 from acme_manager.agent.setup.sync.model import SyncOptions
 from acme_manager.agent.setup.web_server_facts import WebServerFacts
 from acme_manager.agent.setup.web_servers import nginx
@@ -24,7 +24,7 @@ from acme_manager.agent.setup.web_servers.change import WebServerDriver
 from acme_manager.agent.verification import name_lookup
 from acme_manager.common.installation.host_commands import HostCommandFailed
 from acme_manager.domain.hosts.migration import MigrationState, OrderState
-from acme_manager.domain.hosts.sync import ExaminedCertificate, NameResult, NameStatus, SyncExamination
+from acme_manager.domain.hosts.sync import ExaminedCertificate, NameResult, NameStatus, RedirectLoops, SyncExamination
 from tests.unit.agent.cli.installing_host import InstallingHost
 from tests.unit.agent.cli.migrating_host import FakeServer
 
@@ -39,6 +39,7 @@ class SyncingHost(InstallingHost):
         super().__init__(root, monkeypatch, capsys)
         self.statuses: dict[str, NameStatus] = {}
         self.addresses: dict[str, str] = {}  # as the host's own resolver answers
+        self.looping_names: tuple[str, ...] = ()
         self.has_permission = True
         self.unpermitted_names: set[str] = set()
         self.names_of_other_hosts: set[str] = set()
@@ -76,6 +77,8 @@ class SyncingHost(InstallingHost):
 
     def _replace_sync_requests(self, monkeypatch) -> None:
         async def send_sync_request(_client, path, params, _response_type):
+            if path == "/redirect-loops":
+                return RedirectLoops(names=self.looping_names)
             return self._examine(params) if path == "/examination" else self._submit(params)
 
         async def send_migration_request(_client, path, params):
@@ -104,7 +107,8 @@ class SyncingHost(InstallingHost):
         monkeypatch.setattr(WebServerDriver, "test_configuration", lambda _: self._test_configuration())
         monkeypatch.setattr(sync, "require_root_agent", lambda _: None)
         monkeypatch.setattr(planning, "probe_routes_once", lambda names, _: set(names) - self._list_routed_names())
-        monkeypatch.setattr(session, "check_https_port", lambda _host, _names: {})
+        for module in (redirects, session):
+            monkeypatch.setattr(module, "check_https_port", lambda _host, _names: {})
         for module in (planning, session):
             monkeypatch.setattr(
                 module, "verify_names", lambda _, names, **_options: {name: self._verify(name) for name in names}

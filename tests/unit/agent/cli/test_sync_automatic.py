@@ -52,6 +52,19 @@ def test_run_adds_a_site_and_drops_nothing(host):
     assert [(change.kind, change.names) for change in host.state.changes] == [("order", ("new.test",))]
 
 
+def test_run_ends_a_looping_redirect_and_does_not_add_it_again(host):
+    host.add_site("new.test")
+    host.run()
+    redirect_file = host.sites.parent / "acme-manager/new.test/redirect-to-https.conf"
+    assert "return" in redirect_file.read_text()
+    host.looping_names = ("new.test",)
+    host.run()
+    host.looping_names = ()
+    host.run(after_seconds=DAY)
+    assert "return" not in redirect_file.read_text()
+    assert [change.kind for change in host.state.changes] == ["order", "loop"]
+
+
 def test_run_that_ends_with_an_unexpected_error_is_reported_and_retried(host, monkeypatch):
     monkeypatch.setattr(runner, "HostSync", Mock(side_effect=RecursionError("a line of a file")))
     with pytest.raises(RecursionError):

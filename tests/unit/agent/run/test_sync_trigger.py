@@ -42,6 +42,7 @@ class Service:
         get_settings_path(self.config_file).write_text("{}")
         self.runner = Mock(automatic_sync=AutomaticSyncReporter(), open_server_client=self._open_server_client)
         self.runner.lost_names = set()
+        self.runner.event_streams.loop_seen_at = 0
         self.runner.flags.config_path = str(self.config_file)
         self.runner.last_configuration.common = CommonSection(certificate_dir=folder)
         self.runner.clock.now = lambda: datetime.fromtimestamp(self.unix_now, UTC)
@@ -167,3 +168,11 @@ async def test_nothing_runs_after_automatic_sync_is_turned_off(service, autojump
     get_settings_path(service.config_file).unlink()
     service.reload("second")
     assert await service.count_runs(HOUR) == 0
+
+
+async def test_each_check_that_finds_a_redirect_loop_starts_one_run(service, autojump_clock):
+    run_counts = []
+    for loop_seen_at in (EPOCH, EPOCH, 0, EPOCH, EPOCH + 120):  # a new stream has no event at first
+        service.runner.event_streams.loop_seen_at = loop_seen_at
+        run_counts.append(await service.count_runs(60))
+    assert run_counts == [1, 0, 0, 0, 1]

@@ -41,6 +41,7 @@ _CHANGE_LABELS: Mapping[str, str] = {
     AutomaticChangeKind.UPDATE: "Names added",
     AutomaticChangeKind.REPAIR: "Site repaired",
     AutomaticChangeKind.REDIRECT: "Redirect to HTTPS added",
+    AutomaticChangeKind.LOOP: "Looping redirect ended",
     AutomaticChangeKind.COPY: "HTTPS block updated",
 }
 
