@@ -60,6 +60,7 @@ def list_site_blocks(
             is_https_fallback=any(site is fallback for fallback in fallbacks),
             is_generated=is_generated_file(files.read_text(site.block.path)),
             directive=site.block,
+            inherited_rules=sites.inherited_rules,
         )
         blocks.append((site.block, block))
     for position, (directive, plain_names) in enumerate(sites.plain):
@@ -74,6 +75,7 @@ def list_site_blocks(
             redirects_to_https=is_redirect(directive, plain_names),
             is_editable=bool(http_hosts),
             directive=directive,
+            inherited_rules=sites.inherited_rules,
         )
         blocks.append((directive, block))
     return [

@@ -77,6 +77,7 @@ class SiteBlock(msgspec.Struct, frozen=True, kw_only=True, eq=False):
     is_editable: bool = True
     is_generated: bool = False  # a comment says that another program overwrites the file
     directive: Directive | None = None  # of nginx or Apache
+    inherited_rules: Sequence[Directive] = ()  # the access rules outside all blocks
     excluded_names: Collection[str] = ()  # by a comment
     text: str = ""  # without its includes; empty for HAProxy
 
@@ -141,6 +142,7 @@ class ComparedSite(msgspec.Struct, frozen=True, kw_only=True):
     tls_aliases: Sequence[TlsAlias] = ()  # that `sync` adds to the TLS block
     left_out_names: Sequence[str] = ()  # that a person has left out of the site's managed certificate
     own_certificate_names: Sequence[str] = ()  # that keep an unmanaged certificate, unlike the site's other names
+    internal_names: Sequence[str] = ()  # that deny all public addresses, and that no ACME certificate has yet
 
     @property
     def key(self) -> tuple[object, ...]:

@@ -24,6 +24,7 @@ from acme_manager.agent.site_changes.model import (
 )
 from acme_manager.agent.site_changes.names import select_site_names
 from acme_manager.agent.site_changes.pattern_sites import list_patterns, matches_pattern, overrides_pattern_site
+from acme_manager.agent.web_config.access_rules import is_internal_site
 from acme_manager.common.portable.no_proxy import is_loopback
 from acme_manager.domain.certificates.wildcards import get_covering_wildcard, is_name_covered
 from acme_manager.domain.hosts.sites import SiteStatus
@@ -293,7 +294,16 @@ def _describe_site(group: BlockGroup, uncovered_names: Sequence[str]) -> Compare
         block_texts=[block.text for block in blocks],
         acme_files=list(dict.fromkeys(file.path for file in files if file.origin is FileOrigin.ACME)),
         uncovered_names=uncovered_names,
+        internal_names=[name for name in group.names if _is_unpublished_and_internal(group.blocks_by_name[name], name)],
     )
+
+
+def _is_unpublished_and_internal(blocks: Sequence[SiteBlock], name: str) -> bool:
+    """Return True if no ACME certificate of a name's blocks has the name, and a block denies all public addresses."""
+    files = (file for block in blocks for file in block.certificates)
+    if any(file.origin in {FileOrigin.ACME, FileOrigin.MANAGED} and name in file.names for file in files):
+        return False
+    return any(block.directive and is_internal_site(block.directive, block.inherited_rules) for block in blocks)
 
 
 def _can_get_tls(group: BlockGroup, block: SiteBlock) -> bool:

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 import attrs
 from msgspec.structs import replace
 
+from acme_manager.agent.web_config.access_rules import select_inherited_rules
 from acme_manager.agent.web_config.files import ConfigFiles, join_path
 from acme_manager.agent.web_config.model import (
     ANY_ADDRESS,
@@ -41,6 +42,7 @@ _WORD = re.compile(r""""((?:\\.|[^"\\])*+)"?|'([^']*+)'?|(\S+)""")
 _VARIABLE = re.compile(r"\$\{[^${}]+\}")
 _BUILT_IN_MODULES = frozenset({"core", "http", "log_config", "logio", "so", "unixd", "version", "watchdog"})
 _CONDITIONS = frozenset({"ifdefine", "ifdirective", "iffile", "ifmodule", "ifsection", "ifversion"})
+_REQUIREMENT_SECTIONS = frozenset({"requireall", "requireany"})  # which have no argument
 _MOD_MD_DIRECTIVES = frozenset({"mdomain", "mdomainset"})
 _ANY_ADDRESS_SPELLINGS = frozenset({"", "_default_", ANY_IPV4_ADDRESS, ANY_IPV6_ADDRESS})
 
@@ -131,6 +133,7 @@ def read_apache_sites(files: ConfigFiles, main_file: Path, **options: Any) -> Se
         plain=plain,
         references=references,
         mod_md_domains=list_mod_md_domains(directives),
+        inherited_rules=select_inherited_rules(directives),
     )
 
 
@@ -276,10 +279,12 @@ class _Preprocessor:
             line = self._substitute(original.line, parameters) if parameters or "${" in original.line else original.line
             directive = original if line == original.line else replace(original, words=_split_words(line))
             words = directive.words
-            if len(words) <= 1:
+            if len(words) <= 1 and original.name not in _REQUIREMENT_SECTIONS:
                 continue
             name = directive.name
-            if name == "macro":
+            if name in _REQUIREMENT_SECTIONS:
+                yield replace(directive, children=list(self.expand(directive.children, parameters)))
+            elif name == "macro":
                 self.macros[words[1].lower()] = original
             elif directive.body_start or name in {"include", "includeoptional", "use"}:
                 with self.files.enter_block(directive.path):

@@ -86,6 +86,7 @@ class ServerSites(msgspec.Struct, frozen=True, kw_only=True):
     haproxy_paths: Sequence[Path] = ()  # the files and folders of HAProxy's option -f
     mod_md_domains: Sequence[str] = ()  # whose certificates Apache orders itself
     pid_file: Path | None = None  # of Apache
+    inherited_rules: Sequence[Directive] = ()  # the access rules outside the sites
 
 
 def list_arguments(directives: Iterable[Directive], name: str) -> list[str]:

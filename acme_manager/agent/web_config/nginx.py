@@ -11,6 +11,7 @@ from typing import NamedTuple
 import attrs
 from msgspec.structs import replace
 
+from acme_manager.agent.web_config.access_rules import select_inherited_rules
 from acme_manager.agent.web_config.files import ConfigFiles, join_path
 from acme_manager.agent.web_config.model import (
     ANY_ADDRESS,
@@ -209,7 +210,9 @@ def read_nginx_sites(files: ConfigFiles, main_file: Path) -> ServerSites:
             is_default=any({"default_server", "default"} & server.listens[address] for address in tls_addresses),
         )
         sites.append(site)
-    return ServerSites(main_file=main_file, tls=sites, plain=plain, references=references)
+    return ServerSites(
+        main_file=main_file, tls=sites, plain=plain, references=references, inherited_rules=select_inherited_rules(http)
+    )
 
 
 class _ServerSettings(NamedTuple):

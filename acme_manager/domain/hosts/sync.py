@@ -156,6 +156,8 @@ class ExaminedCertificate(msgspec.Struct, frozen=True, kw_only=True):
     - `missing_names`: the wanted names that the current version of a changed certificate lacks. They fail no order.
     - `departed_names`: the names of that version that have pointed elsewhere for two days. If the CA rejects them, an
       order that adds a name continues without them.
+    - `permitted_internal_names`: the names that need no confirmation although their site denies all public addresses,
+      because a person has granted the exact name, or the CA publishes no name.
     """
 
     confirmation_reason: str = ""
@@ -171,6 +173,7 @@ class ExaminedCertificate(msgspec.Struct, frozen=True, kw_only=True):
     other_holders: tuple[str, ...] = ()
     missing_names: tuple[str, ...] = ()
     departed_names: tuple[str, ...] = ()
+    permitted_internal_names: tuple[str, ...] = ()
 
 
 class ExaminedRemoval(msgspec.Struct, frozen=True, kw_only=True):

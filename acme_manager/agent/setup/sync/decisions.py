@@ -203,9 +203,20 @@ class TaskReview:
             self._announce_verification()
         if self.task.needs_order:
             reason = examined.confirmation_reason or self.explain_unverified_names()
+            reason = reason or self._explain_internal_names(examined)
             if self._options.always_proposes:
                 reason = reason or "--propose has asked for a confirmation"
             self.task = attrs.evolve(self.task, confirmation_reason=reason)
+
+    def _explain_internal_names(self, examined: ExaminedCertificate) -> str:
+        """Return why automatic sync doesn't publish the name of an internal site; empty if the task adds none."""
+        internal = {name for site in self.task.sites for name in site.internal_names}
+        internal.difference_update(examined.permitted_internal_names)
+        names = [name for name in self.task.added_names if name in internal]
+        if not (names and self._options.is_automatic):
+            return ""
+        listed = format_truncated_name_list(names)
+        return f"the site denies all public addresses, and a public CA would publish {listed} in CT logs"
 
     def _can_wait_for_proof(self, examined: ExaminedCertificate) -> bool:
         """Return True if the site gets its route, and its order once the names reach only this host.

@@ -52,6 +52,9 @@ async def examine_sync(token: Token, params: SyncExaminationParams) -> SyncExami
             risk = risks.get(proposed.key, "")
             certificates[proposed.key] = await _examine_new_certificate(host, draft, proposed, coverages, risk)
     if params.is_automatic:
+        for proposed in proposal.certificates:
+            names = _list_permitted_internal_names(draft, proposed, coverages)
+            certificates[proposed.key] = replace(certificates[proposed.key], permitted_internal_names=names)
         certificates |= _refuse_beyond_budget(draft, certificates)
     return SyncExamination(
         owner=draft.owner,
@@ -60,6 +63,13 @@ async def examine_sync(token: Token, params: SyncExaminationParams) -> SyncExami
         certificates=certificates,
         removals={uid: await migrations.removals.examine(host, uid) for uid in removed_uids},
     )
+
+
+def _list_permitted_internal_names(
+    draft: Migration, proposed: ProposedCertificate, coverages: Mapping[str, Coverage]
+) -> tuple[str, ...]:
+    is_private_ca = current_services().issuers.is_private_ca(draft.issuer)
+    return tuple(name for name in proposed.names if is_private_ca or coverages[name].may_be_internal)
 
 
 def _refuse_beyond_budget(draft: Migration, examined: dict[str, ExaminedCertificate]) -> dict[str, ExaminedCertificate]:

@@ -17,7 +17,7 @@ def fixture_host(tmp_path, monkeypatch, capsys):
 
 
 def add_rule(text, _original):
-    return text.replace(f"server_name {NAME};", f"server_name {NAME};\n  deny all;")
+    return text.replace(f"server_name {NAME};", f"server_name {NAME};\n  deny 192.0.2.1;")
 
 
 def save_old_version_with_rule(_text, original):
@@ -58,7 +58,7 @@ def test_edit_is_kept_and_the_next_run_finishes_the_site_at_once(host, step, edi
     assert "Nothing was changed" not in host.output
 
     assert host.run() == {}
-    assert all(line in host.read_site(NAME) for line in ("deny all;", "ssl_certificate ", "challenge-route"))
+    assert all(line in host.read_site(NAME) for line in ("deny 192.0.2.1;", "ssl_certificate ", "challenge-route"))
     entry = host.places.load_config(pull_only=True).certificates_by_identity[f"le/{NAME}"]
     assert entry.post_cmd_run
     assert host.list_ordered_names() == [NAME]

@@ -35,6 +35,7 @@ class Coverage:
 
     reason: str = ""
     needs_public_address: bool = False  # a zone covers the name once the name is known to have a public address
+    may_be_internal: bool = False  # a person has granted the exact name, or the CA publishes no name
 
     @property
     def is_covered(self) -> bool:
@@ -79,7 +80,8 @@ class NameGrants:
             return coverages
         exact_names = coverages.keys() & permission.names
         zone_names = {name for name in coverages.keys() - exact_names if find_granted_zone(permission, name)}
-        coverages |= dict.fromkeys((*exact_names, *zone_names), Coverage())
+        coverages |= dict.fromkeys(exact_names, Coverage(may_be_internal=True))
+        coverages |= dict.fromkeys(zone_names, Coverage())
         if not zone_names:
             return coverages
         taken_names = await self._find_names_of_other_hosts(token, zone_names)
@@ -88,6 +90,8 @@ class NameGrants:
         new_names = zone_names.difference(taken_names, issued_names)
         if new_names and await self._may_publish(permission.issuer):
             coverages |= await self._find_names_without_public_address(new_names)
+        else:
+            coverages |= dict.fromkeys(new_names, Coverage(may_be_internal=True))
         return coverages
 
     async def is_public_issuer(self, issuer: str) -> bool | None:

@@ -155,6 +155,14 @@ async def test_granted_name_waits_for_http_01_only_if_the_ca_would_fail(name, re
         assert await verify(host, name, responders, reaches_server=reaches_server) == expected
 
 
+@pytest.mark.parametrize(("is_public_ca", "permitted"), [(True, [LATE]), (False, [LATE, BLOG])])
+async def test_internal_site_needs_an_exact_grant_or_a_ca_that_publishes_nothing(is_public_ca, permitted):
+    async with open_host(is_public_ca=is_public_ca) as host:
+        await update(host, grant_names=[LATE], grant_zones=[ZONE])
+        examination = await host.examine(propose(LATE, BLOG), is_automatic=True)
+        assert sorted(examination["certificates"][LATE]["permitted_internal_names"]) == sorted(permitted)
+
+
 async def test_granted_name_that_is_missing_from_dns_causes_no_order():
     async with open_host() as host:
         await update(host, grant_names=[LATE])
