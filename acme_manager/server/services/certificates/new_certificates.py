@@ -41,15 +41,15 @@ class CertificateRequests(OrderJobs):
     async def wait_until_request_can_be_validated(self, id: CertificateId) -> None:
         """Like `wait_until_current`, but also wait for all other certificates if a rule for new names depends on them.
 
-        These rules are the quota, the names that an owner already holds, and the check for similar certificate names.
+        These rules are the quota, the names that owners hold or serve, and the check for similar certificate names.
         """
         await self.wait_until_current(id)
         if not self._take_over.is_loading:
             return
-        team = self._state.get_team(id.owner)
+        is_team = self._state.teams.get(id.owner) is not None or self._deps.settings.config.ui.oidc is not None
         has_new_name = bool(id.name) and not self._store.exists(id)
         has_protected_names = self._state.team_index.has_protected_names
-        if team.max_certificates or team.names or has_protected_names or has_new_name:
+        if is_team or has_protected_names or has_new_name:
             await self.wait_until_all_current()
 
     async def prepare_request(self, caller: Token, params: CertificateParams) -> CertificateId:

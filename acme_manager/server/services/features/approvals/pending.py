@@ -20,6 +20,7 @@ class PendingApprovalIndex:
         self._open: dict[str, ApprovalRequest] = {}  # pending or denied, as stored
         self._pending: dict[str, ApprovalRequest] = {}
         self._stale_keys: set[str] = set()  # of the open requests that must be evaluated again
+        self._are_all_stale = False
 
     def on_request_changed(self, key: str, request: ApprovalRequest | None) -> None:
         """Record a new or changed request; None means that it was removed."""
@@ -31,12 +32,15 @@ class PendingApprovalIndex:
             self._open[key] = request
             self._stale_keys.add(key)
 
-    def on_team_changed(self, _owner: str) -> None:
-        """Have all open requests evaluated again, because protected or approved names may have changed."""
-        self._stale_keys.update(self._open)
+    def invalidate(self) -> None:
+        """Have all open requests evaluated again, because protected, served or approved names may have changed."""
+        self._are_all_stale = True
 
     async def list_pending(self) -> Collection[ApprovalRequest]:
         """Return the pending requests, in no particular order."""
+        if self._are_all_stale:
+            self._are_all_stale = False
+            self._stale_keys.update(self._open)
         yielder = PeriodicYielder()
         for key in tuple(self._stale_keys):  # a copy, so that continual changes can't keep the caller waiting
             if key not in self._stale_keys:

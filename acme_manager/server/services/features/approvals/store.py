@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from acme_manager.common.storage import keys
 from acme_manager.domain.access.approval import ALL_ISSUERS, ApprovalRequest, ApprovalStatus, derive_approval_id
+from acme_manager.domain.access.patterns import list_unmatched_names
 from acme_manager.domain.access.team import Team
 from acme_manager.domain.certificates.certificate import SERVER_OWNER
 from acme_manager.domain.refs import ObjectKind
@@ -24,6 +25,7 @@ from acme_manager.server.services.access.teams.store import TeamStore
 from acme_manager.server.services.collections.batch import WriteBatch, write_batch
 from acme_manager.server.services.collections.declaration import Declaration, Retention, ShareValues
 from acme_manager.server.services.collections.layouts import GrowingShards, RecordPerKey
+from acme_manager.server.services.features.approvals.served_names import ServedNameIndex
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
 RETENTION = timedelta(days=30)  # of everything but approvals, after the last change
@@ -90,18 +92,37 @@ class ApprovalStore:
     Methods that write raise the errors of `Collection` and `TeamStore.update_team`.
     """
 
-    def __init__(self, deps: NodeDeps, teams: TeamStore) -> None:
+    def __init__(self, deps: NodeDeps, teams: TeamStore, served_names: ServedNameIndex) -> None:
         self._state = deps.state
+        self._settings = deps.settings
+        self._served_names = served_names
         self._teams = teams
         self._for_one_issuer = deps.collections.open(APPROVALS)
         self._for_all_issuers = deps.collections.open(ALL_ISSUER_APPROVALS)
         self._keys_by_id: dict[str, str] = {}
 
     def find_protecting_teams(self, owner: str, name: str) -> Sequence[str]:
-        """Return the other teams that protect a name. The server's own certificates need no approval."""
+        """Return the other owners that protect or serve a name. The server's own certificates need no approval."""
         if owner == SERVER_OWNER:
             return []
-        return [team for team in self._state.team_index.find_protecting_teams(name) if team != owner]
+        teams = self.find_serving_owners(owner, self._state.teams.get(owner), name)
+        teams.update(self._state.team_index.find_protecting_teams(name))
+        return sorted(teams - {owner})
+
+    def find_serving_owners(self, owner: str, team: Team | None, name: str) -> set[str]:
+        """Return the other owners whose approval a team needs, because their hosts serve a name.
+
+        `team` is None for an owner without a team's record. Unless `ui.oidc.owners` gives that owner members, only
+        administrators create its tokens, and so choose its names.
+        """
+        if team is not None and team.names and not list_unmatched_names([name], team.names):
+            return set()
+        serving_owners = self._served_names.find_serving_owners(name) - {owner}
+        return serving_owners if serving_owners and (team is not None or self._has_sso_members(owner)) else set()
+
+    def _has_sso_members(self, owner: str) -> bool:
+        oidc = self._settings.config.ui.oidc
+        return oidc is not None and any(entry.owner == owner for entry in oidc.owners)
 
     def get_request(self, owner: str, issuer: str, name: str) -> ApprovalRequest | None:
         """Return the request for exactly this issuer, as it was last written."""

@@ -1,13 +1,14 @@
 """The approval workflow for names that teams protect: request, approve, deny and withdraw.
 
-A name needs the approval of every other team that protects it, for each issuer. Names that the owner already has from
-that issuer need none, so renewals are never blocked.
+A name needs the approval of every other team that protects it, for each issuer. Towards a team, an owner also protects
+the names that its hosts serve. Names that the requester already has from that issuer need no approval, so renewals are
+never blocked.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from functools import partial
 from operator import attrgetter
 
@@ -28,7 +29,7 @@ from acme_manager.domain.access.approval import ALL_ISSUERS, ApprovalParticipant
 from acme_manager.domain.access.origin import CreatorRole, Person
 from acme_manager.domain.access.team import Team
 from acme_manager.domain.access.token import Token
-from acme_manager.domain.certificates.certificate import Certificate
+from acme_manager.domain.certificates.certificate import SERVER_OWNER, Certificate
 from acme_manager.domain.refs import ObjectKind
 from acme_manager.domain.relations import Relation
 from acme_manager.domain.text.name_lists import format_truncated_name_list
@@ -39,7 +40,9 @@ from acme_manager.server.services.access.teams.store import TeamStore
 from acme_manager.server.services.access.users.store import UserDirectory, UserRole
 from acme_manager.server.services.collections.batch import WriteBatch, write_batch
 from acme_manager.server.services.features.approvals.pending import PendingApprovalIndex
+from acme_manager.server.services.features.approvals.served_names import ServedNameIndex
 from acme_manager.server.services.features.approvals.store import APPROVALS, ApprovalStore
+from acme_manager.server.services.hosts.reports.record import HOST_REPORTS
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
 MAX_OPEN_REQUESTS_PER_OWNER = 200  # pending or denied
@@ -55,17 +58,22 @@ class Approvals:
 
     def __init__(self, deps: NodeDeps, teams: TeamStore) -> None:
         self._deps = deps
-        self._store = ApprovalStore(deps, teams)
+        self._pending_index = PendingApprovalIndex(self._with_current_teams)
+        self._served_names = ServedNameIndex(
+            deps.collections.open(HOST_REPORTS).table, deps.state.certificates, self._pending_index.invalidate
+        )
+        self._store = ApprovalStore(deps, teams, self._served_names)
         self._identities = teams.identities
         self._users = UserDirectory(deps)
         self._lock = trio.Lock()
         self.changed = WakeupEvent()  # rings when there is a decision to act on
-        self._pending_index = PendingApprovalIndex(self._with_current_teams)
-        deps.state.teams.add_listener(self._pending_index.on_team_changed)
+        deps.state.teams.add_listener(lambda _owner: self._pending_index.invalidate())
 
-    def subscribed(self) -> AbstractContextManager[None]:
-        """Keep the indexes for `get_request` and `count_pending_requests` up to date while the block runs."""
-        return self._store.watch_requests(self._pending_index.on_request_changed)
+    @contextmanager
+    def subscribed(self) -> Iterator[None]:
+        """Keep the indexes of requests and of served names up to date while the block runs."""
+        with self._served_names.subscribed(), self._store.watch_requests(self._pending_index.on_request_changed):
+            yield
 
     def find_unapproved_names(self, owner: str, issuer: str, names: Iterable[str]) -> Mapping[str, Sequence[str]]:
         """Return the names that still need approval for an owner and issuer, each with the teams that must approve."""
@@ -81,9 +89,13 @@ class Approvals:
         """Return True if a name that the owner doesn't hold needs approval once the declared teams are saved."""
         if name in declared_teams.get(owner, self._deps.state.get_team(owner)).approved_names:
             return False
-        teams = set(self._store.find_protecting_teams(owner, name)) - declared_teams.keys()
-        teams.update(other for other, team in declared_teams.items() if other != owner and team.protects_name(name))
-        return bool(self._omit_approving_teams(owner, issuer, name, teams))
+        if owner == SERVER_OWNER:
+            return False
+        teams = set(self._deps.state.team_index.find_protecting_teams(name)) - declared_teams.keys()
+        teams.update(other for other, team in declared_teams.items() if team.protects_name(name))
+        own_team = declared_teams.get(owner, self._deps.state.teams.get(owner))
+        teams |= self._store.find_serving_owners(owner, own_team, name)
+        return bool(self._omit_approving_teams(owner, issuer, name, teams - {owner}))
 
     def get_held_names(self, owner: str, issuer: str, ignored_keys: Collection[str] = ()) -> set[str]:
         """Return the names in the owner's certificates from an issuer, or from `ALL_ISSUERS`."""
@@ -105,9 +117,10 @@ class Approvals:
             self._check_not_denied(owner, requested.issuer, name)
         names = list(missing)
         teams = sorted({team for outstanding in missing.values() for team in outstanding})
+        is_protected = any(map(self._deps.state.team_index.find_protecting_teams, names))
         protection = (
-            f"{format_truncated_name_list(names)} {'is' if len(names) == 1 else 'are'} protected by "
-            f"{self._describe_teams(teams)}"
+            f"{format_truncated_name_list(names)} {'is' if len(names) == 1 else 'are'} "
+            f"{'protected by' if is_protected else 'served by a host of'} {self._describe_teams(teams)}"
         )
         refusal = f"{protection}, and '{owner}' has no approval for the issuer '{requested.issuer}'"
         if requester is None:
