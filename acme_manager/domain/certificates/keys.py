@@ -605,12 +605,10 @@ def has_purpose(certificate: x509.Certificate, purpose: x509.ObjectIdentifier) -
     return usages is None or purpose in usages
 
 
-def is_client_only(certificate_pem: str) -> bool:
-    """Return True if a leaf can authenticate a TLS client, but not a server. Return False if it can't be read."""
+def can_authenticate_clients(certificate_pem: str) -> bool:
+    """Return True if a leaf can authenticate a TLS client, among any other purposes; False if it can't be read."""
     try:
-        leaf = x509.load_pem_x509_certificate(certificate_pem.encode())
-        suits_servers = has_purpose(leaf, ExtendedKeyUsageOID.SERVER_AUTH)
-        return has_purpose(leaf, ExtendedKeyUsageOID.CLIENT_AUTH) and not suits_servers
+        return has_purpose(x509.load_pem_x509_certificate(certificate_pem.encode()), ExtendedKeyUsageOID.CLIENT_AUTH)
     except ValueError:
         return False
 

@@ -319,7 +319,7 @@ def _require_all_revoked(reference: CertificateRef, still_valid: str) -> None:
 def delete_certificate(session: Session, /, no_revoke: bool, yes: bool, **selection: Any) -> None:
     """Delete a certificate, so that it is no longer renewed.
 
-    A client-only certificate of a private CA is also revoked, so that its access ends. Other certificates stay valid.
+    A private CA's certificate that can log in as a client is also revoked. Other certificates stay valid.
 
     A deleted certificate can't be downloaded. 'acme-manager certificate list-deleted' shows how long it can be
     restored. To stop only the renewals, run 'acme-manager certificate pause' instead.

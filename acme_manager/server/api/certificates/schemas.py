@@ -166,8 +166,9 @@ class DeleteCertificateQuery(OwnerQuery, frozen=True, kw_only=True):
     revoke: Annotated[
         bool | None,
         Meta(
-            description="Revoke the certificate at the CA before deleting it. The default is true for a client-only "
-            "certificate of a private CA. Otherwise, it is false, unless the server has `common.revoke_by_default`"
+            description="Revoke the certificate at the CA before deleting it. The default is true for a private "
+            "CA's certificate that can log in as a client. Otherwise, it is false, unless the server has "
+            "`common.revoke_by_default`"
         ),
     ] = None
     reason: Annotated[

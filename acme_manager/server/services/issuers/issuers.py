@@ -25,7 +25,7 @@ from acme_manager.common.ports.challenges import ChallengeSolver
 from acme_manager.common.ports.issuance import Issuer, IssuerMetadata
 from acme_manager.domain.certificates.certificate import IMPORTED_ISSUER, Certificate, StoredCertificate
 from acme_manager.domain.certificates.confusables import format_did_you_mean
-from acme_manager.domain.certificates.keys import is_client_only
+from acme_manager.domain.certificates.keys import can_authenticate_clients
 from acme_manager.domain.certificates.names import validate_names_share_challenge_type
 from acme_manager.domain.orders.http_challenge import STORED_BUILTIN
 from acme_manager.domain.versions.model import IssuingCa
@@ -104,8 +104,8 @@ class IssuerRegistry:
         return self._issuers[name].issuer.max_concurrent_orders
 
     def is_private_client_certificate(self, stored: StoredCertificate) -> bool:
-        """Return True for a private CA's client-only certificate, which grants access until it is revoked."""
-        return self.is_private_ca(stored.certificate.actual_issuer) and is_client_only(stored.cert)
+        """Return True for a private CA's certificate that can log in as a client, until it is revoked."""
+        return self.is_private_ca(stored.certificate.actual_issuer) and can_authenticate_clients(stored.cert)
 
     def find_ca(self, name: str) -> IssuingCa | None:
         """Return the CA that an issuer uses; None if the issuer is not configured."""

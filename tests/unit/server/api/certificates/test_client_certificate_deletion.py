@@ -71,7 +71,21 @@ async def test_deletion_revokes_all_versions_and_restore_issues_a_new_version():
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize(("purposes", "is_private"), [(SERVER, True), (CLIENT + SERVER, True), (CLIENT, False)])
+@pytest.mark.parametrize("purposes", [CLIENT + SERVER, []])
+async def test_certificate_with_further_purposes_is_revoked_or_reported(purposes):
+    async with open_owner() as owner:
+        owner.api.harness.ca.purposes = purposes
+        await owner.send("POST", "certificate", 201, **ANNA)
+        await owner.send("DELETE", "certificate/anna", 204)
+        assert list_valid(owner.api) == []
+        await owner.send("POST", "certificate/restore", name="anna")
+        await owner.send("DELETE", "certificate/anna?revoke=false", 204)
+        assert len(list_valid(owner.api)) == 1
+        assert await find_alert(owner.api) is not None
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize(("purposes", "is_private"), [(SERVER, True), (CLIENT, False)])
 async def test_other_certificates_stay_valid(purposes, is_private):
     async with open_owner() if is_private else open_buyer() as owner:
         owner.api.harness.ca.purposes = purposes
