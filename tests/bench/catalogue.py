@@ -21,8 +21,10 @@ from acme_manager.domain.discovery.discovered import DiscoveredCertificate
 from acme_manager.domain.renewal.plan import RenewalState
 from acme_manager.domain.times import format_go_time, to_unix_milliseconds
 from acme_manager.server.services.activity.fetches import CertificateFetchLog
+from acme_manager.server.services.activity.removed_hosts import RemovedHostTokens
 from acme_manager.server.services.deployments.downloads import DownloadedCopies
 from acme_manager.server.services.features.discovery.inventory import DiscoveryInventory
+from acme_manager.server.services.hosts.key_holders import KeyHolders
 from acme_manager.server.services.hosts.status.evaluator import HostEvaluator
 from acme_manager.server.services.hosts.status.indexes import HostIndexes
 from acme_manager.server.services.monitoring.catalogue.catalogue import CatalogueRowCache, CertificateCatalogue
@@ -81,7 +83,8 @@ async def bench_catalogue(certificates: int, rounds: int) -> None:
     evaluator = HostEvaluator(state=state, reports=reports, plans=plans, clock=clock)
     hosts = HostIndexes(evaluator, state, reports, settings, clock)
     downloads = DownloadedCopies(base, CertificateFetchLog(base), reports)
-    row_cache = CatalogueRowCache(base, plans, reports, hosts, downloads)
+    key_holders = KeyHolders(state, reports, RemovedHostTokens(base))
+    row_cache = CatalogueRowCache(base, plans, reports, hosts, downloads, key_holders)
     catalogue = CertificateCatalogue(base, row_cache, plans, reports)
     state.loaded.set()
     chance = random.Random(1)

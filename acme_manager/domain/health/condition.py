@@ -145,7 +145,7 @@ class ConditionCode(enum.StrEnum):
     KEY_DISCLOSED = "key_disclosed"  # the private key may have been exposed
     MANUAL_RENEWAL = "manual_renewal"  # a person has to import the next version
     NO_ISSUER = "no_issuer"
-    UNRENEWABLE = "unrenewable"  # other settings rule out the next renewal
+    UNRENEWABLE = "unrenewable"  # other settings, or the loss of the key's host, rule out the next renewal
     NOT_SERVED = "not_served"  # this and the next two codes mirror the hosts' deployment status
     OLD_SERVED = "old_served"
     NOT_INSTALLED = "not_installed"
@@ -240,6 +240,7 @@ class ConditionInputs(msgspec.Struct, frozen=True, kw_only=True):
     renewal: RenewalState = EMPTY_RENEWAL_STATE  # of this exact certificate
     issuer: str = ""
     blocker: SettingsBlocker | None = None
+    holder_missing_from: datetime | None = None  # the host that holds the key is gone, a problem from this time
     defining_files: DefiningFiles = NO_FILES  # only needed after a failure, or with a blocker
     has_acme_client: bool = False  # an ACME client renews the certificate, not the server
     is_renewed_manually: bool = False  # a person has to import the next version
@@ -315,7 +316,7 @@ class ConditionInputs(msgspec.Struct, frozen=True, kw_only=True):
 
     def iter_transition_times(self) -> Iterator[datetime | None]:
         """Yield every time at which the condition can change although the inputs don't."""
-        yield from (self.window_end, self.overdue_at, self.omission_overdue_at)
+        yield from (self.window_end, self.overdue_at, self.omission_overdue_at, self.holder_missing_from)
         if self.validity is not None:
             yield from (self.validity.end, self.pause_warning_at)
         if self.plan is not None:

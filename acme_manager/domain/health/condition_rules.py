@@ -247,6 +247,20 @@ def _check_issuer_missing(inputs: ConditionInputs, now: datetime) -> Certificate
     )
 
 
+def _check_key_holder_missing(inputs: ConditionInputs, now: datetime) -> CertificateCondition | None:
+    if inputs.holder_missing_from is None or now < inputs.holder_missing_from:
+        return None
+    is_due = inputs.plan is not None and inputs.plan.due <= now
+    return CertificateCondition(
+        code=ConditionCode.UNRENEWABLE,
+        severity=Severity.BAD if is_due else Severity.WARN,
+        sentence="The certificate is not renewed, because the host that holds its key was removed, or has no token.",
+        remedy=ConditionRemedy.HOSTS,
+        steps=load_runbook_entries()["host_token"].steps,
+        runbook_key="host_token",
+    )
+
+
 def _check_unrenewable(inputs: ConditionInputs, now: datetime) -> CertificateCondition | None:
     blocker = inputs.blocker
     if blocker is None or blocker.setting is BlockingSetting.MISSING_ISSUER:
@@ -561,6 +575,7 @@ _RULES: tuple[Callable[[ConditionInputs, datetime], CertificateCondition | None]
     _check_issuer_missing,
     _check_key_disclosed,
     _check_renewal_in_progress,
+    _check_key_holder_missing,
     _check_unrenewable,
     _check_manual_renewal_due,
     _check_expiring_while_paused,

@@ -24,12 +24,10 @@ def delete_offered_keys(machine) -> None:
     shutil.rmtree(folder)
 
 
-@pytest.mark.parametrize("is_revoked", [False, True])
-async def test_renewal_keeps_the_key_after_the_secret_of_the_supplier_has_ended(tmp_path, autojump_clock, is_revoked):
+async def test_renewal_keeps_the_key_after_the_secret_of_the_supplier_has_ended(tmp_path, autojump_clock):
     async with open_machine(tmp_path) as machine:
         first = machine.certificate
-        tokens = machine.cluster.api.harness.tokens
-        await (tokens.revoke_token if is_revoked else tokens.rotate_secret)(first.key_token)
+        await machine.cluster.api.harness.tokens.rotate_secret(first.key_token)
         await machine.send("POST", "/renew")
         assert machine.certificate.serial != first.serial
         assert csrs_have_same_key(machine.certificate.csr, first.csr)
@@ -49,8 +47,7 @@ async def test_interrupted_renewal_is_not_resumed_with_the_csr_of_a_revoked_toke
         assert machine.certificate.serial == first.serial
         await machine.cluster.api.harness.tokens.revoke_token(first.key_token)
         await machine.send("POST", "/renew")
-        assert machine.certificate.serial != first.serial
-        assert csrs_have_same_key(machine.certificate.csr, first.csr)
+        assert machine.certificate.serial == first.serial
 
 
 async def test_host_replaces_a_lost_next_key(tmp_path, autojump_clock):

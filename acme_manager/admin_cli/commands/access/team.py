@@ -205,7 +205,8 @@ def review_team(session: Session, name: str) -> None:
 def delete_team(session: Session, name: str, keep_tokens: bool, yes: bool) -> None:
     """Delete a team, and revoke its tokens.
 
-    The members lose access, and the team's names lose their protection. Its certificates stay, and are still renewed.
+    The members lose access, and the team's names lose their protection. Its certificates stay, and are still renewed,
+    unless their keys are on hosts that lose their tokens.
     Its monitored endpoints are still checked.
     """
     client = session.admin_client

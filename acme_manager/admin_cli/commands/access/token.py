@@ -503,7 +503,7 @@ def review_token(session: Session, reference: str) -> None:
 @confirmation_options
 @click.pass_obj
 def revoke_token(session: Session, reference: str, yes: bool) -> None:
-    """Revoke a token. Its certificates stay, and are still renewed."""
+    """Revoke a token. Its certificates stay, and are still renewed unless the token's host holds their keys."""
     token = find_token(session.admin_client, reference)
     confirm_action(
         session,

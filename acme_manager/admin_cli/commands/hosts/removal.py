@@ -73,8 +73,8 @@ class RemovalOutcome(NamedTuple):
             )
         for key in self.unused_certificates:
             print_note(
-                f"No host has the certificate {key}. It stays valid, and raises an alert if it can't be renewed. If "
-                f"nothing needs the certificate, run: {format_command('certificate', 'delete', key)}"
+                f"No host has the certificate {key}. It stays valid, but is no longer renewed for a key that the host "
+                f"has generated. If nothing needs the certificate, run: {format_command('certificate', 'delete', key)}"
             )
 
 

@@ -102,12 +102,32 @@ async def remove_hosts(viewer: Viewer, owner: str = "", name: str = "", *, revok
     )
     await services.hosts.changes.load_reports()  # any report may show that a token is shared
     removal = await plan_host_removal(viewer, find_removable_hosts(viewer, owner, name), revoke_tokens=revoke_tokens)
+    token_ids = await _list_tokens_without_machine(removal.hosts)
+    revoked_ids = {token.id for token in removal.revoked_tokens}
     if name:
-        token_ids = services.hosts.token_users.list_token_ids(owner, name)
-        await services.activity.removed_hosts.record({*token_ids, *(token.id for token in removal.revoked_tokens)})
+        token_ids |= revoked_ids
+    else:  # a valid token is recorded only so that its host's keys get no orders
+        token_ids = {token_id for token_id in token_ids - revoked_ids if services.state.tokens.get(token_id)}
+    await services.activity.removed_hosts.record(token_ids)
     await revoke_tokens_with_audit(removal.revoked_tokens)  # first: after a failure, the host is there for a retry
     await services.hosts.changes.remove_hosts(removal.hosts)
     return removal
+
+
+async def _list_tokens_without_machine(hosts: Sequence[HostReport]) -> set[str]:
+    """Return the IDs of the hosts' tokens, including revoked tokens, except those that another machine still has."""
+    services = current_services()
+    host_keys = {host.key for host in hosts}
+    token_ids = {
+        token_id
+        async for host in CooperativeIterator(hosts)
+        for token_id in services.hosts.token_users.list_token_ids(host.owner, host.report.host)
+    }
+    return {
+        token_id
+        async for token_id in CooperativeIterator(token_ids)
+        if all(machine.key in host_keys for machine in services.orders.key_holders.list_machines(token_id))
+    }
 
 
 async def revoke_tokens_and_remove_host(

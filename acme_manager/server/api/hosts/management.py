@@ -138,7 +138,7 @@ class HostRemovalResponse(msgspec.Struct, frozen=True, kw_only=True):
 
     - `revoked_token_ids`: the tokens from install commands with which no other host reports.
     - `kept_token_ids`: the tokens that stay valid although no other host reports with them.
-    - `unused_certificates`: the IDs of the certificates that no other host has. They stay valid, and are still renewed.
+    - `unused_certificates`: the IDs of the certificates that no other host has. They stay valid.
     """
 
     revoked_token_ids: list[str]
@@ -404,7 +404,8 @@ async def remove_host(owner: str, name: str) -> Response:
     A token needs the scope `update` and access to all certificates of its owner, and the host must be `removable`:
     disconnected, offline for seven days, or without a valid token. A token can't revoke tokens.
 
-    The host's certificates stay valid, and are still renewed: use `/api/v1/hosts/lock-out` for a compromised host.
+    The host's certificates stay valid: use `/api/v1/hosts/lock-out` for a compromised host. The server orders nothing
+    more for the keys that the host has generated, unless the host reports again.
     """
     viewer = await require_viewer()
     query = parse_query(HostRemovalQuery)

@@ -1,9 +1,9 @@
-"""Remembers the tokens of removed hosts, whose agents may keep running without that being a problem."""
+"""Remembers the tokens of removed hosts. Their keys get no orders, and their refused agents are no problem."""
 
 from __future__ import annotations
 
-from collections.abc import Collection
-from contextlib import suppress
+from collections.abc import Callable, Collection
+from contextlib import AbstractContextManager, suppress
 from datetime import datetime, timedelta
 
 from acme_manager.common.errors import Conflict
@@ -14,7 +14,8 @@ from acme_manager.server.services.collections.declaration import Declaration, Re
 from acme_manager.server.services.collections.layouts import GrowingShards
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
-_RETENTION = timedelta(days=730)  # an agent that runs even longer is reported like any other refused agent
+# After that time, a refused agent is reported again, and a token that is still valid counts as that of an offline host.
+_RETENTION = timedelta(days=730)
 
 
 def _is_expired(removed_at: int, now: datetime) -> bool:
@@ -48,6 +49,14 @@ class RemovedHostTokens:
             now = to_unix_milliseconds(self._clock.now())
             with suppress(Conflict):  # a damaged record must not prevent a revocation
                 await self._collection.edit_many(token_ids, lambda _token_id, _stored: now)
+
+    def watch_changes(self, listener: Callable[[str], None]) -> AbstractContextManager[None]:
+        """Call `listener` with the ID of each token whose entry changes, while the block runs."""
+        return self._collection.table.watch_changes(listener)
+
+    def get_removal_time(self, token_id: str) -> int | None:
+        """Return when a token's host was last removed, in Unix milliseconds. The host may have reported since."""
+        return self._collection.table.get(token_id)
 
     def is_refusal_intended(self, token_id: str) -> bool:
         """Return True for a removed host's token that has been revoked, whether before, at or after the removal."""

@@ -144,7 +144,7 @@ class CertificateEdits(CertificateRequests, MetadataEdits):
         check_csr_has_new_key(requirements, requested, current, reason)
         self.validate_csr_key(requested.csr, requested.key)
         revoke_reason = _choose_revocation_reason(requirements.revoke, revoke=params.revoke, reason=reason)
-        self._host_csrs.reject_unanswerable_edit(requested, current, revoke_reason)
+        self._host_csrs.require_key_holder(requested)
         return attrs.evolve(self.build_order_work(caller, requested, revoke=revoke_reason), supersedes=True)
 
     def find_changes_requiring_reissue(

@@ -2,7 +2,7 @@
 
 A renewal uses a CSR that the host has supplied in advance, or else the last CSR. An order that needs another CSR is
 stored, states its request, and waits for the answer. Like any order, it is visible, can be cancelled, and is resumed
-by the next leader. See docs/internals/host-keys.md.
+by the next leader. Nothing is ordered for the key of a host that is gone. See docs/internals/host-keys.md.
 """
 
 from __future__ import annotations
@@ -209,12 +209,16 @@ class HostCsrExchange:
     def choose_supplied_csr(
         self, requested: Certificate, current: Certificate | None, revoke: RevocationReason | None
     ) -> str:
-        """Return the CSR with which an order needs no answer from the host; empty if there is none. Raises Conflict."""
+        """Return the CSR with which an order needs no answer from the host; empty if there is none.
+
+        Raises Conflict, and KeyHolderWithoutToken.
+        """
         if current is None:
             raise Conflict(
                 "the certificate needs a new key, and only its host can generate that key: run 'sudo "
                 "acme-manager-client sync' on the host"
             )
+        self.require_key_holder(requested)
         if not self._may_keep_key(requested, current, revoke):
             return ""
         names = requested.issued_identifiers
@@ -234,6 +238,8 @@ class HostCsrExchange:
         csr = record.certificate.csr
         if not (csr and current.key_token) or record.certificate.key_token != current.key_token:
             return False
+        if self._key_holders.has_lost_holder(current):
+            return True
         if self._must_replace_key(current, request.revoke):
             directives = (directive for directive in self._deps.state.directives.open if directive.requires_new_keys)
             is_from_before = any(directive.id not in record.directive_ids for directive in directives)
@@ -288,16 +294,10 @@ class HostCsrExchange:
             pending = replace(pending, key_type=awaited.request.key_type)
         return list_dropped_changes(current, pending, declared)
 
-    def reject_unanswerable_edit(
-        self, requested: Certificate, current: Certificate, revoke: RevocationReason | None
-    ) -> None:
-        """Raise KeyHolderWithoutToken if an edit needs a CSR that no host can send."""
-        if self._lacks_token(requested) and not (requested.csr or self.choose_supplied_csr(requested, current, revoke)):
+    def require_key_holder(self, requested: Certificate) -> None:
+        """Raise KeyHolderWithoutToken if a request brings no CSR, and the host that holds its key is gone."""
+        if not requested.csr and self._key_holders.has_lost_holder(requested):
             raise self._build_missing_token_error(requested)
-
-    def _lacks_token(self, requested: Certificate) -> bool:
-        is_known = bool(requested.key_token) and self._deps.state.loaded.is_set()
-        return is_known and not self._key_holders.has_token(requested.owner, requested.key_token)
 
     def _has_lost_requester(self, record: OrderRecord) -> bool:
         state = self._deps.state
@@ -307,8 +307,9 @@ class HostCsrExchange:
     def _build_missing_token_error(self, requested: Certificate) -> KeyHolderWithoutToken:
         host = describe_key_host(self._key_holders.find_host_name(requested.key_token))
         return KeyHolderWithoutToken(
-            f"nothing was ordered, because {shorten_id(requested.key)} needs a CSR from {host}, which no longer has "
-            "a token for the certificate. First run a new install command (`acme-manager host add`) on the host"
+            f"nothing was ordered, because the key of {shorten_id(requested.key)} is on {host}, which was removed or "
+            "no longer has a token for the certificate. First run a new install command (`acme-manager host add`) on "
+            "the site's host"
         )
 
     def record_refused_answer(self, certificate: Certificate, reason: str) -> None:
@@ -359,7 +360,7 @@ class HostCsrExchange:
 
     def _explain_ended_wait(self, waiting: _WaitingOrder) -> AcmeManagerError:
         record = waiting.record
-        if self._lacks_token(record.certificate):
+        if self._key_holders.has_lost_holder(record.certificate):
             return self._build_missing_token_error(record.certificate)
         if self._has_lost_requester(record):
             return OrderCancelled(
@@ -369,7 +370,7 @@ class HostCsrExchange:
         return HostCsrTimedOut(f"{describe_key_host(waiting.wait.host)} has not sent a CSR, so nothing was ordered")
 
     async def _wait_for_answer(self, waiting: _WaitingOrder) -> None:
-        if self._lacks_token(waiting.record.certificate) or self._has_lost_requester(waiting.record):
+        if self._key_holders.has_lost_holder(waiting.record.certificate) or self._has_lost_requester(waiting.record):
             return
         if not waiting.job.quiet:  # the scheduler's renewals release their slots at once
             with trio.move_on_after(_CALLER_WAIT_SECONDS):

@@ -122,7 +122,7 @@ def build_order_services(  # noqa: PLR0913 one parameter for each dependency
     key_reuse = KeyReusePolicy(deps.state, reports, revocation.revoked)
     omitted_names = OmittedNames(deps)
     host_csr_store = HostCsrStore(deps, activity.changes.wake_token)
-    key_holders = KeyHolders(deps.state, reports)
+    key_holders = KeyHolders(deps.state, reports, activity.removed_hosts)
     host_csrs = HostCsrExchange(
         store=host_csr_store,
         deps=deps,

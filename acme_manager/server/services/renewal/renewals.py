@@ -69,7 +69,7 @@ _log = structlog.get_logger(__name__)
 _CERTIFICATES_PER_CHECKPOINT = 50  # processed before yielding to other tasks
 _SHORT_RETRY_DELAY = timedelta(minutes=1)
 _CRL_POLL_INTERVAL = timedelta(seconds=2)
-_ABANDONED_POLL_INTERVAL = timedelta(minutes=2)  # to notice that a site or a name has returned
+_ABANDONED_POLL_INTERVAL = timedelta(minutes=2)  # to notice that a site, a name or a host has returned
 _MIN_RENEWAL_INTERVAL = timedelta(hours=1)  # between two renewals of a certificate
 _FAILURES_AT_MAX_BACKOFF = 9  # after so many failures, the backoff stops growing
 _URGENT_LIFETIME_FRACTION = 0.1  # with so little left, a renewal is urgent
@@ -125,6 +125,7 @@ class RenewalScheduler:
     _plans: RenewalPlanner
     _ari: AriPoller
     _is_awaiting_crl: Callable[[str], bool]  # called with a certificate's key
+    _has_lost_key_holder: Callable[[Certificate], bool]
     _certificates: CertificateService
     _budgets: CaRateLimitBudgets
     _omitted_names: OmittedNames
@@ -320,7 +321,8 @@ class RenewalScheduler:
                 self._ari.queue_poll(certificate)
             planned = self._plan_if_schedulable(certificate, now)
             if planned is not None and planned.due <= now and self._retry_not_before.get(key, now) <= now:
-                if planned.code != "forced" and self.is_abandoned(certificate):
+                is_skipped = self._has_lost_key_holder(certificate) or self.is_abandoned(certificate)
+                if planned.code != "forced" and is_skipped:
                     self._retry_not_before[key] = now + _ABANDONED_POLL_INTERVAL
                 else:
                     self._retry_not_before.pop(key, None)

@@ -59,6 +59,7 @@ def build_renewal_services(
             partial(record_moved_window, deps.ring, clock, metrics.windows_moved),
         ),
         is_awaiting_crl=crl_worker.is_awaiting_crl,
+        has_lost_key_holder=orders.key_holders.has_lost_holder,
         certificates=certificates,
         budgets=budgets,
         omitted_names=orders.omitted_names,

@@ -49,6 +49,7 @@ def iter_inputs() -> Iterator[ConditionInputs]:
     yield replace(base, validity=None, plan=None)
     yield replace(base, plan=None, is_paused=True)
     yield replace(base, hold_reason="operation 7 revokes it")
+    yield replace(base, holder_missing_from=ISSUED)
     yield replace(base, renewal=RenewalState(waits_for="50 certificates per 7d"))
     yield replace(base, renewal=RenewalState(defect="its CA has expired"))
     yield replace(base, attempt=IssuanceAttempt(outcome="running", started_at=ISSUED))

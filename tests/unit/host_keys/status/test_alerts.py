@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.host_keys.status.site import HOST_NAME, SHOP
+from acme_manager.domain.hosts.host_report import AgentHostReport
+from tests.unit.host_keys.status.site import HOST_NAME, SHOP, wait_until
 from tests.unit.server.api.harness import ADMIN
 
 pytestmark = pytest.mark.exhaustive
@@ -42,17 +43,52 @@ async def test_revoked_token_leads_to_an_install_command_that_takes_over_the_cer
     assert "host add alice/" not in output
 
 
-@pytest.mark.parametrize("fix", ["delete", "rebuild"])
-async def test_certificate_of_a_removed_host_is_reported_until_it_is_deleted_or_taken_over(site, fix):
-    await site.cli(f"host remove {HOST_NAME} --yes")
-    site.advance(hours=2)
+@pytest.mark.parametrize(("option", "fix"), [("", "delete"), ("", "rebuild"), ("--keep-tokens", "rebuild")])
+async def test_certificate_of_a_removed_host_is_reported_until_it_is_deleted_or_taken_over(site, option, fix):
+    removed = site.world.certificate
+    await site.cli(f"host remove {HOST_NAME} --yes {option}")
     command = "acme-manager host add --owner alice --issuer test"
+    for duration in ({"hours": 2}, {"days": 85}, {"days": 10}):
+        site.advance(**duration)
+        assert await get_only_alert(site) == (f"No host can install {SHOP}", [command])
+    assert "host add" in await site.cli(f"certificate renew {SHOP}", expect=1)
+    assert site.world.certificate.serial == removed.serial
     assert await get_only_alert(site) == (f"No host can install {SHOP}", [command])
     if fix == "delete":
         await site.cli(f"certificate delete alice/test/{SHOP} --yes")
     else:
         await site.world.install("rebuilt")
+        assert site.world.certificate.key_token != removed.key_token
     assert await site.list_alerts() == []
+
+
+@pytest.mark.parametrize("command", [f"remove {HOST_NAME}", "prune"])
+async def test_renewals_for_a_removed_host_with_a_kept_token_resume_with_its_next_report(site, command):
+    first = site.world.certificate
+    hosts = site.api.services.hosts
+    (listed,) = hosts.reports.all_reports().values()
+    site.advance(days=80)
+    hosts.reports.mark_offline_hosts()
+    await site.cli(f"host {command} --yes --keep-tokens")
+    scheduler = site.api.services.renewal.scheduler
+    async with scheduler.leadership_term():
+        assert (await scheduler.run_once())["in progress"] == 0
+        assert "Not renewable" in await site.cli(f"certificate show {SHOP}")
+        await hosts.changes.accept_report("alice", listed.report, sender=first.key_token)
+        site.advance(minutes=3)
+        await scheduler.run_once()
+        await wait_until(lambda: site.world.certificate.serial != first.serial)
+    assert "Not renewable" not in await site.cli(f"certificate show {SHOP}")
+
+
+async def test_removal_of_a_former_host_name_stops_no_renewal(site):
+    first = site.world.certificate
+    renamed = AgentHostReport(host="renamed", version="1", certificates=())
+    await site.api.services.hosts.changes.accept_report("alice", renamed, sender=first.key_token)
+    site.advance(minutes=1)
+    await site.cli(f"host remove {HOST_NAME} --yes")
+    await site.cli(f"certificate renew {SHOP}")
+    assert site.world.certificate.serial != first.serial
 
 
 async def test_refused_agent_gets_an_install_command_without_a_certificate(site):

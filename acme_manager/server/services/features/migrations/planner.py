@@ -36,6 +36,7 @@ from acme_manager.server.services.features.migrations.record import (
     with_further_names,
 )
 from acme_manager.server.services.features.migrations.store import MigrationStore
+from acme_manager.server.services.hosts.key_holders import KeyHolders
 from acme_manager.server.services.hosts.token_users import TokenUsers
 from acme_manager.server.services.issuers.ca_identity import identify_ca, is_leftover_from_staging
 from acme_manager.server.services.orders.key_reuse import KeyReusePolicy
@@ -69,6 +70,7 @@ class MigrationPlanner:
     changes: MigrationChangeFinder
     key_reuse: KeyReusePolicy
     token_users: TokenUsers
+    key_holders: KeyHolders
 
     def is_staging(self, migration: Migration) -> bool:
         """Return True if the migration's issuer uses a staging CA."""
@@ -244,14 +246,15 @@ class MigrationPlanner:
     def can_take_over(self, migration: Migration, certificate: Certificate) -> bool:
         """Return True if a host may become the holder of a host key, because no other host can still use it.
 
-        That is so after a rebuild. While the holder's token is valid, another host gets its own certificate.
+        That is so after a rebuild. While the holder has a valid token and was not removed, another host gets its own
+        certificate.
         """
         if not certificate.key_token or migration.uses_server_keys:
             return False
         holder = self.deps.state.tokens.get(certificate.key_token)
         if holder is None or has_token_expired(holder, self.deps.clock.now()):
             return True
-        return self.is_held_by_host(migration, certificate)
+        return self.key_holders.is_removed(holder.id) or self.is_held_by_host(migration, certificate)
 
     def is_held_by_host(self, migration: Migration, certificate: Certificate) -> bool:
         """Return True if the migration's host already holds a certificate's key. A clone gets another token."""

@@ -72,6 +72,7 @@ def build_migration_services(  # noqa: PLR0913 one parameter for each dependency
         changes=changes,
         key_reuse=core.orders.key_reuse,
         token_users=core.token_users,
+        key_holders=core.orders.key_holders,
     )
     rights = MigrationRights(
         state=deps.state,

@@ -53,6 +53,7 @@ from acme_manager.server.services.certificate_store.revocation_gaps import Revoc
 from acme_manager.server.services.certificate_store.versions import RevokedSerials
 from acme_manager.server.services.deployments.acme_orders import AcmeOrderActivity
 from acme_manager.server.services.deployments.downloads import DownloadedCopies
+from acme_manager.server.services.hosts.key_holders import KeyHolders
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.server.services.hosts.status.indexes import HostIndexes
 from acme_manager.server.services.monitoring.catalogue.expiry import ExpirySummary, summarize_expiry
@@ -124,6 +125,7 @@ class CatalogueRowCache:
         reports: HostReportRegistry,
         hosts: HostIndexes,
         downloads: DownloadedCopies,
+        key_holders: KeyHolders,
     ) -> None:
         self.state = deps.state
         self.settings = deps.settings
@@ -132,6 +134,7 @@ class CatalogueRowCache:
         self.renewability = deps.renewability
         self.reports = reports
         self._downloads = downloads
+        self._key_holders = key_holders
         self._acme_orders = AcmeOrderActivity(deps)
         self.attempts = make_unsuccessful_attempts_table(deps.ring)
         self.failed_request_keys: set[str] = set()  # keys of failed requests for certificates that don't exist
@@ -159,6 +162,7 @@ class CatalogueRowCache:
             for watched in (state.renewals, state.disclosures, self.attempts, self.renewability):
                 stack.enter_context(watched.watch_changes(self._mark_row_dirty))
             stack.enter_context(self._downloads.watch_changes(self._mark_row_dirty))
+            stack.enter_context(self._key_holders.watch_changes(self._mark_row_dirty))
             stack.enter_context(self._acme_orders.watch_changes(self._mark_row_dirty))
             stack.enter_context(self.reports.watch_changes(self._on_host_report))
             stack.enter_context(state.directives.watch_changes(lambda _id: self._mark_all_rows_dirty()))
@@ -336,6 +340,7 @@ class CatalogueRowCache:
             renewal=renewal,
             issuer=requirements.select_issuer(certificate),
             blocker=blocker,
+            holder_missing_from=self._key_holders.find_warning_time(certificate),
             defining_files=self.renewability.find_defining_files(certificate) if needs_advice else NO_FILES,
             is_paused=is_paused,
             has_acme_client=certificate.renewer is Renewer.CLIENT,

@@ -38,7 +38,7 @@ def build_catalogue_services(
     clock = deps.clock
     plans = core.renewal.plans
     reports = core.host_reports
-    rows = CatalogueRowCache(deps, plans, reports, host_indexes, downloads)
+    rows = CatalogueRowCache(deps, plans, reports, host_indexes, downloads, core.orders.key_holders)
     catalogue = CertificateCatalogue(deps, rows, plans, reports)
     deps.tasks.add_subscriptions(catalogue.watch_state)
     deps.tasks.on_every_node.add_loops(catalogue.run_refresh_loop)

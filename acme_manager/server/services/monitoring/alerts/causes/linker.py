@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from msgspec.structs import replace
 
@@ -11,6 +11,7 @@ from acme_manager.domain.alerts.advice import build_text_steps
 from acme_manager.domain.alerts.problem import Problem
 from acme_manager.domain.endpoints.status import EndpointStatus
 from acme_manager.domain.health.condition import ConditionCode
+from acme_manager.domain.health.condition_rules import URGENT_REPLACEMENT_CODES
 from acme_manager.server.services.hosts.status.faults import HostFault
 from acme_manager.server.services.monitoring.alerts.causes.clock import ClockCauses
 from acme_manager.server.services.monitoring.alerts.causes.deployments import DeploymentCauses
@@ -24,7 +25,10 @@ from acme_manager.server.services.monitoring.alerts.health.failed_renewal_tests 
     PredictedFailure,
 )
 from acme_manager.server.services.monitoring.alerts.node_state import NodeState
-from acme_manager.server.services.monitoring.alerts.rules.key_holder_alerts import SilentKeyHolder
+from acme_manager.server.services.monitoring.alerts.rules.key_holder_alerts import (
+    LOST_HOLDER_CODE,
+    SilentKeyHolder,
+)
 
 _RETRY_ADVICE = "The cause of this failure is no longer detected. Retry now, or wait for the next automatic attempt."
 _REPEAT_ADVICE = "The cause of this failure is no longer detected. Repeat the request."
@@ -38,12 +42,18 @@ async def link_causes(problems: Sequence[Problem], state: NodeState) -> list[Pro
     fixes = CertificateFixes(state.sources)
     blocker_fixes = BlockerFixes(installation.problems, state.sources.context)
     deployments = DeploymentCauses(installation)
+    lost_holder_keys = dict[str, str]()  # the keys of problems, by the certificate's key
     async for problem in CooperativeIterator(problems):
         deployments.add_possible_cause(problem)
+        if problem.code == LOST_HOLDER_CODE and problem.subject.ref is not None:
+            lost_holder_keys[problem.subject.ref.name] = problem.key
 
     def link(problem: Problem) -> Problem:
         cause = (
-            problem.caused_by or clock.find_cause(problem) or _find_cause(problem, installation, orders, deployments)
+            problem.caused_by
+            or clock.find_cause(problem)
+            or _find_lost_holder(problem, lost_holder_keys)
+            or _find_cause(problem, installation, orders, deployments)
         )
         if cause:
             return replace(problem, caused_by=cause)
@@ -84,3 +94,11 @@ def _find_cause(
         case _:
             cause = installation.find_cause(problem)
     return cause
+
+
+def _find_lost_holder(problem: Problem, lost_holder_keys: Mapping[str, str]) -> str:
+    """Return the key of the problem about a lost key holder, which must not hide a revocation or a leaked key."""
+    case = problem.facts
+    if not isinstance(case, CertificateCase) or case.condition.code in URGENT_REPLACEMENT_CODES:
+        return ""
+    return lost_holder_keys.get(case.id.key, "")

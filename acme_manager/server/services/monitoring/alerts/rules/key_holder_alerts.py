@@ -17,14 +17,14 @@ from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.titles import build_certificate_page_url, build_page_url, format_certificate_title
 from acme_manager.domain.health.condition_rules import URGENT_REPLACEMENT_CODES
 from acme_manager.domain.hosts.key_exchange import describe_key_host
-from acme_manager.domain.times import format_utc_time, from_unix_milliseconds
+from acme_manager.domain.times import format_utc_time
 from acme_manager.server.services.certificate_store.host_csrs import AwaitedCsr
 from acme_manager.server.services.features.migrations.record import list_certificate_names
 from acme_manager.server.services.monitoring.alerts.node_state import NodeState
 from acme_manager.server.services.monitoring.alerts.rules.proposal_alerts import build_proposal_problem_key
 
+LOST_HOLDER_CODE = "no key holder"
 _MAX_QUIET_WAIT = timedelta(hours=2)  # an agent that cron runs hourly has had its turn by then
-_TOKEN_ASSIGNMENT_TIME = timedelta(hours=1)  # the install command orders first, and then gets the host's token
 
 
 class SilentKeyHolder(msgspec.Struct, ProblemFacts, frozen=True):
@@ -41,7 +41,7 @@ async def find_unanswered_csr_requests(state: NodeState) -> Sequence[Problem]:
     problems = []
     async for awaited in CooperativeIterator(tuple(state.sources.host_csrs.awaited.table.records())):
         certificate = state.cluster_state.certificates.get(awaited.certificate_key)
-        if certificate is None or not key_holders.has_token(certificate.owner, awaited.token_id):
+        if certificate is None or not key_holders.is_active(certificate.owner, awaited.token_id):
             continue
         # The alert about a leaked key or a revocation says what its order waits for.
         if state.now - awaited.asked_at >= _MAX_QUIET_WAIT and certificate.key not in urgent_keys:
@@ -66,12 +66,13 @@ def _build_unanswered_problem(state: NodeState, certificate: Certificate, awaite
 
 
 async def find_certificates_without_key_holder(state: NodeState) -> Sequence[Problem]:
-    """Return a problem for each certificate that is renewed for a key which no host can use any more."""
-    certificates = [
-        certificate
-        async for certificate in CooperativeIterator(await state.sources.key_holders.list_certificates_without_holder())
-        if not (certificate.renewal_paused or _may_await_token(state, certificate))
-    ]
+    """Return a problem for each certificate that is no longer renewed, because the host with its key is gone.
+
+    A certificate that no visitor gets has its own alert, which advises the deletion.
+    """
+    without_holder = await state.sources.key_holders.list_certificates_without_holder(state.now)
+    unused_keys = {case.id.key for case in state.cases if case.condition.may_be_unused}
+    certificates = [certificate for certificate in without_holder if certificate.key not in unused_keys]
     if not certificates:
         return []
     proposal_keys = {
@@ -101,7 +102,7 @@ async def _find_replaced_keys(state: NodeState, certificates: Sequence[Certifica
     held = defaultdict[tuple[str, str], list[set[str]]](list)  # the names of certificates, by owner and primary name
     for owner in {certificate.owner for certificate in certificates if certificate.san}:
         async for other in CooperativeIterator(state.cluster_state.certificates.records_of_owner(owner)):
-            if other.domain in lost_names and state.sources.key_holders.has_token(owner, other.key_token):
+            if other.domain in lost_names and state.sources.key_holders.is_active(owner, other.key_token):
                 held[owner, other.domain].append(_collect_names(other))
 
     def is_replaced(certificate: Certificate) -> bool:
@@ -116,20 +117,15 @@ def _collect_names(certificate: Certificate) -> set[str]:
     return set(list_certificate_names(certificate))
 
 
-def _may_await_token(state: NodeState, certificate: Certificate) -> bool:
-    age = state.now - from_unix_milliseconds(certificate.issued_at)
-    return not certificate.renewal_count and age < _TOKEN_ASSIGNMENT_TIME
-
-
 def _build_lost_holder_problem(state: NodeState, certificate: Certificate, *, is_replaced: bool) -> Problem:
     host_name = state.sources.key_holders.find_host_name(certificate.key_token)
     problem = Problem(
         key=f"no key holder {certificate.owner} {certificate.ref.uid}",
-        code="no key holder",
+        code=LOST_HOLDER_CODE,
         subject=Subject(ref=certificate.ref, resource=certificate),
         names=(format_certificate_title(certificate),),
-        reason=f"The certificate is still renewed, but its key is on {describe_key_host(host_name)}, which no longer "
-        "has a token for the certificate.",
+        reason=f"The certificate is no longer renewed, because its key is on {describe_key_host(host_name)}, which "
+        "was removed or no longer has a token. A site that still serves the certificate fails when it expires.",
         facts=SilentKeyHolder(certificate.owner, host_name),
     )
     certificate_page = build_certificate_page_url(certificate.id)

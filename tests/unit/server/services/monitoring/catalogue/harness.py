@@ -17,8 +17,10 @@ from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCert
 from acme_manager.domain.renewal.plan import EMPTY_RENEWAL_STATE, RenewalState
 from acme_manager.domain.times import format_go_time, format_rfc3339, to_unix_milliseconds
 from acme_manager.server.services.activity.fetches import CertificateFetchLog
+from acme_manager.server.services.activity.removed_hosts import RemovedHostTokens
 from acme_manager.server.services.deployments.downloads import DownloadedCopies
 from acme_manager.server.services.features.bulk_operations.directives import BulkDirectives
+from acme_manager.server.services.hosts.key_holders import KeyHolders
 from acme_manager.server.services.hosts.reports.registry import HostReportRegistry
 from acme_manager.server.services.hosts.status.catalogue import HostCatalogue
 from acme_manager.server.services.hosts.status.evaluator import HostEvaluator, HostStatus
@@ -97,7 +99,8 @@ def _catalogue(
     evaluator = HostEvaluator(state=state, reports=reports, plans=plans, clock=clock)
     hosts = HostIndexes(evaluator, state, reports, settings, clock)
     downloads = DownloadedCopies(base, CertificateFetchLog(base), reports)
-    rows = CatalogueRowCache(base, plans, reports, hosts, downloads)
+    key_holders = KeyHolders(state, reports, RemovedHostTokens(base))
+    rows = CatalogueRowCache(base, plans, reports, hosts, downloads, key_holders)
     return CertificateCatalogue(base, rows, plans, reports)
 
 
