@@ -98,6 +98,11 @@ class CertificateRequests(OrderJobs):
         self.reject_confusable_name(caller, requested)
         return requested
 
+    def check_limits(self, caller: Token, requested: Certificate) -> None:
+        """Raise NameNotAllowed if the limits of the caller or the team refuse a certificate, even after an approval."""
+        self._authorization.check_limits(caller, requested)
+        self._authorization.check_deleted_certificate_limit(requested)
+
     def _get_settings_for_caller(self, caller: Token) -> CommonConfig:
         common = self._deps.settings.common
         return attrs.evolve(common, server_managed_keys=True) if caller is SERVER_CALLER else common

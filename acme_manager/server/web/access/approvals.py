@@ -105,8 +105,12 @@ async def submit_approve_request(viewer: Viewer, form: Form) -> Response:
     """Approve a request."""
     viewer.require_scope(Scope.UPDATE, viewer.owner, "")
     request = await approve_with_audit(form["id"], to_approval_participant(viewer))
+    if request.status is not ApprovalStatus.APPROVED:
+        return redirect_to("approvals", flash="approved-in-part")
+    queue = current_services().features.queued_requests
+    waiting = (queued for queued in queue.list_all() if request.id in queued.approval_ids)
     return redirect_to(
-        "approvals", flash="approved" if request.status is ApprovalStatus.APPROVED else "approved-in-part"
+        "approvals", flash="approved-in-vain" if any(map(queue.explain_failure, waiting)) else "approved"
     )
 
 

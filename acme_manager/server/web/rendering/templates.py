@@ -126,6 +126,7 @@ FLASH_MESSAGES: Mapping[str, str] = {
     "approval-requested": "An approval request has been sent. Submit the form again once it is approved.",
     "approved": "The request has been approved.",
     "approved-in-part": "Your approval has been recorded. The request also needs the approval of another team.",
+    "approved-in-vain": "The request has been approved, but the certificate can't be issued. The requester sees why.",
     "denied": "The request has been denied. Repeated requests are rejected for 30 days, unless you approve it.",
     "request-withdrawn": "The approval request has been withdrawn.",
     "withdrawn": "The approval has been withdrawn. Issued certificates stay valid, and are still renewed.",

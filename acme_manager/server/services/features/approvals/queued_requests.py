@@ -165,13 +165,22 @@ class ApprovalRequestQueue:
         try:
             caller = self._reauthorize_requester(queued)
             self._deps.issuers.get(queued.params.move_to or queued.params.issuer)
-            if queued.edited:
-                self._get_certificate_to_edit(caller, queued)
+            self._check_limits(caller, queued)
         except Unavailable:
             return ""
         except AcmeManagerError as error:
             return str(error)
         return ""
+
+    def _check_limits(self, caller: Token, queued: QueuedRequest) -> None:
+        """Raise the error with which the limits of the requester and the team would refuse a request now."""
+        if not queued.edited:
+            self._certificates.check_limits(caller, queued.certificate)
+            return
+        current = self._get_certificate_to_edit(caller, queued)
+        if current is not None:
+            requested = self._certificates.validate_update_params(caller, queued.params, current.id)
+            self._certificates.check_limits(caller, requested)
 
     async def add(
         self,
@@ -322,7 +331,7 @@ class ApprovalRequestQueue:
         if not self._sessions.is_credential_still_valid(session):
             raise AccessDenied(
                 f"the permissions of the requester '{session.name}' were removed or changed while the request was "
-                "waiting: that user must log in again and repeat the request, or ask an administrator for access"
+                "waiting: a user who has access must request the certificate again"
             )
         caller = token_from_json(queued.caller_id, queued.rights)
         grant = self._sessions.get_granted_owners(session).get(queued.owner)

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import attrs
 import pytest
+from msgspec.structs import replace
 
 from acme_manager.common.config.model import ApiKey
 from acme_manager.domain.access.approval import ApprovalParticipant
@@ -12,6 +15,7 @@ from acme_manager.domain.access.token import COMBINABLE_SCOPES, Scope, hash_secr
 from tests.unit.server.api.audit.helpers import audited, entries
 from tests.unit.server.api.harness import ADMIN, open_api
 from tests.unit.server.services.harness import open_harness, token_params
+from tests.unit.server.services.monitoring.catalogue.harness import certificate
 from tests.unit.server.web.access.helpers import secret_of
 from tests.unit.server.web.access.sso import GROUP, member
 from tests.unit.server.web.browser import Browser, administrator, owner
@@ -268,6 +272,32 @@ async def remove_approval_request(api):
 
 async def end_protection(api):
     await api.services.access.teams.save_team("pay", Team())
+
+
+async def limit_team(api, **limits):
+    await api.services.access.teams.save_team("shop", replace(api.harness.state.get_team("shop"), **limits))
+
+
+async def fill_quota(api):
+    await limit_team(api, max_certificates=1)
+    api.harness.state.publish_certificate(certificate("other.example", "shop"))
+
+
+@pytest.mark.parametrize(
+    ("change", "reason"),
+    [(fill_quota, "certificate quota is 1"), (partial(limit_team, names=("a.example",)), "a.example")],
+)
+async def test_requester_and_approver_learn_that_a_team_limit_stops_the_request(change, reason):
+    async with member() as site:
+        await site.api.services.access.teams.save_team("pay", PROTECTING)
+        sent = await request_certificate(site.browser)
+        await change(site.api)
+        page = await site.browser.follow(sent)
+        assert reason in page.text
+        assert "automatically once it is approved" not in page.text
+        admin = await administrator(site.api)
+        approved = await admin.submit((await admin.get("approvals")).form("approval-approve"))
+        assert "the certificate can't be issued" in (await admin.follow(approved)).text
 
 
 @pytest.mark.parametrize("change", [remove_requester, remove_approval_request, end_protection])
