@@ -167,7 +167,15 @@ def _check_rate_limit_window(window: str) -> None:
 
 def parse_requested_lifetime(duration: str) -> timedelta | None:
     """Return the lifetime that `duration` asks for; None if the token never expires. Raises InvalidRequest."""
+    if not duration:
+        return None
     try:
-        return timedelta(seconds=parse_prometheus_duration(duration)) if duration else None
+        lifetime = timedelta(seconds=parse_prometheus_duration(duration))
     except (ValueError, OverflowError) as error:
         raise InvalidRequest(f"invalid 'duration' parameter: {error}", "duration") from error
+    if not lifetime:
+        raise InvalidRequest(
+            "invalid 'duration' parameter: the token would expire at once. Enter a duration above 0, such as 90d",
+            "duration",
+        )
+    return lifetime

@@ -16,6 +16,7 @@ from acme_manager.common.errors import NotAuthenticated, StorageDenied, StorageU
 from acme_manager.domain.access.token import Scope, Token
 from acme_manager.server.services.access.tokens.cleanup import ExpiredTokenCleaner
 from tests.fakes.storage import MemoryStorage
+from tests.support.expected_errors import raises_invalid_field
 from tests.unit.server.services.access.tokens.cleaner import make_token_cleaner
 from tests.unit.server.services.harness import Harness, MovableClock, open_harness, token_params
 
@@ -39,6 +40,13 @@ async def _setting(**options: Any) -> AsyncIterator[_Setting]:
     clock, registry = MovableClock(), CollectorRegistry()
     async with open_harness(clock=clock, **options) as harness:
         yield _Setting(harness, clock, make_token_cleaner(harness, registry), registry)
+
+
+async def test_no_token_is_created_that_has_expired_already() -> None:
+    async with _setting() as at:
+        for duration in ("0", "0d"):
+            with raises_invalid_field("duration"):
+                await at.harness.tokens.create_token(token_params(duration=duration))
 
 
 async def test_an_expired_token_is_refused_at_once_and_disappears_with_its_history() -> None:
