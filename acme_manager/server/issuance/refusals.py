@@ -20,7 +20,7 @@ _POSSIBLE_REPLACES_ERROR_CODES = frozenset(
     {"about:blank", "alreadyReplaced", "conflict", "malformed", "serverInternal", "unauthorized"}
 )
 _MENTIONS_LIFETIME = re.compile(r"\b(?:not_?after|validity|lifetime|duration)\b", re.IGNORECASE)
-_LIFETIME_ADVICE = "remove 'days' from the request ('cert_days' in the agent's configuration)"
+_LIFETIME_ADVICE = "request no lifetime ('days' in the CLI and the API, 'cert_days' in the agent's configuration)"
 _STEP_CA_INTERNAL_ERROR = "The server experienced an internal error"
 # boulder, ra/ra.go: recheckCAA, and va/caa.go: DoCAA. Only authorizations that are hours old are rechecked.
 _FAILED_CAA_RECHECK = re.compile(

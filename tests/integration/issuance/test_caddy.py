@@ -30,7 +30,7 @@ async def test_an_address_is_issued_for_renewed_and_revoked(tmp_path: Path) -> N
         await issuer.revoke_certificate(issued[0].chain)
         with pytest.raises(IssuanceFailed, match="revoke: "):
             await issuer.revoke_certificate(make_foreign_leaf())
-        with pytest.raises(IssuanceFailed, match="remove 'days'"):
+        with pytest.raises(IssuanceFailed, match="request no lifetime"):
             await issue(issuer, make_request(ADDRESS, days=4000), HttpSolver(challenge_server))
     leaf = parse_leaf_certificate(issued[1].chain)
     assert [str(name) for name in leaf.names] == [ADDRESS]

@@ -320,6 +320,4 @@ def _reject_server_certificate(current: Certificate, moved: Certificate) -> None
 def _check_is_same_certificate(current: Certificate, existing: Certificate) -> None:
     """Raise Conflict unless the certificate with the new ID is the copy from an interrupted move."""
     if current.uid != existing.uid and not is_same_certificate(current, existing):
-        raise Conflict(
-            f"a different certificate {existing.key} already exists: delete either {existing.key} or {current.key}"
-        )
+        raise Conflict(f"a different certificate {existing.key} already exists: choose another name for {current.key}")

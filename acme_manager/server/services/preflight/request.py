@@ -400,8 +400,8 @@ async def check_requested_lifetime(
         return [_check_builtin_lifetime(requested or days, builtin_max_days)]
     if get_ca_capabilities((await issuer.require_metadata()).caa_identities).takes_lifetime is False:
         remedy = (
-            "remove 'days' from the request ('cert_days' in the agent's configuration): at this CA, the profile "
-            "determines the lifetime"
+            "request no lifetime ('days' in the CLI and the API, 'cert_days' in the agent's configuration): at this "
+            "CA, the profile determines the lifetime"
         )
         return [
             PreflightResult(

@@ -43,6 +43,7 @@ from acme_manager.server.http_server.requests.request import (
 from acme_manager.server.http_server.responses.json import json_response
 from acme_manager.server.http_server.responses.problem_kinds import get_problem_kind
 from acme_manager.server.http_server.responses.problems import choose_problem_kind
+from acme_manager.server.services.access.offboarding.service import UndecidedCredentials
 from acme_manager.server.services.runtime.readiness import get_write_unavailable_error
 from acme_manager.server.web.access.viewer import get_current_viewer
 from acme_manager.server.web.rendering.menu import build_navigation, get_manual_link
@@ -113,6 +114,7 @@ async def render_page(
         "theme": theme if theme in _THEMES else "",
         "change_cursor": g.get("change_cursor", ""),
         "form_url": g.get("form_url", "") if request.method == "POST" else None,
+        "flash_key": flash_key,
         "flash_message": FLASH_MESSAGES.get(flash_key, ""),
         "deletion_id": deletion_id,
         "deleted_certificate": CertificateId.from_key(certificate_key)
@@ -213,6 +215,8 @@ def format_error_for_template(error: BaseException) -> dict[str, Any]:
     )
     if isinstance(error, AdministratorsOnly):  # the message repeats the title and the remedy
         detail = ""
+    if isinstance(error, UndecidedCredentials):  # the API's message has IDs and field names
+        detail = "Nothing was changed, because a credential is in use, or may be. Decide for each credential below."
     if isinstance(error, RateLimited):  # programs rely on the seconds in the API's message
         detail = re.sub(r"retry after \d+s$", f"try again in {format_approximate_duration(error.retry_after)}", detail)
     if error is current_request().error_without_effect and "Nothing was changed" not in detail:

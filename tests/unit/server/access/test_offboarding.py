@@ -280,7 +280,10 @@ async def test_web_ui_hands_over_what_is_in_use_and_shows_the_new_secret_once():
         page = await browser.get("user-offboard?user=ann")
         assert ("db1" in page.text, "www.example.com" in page.text) == (True, True)
         form = page.form("user-offboard")
-        assert (await browser.submit(form, typed="ann")).status == 409
+        refused = await browser.submit(form, typed="ann")
+        assert refused.status == 409
+        assert "Decide for each credential below" in refused.said
+        assert "hand_over" not in refused.said
         undecided = {name for name in re.findall(r'name="(choice-[^"]+)"', page.body) if not form.values.get(name)}
         page = await browser.submit(form, typed="ann", **dict.fromkeys(undecided, "hand_over"))
         assert f"Token ID: {site.tokens[0].id}" in page.id("new-secrets").text

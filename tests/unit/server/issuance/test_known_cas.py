@@ -94,8 +94,8 @@ async def test_a_refused_registration_names_the_setting_and_uses_up_no_binding(
 @pytest.mark.parametrize(
     ("name", "request_", "message", "cause", "recovery"),
     [
-        ("Let's Encrypt", {"days": 30}, "Remove 'days'", "rejected", FailureRecovery.PERSON),
-        ("step-ca", {"days": 30}, "remove 'days'", "rejected", FailureRecovery.PERSON),
+        ("Let's Encrypt", {"days": 30}, "Request no lifetime", "rejected", FailureRecovery.PERSON),
+        ("step-ca", {"days": 30}, "request no lifetime", "rejected", FailureRecovery.PERSON),
         (
             "Let's Encrypt",
             {"profile": "tlsclient"},

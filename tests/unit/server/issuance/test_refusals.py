@@ -13,7 +13,7 @@ from tests.unit.server.issuance.harness import issue, make_request, open_test_is
 
 NAME = "www.example.org"
 CAA_RECHECK = f"rechecking caa: While processing CAA for {NAME}: CAA record for example.org prevents issuance"
-DAYS_ADVICE = ". Remove 'days' from the request ('cert_days' in the agent's configuration)"
+DAYS_ADVICE = ". Request no lifetime ('days' in the CLI and the API, 'cert_days' in the agent's configuration)"
 PROFILE_ADVICE = ". Use the profile 'shortlived' for public IP addresses"
 
 

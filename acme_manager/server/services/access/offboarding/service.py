@@ -45,6 +45,10 @@ WaitingOrderCanceller = Callable[[Person], Awaitable[Sequence[CertificateId]]]
 """Cancels a person's orders that wait for a host, and returns their certificates."""
 
 
+class UndecidedCredentials(Conflict):
+    """A request does not say what happens to a credential that is in use."""
+
+
 class InUseDecision(enum.StrEnum):
     """What happens to the credentials that are in use, and were not decided individually."""
 
@@ -270,7 +274,7 @@ class Offboarding:
         decided_ids = kept_ids.union(request.end)
         undecided_ids = [credential_id for credential_id in credentials.ids_in_use if credential_id not in decided_ids]
         if undecided_ids and request.in_use is InUseDecision.REFUSE:
-            raise Conflict(
+            raise UndecidedCredentials(
                 "nothing was changed, because these credentials are in use, or their usage is unknown: "
                 f"{format_truncated_name_list(undecided_ids)}. Decide whether to hand them over or to end them "
                 "(in the API, with 'in_use' or 'hand_over')"

@@ -154,7 +154,7 @@ def _parse_address(text: str, *, needs_port: bool) -> ProbeTarget:
     if not needs_port and (":" not in text or is_ip_address(bare_host)):
         text = format_host_and_port(bare_host, HTTPS_PORT)
     # The message omits the text, because a URL can contain a password.
-    invalid = InvalidRequest("'address' must be HOST:PORT, such as example.com:443 or [2001:db8::1]:25", "address")
+    invalid = InvalidRequest("the address must be HOST:PORT, such as example.com:443 or [2001:db8::1]:25", "address")
     if not text.isprintable() or any(character in text for character in "?#%"):
         raise invalid
     try:

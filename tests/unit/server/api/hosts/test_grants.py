@@ -394,6 +394,11 @@ async def test_web_ui_grants_lists_and_withdraws():
         await admin.submit(refused.form("host-grants"), grant_zones=ZONE)
         assert host.token.sync_permission.grants == (WILDCARD, WWW, ZONE)
 
+        card = (await admin.follow(await admin.submit(form, grant_names="bücher.example.com"))).id("sync-permission")
+        assert "open" in card.attributes
+        assert "the names and zones below. Granted by" in card.text
+        assert "bücher.example.com Exact name (xn--bcher-kva.example.com)" in card.text
+
 
 async def test_cli_grants_shows_and_withdraws():
     async with open_host() as host, serving(host.api.client.app) as server:

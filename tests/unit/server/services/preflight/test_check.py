@@ -391,7 +391,7 @@ async def test_a_lifetime_is_refused_by_lets_encrypt_and_by_a_window_that_does_n
     preflight_setup: PreflightSetup,
 ) -> None:
     assert (await preflight_setup.only("lifetime")).ok is True
-    assert "remove 'days'" in (await preflight_setup.only("lifetime", days=30, renewal_days="5")).remedy
+    assert "request no lifetime" in (await preflight_setup.only("lifetime", days=30, renewal_days="5")).remedy
     assert "lower than" in (await preflight_setup.only("lifetime", days=10, renewal_days="20")).detail
 
 
