@@ -180,9 +180,15 @@ def _complete_timestamp_as_utc(text: str) -> str:
 
 
 async def describe_certificate_selection(
-    selector: CertificateSelector | OperationParams, certificates: Iterable[Certificate] = ()
+    selector: CertificateSelector | OperationParams,
+    certificates: Iterable[Certificate] = (),
+    *,
+    has_started: bool = False,
 ) -> list[tuple[str, str]]:
-    """Describe a selection as pairs of label and text. A serial number of a given certificate shows as its title."""
+    """Describe a selection as pairs of label and text. A serial number of a given certificate shows as its title.
+
+    Once an operation `has_started`, so does the serial number of a version that has been replaced since.
+    """
     serials = selector.serials
     more_suffix = f" and {len(serials) - _MAX_LISTED_SERIALS} more" if len(serials) > _MAX_LISTED_SERIALS else ""
     listed_serials = tuple(map(parse_pasted_serial, serials[:_MAX_LISTED_SERIALS]))
@@ -193,6 +199,9 @@ async def describe_certificate_selection(
         if serial in listed_serials:
             titles[serial] = format_certificate_title(certificate)
         await checkpoints.yield_if_due()
+    for serial in set(listed_serials) - titles.keys() if has_started else ():
+        for record in await current_services().state.serials.look_up(serial).find_records():
+            titles[serial] = format_certificate_title(record)
     separator = ", " if more_suffix else " or "
     has_unknown_serial = bool(set(listed_serials) - titles.keys())
     certificate_names = (
@@ -270,7 +279,7 @@ async def show_bulk_operation_details() -> Response:
         progress=progress,
         failure_groups=group_failures_by_cause(progress.failures),
         selection=await describe_certificate_selection(
-            bulk_operation.selector, current_services().certificates.actions.list(ALL_CERTIFICATES)
+            bulk_operation.selector, current_services().certificates.actions.list(ALL_CERTIFICATES), has_started=True
         ),
         old_certificate_effect=describe_effect_on_old_certificates(bulk_operation.kind, revoke=bulk_operation.revoke),
         reason=get_revocation_reason_label(bulk_operation.reason),

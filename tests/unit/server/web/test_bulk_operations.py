@@ -124,6 +124,18 @@ async def test_abort_needs_confirmation_and_is_final() -> None:
 
 @pytest.mark.exhaustive
 @pytest.mark.usefixtures("full_layout")
+async def test_operation_names_the_certificates_that_it_has_replaced() -> None:
+    async with open_admin_session("alice") as (api, admin):
+        (record,) = api.harness.state.certificates.records()
+        await start_operation(admin, await open_preview(admin, kind="replace", serials=record.serial), 1)
+        await api.harness.certificates.renew(record.id, "replacement")
+        (operation,) = api.services.features.bulk.operations.list_operations()
+        details = (await admin.get(f"operation?id={operation.id}")).id("details").text
+        assert "Certificate example.com" in details
+        assert record.serial not in details
+
+
+@pytest.mark.exhaustive
 async def test_selected_rows_can_be_renewed_replaced_or_revoked() -> None:
     async with open_admin_session("alice", "bob") as (_, admin):
         table = await admin.get("certificates")

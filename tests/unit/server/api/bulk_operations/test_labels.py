@@ -82,6 +82,7 @@ async def test_selected_certificates_are_relabeled_in_ui() -> None:
         assert (error_page.status, error_page.form("certificates-label").values["add"]) == (400, "nonsense")
         done = await admin.submit(error_page.form("certificates-label"), add="env=prod")
         assert "Changed the labels of 2 certificates" in done.said
+        assert done.root.one("h1").text == "Edit labels"  # the selection may no longer match
         assert labels_in(api) == {"a": "env=prod", "b": "env=prod", "c": ""}
         # For the same certificates.
         more = await admin.submit(done.form("certificates-label"), add="team=web", remove="env")
