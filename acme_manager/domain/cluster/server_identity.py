@@ -32,6 +32,9 @@ from acme_manager.domain.certificates.keys import (
 )
 from acme_manager.domain.certificates.names import Identifier, parse_identifier
 
+STORAGE_SERVER_NAME = "storage.acme-manager.internal"
+"""The name in every node's certificate for the embedded storage, so that addresses may change."""
+
 _HKDF_SALT = b"acme-manager server identity v1"
 _P256_ORDER = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2FC632551
 _CA_NOT_BEFORE = datetime(2026, 1, 1, tzinfo=UTC)

@@ -24,6 +24,7 @@ from acme_manager.domain.audit.sanitize import sanitize_audit_text
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.keys import compute_leaf_fingerprints, describe_public_key
 from acme_manager.domain.certificates.names import collect_certificate_names
+from acme_manager.domain.cluster.server_identity import STORAGE_SERVER_NAME
 from acme_manager.domain.discovery.pem_files import find_leaf_certificates, iter_certificates_in_text
 from acme_manager.domain.hosts.placeholders import PLACEHOLDER_FILE_NAMES
 from acme_manager.domain.hosts.report_limits import MAX_NAMES_CHARACTERS
@@ -135,8 +136,11 @@ class DiscoveredCertificate(msgspec.Struct, frozen=True, kw_only=True, omit_defa
     def is_obsolete(self, now: int) -> bool:
         """Return True if the certificate has not been seen for long, or has expired and is not served.
 
-        Uploaded files and CT log entries are reported only once, so they stay until they expire.
+        Uploaded files and CT log entries are reported only once, so they stay until they expire. A node's certificate
+        for the embedded storage is always obsolete: the certificate needs no care, and changes with each start.
         """
+        if self.not_after >= _LATEST_TIMESTAMP and STORAGE_SERVER_NAME in self.names.split(","):
+            return True
         unseen = not self.is_reported_once and now - self.seen_at > _UNSEEN_RETENTION_SECONDS
         return unseen or (self.not_after < now and not self.served)
 

@@ -28,9 +28,9 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from acme_manager.domain.certificates.keys import CA_KEY_USAGE, add_tls_extensions, build_x509_name
+from acme_manager.domain.cluster.server_identity import STORAGE_SERVER_NAME
 from acme_manager.server.embedded_storage.admin_client import BaoAdminClient
 
-SERVER_NAME = "storage.acme-manager.internal"  # in every node's certificate, so that addresses may change
 NOT_BEFORE = datetime(1970, 1, 1, tzinfo=UTC)
 NOT_AFTER = datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC)
 
@@ -65,7 +65,7 @@ def issue_node_certificate(
         trusted = trusted + _issue_ca_certificate(replaced, replaced)
         chain = _issue_ca_certificate(signer, replaced)
     subject = build_x509_name(host[:64])
-    names = [x509.DNSName(SERVER_NAME), _host_to_general_name(host), _claims_to_uri(claims or NodeClaims())]
+    names = [x509.DNSName(STORAGE_SERVER_NAME), _host_to_general_name(host), _claims_to_uri(claims or NodeClaims())]
     builder = x509.CertificateBuilder(
         issuer, subject, node_key.public_key(), x509.random_serial_number(), NOT_BEFORE, NOT_AFTER
     )

@@ -44,9 +44,9 @@ from acme_manager.common.util.backoff import Backoff
 from acme_manager.common.util.clock import SystemClock
 from acme_manager.common.util.concurrency import WakeupEvent, map_concurrently, run_in_background
 from acme_manager.common.util.files import MemoryFiles
+from acme_manager.domain.cluster.server_identity import STORAGE_SERVER_NAME
 from acme_manager.server.embedded_storage.admin_client import BaoAdminClient, BaoHealth
 from acme_manager.server.embedded_storage.certificates import (
-    SERVER_NAME,
     NodeCertificate,
     NodeClaims,
     issue_node_certificate,
@@ -221,7 +221,7 @@ def _build_cluster_config(
         raft["retry_join"] = [
             {
                 "leader_api_addr": address.member_api_url(member),
-                "leader_tls_servername": SERVER_NAME,
+                "leader_tls_servername": STORAGE_SERVER_NAME,
                 "leader_ca_cert_file": authority,
                 "leader_client_cert_file": certificate_file,
                 "leader_client_key_file": certificate_file,

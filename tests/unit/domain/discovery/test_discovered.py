@@ -24,6 +24,7 @@ from acme_manager.domain.discovery.discovered import (
     parse_discovery_report,
 )
 from acme_manager.domain.times import SECONDS_PER_DAY
+from acme_manager.server.embedded_storage.certificates import issue_node_certificate
 from tests.support.expected_errors import raises_invalid_field
 from tests.unit.domain.discovery.samples import BEGIN, END, LEAF, make_certificate, pem, scan
 
@@ -185,3 +186,13 @@ def test_stored_names_have_no_separators_or_control_characters() -> None:
 
 def test_source_key_prefix_distinguishes_owner_and_reporter() -> None:
     assert len({build_source_key_prefix(owner, by) for owner in ("web", "mail") for by in ("web", "mail")}) == 4
+
+
+def test_certificate_of_the_embedded_storage_is_not_discovered() -> None:
+    served = issue_node_certificate(bytes(32), "acme.example.com").certificate.decode()
+    items = (
+        DiscoveryReportItem(certificate=served[served.index("-----BEGIN CERTIFICATE") :], place="127.0.0.1:8201"),
+        DiscoveryReportItem(certificate=pem(LEAF), place="127.0.0.1:443"),
+    )
+    discovered = parse_discovery_report(DiscoveryReport(by="agent on acme", found=items), "alice", NOW)
+    assert [certificate.place for certificate in discovered.values()] == ["127.0.0.1:443"]
