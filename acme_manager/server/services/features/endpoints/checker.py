@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
+from ipaddress import ip_address
 from itertools import chain, zip_longest
 from typing import NamedTuple
 
@@ -59,7 +60,7 @@ class EndpointChecker:
         self._budget = budget
         self._rechecks = rechecks
         self._discovery = discovery
-        self._prober = EndpointProber()
+        self._prober = _DevelopmentProber() if deps.context.flags.dev else EndpointProber()
         self._started_at = self._get_unix_seconds()
         self.wakeup = WakeupEvent()
 
@@ -179,6 +180,13 @@ class EndpointChecker:
 
     def _get_unix_seconds(self) -> int:
         return int(self._deps.clock.now().timestamp())
+
+
+class _DevelopmentProber(EndpointProber):
+    """Resolves the names of the examples like the development name server, which the system's resolver never asks."""
+
+    async def resolve(self, host: str) -> set[IpAddress]:
+        return {ip_address("127.0.0.1")} if host.endswith(".test") else await super().resolve(host)
 
 
 def _select_batch(due: Iterable[EndpointStatus]) -> list[MonitoredEndpoint]:

@@ -179,6 +179,12 @@ async def test_development_server_allows_only_loopback() -> None:
     async with open_monitor(flags=Flags(dev=True)) as monitor:
         endpoint = MonitoredEndpoint(owner="alice", host=SHOP, port=443, confirmed_addresses=("10.0.0.1",))
         assert monitor.api.services.features.endpoints.checker.get_address_policy(endpoint) is LOOPBACK_ONLY
+        monitor.network.servers.clear()  # the system's resolver knows no name
+        resolved = await monitor.api.services.features.endpoints.checker.resolve_hosts([SHOP, "example.com"])
+        assert {host: list(map(str, found)) for host, found in resolved.items()} == {
+            SHOP: ["127.0.0.1"],
+            "example.com": [],
+        }
 
 
 @pytest.mark.exhaustive
