@@ -16,6 +16,7 @@ from acme_manager.server.http_server.requests.request import ApiRequest, current
 from acme_manager.server.http_server.tls.contexts import ServerTlsManager
 from acme_manager.server.services.wiring import Services
 from acme_manager.server.web.access import login
+from acme_manager.server.web.certificates.renamed import redirect_to_renamed_certificate
 from acme_manager.server.web.rendering.page import render_error_page, wants_json
 from acme_manager.server.web.routes import UI_BLUEPRINTS
 
@@ -64,8 +65,12 @@ class WebApplication(ApiApplication):
 
     async def handle_user_exception(self, error: Exception | BaseExceptionGroup) -> Response | HTTPException:
         """Return errors below `/ui/` as a page, unless the caller wants JSON."""
+        is_ui = current_request().path.startswith("/ui/")
+        redirect = await redirect_to_renamed_certificate(error) if is_ui else None
+        if redirect is not None:
+            return redirect
         response = await super().handle_user_exception(error)
-        is_page = current_request().path.startswith("/ui/") and not wants_json()
+        is_page = is_ui and not wants_json()
         if is_page and isinstance(response, Response) and response.status_code >= 400:
             return await render_error_page(error, response)
         return response

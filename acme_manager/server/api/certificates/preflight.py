@@ -18,7 +18,8 @@ from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.request_bodies import (
     PreflightResult,
 )
-from acme_manager.server.actions.certificates.duplicates import list_duplicate_warnings
+from acme_manager.server.actions.certificates.details import find_visible_certificate
+from acme_manager.server.actions.certificates.duplicates import check_edit_for_duplicates, list_duplicate_warnings
 from acme_manager.server.actions.certificates.lifetime_offer import build_lifetime_offer
 from acme_manager.server.actions.certificates.rename import authorize_new_id
 from acme_manager.server.actions.certificates.request_defaults import (
@@ -130,14 +131,16 @@ async def check_certificate_update() -> Response:
         edited = current or actions.get_for_change(certificate_id_from_params(caller, params), caller)
         update, notes = await complete_update(viewer, caller, params, edited)
     choice = update.dns_challenge if notes else msgspec.UNSET
+    visible = current or find_visible_certificate(viewer, certificate_id_from_params(caller, params))
+    duplicates = await check_edit_for_duplicates(viewer, params, visible) if visible else []
     if not params.blockers_only:
-        return _build_check_report([*await check_update(caller, update, current), *notes], choice)
+        return _build_check_report([*await check_update(caller, update, current), *duplicates, *notes], choice)
     faults = await find_update_faults(caller, update, current)
     return json_response(
         PreflightReportResponse(
             ok=not faults.blockers,
             findings=_convert_results(faults.blockers),
-            risks=_convert_results(faults.risks),
+            risks=_convert_results([*faults.risks, *duplicates]),
             dns_challenge=choice,
         )
     )

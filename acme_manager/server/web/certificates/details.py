@@ -339,11 +339,6 @@ async def _render_requested_or_deleted_certificate(
     except StorageUnavailable as error:
         storage_error = error
     if not attempts and deleted is None:
-        renamed = await _find_renamed_certificate(viewer, certificate_id)
-        if renamed is not None:
-            page = parse_query(CertificatePageQuery)
-            flash = parse_query(CommonPageQuery).flash
-            return redirect_to(build_certificate_page_url(renamed, tab=page.tab, usage=page.usage, flash=flash))
         raise storage_error or CertificateNotFound(
             current_services().certificates.actions.resolve_id(certificate_id).key
         )
@@ -385,12 +380,6 @@ async def _render_requested_or_deleted_certificate(
         if attempts and viewer.can_change_certificate(Scope.CREATE, certificate_id)
         else "",
     )
-
-
-async def _find_renamed_certificate(viewer: Viewer, former_id: CertificateId) -> Certificate | None:
-    certificates = current_services().certificates
-    renamed = await certificates.former_ids.find_renamed(certificates.actions.resolve_id(former_id))
-    return find_visible_certificate(viewer, renamed.id) if renamed else None
 
 
 def _build_action_result_context(attempts: Sequence[Mapping[str, Any]]) -> Mapping[str, Any]:

@@ -46,7 +46,7 @@ from acme_manager.server.actions.certificates.details import (
     audit_and_require_scope,
     find_visible_certificate,
 )
-from acme_manager.server.actions.certificates.duplicates import find_covering_certificates
+from acme_manager.server.actions.certificates.duplicates import check_edit_for_duplicates, find_covering_certificates
 from acme_manager.server.actions.certificates.lifetime_offer import build_lifetime_offer
 from acme_manager.server.actions.certificates.rename import authorize_new_id, preview_rename, rename_with_audit
 from acme_manager.server.actions.certificates.request_defaults import (
@@ -528,13 +528,16 @@ async def show_certificate_update_preview(viewer: Viewer, form: Form) -> Respons
             caller, params, certificate
         )
         impact = await _analyze_update(viewer, certificate, params) if reissue_fields else None
+    duplicates = await check_edit_for_duplicates(viewer, params, certificate)
     results = (
         [] if reissue_fields == [] else await run_form_preflight(viewer, requested, certificate.owner, certificate)
     )
     return await render_page(
         _UPDATE_TEMPLATE,
         viewer,
-        **await _build_update_form_context(viewer, form, certificate, reissue_fields, [*results, *notes], impact),
+        **await _build_update_form_context(
+            viewer, form, certificate, reissue_fields, [*duplicates, *results, *notes], impact
+        ),
     )
 
 

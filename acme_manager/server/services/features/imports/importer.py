@@ -15,7 +15,7 @@ from acme_manager.common.errors import InvalidRequest, Unavailable
 from acme_manager.common.net.system_roots import read_system_roots
 from acme_manager.common.util.concurrency import compute_in_thread
 from acme_manager.domain.access.token import Token
-from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
+from acme_manager.domain.certificates.certificate import Certificate, CertificateId, StoredCertificate
 from acme_manager.domain.certificates.keys import (
     KeyType,
     describe_public_key,
@@ -89,10 +89,25 @@ class CertificateImporter:
         upload = await self._reader.read(files, password)
         leaf = await compute_in_thread(find_leaf, upload.certificates, upload.private_keys)
         id = options.to_certificate_id(caller.username, leaf.names[0].value)
-        if not (options.name or options.domain or upload.private_keys):
-            id = await self.keys.find_certificate_id(caller, leaf, id)
+        if not (options.name or options.domain):
+            id = await self._find_predecessor_id(caller, leaf, id)
+            if not upload.private_keys:
+                id = await self.keys.find_certificate_id(caller, leaf, id)
         work = partial(self._import, caller, upload, leaf, options, bundle_if_new=bundle_if_new)
         return await self.targets.run_as_job(caller, id, work)
+
+    async def _find_predecessor_id(self, caller: Token, leaf: ImportedLeaf, default: CertificateId) -> CertificateId:
+        """Return the ID of the unnamed import with a leaf's names, whose order the CA may change; or else `default`."""
+        await self.targets.certificates.wait_until_request_can_be_validated(default)
+        certificates = self.deps.state.certificates
+        if certificates.get(default.key) is not None:
+            return default
+        names = set(leaf.names)
+        for name in leaf.names:
+            other = certificates.get(replace(default, domain=name.value).key)
+            if other is not None and caller.read_access.covers(other) and set(other.identifiers) == names:
+                return other.id
+        return default
 
     async def _import(
         self,

@@ -287,6 +287,38 @@ async def test_refused_revocation_stays_on_the_page_until_the_alert_is_dismissed
         assert "refused to revoke" not in (await admin.get(address)).text
 
 
+@pytest.mark.exhaustive
+async def test_all_links_follow_a_rename() -> None:
+    async with open_with_certificate() as (api, _):
+        admin = await administrator(api)
+        await admin.submit(await form_on(admin, "certificate-update"), new_name="shop")
+        alice = await owner(api)
+        for page, query in (
+            ("certificate", "&tab=installation&target=nginx"),
+            ("certificate-update", ""),
+            ("certificate-file", "&part=leaf"),
+            ("certificate-key", "&combined=on"),
+        ):
+            assert (await alice.get(f"{page}?{EXAMPLE_QUERY}{query}")).goes_to == f"{page}?owner=alice&name=shop{query}"
+        bob = await owner(api, username="bob")
+        assert (await bob.get(f"certificate-file?{EXAMPLE_QUERY}")).status == 404
+
+
+@pytest.mark.exhaustive
+async def test_edit_to_the_names_of_another_certificate_gets_the_warning_of_a_request() -> None:
+    async with open_with_certificate(san="www.example.com") as (api, _):
+        await api.services.certificates.actions.request(ALICE, certificate_params(name="blog", domain="a.example"))
+        alice = await owner(api)
+        form = (await alice.get("certificate-update?owner=alice&name=blog")).form("certificate-update")
+        warning = "a certificate for these domains already exists: alice/test/example.com"
+        for domain, is_duplicate in (("example.com", True), ("b.example", False)):
+            page = await alice.post("certificate-update-check", form.with_({"domain": domain}))
+            assert (warning in page.text) is is_duplicate
+            body = {"name": "blog", "issuer": "test", "domain": domain, "blockers_only": True}
+            response = await api.client.post("/api/v1/certificate/update/check", json=body, headers=api.token())
+            assert (warning in str((await response.get_json()).get("risks"))) is is_duplicate
+
+
 async def csrf_token_of(browser: Browser) -> str:
     found = (await browser.get("certificates")).form("logout").values["form_token"]
     assert isinstance(found, str)

@@ -369,3 +369,13 @@ async def test_wrong_domain_names_the_certificate_whose_key_was_not_read():
             sign_csr(OWN_CSR), OWN_KEY, other, CA_BUNDLE, domain="mail.example.com", status=400
         )
         assert "No key was found for 'CN=mail.example.com'" in problem["detail"]
+
+
+@pytest.mark.exhaustive
+async def test_order_of_the_names_does_not_make_a_successor_a_second_certificate():
+    async with open_buyer() as buyer:
+        for labels in ("ab", "ba", "bc"):
+            names = [f"{label}.example.com" for label in labels]
+            await buyer.upload(sign_csr(OWN_CSR, names=names), CA_BUNDLE, OWN_KEY, name="")
+        records = buyer.api.harness.state.certificates.records()
+        assert {record.domain: record.renewal_count for record in records} == {"a.example.com": 1, "b.example.com": 0}
