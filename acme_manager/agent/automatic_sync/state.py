@@ -51,6 +51,7 @@ class AutomaticSyncState(msgspec.Struct, frozen=True, kw_only=True):
     proposal: MigrationCredentials | None = None  # that waits for a person
     repair_times: Mapping[str, Sequence[float]] = {}  # when each name's site has got lost lines back
     changes: Sequence[AutomaticChange] = ()
+    older_site_names: frozenset[str] | None = None  # of the plain sites from before automatic sync; None: unknown yet
 
     def is_retry_due(self, unix_now: float) -> bool:
         """Return True if the time of the next run has come."""

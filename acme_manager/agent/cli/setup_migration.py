@@ -207,8 +207,8 @@ def _offer_automatic_sync(session: MigrationSession, prompter: SettingPrompter, 
     if plain_names:
         print(
             f"\nThese names still have no HTTPS: {format_truncated_name_list(plain_names)}. Automatic sync gives them "
-            "certificates too, if they point to this host, and redirects their HTTP requests to HTTPS. To keep a site "
-            f"on HTTP, add the comment `{EXCLUSION_COMMENT}` first."
+            f"certificates too, if they point to this host. To redirect them to HTTPS then, run `{SYNC_COMMAND}`. To "
+            f"keep a site on HTTP, add the comment `{EXCLUSION_COMMENT}` first."
         )
     if has_web_server and prompter.is_interactive and not (is_wanted or flags.yes or places.has_automatic_sync):
         sites = "these and all further" if plain_names else "all further"

@@ -26,6 +26,7 @@ class PendingNameState(enum.StrEnum):
     - `waits_for_confirmation`: a person has to confirm the host's proposal.
     - `waits_for_dns`: the name does not point to the host.
     - `other_client`: the name's site keeps the working certificate of another ACME client.
+    - `redirect_unconfirmed`: the name has its certificate, but the redirect of its older site needs a person's `sync`.
     """
 
     REVERTED = "reverted"
@@ -34,6 +35,7 @@ class PendingNameState(enum.StrEnum):
     WAITS_FOR_CONFIRMATION = "waits_for_confirmation"
     WAITS_FOR_DNS = "waits_for_dns"
     OTHER_CLIENT = "other_client"
+    REDIRECT_UNCONFIRMED = "redirect_unconfirmed"
 
 
 _URGENCY_RANKS: dict[str, int] = {state: rank for rank, state in enumerate(PendingNameState)}

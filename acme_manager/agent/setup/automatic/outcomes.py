@@ -127,11 +127,13 @@ class _NameRecorder:
             for name in notice.subjects
         }
         self._copy_notices = {name: notice for notice in findings.copy_notices for name in notice.subjects[:1]}
+        self._redirect_notices = {notice.subjects[0]: notice for notice in result.notices if notice.needs_person}
 
     def list_records(self) -> Iterator[tuple[str, PendingNameRecord]]:
         findings = self._findings
-        for name in sorted({*findings.missing_names, *self._results, *findings.held_names, *self._copy_notices}):
-            record = self._describe(name) or self._describe_outdated_copy(name)
+        names = {*findings.missing_names, *self._results, *findings.held_names}
+        for name in sorted(names.union(self._copy_notices, self._redirect_notices)):
+            record = self._describe(name) or self._describe_outdated_copy(name) or self._describe_redirect(name)
             if record:
                 yield name, record
 
@@ -186,6 +188,13 @@ class _NameRecorder:
         record = self._enter(name, PendingNameState.OUTDATED_COPY, f"The site {notice.message}")
         delay_seconds = _ATTEMPT_BACKOFF.get_delay(record.failure_count)
         return replace(record, failure_count=record.failure_count + 1, retry_at=self._unix_now + delay_seconds)
+
+    def _describe_redirect(self, name: str) -> PendingNameRecord | None:
+        """Return a record without a retry, because only a person's command adds the redirect."""
+        notice = self._redirect_notices.get(name)
+        if notice is None:
+            return None
+        return self._enter(name, PendingNameState.REDIRECT_UNCONFIRMED, f"The site {notice.message}")
 
     def _plan_recheck(self, name: str, record: PendingNameRecord) -> PendingNameRecord:
         delay_seconds = max((self._unix_now - record.since) * _RECHECK_SHARE_OF_WAIT, _MIN_RECHECK_DELAY_SECONDS)

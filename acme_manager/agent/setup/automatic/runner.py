@@ -21,6 +21,7 @@ from acme_manager.agent.setup.automatic.holds import (
     list_names_in_backoff,
     list_reverted_names,
 )
+from acme_manager.agent.setup.automatic.older_sites import find_plain_site_names
 from acme_manager.agent.setup.automatic.outcomes import (
     RunFindings,
     record_copies,
@@ -103,12 +104,24 @@ class AutomaticRun:
         digest = self._drafts.observe_loaded_files().digest
         # From before the run, so that a reload during the run starts another run.
         self._state = replace(self._state, examined_digest=digest)
+        self._spare_older_sites()
         result = carry_out(self._options, self._plan)
         if self._drafts.has_found_drafts:
             raise InterruptedByEdit("Automatic sync has left out a step, because a web server had unloaded edits.")
         if not is_dry_run:
             self._record(result)
         return result
+
+    def _spare_older_sites(self) -> None:
+        """Keep the run from redirecting the older sites. Without a stored list, all present plain sites are older."""
+        names = self._state.older_site_names
+        if names is None:
+            names = find_plain_site_names(HostFacts(self._host.places))
+            self._state = replace(self._state, older_site_names=names)
+        if names is None:
+            self._options = attrs.evolve(self._options, redirects_to_https=False)
+        else:
+            self._options = attrs.evolve(self._options, older_site_names=names)
 
     def _record_copies(self, copies: CopyResult) -> None:
         self._state = record_copies(self._state, copies, _read_clock())
@@ -145,7 +158,7 @@ class AutomaticRun:
             other_client_holds=other_client_holds,
             reverted_names=reverted_names,
             names_in_backoff=names_in_backoff,
-            has_waiting_redirect=bool(sync.redirects.notices),
+            has_waiting_redirect=any(not notice.needs_person for notice in sync.redirects.notices),
         )
         sync.add_notices(self._describe_holds())
         self._drafts.observe_loaded_files()  # or else the plan may order or propose the names of a draft

@@ -14,6 +14,7 @@ from acme_manager.agent.automatic_sync.settings import AUTOMATIC_SYNC_UNIT, Auto
 from acme_manager.agent.automatic_sync.state import AutomaticSyncState, get_state_path, load_state, save_state
 from acme_manager.agent.host.agent_program import locate_agent_program
 from acme_manager.agent.host.identity import get_reported_host_name
+from acme_manager.agent.setup.automatic.older_sites import find_plain_site_names
 from acme_manager.agent.setup.enrollment.enroller import HostEnroller
 from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.installation.agent_files import AgentInstallation
@@ -43,10 +44,12 @@ def turn_on(places: AgentInstallation, settings: AutomaticSyncSettings) -> bool:
         _get_cron_file(places).chmod(0o644)
     folder = places.get_certificate_dir()
     folder.mkdir(parents=True, exist_ok=True)
-    save_state(folder, AutomaticSyncState(changes=load_state(folder).changes))
     path = get_settings_path(places.config)
     text = f"{msgspec.json.encode(settings).decode()}\n"
     is_new = not path.exists() or path.read_bytes() != text.encode()
+    state = load_state(folder)
+    older_site_names = find_plain_site_names(HostFacts(places)) if is_new else state.older_site_names
+    save_state(folder, AutomaticSyncState(changes=state.changes, older_site_names=older_site_names))
     if is_new:
         write_text_atomically(path, text)
         _record_left_out_names(places)

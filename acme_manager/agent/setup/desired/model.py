@@ -30,6 +30,7 @@ class Binding:
     replaces_exact: bool = False
     replaces_other_key_type: bool = False
     redirects_to_https: bool = False  # in the sites that get TLS, and for the names that certbot's redirect lacks
+    older_site_names: Collection[str] = ()  # of the sites whose redirect needs a person's `sync`
     https_results: Mapping[str, HttpsResult] = attrs.field(factory=dict)  # the server's, for the redirects
     only_drops_names: bool = False  # edits no site, or else a name without a site would give TLS to the default site
     dropped_names: Collection[str] = ()  # that the sites may lose

@@ -37,6 +37,7 @@ class WantedCertificate:
     tls_aliases: Sequence[TlsAlias] = ()
     only_drops_names: bool = False
     redirects_to_https: bool = False
+    older_site_names: Collection[str] = ()
     https_results: Mapping[str, HttpsResult] = attrs.field(factory=dict)
 
     def bind(self, enrollment: HostEnrollment) -> Binding:
@@ -46,6 +47,7 @@ class WantedCertificate:
             web_servers=[WEB_SERVERS[name] for name in self.candidate.web_servers] or [None],
             requires_all_sites=True,
             redirects_to_https=self.redirects_to_https,
+            older_site_names=self.older_site_names,
             https_results=self.https_results,
             only_drops_names=self.only_drops_names,
             dropped_names=self.dropped_names,

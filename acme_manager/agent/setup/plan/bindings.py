@@ -78,6 +78,7 @@ def _plan_binding(
         replaces_exact=binding.replaces_exact,
         replaces_other_key_type=binding.replaces_other_key_type,
         redirects_to_https=binding.redirects_to_https,
+        older_site_names=binding.older_site_names,
         https_results=binding.https_results,
         dropped_names=binding.dropped_names,
         skipped_names=binding.skipped_names,

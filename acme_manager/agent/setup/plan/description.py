@@ -18,6 +18,7 @@ from acme_manager.agent.setup.sites.switching import SiteSwitch
 from acme_manager.agent.setup.web_servers.change import ConfigFileEdit, merge_edits
 from acme_manager.agent.setup.web_servers.detection import WEB_SERVERS
 from acme_manager.agent.setup.web_servers.redirect_files import is_redirect_file
+from acme_manager.agent.setup.web_servers.redirects import REDIRECT_EFFECT
 from acme_manager.agent.setup.web_servers.routing import format_outcome_notes, merge_outcomes
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 
@@ -70,6 +71,7 @@ def _describe_bindings(plan: BindingsPlan, *, is_for_log: bool) -> Iterator[str]
     for note in dict.fromkeys([*_describe_other_names(plan.switches), *notes]):
         yield f"\n{note}"
     if any(is_redirect_file(edit.path) for switch in plan.switches for edit in switch.change.edits):
+        yield f"\n{REDIRECT_EFFECT}"
         yield "\nA redirect to HTTPS is postponed if the server reaches the site's port 80, but not its port 443."
     switches = [switch for item in plan.items if not item.binding.requires_all_sites for switch in item.switches]
     results = [result for switch in switches for result in list_name_results(switch, confirmed={})]

@@ -55,6 +55,7 @@ class SwitchOptions(msgspec.Struct, frozen=True, kw_only=True):
     replaces_exact: bool = False
     replaces_other_key_type: bool = False
     redirects_to_https: bool = False
+    older_site_names: Collection[str] = ()
     https_results: Mapping[str, HttpsResult] = {}
     dropped_names: Collection[str] = ()
     skipped_names: Collection[str] = ()
@@ -127,6 +128,7 @@ def plan_site_switch(
         replaces_exact=options.replaces_exact,
         replaces_other_key_type=options.replaces_other_key_type,
         redirects_to_https=options.redirects_to_https and not enrollment.staging,
+        older_site_names=options.older_site_names,
         https_results=options.https_results,
         earlier=[plan.certificate for plan in earlier_on_server],
         dropped_names=options.dropped_names,

@@ -23,6 +23,7 @@ class SyncOptions:
     waits_for_confirmation: bool = True
     is_automatic: bool = False  # no person has started the command
     held_names: Collection[str] = frozenset()  # whose sites and certificates stay as they are, without a notice
+    older_site_names: Collection[str] = frozenset()  # of the sites whose redirect needs a person's `sync`
     after_copy_step: Callable[[CopyResult], object] = lambda _result: None  # before any step that needs the server
 
 
@@ -133,6 +134,7 @@ class SyncNotice:
     cause: str = ""  # the start of the message, if the rest is advice for the person who runs the command
     is_failure: bool = False  # a site that may reach this host stays without its certificate
     waits_for_dns: bool = False  # the subjects get their certificate once they point to this host
+    needs_person: bool = False  # the subjects get their redirect only from a person's `sync`
 
 
 @attrs.frozen(kw_only=True)

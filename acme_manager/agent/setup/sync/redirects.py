@@ -33,10 +33,12 @@ from acme_manager.agent.setup.web_servers.key_types import NewCertificate
 from acme_manager.agent.setup.web_servers.processes import require_main_file_in_use
 from acme_manager.agent.setup.web_servers.redirect_files import is_same_redirect
 from acme_manager.agent.setup.web_servers.redirects import (
+    REDIRECT_EFFECT,
     MissingRedirect,
     RedirectPlanner,
     describe_added_redirect,
     describe_planned_redirect,
+    describe_unconfirmed_redirect,
 )
 from acme_manager.agent.web_config.model import WebConfigUnreadable
 from acme_manager.common.errors import AcmeManagerError
@@ -72,7 +74,7 @@ class RedirectStep:
         """Yield the lines for the plan."""
         yield from describe_edits(self.change.edits)
         if self.names:
-            yield f"\n{describe_planned_redirect(self.names)}"
+            yield f"\n{describe_planned_redirect(self.names)}\n{REDIRECT_EFFECT}"
         if self.narrowed_sites:
             sites = format_truncated_name_list(self.narrowed_sites)
             yield f"\nThe redirect to HTTPS in the site of {sites} will cover only names that have a certificate."
@@ -111,12 +113,19 @@ def plan_redirect_step(facts: HostFacts, host: HostEnroller, options: SyncOption
 
 def _plan_step(server: WebServerDriver, facts: HostFacts, host: HostEnroller, options: SyncOptions) -> RedirectStep:
     server.require_safe_programs()
-    no_certificate = NewCertificate(names=(), paths=[os.devnull], managed_folder=facts.places.get_certificate_dir())
+    no_certificate = NewCertificate(
+        names=(),
+        paths=[os.devnull],
+        managed_folder=facts.places.get_certificate_dir(),
+        older_site_names=options.older_site_names,
+    )
     context = _CONTEXT_READERS[get_web_server_name(server)](facts.web_servers.get_files(server))
     planner = RedirectPlanner(context, no_certificate)
     notices = list(_describe_names_without_port_80(planner, options))
     missing = list(planner.list_missing_redirects()) if options.redirects_to_https else []
     missing = [item for item in missing if _is_selected([*item.site.names, *item.names], options)]
+    notices += (_describe_unconfirmed(planner, item) for item in missing if item.needs_person)
+    missing = [item for item in missing if not item.needs_person]
     results = check_https_port(host, [name for item in missing if not item.obstacle for name in item.names])
     narrowed_sites = list[str]()
     for site in planner.list_excessive_redirects():
@@ -219,10 +228,20 @@ def _describe_obstacle(
     has_looped = not set(names).isdisjoint(site.redirect.looped_names)
     step = f"run `{SYNC_COMMAND} {shlex.quote(names[0])}`" if has_looped else f"run `{SYNC_COMMAND}` again"
     message = f"is not redirected to HTTPS yet, because {obstacle}. Then {step}."
-    if site.redirect.file and not site.redirect.names:
-        line = planner.redirect_files.format_include_line(site.redirect.file)
-        message += f" To do without this redirect, delete the line `{line}` from {site.block.path}."
-    return SyncNotice(subjects=names, message=message)
+    return SyncNotice(subjects=names, message=message + _advise_doing_without(planner, missing))
+
+
+def _describe_unconfirmed(planner: RedirectPlanner, missing: MissingRedirect) -> SyncNotice:
+    message = describe_unconfirmed_redirect(missing.names) + _advise_doing_without(planner, missing)
+    return SyncNotice(subjects=missing.names, message=message, needs_person=True)
+
+
+def _advise_doing_without(planner: RedirectPlanner, missing: MissingRedirect) -> str:
+    site = missing.site
+    if not site.redirect.file or site.redirect.names:
+        return ""
+    line = planner.redirect_files.format_include_line(site.redirect.file)
+    return f" To do without this redirect, delete the line `{line}` from {site.block.path}."
 
 
 def _describe_names_without_port_80(planner: RedirectPlanner, options: SyncOptions) -> Iterator[SyncNotice]:

@@ -191,6 +191,7 @@ class SyncSession(RequestSession):
             tls_aliases=[alias for site in task.sites for alias in site.tls_aliases],
             only_drops_names=task.only_drops_names,
             redirects_to_https=self._options.redirects_to_https,
+            older_site_names=self._options.older_site_names,
         )
 
     def _list_route_names(self, task: SyncTask, selection: SelectedCertificate | None) -> Sequence[str]:

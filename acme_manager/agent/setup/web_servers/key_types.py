@@ -83,6 +83,7 @@ class NewCertificate:
     replaces_exact: bool = False
     replaces_other_key_type: bool = False
     redirects_to_https: bool = False  # in the sites that get TLS, and for the names that certbot's redirect lacks
+    older_site_names: Collection[str] = ()  # of the sites whose redirect needs a person's `sync`
     https_results: Mapping[str, HttpsResult] = attrs.field(factory=dict)  # the server's, for the redirects
     earlier: Sequence[NewCertificate] = ()  # that the same change installs
     dropped_names: Collection[str] = ()  # that a person has given up, so that they need no certificate

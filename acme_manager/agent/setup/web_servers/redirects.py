@@ -2,12 +2,14 @@
 
 A redirect covers only names that have a certificate, and follows that certificate's names.
 A name waits while some of its visitors could not follow the redirect: its site lacks port 443 at an address where the
-site has port 80, or the server has found port 443 closed or answered by a proxy.
+site has port 80, or the server has found port 443 closed or answered by a proxy. A plain site that is older than
+automatic sync may have clients that can follow no redirect, and so waits for a person's `sync`.
 """
 
 from __future__ import annotations
 
 import re
+import shlex
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import cached_property
@@ -29,9 +31,14 @@ from acme_manager.agent.setup.web_servers.sites import (
 from acme_manager.agent.web_config.model import HTTP_PORT, HTTPS_PORT, Directive, WebConfigUnreadable, walk_directives
 from acme_manager.agent.web_config.site_roles import has_redirect_to_own_name
 from acme_manager.domain.certificates.wildcards import get_covering_wildcard, is_name_covered
+from acme_manager.domain.hosts.sites import SYNC_COMMAND
 from acme_manager.domain.hosts.sync import HttpsResult
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 
+REDIRECT_EFFECT = (
+    "Browsers follow a redirect to HTTPS, and remember it. Webhooks, devices, scripts and WebSocket clients that use "
+    "http:// may not follow it, or may drop their password. Change their URLs to https:// first, or add --no-redirect."
+)
 _LISTABLE_NAME = re.compile(r"(?:\*\.)?[a-z0-9.-]+")
 _PROXY_DIRECTIVES = frozenset({"set_real_ip_from", "remoteipheader"})
 _LOOPBACK_HOSTS = frozenset({"127.0.0.1", "::1", "localhost"})
@@ -62,6 +69,7 @@ class MissingRedirect:
     site: EditableSite
     names: Sequence[str]
     obstacle: str = ""
+    needs_person: bool = False
 
 
 def describe_missing_redirect(names: Sequence[str], reason: str) -> str:
@@ -72,6 +80,20 @@ def describe_missing_redirect(names: Sequence[str], reason: str) -> str:
 def describe_planned_redirect(names: Sequence[str]) -> str:
     """Return the sentence of a plan that redirects these names."""
     return f"HTTP requests for {format_truncated_name_list(names)} will be redirected to HTTPS."
+
+
+def describe_unconfirmed_redirect(names: Sequence[str]) -> str:
+    """Return why automatic sync adds no redirect, and the command that does. The text follows the site's names."""
+    name = next((name for name in names if "*" not in name), shlex.quote(names[0]))
+    return (
+        "is not redirected to HTTPS, because the site is older than automatic sync, and may have clients that can't "
+        f"follow a redirect. To add the redirect, run `{SYNC_COMMAND} {name}`."
+    )
+
+
+def list_site_keys(site: EditableSite) -> Sequence[str]:
+    """Return the names by which a site is recognized. The empty name stands for a site that has unlisted names."""
+    return [*site.names, ""] if site.is_catch_all else site.names
 
 
 def describe_added_redirect(names: Sequence[str]) -> str:
@@ -128,6 +150,9 @@ class RedirectPlanner:
                 if name not in site.redirect.names and self._has_managed_certificate(name)
             ]
             if not names:
+                continue
+            if self._needs_person(site):
+                yield MissingRedirect(site=site, names=names, needs_person=True)
                 continue
             harm = self._explain_harm(site, names)
             names_by_obstacle = defaultdict[str, list[str]](list)
@@ -302,7 +327,7 @@ class RedirectPlanner:
         """The sites on port 443. The empty name has the sites for unlisted names."""
         sites_by_name = defaultdict(list)
         for site in filter(_list_https_hosts, self._sites):
-            for name in (*site.names, *([""] if site.is_catch_all else [])):
+            for name in list_site_keys(site):
                 sites_by_name[name].append(site)
         return sites_by_name
 
@@ -358,8 +383,18 @@ class RedirectPlanner:
     def _select_covered_names(self, names: Iterable[str]) -> Sequence[str]:
         return [name for name in names if _LISTABLE_NAME.fullmatch(name) and self._new.match(name)]
 
+    def _needs_person(self, site: EditableSite) -> bool:
+        """Return True for an older site that has never had a redirect. A redirect follows its site's names."""
+        if site.redirect.names or site.redirect.looped_names:
+            return False
+        return any(name in self._new.older_site_names for name in list_site_keys(site))
+
     def _add_or_postpone(self, site: EditableSite, names: Sequence[str]) -> None:
         """Plan a site's redirect. The last step of `sync` checks port 443 again, and reports the result."""
+        if self._needs_person(site):
+            self.notes.append(f"The site of {format_truncated_name_list(names)} {describe_unconfirmed_redirect(names)}")
+            self.add(site, (), names)
+            return
         without_listener = [name for name in names if self._explain_missing_listener(site, name)]
         blocked = [name for name in names if name in site.redirect.looped_names or self._is_blocked(name)]
         ready = [name for name in names if name not in without_listener and name not in blocked]

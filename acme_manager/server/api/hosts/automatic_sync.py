@@ -12,8 +12,8 @@ from acme_manager.server.services.hosts.status.automatic_sync import AutomaticNa
 class AutomaticNameResponse(msgspec.Struct, frozen=True, kw_only=True):
     """A name for which automatic sync has work left.
 
-    - `state`: `being_added`, `waits_for_dns`, `waits_for_confirmation`, `failed`, `reverted`, `outdated_copy` or
-      `other_client`. A newer agent may report other values.
+    - `state`: `being_added`, `waits_for_dns`, `waits_for_confirmation`, `failed`, `reverted`, `outdated_copy`,
+      `other_client` or `redirect_unconfirmed`. A newer agent may report other values.
     - `detail`: the cause, in the agent's words.
     - `retry_at`: the time of the next attempt after a failure; otherwise null.
     """

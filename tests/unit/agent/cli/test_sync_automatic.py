@@ -11,6 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from acme_manager.agent.automatic_sync.settings import AutomaticSyncSettings, load_settings
+from acme_manager.agent.automatic_sync.state import get_state_path
 from acme_manager.agent.cli import setup_host, sync_steps
 from acme_manager.agent.server.client import ServerClient
 from acme_manager.agent.server.errors import ServerUnavailable
@@ -101,6 +102,37 @@ def test_switch_remembers_its_flags_and_reports_only_real_changes(host):
     assert [host.run_sync("--no-automatic")["changed"] for _ in range(2)] == [True, False]
     host.add_site("new.test")
     assert (host.run(), host.list_ordered_names()) == ({}, [])
+
+
+def list_redirected_names(host):
+    texts = (file.read_text() for file in host.root.glob("etc/nginx/acme-manager/*/redirect-to-https.conf"))
+    return sorted(name for text in texts for name in re.findall("Only for: (.*)", text))
+
+
+def test_site_that_is_older_than_automatic_sync_gets_its_redirect_only_from_a_person(host):
+    unconfirmed = {"old.test": "redirect_unconfirmed"}
+    host.run_sync("--no-automatic")
+    host.add_site("old.test")
+    host.statuses["old.test"] = NameStatus.MISSING
+    host.run_sync("--automatic")
+    host.statuses.clear()
+    host.add_site("new.test")
+    host.run_sync("--automatic")  # as configuration management repeats the command
+    assert "ssl_certificate" in host.read_site("old.test")
+    assert (host.run(), host.exit_code, host.state.next_run_at) == (unconfirmed, 0, 0)
+    assert list_redirected_names(host) == ["new.test"]
+
+    get_state_path(host.places.get_certificate_dir()).unlink()
+    host.sites.write_text(host.sites.read_text().replace("name old.test;", "name old.test www.old.test;"))
+    assert (host.run(), list_redirected_names(host)) == (unconfirmed, ["new.test"])
+
+    arguments = re.search("run `sudo acme-manager-client sync (.*?)`", host.state.names["old.test"].detail)[1]
+    host.run_sync(arguments, "--yes")
+    assert "may not follow it" in host.output
+    assert (host.run(), list_redirected_names(host)) == ({}, ["new.test", "old.test", "www.old.test"])
+
+    assert host.setup("--undo", "--yes") == 0, host.output
+    assert (host.run(), list_redirected_names(host)) == (unconfirmed, ["new.test"])
 
 
 def test_files_only_edits_no_site_and_prints_the_lines_for_its_template(host, monkeypatch):
@@ -455,7 +487,7 @@ def test_plain_sites_of_a_migration_get_https_unless_a_person_has_left_them_out(
             host.add_site(name)
         exit_code = MigratingHost.migrate(host, *flags)
         assert "still have no HTTPS: plain.test." in host.output
-        assert "redirects their HTTP requests" in host.output
+        assert "To redirect them to HTTPS then" in host.output
         return exit_code
 
     def answer(server, path, params, answer=FakeServer.answer):

@@ -368,10 +368,12 @@ def test_host_with_automatic_sync_and_host_keys_continues_and_is_undone(host):
         assert has_reloaded_web_server(host)
         assert (folder / "le/added.test.key").read_text() in offered_keys
 
-    with case("the waiting site gets HTTPS"):
+    with case("the waiting site, whose age the release has not recorded, gets HTTPS, and a person adds its redirect"):
         host.server.add_to_dns("waiting.test")
-        host.run(AUTOMATIC_RUN)
+        assert "sync waiting.test`" in host.run(AUTOMATIC_RUN)
         expect_sites_with_agent(host, {*names, "waiting.test"})
+        assert host.list_redirected_sites() == {"added.test"}
+        host.run("sync waiting.test --yes")
         assert host.list_redirected_sites() == {"added.test", "waiting.test"}
         assert not any(map(host.server.has_private_key, {*names, "waiting.test"}))
 

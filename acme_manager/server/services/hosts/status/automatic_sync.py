@@ -34,6 +34,7 @@ _NAME_STATUSES: Mapping[str, Status] = {
     PendingNameState.WAITS_FOR_CONFIRMATION: Status(Severity.WARN, "Awaiting confirmation"),
     PendingNameState.WAITS_FOR_DNS: Status(Severity.QUIET, "Waits for DNS"),
     PendingNameState.OTHER_CLIENT: Status(Severity.QUIET, "Other ACME client"),
+    PendingNameState.REDIRECT_UNCONFIRMED: Status(Severity.QUIET, "Redirect not confirmed"),
     BEING_ADDED_STATE: BEING_ADDED_STATUS,
 }
 _CHANGE_LABELS: Mapping[str, str] = {
