@@ -124,7 +124,7 @@ def _describe_deployment_in_progress(judged: JudgedPlaces, now: datetime) -> Cer
     if places.is_verified or deadline is None or judged.rollout.is_past_deadline(now):
         return None
     if not places.hosts:
-        sentence = "The certificate is new, and no host has reported installing it yet."
+        sentence = "The certificate is new, and no host reports having it."
         return CertificateCondition(code=ConditionCode.ISSUED, severity=Severity.QUIET, sentence=sentence)
     if set(places.hosts) == {HostDeploymentStatus.UNSEEN}:  # such as disconnected hosts, where nothing is in progress
         return None

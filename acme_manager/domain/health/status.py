@@ -74,7 +74,7 @@ def choose_unverified_label(inputs: ConditionInputs, places: CertificatePlaces, 
         return ISSUED_TO_CLIENT_LABEL
     if places.downloads:
         return CopyState.CURRENT.value
-    may_have_been_deployed = inputs.was_renewed or inputs.is_renewed_manually
+    may_have_been_deployed = inputs.was_renewed or inputs.is_renewed_manually or inputs.holder_missing_from is not None
     return "No known deployment" if may_have_been_deployed else "Not deployed yet"
 
 

@@ -257,7 +257,7 @@ def _summarize_deployment_status(overview: DashboardOverview) -> str:
     phrases = (
         (ConditionCode.FINE, "certificate is deployed", "certificates are deployed"),
         (ConditionCode.ARRIVING, "certificate is being deployed", "certificates are being deployed"),
-        (ConditionCode.ISSUED, "certificate was just issued", "certificates were just issued"),
+        (ConditionCode.ISSUED, "certificate is new, and on no host", "certificates are new, and on no host"),
         (
             ConditionCode.UNSEEN,
             "certificate is valid, but not seen in use",

@@ -7,6 +7,7 @@ import pytest
 from acme_manager.domain.hosts.host_report import AgentHostReport
 from tests.unit.host_keys.status.site import HOST_NAME, SHOP, wait_until
 from tests.unit.server.api.harness import ADMIN
+from tests.unit.server.web.browser import administrator
 
 pytestmark = pytest.mark.exhaustive
 
@@ -79,6 +80,14 @@ async def test_renewals_for_a_removed_host_with_a_kept_token_resume_with_its_nex
         await scheduler.run_once()
         await wait_until(lambda: site.world.certificate.serial != first.serial)
     assert "Not renewable" not in await site.cli(f"certificate show {SHOP}")
+
+
+async def test_new_certificate_of_a_removed_host_is_not_said_to_await_its_first_deployment(site):
+    await site.cli(f"host remove {HOST_NAME} --yes")
+    (listed,) = await site.get("certificates")
+    assert "No known deployment" in str(listed)
+    assert "yet" not in listed["message"]
+    assert "1 certificate is new, and on no host" in (await (await administrator(site.api)).get("./")).text
 
 
 async def test_removal_of_a_former_host_name_stops_no_renewal(site):
