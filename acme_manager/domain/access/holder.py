@@ -32,9 +32,10 @@ class TokenHolder(enum.StrEnum):
 class HolderRules:
     """How the server treats the tokens of one kind of holder.
 
-    - `is_agent`: the holder should appear on the Hosts page, and its requests are no manual actions.
-    - `is_enrolled`: the token belongs to one host, whose name no report can change. The removal of that host can
-      revoke the token. A hand-over keeps the secret, unless a rotation has shown the secret to a person.
+    - `is_agent`: the holder should appear on the Hosts page, and its requests are no manual actions. The removal of
+      its host revokes the token, unless something else may need the token.
+    - `is_enrolled`: the token belongs to one host, whose name no report can change. A hand-over keeps the secret,
+      unless a rotation has shown the secret to a person.
     - `rotates_secret`: the holder replaces its secret regularly, which leaves the end date unchanged (agent_secret.py).
     - `is_lasting`: the token has no renewal period, and by default no end date.
     - `needs_names`: without `domains` and `installs`, the token gets no certificates instead of all certificates.

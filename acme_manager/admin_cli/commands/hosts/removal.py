@@ -15,6 +15,7 @@ from acme_manager.admin_cli.local_io.output import (
 )
 from acme_manager.admin_cli.messages.errors import ApiError, InvalidInput
 from acme_manager.admin_cli.messages.text import (
+    escape_control_characters,
     format_command,
     format_count,
 )
@@ -33,13 +34,15 @@ class RemovalOutcome(NamedTuple):
     revoked_token_ids: list[str]
     kept_token_ids: list[str]
     unused_certificates: list[str]
+    keep_reasons: dict[str, str]
 
     @classmethod
     def from_response(cls, response: JsonObject, hosts: Iterable[JsonObject]) -> RemovalOutcome:
         """Return the outcome in a response. A server that sends no outcome keeps the tokens of the hosts."""
         if "removal" in response:
-            return cls(*(response["removal"][field] for field in cls._fields))
-        return cls([], [token_id for host in hosts for token_id in host["token_ids"]], [])
+            removal = {"keep_reasons": {}, **response["removal"]}  # 0.7.0 sends no reasons
+            return cls(*(removal[field] for field in cls._fields))
+        return cls([], [token_id for host in hosts for token_id in host["token_ids"]], [], {})
 
     @classmethod
     def predict(cls, host: JsonObject, *, revoke_tokens: bool | None) -> RemovalOutcome:
@@ -52,25 +55,35 @@ class RemovalOutcome(NamedTuple):
                 revoked_token_ids=[], kept_token_ids=[*default.revoked_token_ids, *default.kept_token_ids]
             )
         kept_ids = default.kept_token_ids if "removal" in host else []
-        revoked_ids = [token_id for token_id in host["token_ids"] if token_id not in kept_ids]
-        return default._replace(revoked_token_ids=revoked_ids, kept_token_ids=kept_ids)
+        unaffected_ids = kept_ids if host.get("shares_token_with") else [*kept_ids, *default.keep_reasons]
+        enrolled_ids = [token_id for token_id in host["token_ids"] if token_id not in unaffected_ids]
+        revoked_ids = list(dict.fromkeys([*default.revoked_token_ids, *enrolled_ids]))
+        reasons = {token_id: reason for token_id, reason in default.keep_reasons.items() if token_id not in revoked_ids}
+        return default._replace(revoked_token_ids=revoked_ids, kept_token_ids=kept_ids, keep_reasons=reasons)
+
+    def _describe_kept_tokens(self, outcome: str) -> dict[str, str]:
+        """Return a sentence for each token that stays valid, by ID."""
+        sentences = {token_id: f"The token {token_id} {outcome}" for token_id in self.kept_token_ids}
+        for token_id, reason in self.keep_reasons.items():
+            sentences[token_id] = f"The token {token_id} {outcome}, because {reason}"
+        return sentences
 
     def describe(self) -> list[str]:
         """Return the lines for a confirmation."""
         return [
             *(f"The token {token_id} will be revoked" for token_id in self.revoked_token_ids),
-            *(f"The token {token_id} will not be revoked" for token_id in self.kept_token_ids),
+            *self._describe_kept_tokens("will not be revoked").values(),
             *(f"The certificate {key} stays, although no other host has it" for key in self.unused_certificates),
         ]
 
     def print_next_steps(self) -> None:
         """Print the commands for the tokens and certificates that the removal has left behind."""
-        for token_id in self.kept_token_ids:
-            print_note(
-                "A removed host's token keeps its access to certificates and private keys. If nothing else uses the "
-                f"token, run as an administrator: {format_command('token', 'revoke', token_id)}",
-                "yellow",
-            )
+        for token_id, sentence in self._describe_kept_tokens("stays valid").items():
+            note = f"{escape_control_characters(sentence)}."
+            if token_id in self.kept_token_ids:
+                command = format_command("token", "revoke", token_id)
+                note += f" If nothing needs the token, run as an administrator: {command}"
+            print_note(note, "yellow")
         for key in self.unused_certificates:
             print_note(
                 f"No host has the certificate {key}. It stays valid, but is no longer renewed for a key that the host "
@@ -94,7 +107,7 @@ def _describe_checked_endpoints(client: ApiClient, hosts: Iterable[JsonObject]) 
 @click.option(
     "--revoke-tokens/--keep-tokens",
     default=None,
-    help="Fail unless the token from the host's enrollment can be revoked, or keep that token.",
+    help="Fail unless the host's agent token can be revoked, or keep that token.",
 )
 @click.option(
     "--revoke-shared-tokens", is_flag=True, help="Revoke that token even if other hosts still report with it."
@@ -104,10 +117,11 @@ def _describe_checked_endpoints(client: ApiClient, hosts: Iterable[JsonObject]) 
 def remove_host(
     session: Session, name: str, owner: str | None, *, revoke_tokens: bool | None, revoke_shared_tokens: bool, yes: bool
 ) -> None:
-    """Remove a host, and revoke the token that it got from an install command. Its certificates stay.
+    """Remove a host, and revoke its agent token. Its certificates stay, but are not renewed for the host's own keys.
 
     A token with which another host still reports, as after renaming or cloning a machine, stays valid unless you add
-    --revoke-shared-tokens. A token that a person has created stays valid too.
+    --revoke-shared-tokens. A token from 'token create --agent' stays valid if another host or an API client has used
+    it in the last 32 days, or if its usage is unknown. Any other kind of token stays valid too.
 
     An administrator can remove a host at any time. With --keep-tokens, a host whose agent still runs reappears within
     an hour. Without an admin API key, you can only remove a host that no longer reports, and its token stays valid.
@@ -131,8 +145,6 @@ def remove_host(
     objects = [*_describe_checked_endpoints(client, [host]), *removal.describe()]
     if other_hosts and revoke_tokens:
         objects.append(f"{other_hosts} will get no more renewals")
-    elif other_hosts:
-        objects.append(f"The shared token stays valid, because it is still in use on {other_hosts}")
     action = f"Remove the host {format_with_owner(host['name'], host['owner'])}"
     impacts = []
     if removal.revoked_token_ids:
@@ -159,7 +171,7 @@ def prune_hosts(session: Session, keep_tokens: bool, yes: bool) -> None:
     objects += _describe_checked_endpoints(session.client, offline_hosts)
     action = f"Remove {format_count(len(offline_hosts), 'offline host')}"
     if session.client.is_admin and not keep_tokens:
-        action += ", and revoke their tokens from install commands"
+        action += ", and revoke the agent tokens that nothing else uses"
     confirm_action(session, action, yes=yes, objects=objects)
     query = {"revoke_tokens": "false" if keep_tokens else None}
     try:

@@ -13,43 +13,77 @@ from acme_manager.domain.audit.subjects import build_owned_subject
 from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.refs import ObjectKind, Ref
 from acme_manager.domain.text.name_lists import format_truncated_name_list
+from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.server.actions.access.permissions import Viewer
 from acme_manager.server.actions.access.tokens import revoke_tokens_with_audit
 from acme_manager.server.actions.hosts.management import can_change_hosts
 from acme_manager.server.http_server.requests.request import current_request, current_services
+from acme_manager.server.services.activity.fetches import TOKEN_USE_WINDOW
 from acme_manager.server.services.hosts.reports.record import HostReport
 
 
 class HostRemoval(msgspec.Struct, frozen=True, kw_only=True):
     """What the removal of hosts does to their tokens and certificates.
 
-    `kept_tokens` stay valid although no other host is known to need them. `unused_certificates` are on no other host.
+    `kept_tokens` stay valid although no other host is known to need them. `keep_reasons` has a clause for each
+    token that stays valid, also for a shared token, by ID. `unused_certificates` are on no other host.
     """
 
     hosts: Sequence[HostReport]
     revoked_tokens: Sequence[Token]
     kept_tokens: Sequence[Token]
+    keep_reasons: Mapping[str, str]
     unused_certificates: Sequence[Certificate]
 
 
 async def plan_host_removal(viewer: Viewer, hosts: Sequence[HostReport], *, revoke_tokens: bool = True) -> HostRemoval:
-    """Return what a removal does. It revokes the tokens from install commands with which no other host reports.
-
-    A token that a person has created may also serve scripts, or hosts that send no reports.
-    """
-    token_users = current_services().hosts.token_users
+    """Return what a removal does. It revokes the hosts' agent tokens, unless something else may need them."""
     revoked_tokens: dict[str, Token] = {}
     kept_tokens: dict[str, Token] = {}
+    keep_reasons: dict[str, str] = {}
     async for host in CooperativeIterator(hosts):
-        for token in token_users.list_unshared_tokens(host):
-            is_revoked = revoke_tokens and token.rules.is_enrolled and viewer.can_manage_tokens(token.username)
-            (revoked_tokens if is_revoked else kept_tokens)[token.id] = token
+        for token in current_services().hosts.token_users.list_own_tokens(host):
+            other_hosts = _list_other_hosts(host, token)
+            reason = _explain_other_use(token)
+            if other_hosts:
+                keep_reasons[token.id] = f"it is still in use on {format_truncated_name_list(other_hosts)}"
+            elif reason or not (revoke_tokens and viewer.can_manage_tokens(token.username)):
+                keep_reasons[token.id] = reason or "this removal revokes no tokens"
+                kept_tokens[token.id] = token
+            else:
+                revoked_tokens[token.id] = token
     return HostRemoval(
         hosts=hosts,
-        revoked_tokens=list(revoked_tokens.values()),
+        revoked_tokens=[token for token in revoked_tokens.values() if token.id not in keep_reasons],
+        keep_reasons=keep_reasons,
         kept_tokens=list(kept_tokens.values()),
         unused_certificates=await _list_unused_certificates(viewer, hosts),
     )
+
+
+def _list_other_hosts(host: HostReport, token: Token) -> list[str]:
+    """Return the other hosts that need a token. A token from a person may be meant for hosts that run only monthly."""
+    services = current_services()
+    if token.rules.is_enrolled:
+        return services.hosts.token_users.list_other_online_hosts(host.report.host, [token])
+    since = to_unix_milliseconds(services.clock.certainly_passed_time() - TOKEN_USE_WINDOW)
+    names = {other.report.host for other in services.hosts.token_users.list_current_reports(token) if other.at > since}
+    return sorted(names - {host.report.host})
+
+
+def _explain_other_use(token: Token) -> str:
+    """Return why programs that send no reports may need a host's token, as a clause; empty if none does."""
+    if token.rules.is_enrolled:
+        return ""
+    if not token.rules.is_agent:
+        return "it is not an agent token"
+    services = current_services()
+    fetches = services.activity.fetches
+    if fetches.was_used_without_agent(token.id):
+        return f"an API client or the Go version's agent may have used it in the last {TOKEN_USE_WINDOW.days} days"
+    if fetches.get_token_use_gap_end(token) is not None or not services.hosts.reports.collection.is_complete:
+        return f"its usage in the last {TOKEN_USE_WINDOW.days} days is unknown"
+    return ""
 
 
 async def _list_unused_certificates(viewer: Viewer, hosts: Sequence[HostReport]) -> list[Certificate]:
@@ -154,9 +188,9 @@ async def revoke_tokens_and_remove_host(
     await current_services().activity.removed_hosts.record([token.id for token in tokens])
     for token in tokens:
         is_token_of_host = any(
-            enrolled.id == token.id
+            own_token.id == token.id
             for report in hosts.reports.reports_of_host(token.username, host)
-            for enrolled in hosts.token_users.list_enrolled_tokens(report)
+            for own_token in hosts.token_users.list_own_tokens(report)
         )
         await revoke_tokens_with_audit([token], expected_versions)
         if is_token_of_host:
@@ -166,6 +200,7 @@ async def revoke_tokens_and_remove_host(
 def find_enrolled_machines(viewer: Viewer, owner: str, host: str, token_id: str = "") -> list[Token]:
     """Return the tokens of the machines that report as a host, and the host token with `token_id` if that is given.
 
+    A token from a person counts only if nothing else may need it.
     Raises AdministratorsOnly, and NotFound if there is no such token that the viewer may revoke.
     """
     viewer.require_token_manager(viewer.owner)
@@ -175,13 +210,16 @@ def find_enrolled_machines(viewer: Viewer, owner: str, host: str, token_id: str 
         if token.rules.is_enrolled:
             tokens.append(token)
     for report in current_services().hosts.reports.reports_of_host(owner, host):
-        tokens += current_services().hosts.token_users.list_enrolled_tokens(report)
+        tokens += (
+            token
+            for token in current_services().hosts.token_users.list_own_tokens(report)
+            if token.rules.is_enrolled or not (_list_other_hosts(report, token) or _explain_other_use(token))
+        )
     if not (tokens and all(viewer.can_manage_tokens(token.username) for token in tokens)):
         subject = f"host '{host}'" if host or not token_id else f"the host with the token '{token_id}'"
         raise NotFound(
-            f"{subject} is unknown, or was not enrolled with the install command, so it has no token of its own to "
-            "revoke. Remove a host that was set up manually without revoking tokens. If no other host uses its "
-            "token, revoke that token on the Tokens page "
+            f"{subject} is unknown, or has no agent token that only this host uses. Remove the host without revoking "
+            "tokens. If nothing else needs its token, revoke that token on the Tokens page "
             "(`acme-manager token revoke TOKEN`)"
         )
     return tokens

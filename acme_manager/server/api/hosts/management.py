@@ -136,13 +136,15 @@ class WaitingProposalResponse(msgspec.Struct, frozen=True, kw_only=True):
 class HostRemovalResponse(msgspec.Struct, frozen=True, kw_only=True):
     """What the caller's removal of hosts does to their tokens and certificates.
 
-    - `revoked_token_ids`: the tokens from install commands with which no other host reports.
+    - `revoked_token_ids`: the agent tokens that nothing else uses.
     - `kept_token_ids`: the tokens that stay valid although no other host reports with them.
+    - `keep_reasons`: by token ID, why each token stays valid, including the tokens that other hosts share.
     - `unused_certificates`: the IDs of the certificates that no other host has. They stay valid.
     """
 
     revoked_token_ids: list[str]
     kept_token_ids: list[str]
+    keep_reasons: dict[str, str]
     unused_certificates: list[str]
 
 
@@ -229,7 +231,7 @@ class HostRemovalQuery(msgspec.Struct, frozen=True, kw_only=True):
 
     revoke_tokens: Annotated[
         bool | None,
-        Meta(description="Revoke the tokens from the host's enrollment. By default, unless another host uses them"),
+        Meta(description="Revoke the host's agent tokens. By default, unless something else uses them"),
     ] = None
     revoke_shared_tokens: Annotated[
         bool, Meta(description="Revoke even the tokens with which other hosts still report")
@@ -240,7 +242,7 @@ class OfflineHostRemovalQuery(msgspec.Struct, frozen=True, kw_only=True):
     """The query string of POST `/api/v1/hosts/dismiss-offline`."""
 
     revoke_tokens: Annotated[
-        bool | None, Meta(description="Revoke the tokens from the hosts' enrollments. The default for administrators")
+        bool | None, Meta(description="Revoke the hosts' agent tokens. The default for administrators")
     ] = None
 
 
@@ -380,6 +382,7 @@ def _convert_removal(removal: HostRemoval) -> HostRemovalResponse:
     return HostRemovalResponse(
         revoked_token_ids=[token.id for token in removal.revoked_tokens],
         kept_token_ids=[token.id for token in removal.kept_tokens],
+        keep_reasons=dict(removal.keep_reasons),
         unused_certificates=[certificate.key for certificate in removal.unused_certificates],
     )
 
@@ -396,8 +399,10 @@ def _convert_removal(removal: HostRemoval) -> HostRemovalResponse:
 async def remove_host(owner: str, name: str) -> Response:
     """Remove a host, and revoke its tokens.
 
-    The admin API key can remove a host at any time. That revokes the tokens that the host got from install commands,
-    unless another host reports with them. With `revoke_tokens=false`, a running agent's host reappears within an hour.
+    The admin API key can remove a host at any time. That revokes the host's agent tokens, unless another host reports
+    with them. A token that a person has created also stays if an API client has used it in the last 32 days, or if its
+    usage is unknown. With `revoke_tokens=false`, a running agent's host reappears within an hour.
+
     With `revoke_tokens=true`, the response is 404 if there is no such token, and 409 if another host reports with the
     token, unless `revoke_shared_tokens` is true.
 
@@ -434,9 +439,9 @@ async def remove_host(owner: str, name: str) -> Response:
 async def remove_offline_hosts() -> Response:
     """Remove all offline hosts, and revoke their tokens.
 
-    With the admin API key, the tokens from install commands are revoked, unless another host reports with them or you
-    send `revoke_tokens=false`. A token can't revoke tokens. It needs the scope `update`, and access to all certificates
-    of its owner. Returns 404 if no host is offline.
+    With the admin API key, the tokens are revoked as for a single host, unless you send `revoke_tokens=false`. A token
+    can't revoke tokens. It needs the scope `update`, and access to all certificates of its owner.
+    Returns 404 if no host is offline.
     """
     viewer = await require_viewer()
     revoke_tokens = parse_query(OfflineHostRemovalQuery).revoke_tokens

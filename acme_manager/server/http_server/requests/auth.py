@@ -92,7 +92,7 @@ def require_any_token() -> Token:
     bearer = parse_bearer_token(header)
     token = authenticate_bearer(bearer)
     request.token = token
-    current_services().activity.fetches.record_token_use(token.id)
+    current_services().activity.fetches.record_token_use(token.id, is_from_agent=_claims_to_be_agent())
     request.is_token_renewal_due = current_services().access.tokens.is_renewal_due(token, bearer)
     _set_token_as_actor(token)
     acquire_request_slot(token.username)
@@ -149,7 +149,7 @@ def authenticate_bearer(bearer: str) -> Token:
         note_refused_token(bearer)
         if isinstance(refusal, TokenExpired):  # the secret proves that a client still depends on the token
             token_id, _ = decode_bearer_token(bearer)
-            current_services().activity.fetches.record_token_use(token_id)
+            current_services().activity.fetches.record_token_use(token_id, is_from_agent=_claims_to_be_agent())
         elif isinstance(refusal, SecretSuperseded):
             token_id, _ = decode_bearer_token(bearer)
             current_services().activity.fetches.record_superseded_secret(token_id)

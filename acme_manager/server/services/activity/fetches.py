@@ -46,7 +46,7 @@ _MAX_CALLERS_PER_CERTIFICATE = 12
 _RECORD_INTERVAL_MS = 300_000  # for the same caller and version
 _STORED_PRECISION_MS = 86_400_000  # so that a client that polls causes few writes
 _RETENTION = timedelta(days=90)
-_TOKEN_USE_WINDOW = timedelta(days=32)
+TOKEN_USE_WINDOW = timedelta(days=32)
 _TOKEN_RECORD_INTERVAL = timedelta(days=1)
 _MAX_FIELD_CHARS = 90  # of a program's name, and of its address including a proxy's
 _MAX_PENDING_RECORDS = 20_000  # on this node
@@ -58,6 +58,7 @@ KeyedFetch = tuple[str, "CertificateFetch"]  # the certificate's key, and its do
 MANUAL_DOWNLOAD_PROGRAM = "manual-download"  # recorded instead of the browser or the interactive CLI
 _AGENT_PROGRAM_NAME = "acme-manager-client"
 _OUTSIDE_API_PROGRAM = "outside API"  # for ACME clients and the web UI; no caller's program has a space
+_OWN_AGENT_PROGRAM = "own agent"  # a use without a program is that of an API client, or was recorded by release 0.7.0
 _SUPERSEDED_SECRET_PROGRAM = "superseded secret"  # noqa: S105 not a secret
 
 
@@ -234,11 +235,9 @@ class CertificateFetchLog:
         if len(self._pending) < _MAX_PENDING_RECORDS:
             self._pending[key, (place,)] = self._add_version(key, fetch)
 
-    def record_token_use(self, token_id: str) -> None:
+    def record_token_use(self, token_id: str, *, is_from_agent: bool = False) -> None:
         """Record an API request with a token, once a day. Never raises, and takes microseconds."""
-        self._queue_record(
-            token_id, CertificateFetch(by="", address="", program="", at=to_unix_milliseconds(self._clock.now()))
-        )
+        self._record_token_event(token_id, _OWN_AGENT_PROGRAM if is_from_agent else "")
 
     def record_token_use_outside_api(self, token_id: str) -> None:
         """Record a use of a token by an ACME client or in the web UI, once a day. Never raises."""
@@ -266,9 +265,17 @@ class CertificateFetchLog:
 
         Returns None if the token was unused for longer than a monthly job's interval.
         """
-        since = self._clock.certainly_passed_time() - _TOKEN_USE_WINDOW
+        since = self._clock.certainly_passed_time() - TOKEN_USE_WINDOW
         last_use = _find_last_api_use(self._usage.table.get(token_id) or ())
         return last_use if last_use and last_use > since else None
+
+    def was_used_without_agent(self, token_id: str) -> bool:
+        """Return True if anything but our agent may have used a token within TOKEN_USE_WINDOW."""
+        programs = ("", _OUTSIDE_API_PROGRAM)
+        if any((token_id, ("", "", program)) in self._pending for program in programs):
+            return True
+        since = self._clock.certainly_passed_time() - TOKEN_USE_WINDOW
+        return any(use.program in programs and use.when > since for use in self._usage.table.get(token_id) or ())
 
     def last_token_activity(self, token_id: str) -> datetime | None:
         """Return a token's last recorded use in any interface, give or take a day, however long ago that use was."""
@@ -283,8 +290,8 @@ class CertificateFetchLog:
         """Return the time before which token uses are unknown, or None if no use that still counts is lost."""
         # A token that has renewed itself keeps its users, and no longer shows when its first secret was created.
         if token is None or (token.renewal and token.renewal.hash):
-            return self._gap.find_end_within(_TOKEN_USE_WINDOW, 0)
-        return self._gap.find_end_within(_TOKEN_USE_WINDOW, token.updated_at)
+            return self._gap.find_end_within(TOKEN_USE_WINDOW, 0)
+        return self._gap.find_end_within(TOKEN_USE_WINDOW, token.updated_at)
 
     def _queue_record(self, key: str, fetch: CertificateFetch) -> None:
         pending_key = key, fetch.caller
@@ -404,7 +411,7 @@ class CertificateFetchLog:
             with suppress(InvalidRequest):  # its key is too long for the map
                 self._usage.put(key, merged)
             last_use = _find_last_api_use(recorded)
-            if last_use is None or fetch.when - last_use > _TOKEN_USE_WINDOW:  # storage says "not in use"
+            if last_use is None or fetch.when - last_use > TOKEN_USE_WINDOW:  # storage says "not in use"
                 self._usage.request_early_flush()
 
 

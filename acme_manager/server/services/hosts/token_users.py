@@ -49,10 +49,9 @@ class TokenUsers:
         hosts = (host for token in tokens for host in self.list_current_reports(token))
         return sorted({host.report.host for host in hosts if not self.reports.is_offline(host)} - {host_name})
 
-    def list_unshared_tokens(self, host: HostReport) -> list[Token]:
-        """Return a host's tokens with which no other host still reports."""
-        tokens = (token for token in self.list_tokens(host) if not self._is_left_to_other_host(host, token.id))
-        return [token for token in tokens if not self.list_other_online_hosts(host.report.host, [token])]
+    def list_own_tokens(self, host: HostReport) -> list[Token]:
+        """Return a host's tokens. The token that a clone had before it got its own token belongs to the original."""
+        return [token for token in self.list_tokens(host) if not self._is_left_to_other_host(host, token.id)]
 
     def may_be_cloned(self, token: Token, host_name: str, machine_id: str) -> bool:
         """Return True if an enrolled host's token may be in use on another machine than the one that is described."""
@@ -97,12 +96,8 @@ class TokenUsers:
         return [token for token in self.list_tokens(host) if not has_token_expired(token, now)]
 
     def list_enrolled_tokens(self, host: HostReport) -> list[Token]:
-        """Return the tokens of all enrolled machines that report under one host name.
-
-        The token that a clone has used before it got its own token belongs to the original, and is left out.
-        """
-        tokens = (token for token in self.list_tokens(host) if token.rules.is_enrolled)
-        return [token for token in tokens if not self._is_left_to_other_host(host, token.id)]
+        """Return the own tokens of all enrolled machines that report under one host name."""
+        return [token for token in self.list_own_tokens(host) if token.rules.is_enrolled]
 
     def list_token_ids(self, owner: str, host_name: str) -> list[str]:
         """Return the IDs of a host's tokens, including revoked tokens, but without a former clone's copied token."""

@@ -55,7 +55,7 @@ FLASH_MESSAGES: Mapping[str, str] = {
         "Removed from the list. A host keeps its access until its token is revoked, and is listed again as soon as its "
         "agent sends another report."
     ),
-    "dismissed-with-tokens": "Removed, and the tokens from install commands are revoked. The certificates stay valid.",
+    "dismissed-with-tokens": "Removed, and unused agent tokens are revoked. The certificates stay valid.",
     "moving-keys": "The keys move at the next run of the agent. Earlier versions and backups keep their keys.",
     "host-keys-chosen": "Nothing was ordered. The host generates the keys of its new certificates.",
     "sync-allowed": "The host may now get certificates for its sites.",

@@ -68,13 +68,52 @@ async def test_shared_token_is_revoked_with_its_last_host() -> None:
         assert not await gets_key(api, shared)
 
 
-async def test_removal_keeps_a_token_that_a_person_has_created() -> None:
+async def test_removal_keeps_an_ordinary_api_token() -> None:
     async with open_api() as api:
         await enroll(api)
         manual = api.token()
         await send_report(api, manual, "web-1")
         await remove(api, "web-1")
         assert await gets_key(api, manual)
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize(
+    ("other_use", "days", "reason"),
+    [
+        ("", 0, ""),
+        ("host", 31, "still in use on web-2"),
+        ("host", 34, ""),
+        ("client", 0, "API client"),
+        ("client", 31, "API client"),
+        ("client", 34, ""),
+        ("lost records", 31, "unknown"),
+    ],
+)
+async def test_removal_revokes_an_agent_token_from_a_person_unless_it_may_be_needed(other_use, days, reason) -> None:
+    async with open_api(clock=(clock := MovableClock())) as api:
+        await enroll(api)
+        body = {"username": "alice", "machine": "agent", "scope": ["read"], "domains": ["example.com"]}
+        created = await (await api.client.post("/api/v1/token", json=body, headers=ADMIN)).get_json()
+        headers = {"Authorization": f"Bearer {created['token']}"}
+        fetches = api.services.activity.fetches
+        if other_use == "host":
+            await send_report(api, headers | AGENT, "web-2")
+        elif other_use == "client":
+            await api.client.get("/api/v1/certificate/metadata", headers=headers | {"User-Agent": "Go-http-client/1.1"})
+        elif other_use == "lost records":
+            fetches.record_first_uses_after(clock.at + timedelta(seconds=1))
+        if days:
+            await fetches.flush()
+            clock.at += timedelta(days=days)
+            api.services.hosts.reports.mark_offline_hosts()
+        await send_report(api, headers | AGENT, "web-1")
+        removal = (await (await api.client.get("/api/v1/hosts/alice/web-1", headers=ADMIN)).get_json())["removal"]
+        assert removal["revoked_token_ids"] == ([] if reason else [created["id"]])
+        assert reason in removal["keep_reasons"].get(created["id"], "")
+        assert reason in (await (await administrator(api)).get("hosts-dismiss?owner=alice&host=web-1")).text
+        await remove(api, "web-1" if reason or days else "web-1?revoke_tokens=true")  # as the CLI sends it
+        assert await gets_key(api, headers) is bool(reason)
 
 
 async def test_api_token_revokes_nothing() -> None:
