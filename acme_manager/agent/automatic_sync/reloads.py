@@ -27,6 +27,7 @@ from acme_manager.agent.automatic_sync.own_changes import (
 )
 from acme_manager.agent.files.folders import lock_folder, write_text_durably
 from acme_manager.agent.files.layout import RELOADS_FILE_PREFIX
+from acme_manager.agent.hooks.rejected_reloads import find_reload_error
 from acme_manager.agent.host.identity import get_reported_host_name
 from acme_manager.agent.host.listeners import (
     TcpListener,
@@ -53,6 +54,7 @@ class WebServerReload(msgspec.Struct, frozen=True, kw_only=True):
 
     `generation` tells one reload from the next. `loaded_digest` is empty if the files have changed before anything has
     observed the reload. `edited_since` is the Unix time from which the files have had drafts, or 0.
+    `main_process_reads` stays the same until the main process reads the files again; empty if unknown.
     """
 
     web_server: str  # "nginx", "apache" or "haproxy"
@@ -61,6 +63,9 @@ class WebServerReload(msgspec.Struct, frozen=True, kw_only=True):
     loaded_files: FileDigests = {}
     edited_since: float = 0
     has_own_edits: bool = False  # only the unfinished change of automatic sync is not loaded
+    main_process_reads: str = ""
+    rejection: str = ""  # the error with which the web server has refused to load the drafts
+    rejected_digest: str = ""
 
 
 class RunningWebServers(msgspec.Struct, frozen=True, kw_only=True):
@@ -136,6 +141,7 @@ class _RunningServer:
         files = config.files
         if self._name == NGINX:  # the reading of sites skips the includes in `location` and `stream`
             files = _read_all_nginx_files(config.files.accessed_paths[0])
+        self._files = files
         certificate_files = {file for site in config.sites for file in site.certificate_files}
         self._texts = {path: text for path, text in files.texts.items() if path not in certificate_files}
         self._folders = [path for path in files.accessed_paths if path not in self._texts and path.is_dir()]
@@ -153,6 +159,27 @@ class _RunningServer:
     ) -> WebServerReload:
         """Return the reload, with the time since which the files have had drafts."""
         generation, reload_time = self._identify_reload()
+        reads = self._count_main_process_reads()
+        if last and reads and reads == last.main_process_reads:  # any new worker only replaces a crashed worker
+            last = replace(last, generation=generation)
+        reload = self._compare_files(last, own_changes, generation, reload_time, unix_now)
+        earlier = last if last and last.generation == generation else reload
+        # The count of a reload that is under way must not make that reload's workers look like replacements.
+        is_loaded = reload.loaded_digest == self.digest
+        if not is_loaded or (reads != earlier.main_process_reads and self._files.have_changed()):
+            reads = earlier.main_process_reads
+        rejection = self._find_rejection(earlier) if reload.edited_since else ""
+        rejected_digest = self.digest if rejection else ""
+        return replace(reload, main_process_reads=reads, rejection=rejection, rejected_digest=rejected_digest)
+
+    def _compare_files(
+        self,
+        last: WebServerReload | None,
+        own_changes: Mapping[str, OwnChange],
+        generation: str,
+        reload_time: float,
+        unix_now: float,
+    ) -> WebServerReload:
         if last and last.generation == generation:
             loaded_digest = last.loaded_digest
         elif not _has_edit_since(self._texts, self._folders, reload_time):
@@ -171,6 +198,27 @@ class _RunningServer:
             return replace(reload, loaded_files=loaded_files, edited_since=last.edited_since or unix_now)
         return replace(reload, edited_since=unix_now)
 
+    def _count_main_process_reads(self) -> str:
+        """Return the identity of nginx's master process, with the bytes that it has read; empty for other programs.
+
+        The master process reads only at a reload. Apache has its PID file, and HAProxy replaces no crashed worker.
+        """
+        main_process = find_main_process(self._listener) if self._name == NGINX else None
+        if main_process:
+            folder, start_time = main_process
+            with suppress(OSError):  # the counters of the whole process include those of its exited workers
+                read_bytes, _, _ = (folder / "task" / folder.name / "io").read_text().partition("\n")
+                return f"{folder.name}@{start_time} {read_bytes}"
+        return ""
+
+    def _find_rejection(self, earlier: WebServerReload) -> str:
+        """Return the error of a reload since the last edit. The error is kept, because a busy log soon loses it."""
+        error = ""
+        with suppress(OSError):  # a file was deleted just now
+            edit_times = (path.stat().st_ctime for path in (*self._texts, *self._folders))
+            error = find_reload_error(self._listener, max(edit_times, default=0))
+        return error or (earlier.rejection if earlier.rejected_digest == self.digest else "")
+
     def list_reload_signals(self) -> Sequence[Path]:
         """Return Apache's PID file, or else the kernel's list of the main process's children."""
         if self._pid_file:
@@ -181,8 +229,8 @@ class _RunningServer:
     def _identify_reload(self) -> tuple[str, float]:
         """Return the generation and the Unix time of the last reload.
 
-        Apache replaces its workers also without a reload, but writes its PID file only at a reload. For nginx and
-        HAProxy, the replacement of all workers after a crash looks like a reload.
+        Apache replaces its workers also without a reload, but writes its PID file only at a reload. For nginx, the
+        replacement of all workers after a crash gives a new generation too, which only an earlier observation reveals.
         """
         if self._pid_file:
             with suppress(OSError):

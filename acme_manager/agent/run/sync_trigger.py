@@ -91,7 +91,8 @@ class AutomaticSyncTrigger:
             self._request_run()
         self._lost_names = frozenset(self._runner.lost_names)
         web_servers = self._runner.verifier.prober.local_web_servers
-        if web_servers != self._verified_web_servers:
+        has_drafts = self._web_servers and self._web_servers.list_unloaded()  # a rejected reload sends no signal
+        if has_drafts or web_servers != self._verified_web_servers:
             self._verified_web_servers = web_servers
             self._observe_soon()
 
@@ -154,7 +155,8 @@ class AutomaticSyncTrigger:
         web_servers = self._web_servers or await self._observe(folder)
         state = await run_folder_io_in_thread(folder, load_state, folder)
         unloaded = web_servers.list_unloaded()
-        self._report_if_changed((settings, unloaded, state.error, state.names, state.changes))
+        rejections = [reload.rejection for reload in web_servers.reloads.values()]
+        self._report_if_changed((settings, unloaded, rejections, state.error, state.names, state.changes))
         if not web_servers.reloads:
             self._web_servers = None
             return next(self._stopped_delays)

@@ -11,7 +11,9 @@ import pytest
 import trio
 
 from acme_manager.agent.automatic_sync import reloads
-from acme_manager.agent.host.listeners import find_tcp_listeners
+from acme_manager.agent.automatic_sync.report import AutomaticSyncReporter
+from acme_manager.agent.automatic_sync.settings import get_settings_path
+from acme_manager.agent.host.listeners import find_tcp_listeners, list_worker_processes
 from acme_manager.agent.verification.web_servers import WebServerConfigCache
 from tests.integration.site import eventually
 from tests.support.program import Program, find_program, free_port
@@ -134,3 +136,61 @@ async def test_web_server_waits_for_a_reload_exactly_while_it_serves_another_ver
             await eventually(agrees)
     finally:
         server.program.kill()
+
+
+@pytest.fixture(name="nginx")
+async def fixture_nginx(tmp_path, monkeypatch):
+    server = EditedServer("nginx", tmp_path)
+    monkeypatch.setattr(
+        reloads, "find_tcp_listeners", lambda: [item for item in find_tcp_listeners() if item.port == server.port]
+    )
+    await trio.sleep(SETTLE_SECONDS)
+    server.program.start()
+    try:
+        await server.program.ready(server.fetch_version)
+        assert list_unloaded(tmp_path) == []
+        yield server
+    finally:
+        server.program.kill()
+
+
+def list_unloaded(folder):
+    return reloads.observe_web_servers(folder, WebServerConfigCache()).list_unloaded()
+
+
+async def test_crash_of_the_only_worker_is_no_reload(nginx, tmp_path):
+    async def is_loaded():
+        return not list_unloaded(tmp_path)
+
+    await nginx.edit()
+    await trio.sleep(SETTLE_SECONDS)
+    (listener,) = reloads.find_tcp_listeners()
+    ((worker, _),) = list_worker_processes(listener)
+    os.kill(worker, signal.SIGKILL)
+    await nginx.program.ready(nginx.fetch_version)
+    assert (await nginx.fetch_version(), list_unloaded(tmp_path)) == (0, ["nginx"])
+    await nginx.reload()
+    await eventually(is_loaded)
+
+
+async def test_status_quotes_the_error_of_a_rejected_reload(nginx, tmp_path):
+    config_file = tmp_path / "client-config.yml"
+    get_settings_path(config_file).write_text("{}")
+
+    def build_report():
+        list_unloaded(tmp_path)
+        return AutomaticSyncReporter().build_report(config_file, tmp_path, 0)
+
+    async def has_error():
+        return bool(build_report().error)
+
+    nginx.file.write_text("access_log /missing/a.log;\n")
+    assert (build_report().error, len(build_report().pending_reloads)) == ("", 1)
+    nginx.program.send(signal.SIGHUP)
+    await eventually(has_error)
+    (tmp_path / "log").write_text("")  # as after a rotation
+    report = build_report()
+    assert 'nginx has rejected the last reload: open() "/missing/a.log" failed (2: No such' in report.error
+    assert (bool(report.error_since), report.pending_reloads) == (True, ())
+    await nginx.edit()
+    assert (build_report().error, len(build_report().pending_reloads)) == ("", 1)
