@@ -79,9 +79,11 @@ class RestorationService:
     versions: CertificateVersionStore
 
     async def restore(
-        self, id: CertificateId, caller: Token, *, deletion_id: str = "", new_name: str = ""
+        self, id: CertificateId, caller: Token, *, deletion_id: str = "", new_name: str = "", labels: str = ""
     ) -> StoredCertificate:
         """Restore the deleted certificate with `deletion_id`, or else the last one that had the ID.
+
+        `labels` replace the certificate's labels, unless they are empty.
 
         The certificate leaves the archive last. The leader completes an interrupted restore.
 
@@ -91,8 +93,8 @@ class RestorationService:
         """
         await self.certificates.wait_until_request_can_be_validated(id)
         id = self.certificates.resolve_id(id)
-        signature = ("restore", id.key, caller.id, deletion_id, new_name)
-        work = partial(self._authorize_and_restore, id, caller, deletion_id, new_name)
+        signature = ("restore", id.key, caller.id, deletion_id, new_name, labels)
+        work = partial(self._authorize_and_restore, id, caller, deletion_id, new_name, labels)
 
         if new_name in {"", id.name}:
             return await self.deps.jobs.run_or_join(id.key, signature, work)
@@ -114,14 +116,20 @@ class RestorationService:
         return archived.stored.certificate
 
     async def _authorize_and_restore(
-        self, id: CertificateId, caller: Token, deletion_id: str, new_name: str, job: Job[StoredCertificate]
+        self,
+        id: CertificateId,
+        caller: Token,
+        deletion_id: str,
+        new_name: str,
+        labels: str,
+        job: Job[StoredCertificate],
     ) -> StoredCertificate:
         archived = await self._select(id, caller, deletion_id, new_name)
         original = archived.stored.certificate
         is_at_former_path = await self.archiver.is_at_former_path(archived)
         # The UID that an ID implies belongs to the ID's last holder.
         uid = archived.deletion_id if archived.may_share_uid and not is_at_former_path else original.uid
-        restored = replace(original, name=new_name or original.name, uid=uid)
+        restored = replace(original, name=new_name or original.name, uid=uid, labels=labels or original.labels)
         is_renamed = restored.key != original.key
         check_token_may_modify(caller, original)
         is_revoked = self.deps.state.serials.look_up(original).is_revoked
@@ -151,7 +159,7 @@ class RestorationService:
         with self.authorization.reserve_quota(restored) if stored is None else nullcontext():
             async with self.pending_moves.record(move):
                 if stored is None:
-                    if is_at_former_path and not is_renamed:
+                    if is_at_former_path and not is_renamed and restored.labels == original.labels:
                         stored = await self.store.undelete(id, archived.version)
                     else:
                         stored = await self._write_new_version(archived, restored, newest_version)

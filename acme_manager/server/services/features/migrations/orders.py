@@ -52,6 +52,7 @@ from acme_manager.server.services.features.migrations.name_changes import NameCh
 from acme_manager.server.services.features.migrations.planner import MigrationPlanner
 from acme_manager.server.services.features.migrations.record import Migration, Selection
 from acme_manager.server.services.features.migrations.rights import MigrationRights, require_confirmer
+from acme_manager.server.services.features.migrations.rolled_back import RolledBackCertificates
 from acme_manager.server.services.features.migrations.store import MigrationStore
 from acme_manager.server.services.features.migrations.sync_rules import SyncRules
 from acme_manager.server.services.features.migrations.validation import clean_host_text
@@ -92,6 +93,7 @@ class MigrationOrders:
     changes: MigrationChangeFinder
     sync_rules: SyncRules
     name_changes: NameChanges
+    rolled_back: RolledBackCertificates
     jobs: JobRunner
     certificates: CertificateService
     host_keys: HostKeyActions
@@ -270,6 +272,8 @@ class MigrationOrders:
             caller = await self._authorize_order(migration, selection)
             await self._check_request(caller, params, probes_names=probes_names)
         caller = await self._authorize_order(migration, selection)  # the DNS checks take a while
+        if not self.rights.find_certificate(migration, selection):
+            await self.rolled_back.restore(migration, selection, caller, params)
         if not self.rights.find_certificate(migration, selection):
             if selection.has_host_key:
                 certificate_id = await self.host_keys.begin_request(caller, params, migration.key_token)

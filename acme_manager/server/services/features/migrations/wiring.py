@@ -17,6 +17,7 @@ from acme_manager.server.services.features.migrations.orders import MigrationOrd
 from acme_manager.server.services.features.migrations.planner import MigrationPlanner
 from acme_manager.server.services.features.migrations.removals import SyncRemovals
 from acme_manager.server.services.features.migrations.rights import MigrationRights
+from acme_manager.server.services.features.migrations.rolled_back import RolledBackCertificates
 from acme_manager.server.services.features.migrations.store import MigrationStore
 from acme_manager.server.services.features.migrations.sync_rules import SyncRules
 from acme_manager.server.services.features.migrations.waiting import WaitingProposals
@@ -112,6 +113,13 @@ def build_migration_services(  # noqa: PLR0913 one parameter for each dependency
         restoration=core.certificates.restoration,
         audit=core.audit,
     )
+    rolled_back = RolledBackCertificates(
+        deps=deps,
+        store=store,
+        certificates=core.certificates.actions,
+        restoration=core.certificates.restoration,
+        audit=core.audit,
+    )
     orders = MigrationOrders(
         store=store,
         rights=rights,
@@ -119,6 +127,7 @@ def build_migration_services(  # noqa: PLR0913 one parameter for each dependency
         changes=changes,
         sync_rules=sync_rules,
         name_changes=name_changes,
+        rolled_back=rolled_back,
         jobs=deps.jobs,
         host_keys=core.certificates.host_keys,
         host_csrs=core.orders.host_csrs,

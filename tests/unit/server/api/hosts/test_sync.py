@@ -107,6 +107,31 @@ async def test_later_sync_collects_the_certificate_of_an_interrupted_sync():
         assert list_domains(api) == [SHOP]
 
 
+@pytest.mark.parametrize("server_keys", [False, True])
+async def test_retry_gets_the_certificate_of_a_rolled_back_attempt_without_an_order(*, server_keys):
+    async with open_sync_api() as api:
+        host = await SyncingHost.enroll(api, "web", SHOP, server_keys=server_keys)
+        host.answered_names.add(BLOG)
+        await host.verify(BLOG)
+
+        async def attempt(outcome, **fields):
+            sync = await host.submit(propose(BLOG, **fields))
+            assert (await sync.order(BLOG))[BLOG]["order"] == "issued"
+            await sync.send("token")
+            serial = host.certificates[BLOG].serial
+            await sync.report(outcome, BLOG)
+            return serial
+
+        first = await attempt("not_migrated")
+        assert await attempt("not_migrated") == first
+        assert list_domains(api) == [SHOP]
+        other_key_type = await attempt("not_migrated", key_type="ec384")
+        assert await attempt("migrated", key_type="ec384") == other_key_type != first
+        await host.submit(removed=[host.uid(BLOG)])
+        assert list_domains(api) == [SHOP]
+        assert await attempt("migrated", key_type="ec384") != other_key_type  # only a rollback counts
+
+
 async def test_permission_gives_no_key_that_another_host_has_got_since_the_order():
     async with open_sync_api() as api:
         host = await SyncingHost.enroll(api, "web", SHOP, server_keys=True)
