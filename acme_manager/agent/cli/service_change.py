@@ -10,6 +10,7 @@ from acme_manager.agent.cli.service_flags import ServiceChangeFlags
 from acme_manager.agent.cli.setup_dialogue import (
     EXIT_NOT_SERVED,
     NOTHING_CHANGED,
+    PLAN_NOT_APPLIED,
     confirm,
     lock_setup,
     print_lines,
@@ -132,7 +133,7 @@ def _confirm_and_apply(
     plan = plan_host(facts, build_state_with_changed_service(name, enrollment.title, service, local_key=local_key))
     print_plan(plan)
     if flags.dry_run or not confirm(dialogue.prompter, f"Change {name} as described?", assume_yes=flags.yes):
-        print(NOTHING_CHANGED)
+        print(NOTHING_CHANGED if flags.dry_run else PLAN_NOT_APPLIED)
         return 0 if flags.dry_run else 1
     result = apply_plan(facts, plan, print_lines, ServerSession(host))
     follow_service_change(host.places, dialogue.target, enrollment, key, service.key)

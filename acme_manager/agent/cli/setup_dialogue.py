@@ -27,6 +27,7 @@ NO_SERVICE_NOTICE = (
     "The agent has no service here. For renewals, run `acme-manager-client --client.once` hourly as root."
 )
 NOTHING_CHANGED = "Nothing was changed."
+PLAN_NOT_APPLIED = "The plan was not applied."  # for a command that may have made changes before its question
 _RELOCK_TIMEOUT_SECONDS = 1800.0  # outlasts the orders of another command
 _AUTOMATIC_RUN_TIMEOUT_SECONDS = 300.0  # each reload of a web server starts a run, for which a command waits
 _ENROLLMENT_TOKEN_VARIABLE = "ACME_MANAGER_CODE"  # noqa: S105 not a secret

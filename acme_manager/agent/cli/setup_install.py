@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from acme_manager.agent.cli.setup_dialogue import (
     EXIT_NOT_SERVED,
     NO_SERVICE_NOTICE,
-    NOTHING_CHANGED,
+    PLAN_NOT_APPLIED,
     RETRY_COMMAND,
     confirm,
     print_agent_problems,
@@ -63,7 +63,7 @@ def run_install_command(session: InstallSession, target: Target, prompter: Setti
             return 0
         question = _format_question(session, plan)
         if question and not confirm(prompter, question, assume_yes=flags.yes):
-            print(f"{NOTHING_CHANGED} You can run the same command again.")
+            print(f"{PLAN_NOT_APPLIED} You can run the same command again.")
             if target.id == DEFAULT_TARGET_ID:
                 print(f"{OTHER_TARGETS_ADVICE}.")
             return 1

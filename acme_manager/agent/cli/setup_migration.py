@@ -10,7 +10,6 @@ from acme_manager.agent.automatic_sync.settings import AutomaticSyncSettings
 from acme_manager.agent.cli.setup_dialogue import (
     EXIT_NOT_SERVED,
     NO_SERVICE_NOTICE,
-    NOTHING_CHANGED,
     RETRY_COMMAND,
     ask_for_server,
     build_agent_tls_flags,
@@ -110,7 +109,7 @@ def _propose(
     # Whoever gives the names in advance has not seen these consequences.
     has_consequences = draft.has_consequences or (prompter.is_interactive and bool(status.unselected_reasons))
     if status.given_names and has_consequences and not confirm(prompter, "Continue?", assume_yes=flags.yes):
-        raise Conflict(f"{NOTHING_CHANGED} You can run the same command again.")
+        raise Conflict("The proposal was not submitted. You can run the same command again.")
     return session.submit(enrollment_token, draft)
 
 

@@ -4,7 +4,13 @@ from __future__ import annotations
 
 import trio
 
-from acme_manager.agent.cli.setup_dialogue import NOTHING_CHANGED, confirm_restoration, print_lines, print_plan
+from acme_manager.agent.cli.setup_dialogue import (
+    NOTHING_CHANGED,
+    PLAN_NOT_APPLIED,
+    confirm_restoration,
+    print_lines,
+    print_plan,
+)
 from acme_manager.agent.cli.setup_flags import SetupFlags
 from acme_manager.agent.cli.setup_pending import report_confirmation, require_finished_changes
 from acme_manager.agent.setup.apply.model import ServerSession
@@ -41,7 +47,7 @@ def undo_site(places: AgentInstallation, prompter: SettingPrompter, flags: Setup
     plan = plan_host(facts, undo.build_state(identities, request.id, force=flags.force))
     print_plan(plan)
     if flags.dry_run or not confirm_restoration(prompter, plan, "Revert the site", assume_yes=flags.yes):
-        print(NOTHING_CHANGED)
+        print(NOTHING_CHANGED if flags.dry_run else PLAN_NOT_APPLIED)
         return 0 if flags.dry_run else 1
     with leaving_out(places, undo.names):
         result = apply_plan(facts, plan, print_lines, ServerSession(host, request))

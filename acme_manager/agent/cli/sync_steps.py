@@ -7,6 +7,7 @@ from functools import partial
 
 from acme_manager.agent.cli.setup_dialogue import (
     NOTHING_CHANGED,
+    PLAN_NOT_APPLIED,
     confirm,
     print_agent_problems,
     print_lines,
@@ -47,7 +48,8 @@ def sync_host(
 ) -> SyncResult:
     """Finish earlier commands, and then plan, ask, apply and print. Raises AcmeManagerError and OSError."""
     had_pending_changes = require_finished_changes(host.places, is_dry_run=flags.dry_run)
-    copies = _update_copies(host.places, flags, options)
+    copy_step = CopyStep(host.places, options)
+    copies = _update_copies(copy_step, flags, options)
     if not flags.dry_run:
         close_interrupted_requests(host)
     sync = plan_sync()
@@ -65,7 +67,7 @@ def sync_host(
         prompter = SettingPrompter()
         is_confirmed_elsewhere = prompter.is_interactive and sync.is_only_proposal
         if not confirm(prompter, "Make these changes?", assume_yes=flags.yes or is_confirmed_elsewhere):
-            raise Conflict("Nothing else was changed." if copies.names else NOTHING_CHANGED)
+            raise Conflict(PLAN_NOT_APPLIED)
         result = sync.run(print_lines, partial(waiting_for_person, host.places, unlock))
         print_agent_problems(result.agent_problems)
         print_lines(describe_results(result.results))
@@ -74,20 +76,20 @@ def sync_host(
     result.has_changed |= had_pending_changes or bool(copies.names)
     if options.keeps_site_files:
         _update_site_links(host.places, options, result, is_dry_run=flags.dry_run)
-    _print_conclusion(result, has_work=sync.has_work, is_dry_run=flags.dry_run)
+    has_work = sync.has_work or bool(copy_step.planned_result.names)
+    _print_conclusion(result, has_work=has_work, is_dry_run=flags.dry_run)
     return result
 
 
-def _update_copies(places: AgentInstallation, flags: SyncFlags, options: SyncOptions) -> CopyResult:
+def _update_copies(step: CopyStep, flags: SyncFlags, options: SyncOptions) -> CopyResult:
     """Have Apache's HTTPS blocks follow the edits of their sites, so that the plan sees both blocks alike."""
-    step = CopyStep(places, options)
     print_lines(step.describe())
     result = step.planned_result
     if flags.dry_run:
         return result
     if result.names:
         if not confirm(SettingPrompter(), "Make these changes?", assume_yes=flags.yes):
-            raise Conflict(NOTHING_CHANGED)
+            raise Conflict(PLAN_NOT_APPLIED)
         result = step.run()
     if result.names:
         print(f"\nApache has loaded the change for {format_truncated_name_list(result.names)}.")
@@ -114,9 +116,10 @@ def _update_site_links(
 
 
 def _print_conclusion(result: SyncResult, *, has_work: bool, is_dry_run: bool) -> None:
+    """Print the last line. A failed attempt may have placed orders, or left a part of its change."""
     if not (has_work or result.has_changed or result.notices):
         print("Nothing to change: the certificates match the sites.")
-    elif is_dry_run or not result.has_changed:
+    elif is_dry_run or not (has_work or result.has_changed):
         print(f"\n{NOTHING_CHANGED}")
     elif result.has_pending_changes:
         print(f"\n{PENDING_ADVICE}")

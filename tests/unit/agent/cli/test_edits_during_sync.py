@@ -62,3 +62,16 @@ def test_edit_is_kept_and_the_next_run_finishes_the_site_at_once(host, step, edi
     entry = host.places.load_config(pull_only=True).certificates_by_identity[f"le/{NAME}"]
     assert entry.post_cmd_run
     assert host.list_ordered_names() == [NAME]
+
+
+@pytest.mark.exhaustive
+def test_run_whose_rollback_fails_does_not_claim_that_nothing_was_changed(host):
+    def fail_reloads():
+        if host.events[-1] == "reload" and "agent" in host.events:
+            raise HostCommandFailed("nginx can't be reloaded")
+
+    host.add_site(NAME)
+    host.on_event = fail_reloads
+    assert host.run() == {NAME: "failed"}
+    assert "but there are problems" in host.output
+    assert "Nothing was changed" not in host.output
