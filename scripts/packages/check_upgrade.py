@@ -128,6 +128,8 @@ def upgrade() -> None:
         require("The agent was upgraded from" in output, f"{upgrade_agent} has printed: {output}")
         _wait_until_healthy("current")
     require([_fetch_served_serial(domain) for domain in _EARLIER_DOMAINS] == serials, "a certificate was reissued")
+    output = _type(_WEB_HOST, "acme-manager-client sync", "y")  # may update the rules of the redirects
+    require("Plan:" not in output, f"sync has changed certificates: {output}")
     output = _type(_WEB_HOST, "acme-manager-client sync")
     require("Nothing to change" in output, f"sync has printed: {output}")
 
