@@ -649,7 +649,7 @@ ADMINISTRATION_API = (
     Route("POST /api/v1/operations/replace", ADMINISTRATOR, json=SELECTION),
     Route("POST /api/v1/operations/renew", ADMINISTRATOR, json=SELECTION),
     Route("POST /api/v1/operations/revoke", ADMINISTRATOR, json=SELECTION),
-    Route("POST /api/v1/operations/move", ADMINISTRATOR, json=SELECTION | {"to": "other"}),
+    Route("POST /api/v1/operations/move", ADMINISTRATOR, json=SELECTION | {"to": "other", "allow_in_use": True}),
     Route("POST /api/v1/operations/labels", ADMINISTRATOR, json=SELECTION | {"add": ["b=c"]}),
     Route("POST /api/v1/operations/transfer", ADMINISTRATOR, json=SELECTION | {"to": "heir"}, given=harness.given_heir),
     Route("GET /api/v1/operations", OVERSEERS),

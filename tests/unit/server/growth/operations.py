@@ -60,7 +60,7 @@ _VALID_VALUES: Mapping[str, Mapping[str, Any]] = {
     "/endpoint-checks": {"id": ALICE.place["endpoint"], "host": "gateway"},
     "/operations/labels": _SELECTION | {"add": ["a=b"]},
     "/operations/transfer": _SELECTION | {"to": "team0"},
-    "/operations/move": _SELECTION | {"to": "bare"},
+    "/operations/move": _SELECTION | {"to": "bare", "allow_in_use": True},
     "/operations/": _SELECTION,
     "PUT /api/v1/issuers/": STORED_ISSUER | {"name": "stored"},
     "/dns/credentials/": STORED_DNS_CREDENTIALS | {"name": "stored"},
