@@ -18,7 +18,12 @@ class SyncFlags:
         "Remembers --files-only and --no-redirect, and asks nothing.",
     )
     no_automatic: bool = flag("no-automatic", False, "Only turn automatic sync off.")
-    yes: bool = flag("yes", False, "Add certificates and names without asking. Drops nothing without --prune.")
+    yes: bool = flag(
+        "yes",
+        False,
+        "Add certificates and names without asking. Without --prune, drops only a name without a site that would fail "
+        "an order.",
+    )
     prune: bool = flag("prune", False, "With --yes: also drop the names and certificates of removed sites.")
     dry_run: bool = flag("dry-run", False, "Print the plan, and change nothing.")
     json: bool = flag("json", False, "Print the result as JSON, and all other text on stderr.")

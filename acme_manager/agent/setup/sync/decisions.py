@@ -14,6 +14,7 @@ from acme_manager.domain.hosts.sync import ExaminedCertificate, ExaminedRemoval,
 from acme_manager.domain.text.name_lists import format_truncated_name_list
 
 _NOT_CHECKED = NameResult(status=NameStatus.NOT_CHECKED)
+_UNCERTAIN_STATUSES = (NameStatus.SHARED, NameStatus.UNREACHABLE)
 _MOVED_SITE_ADVICE = (
     "If the site has moved, remove the site (in HAProxy, also its `crt` in `bind`). Then run this command again."
 )
@@ -139,8 +140,10 @@ class TaskReview:
 
     @property
     def may_drop_names(self) -> bool:
-        """Whether the task would drop a name, unless something else uses the certificate."""
+        """Whether the task may drop a name, unless something else uses the certificate."""
         task = self.task
+        if task.added_names and task.unlisted_names:
+            return True
         return self._options.may_drop and bool(task.dropped_names or self._checks.list_departed(task.kept_names))
 
     def may_switch_to_http(self, examined: ExaminedCertificate) -> bool:
@@ -201,6 +204,7 @@ class TaskReview:
             self.task = attrs.evolve(self.task, unrouted_names=unrouted)
             self.remove_absent_names(examined.other_holders)
             self._announce_verification()
+        self._report_retired_names()
         if self.task.needs_order:
             reason = examined.confirmation_reason or self.explain_unverified_names()
             reason = reason or self._explain_internal_names(examined)
@@ -265,6 +269,7 @@ class TaskReview:
         if not self._options.always_proposes:
             self.remove_forbidden_names()
             self._skip_unready(self.task.added_names)
+        self._drop_obstructing_names()
         departed = checks.list_departed(self.task.kept_names)
         if not departed or (self._options.always_proposes and self.task.needs_order):
             return
@@ -281,6 +286,26 @@ class TaskReview:
         else:
             self._report_departed(departed, _DEPARTED_NAME_ADVICE)
             self._postpone_order(departed)
+
+    def _drop_obstructing_names(self) -> None:
+        """Drop the names without a site that would hold back an added name, even if the command drops nothing else.
+
+        A default site may serve an unlisted name, so only a retired name is dropped on less than a certain result.
+        """
+        task = self.task
+        checks = self._checks
+        unlisted = [name for name in task.required_names if name in task.unlisted_names and task.added_names]
+        retired = [name for name in unlisted if name in task.retired_names]
+        names = [*checks.list_departed(unlisted), *checks.select_unready(retired, *_UNCERTAIN_STATUSES)]
+        if not names:
+            return
+        notes = [f"{name} has no site, and would fail the order: {checks.describe(name)}." for name in names]
+        self.task = attrs.evolve(
+            task,
+            dropped_names=[*task.dropped_names, *names],
+            retired_names=[name for name in task.retired_names if name not in names],
+            notes=[*task.notes, *notes],
+        )
 
     def _skip_unready(self, names: Sequence[str]) -> None:
         """Leave out those of some added names that HTTP-01 can't validate now. Only a wait for DNS is no failure."""
@@ -306,7 +331,7 @@ class TaskReview:
     def explain_unverified_names(self) -> str:
         """Return why the host's permission does not cover names that the CA may be able to validate."""
         unverified = [
-            *self._checks.select_unready(self.task.required_names, NameStatus.SHARED, NameStatus.UNREACHABLE),
+            *self._checks.select_unready(self.task.required_names, *_UNCERTAIN_STATUSES),
             *self._checks.list_departed(self.task.required_names),
         ]
         if not (unverified and self.task.needs_route):
@@ -320,14 +345,19 @@ class TaskReview:
             self.task = attrs.evolve(self.task, notes=[*self.task.notes, note])
 
     def _hold_back_drops(self, other_holders: Sequence[str]) -> None:
-        if not self.task.dropped_names or (self._options.may_drop and not other_holders):
-            return
+        task = self.task
         if other_holders:
-            message = f"stays on {self.task.title}, which {format_truncated_name_list(other_holders)} also uses."
-        else:
+            self.task = attrs.evolve(task, dropped_names=(), unlisted_names=())
+            if task.dropped_names:
+                message = f"stays on {task.title}, which {format_truncated_name_list(other_holders)} also uses."
+                self.notices.append(SyncNotice(subjects=task.dropped_names, message=message))
+        elif not self._options.may_drop:
+            self.task = attrs.evolve(task, dropped_names=(), retired_names=task.dropped_names)
+
+    def _report_retired_names(self) -> None:
+        if self.task.retired_names:
             message = f"has no site any more, but stays on {self.task.title}. To drop the name, {_PRUNE_ADVICE}."
-        self.notices.append(SyncNotice(subjects=self.task.dropped_names, message=message))
-        self.task = attrs.evolve(self.task, dropped_names=())
+            self.notices.append(SyncNotice(subjects=self.task.retired_names, message=message))
 
     def _postpone_order(self, departed_names: Sequence[str]) -> None:
         required_names = self.task.required_names

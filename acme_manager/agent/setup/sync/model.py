@@ -43,7 +43,8 @@ class SyncTask:
 
     `installed` is the certificate as the server has it now; None for a new certificate. `unbound_names` are covered,
     but their sites have other files. `unrouted_names` are covered, but their challenges don't reach the server.
-    `unlisted_names` are on the certificate, but in no site. No other name is ever dropped.
+    `unlisted_names` are on the certificate, but in no site. No other name is ever dropped. `retired_names` have lost
+    their sites, and stay only because the command may not drop them.
     """
 
     sites: Sequence[ComparedSite] = ()
@@ -52,6 +53,7 @@ class SyncTask:
     added_names: Sequence[str] = ()
     dropped_names: Sequence[str] = ()
     unlisted_names: Collection[str] = ()
+    retired_names: Sequence[str] = ()
     unbound_names: Sequence[str] = ()
     unrouted_names: Sequence[str] = ()
     missing_names: Collection[str] = ()  # that the server has left out of the current version

@@ -141,7 +141,7 @@ class SyncSession(RequestSession):
     def _select_verified(self, keys: Sequence[str]) -> list[str]:
         """Have the server verify the names, and return the tasks that still have an order for the permission.
 
-        No name is dropped here, because the user has not seen that drop in the plan.
+        The user has not seen a drop here in the plan, so only a name that would hold back an added name is dropped.
         """
         names = [name for key in keys for name in self.tasks[key].names]
         self._verified |= verify_names(self.host, names, check_https=not self._options.keeps_site_files)

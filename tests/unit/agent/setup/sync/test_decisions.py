@@ -176,6 +176,37 @@ def test_yes_places_no_order_that_a_moved_name_would_fail() -> None:
     assert result.notices[-1].is_failure
 
 
+@pytest.mark.parametrize("has_route", [True, False])
+@pytest.mark.parametrize("status", [NameStatus.MISSING, NameStatus.ELSEWHERE, NameStatus.UNREACHABLE])
+def test_name_that_no_site_lists_holds_back_no_added_name(status, has_route) -> None:
+    task = build_task([APEX, WWW], added_names=[SHOP], dropped_names=[WWW], unlisted_names=[WWW])
+    planned = review(task, {WWW: status}, options=WITH_YES, unrouted=() if has_route else [WWW])
+
+    result = TaskReview(planned.task, NameChecks({WWW: NameResult(status=status)}), WITH_YES)
+    result.remove_absent_names()  # as before the order
+
+    assert (result.task.names, result.task.confirmation_reason, result.notices) == ([APEX, SHOP], "", [])
+    assert list_subjects(planned) == ([] if has_route else [WWW])
+
+
+@pytest.mark.parametrize(
+    ("status", "added_names", "other_holders"),
+    [
+        (NameStatus.REACHES_HOST, [SHOP], ()),
+        (NameStatus.MISSING, [], ()),
+        (NameStatus.MISSING, [SHOP], ("mail-1",)),
+    ],
+)
+def test_yes_keeps_a_name_without_a_site_that_is_no_obstacle_or_has_other_users(status, added_names, other_holders):
+    task = build_task([APEX, WWW], added_names=added_names, dropped_names=[WWW], unlisted_names=[WWW])
+    examined = ExaminedCertificate(needs_route=True, other_holders=other_holders)
+
+    result = review(task, {WWW: status}, options=WITH_YES, examined=examined)
+    result.remove_absent_names()  # as before the order
+
+    assert WWW in result.task.names
+
+
 def test_certificate_whose_names_all_point_elsewhere_is_only_reported() -> None:
     result = review(build_task([APEX, WWW]), dict.fromkeys([APEX, WWW], NameStatus.ELSEWHERE))
 
@@ -255,8 +286,10 @@ def test_no_combination_drops_without_consent_or_orders_a_name_that_must_fail() 
 
         decided = result.task
         case = (task, statuses, unrouted, options, examined, decided)
-        if not options.may_drop or examined.other_holders:
+        if examined.other_holders or not (options.may_drop or decided.added_names):
             assert not decided.dropped_names, case
+        if not options.may_drop:
+            assert all(statuses[name] is not NameStatus.REACHES_HOST for name in decided.dropped_names), case
         assert set(decided.dropped_names).isdisjoint(listed), case
         if present:
             assert decided.names, case
