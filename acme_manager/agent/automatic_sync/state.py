@@ -42,6 +42,7 @@ class AutomaticSyncState(msgspec.Struct, frozen=True, kw_only=True):
     """The result of the earlier runs."""
 
     last_run_at: float = 0
+    agent_version: str = ""  # of the last run
     examined_digest: str = ""  # of the web servers' files at the start of the last run
     next_run_at: float = 0  # 0: only a change starts a run
     error: str = ""  # that has stopped the last run

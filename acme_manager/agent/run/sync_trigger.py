@@ -1,8 +1,8 @@
 """Starts the unit of automatic sync when a run is due. The agent's service itself never edits a site.
 
-A run is due after a web server has loaded a change, when the server's verification of a waiting name has another
-result, when the server has lost a name or found a redirect loop, when a person has decided a proposal, and when the
-time for a retry has come.
+A run is due after a web server has loaded a change, after an upgrade of the agent, when the server's verification of a
+waiting name has another result, when the server has lost a name or found a redirect loop, when a person has decided a
+proposal, and when the time for a retry has come.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ import httpx
 import structlog
 import trio
 
+from acme_manager import __version__
 from acme_manager.agent.automatic_sync.reloads import RunningWebServers, observe_web_servers
 from acme_manager.agent.automatic_sync.settings import AUTOMATIC_SYNC_UNIT, get_settings_path, load_settings
 from acme_manager.agent.automatic_sync.state import AutomaticSyncState, get_state_path, load_state
@@ -69,6 +70,7 @@ class AutomaticSyncTrigger:
         self._lost_names = frozenset[str]()  # as of the agent's last run
         self._loop_seen_at = 0  # the latest announcement of a redirect loop
         self._is_run_requested = False
+        self._has_started_run = False  # a package may be newer than this process, whose version then never matches
         self._next_name_poll = 0.0  # on Trio's clock
         self._last_status: object = None
         self._consecutive_run_count = 0
@@ -163,9 +165,11 @@ class AutomaticSyncTrigger:
         self._stopped_delays = iter(_STOPPED_BACKOFF)
         if unloaded or not SYSTEMD_RUNTIME_DIR.is_dir():  # without systemd, cron starts the runs
             return _IDLE_POLL_INTERVAL_SECONDS
-        has_change = web_servers.digest != state.examined_digest or self._is_run_requested
+        is_upgraded = state.agent_version != __version__ and not self._has_started_run
+        has_change = web_servers.digest != state.examined_digest or is_upgraded or self._is_run_requested
         if has_change or state.is_retry_due(self._unix_now) or await self._has_server_news(common, state):
             self._is_run_requested = False
+            self._has_started_run = True
             await self._run_unit(folder, state)
             await trio.sleep(_RERUN_BACKOFF.get_delay(self._consecutive_run_count))
             self._consecutive_run_count += 1

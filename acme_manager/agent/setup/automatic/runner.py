@@ -10,6 +10,7 @@ import attrs
 import trio
 from msgspec.structs import replace
 
+from acme_manager import __version__
 from acme_manager.agent.automatic_sync.settings import AutomaticSyncSettings
 from acme_manager.agent.automatic_sync.state import load_state, save_state
 from acme_manager.agent.host.certificate_chains import read_chain
@@ -96,7 +97,7 @@ class AutomaticRun:
             raise
         finally:
             if not is_dry_run:
-                save_state(self._folder, replace(self._state, last_run_at=_read_clock()))
+                save_state(self._folder, replace(self._state, last_run_at=_read_clock(), agent_version=__version__))
 
     def _run(self, carry_out: CarryOut, *, is_dry_run: bool) -> SyncResult:
         if not is_dry_run:

@@ -11,6 +11,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 
+from acme_manager import __version__
 from acme_manager.agent.automatic_sync.reloads import RunningWebServers, WebServerReload
 from acme_manager.agent.automatic_sync.report import AutomaticSyncReporter
 from acme_manager.agent.automatic_sync.settings import get_settings_path
@@ -176,3 +177,12 @@ async def test_each_check_that_finds_a_redirect_loop_starts_one_run(service, aut
         service.runner.event_streams.loop_seen_at = loop_seen_at
         run_counts.append(await service.count_runs(60))
     assert run_counts == [1, 0, 0, 0, 1]
+
+
+@pytest.mark.parametrize(("agent_version", "run_count"), [("", 1), (__version__, 0)])
+async def test_upgrade_starts_one_run(tmp_path, monkeypatch, autojump_clock, agent_version, run_count):
+    service = Service(tmp_path, monkeypatch)
+    service.update_state(examined_digest=service.digest, agent_version=agent_version)
+    async with run_in_background(service.trigger.start_runs_when_due):
+        service.trigger.notice_verification()
+        assert await service.count_runs(24 * HOUR) == run_count
