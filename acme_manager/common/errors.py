@@ -237,11 +237,11 @@ class TlsRequired(InputRejected):
 
 
 class ConnectionUnencrypted(InputRejected):
-    """The response would carry a private key or a backup to another machine without TLS."""
+    """A secret would cross the network without TLS. `action` says what the server refuses."""
 
-    def __init__(self) -> None:
+    def __init__(self, action: str = "sends no private key or backup") -> None:
         super().__init__(
-            "the server sends no private key or backup over plain HTTP. Use an https:// URL. If a proxy terminates "
+            f"the server {action} over plain HTTP. Use an https:// URL. If a proxy terminates "
             "TLS, make the proxy send the header 'X-Forwarded-Proto: https'. If the network is encrypted, set "
             "`tls.allow_plain_http: true` in the server's config.yml"
         )

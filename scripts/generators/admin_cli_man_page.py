@@ -20,6 +20,7 @@ _VARIABLES = {
     "ACME_MANAGER_API_KEY, ACME_MANAGER_TOKEN": "An admin API key, and an API token.",
     "ACME_MANAGER_PINNED_KEY, ACME_MANAGER_CA_FILE": "The server's public key pin, or a file with CAs to trust.",
     "ACME_MANAGER_CLIENT_CERT_FILE, ACME_MANAGER_CLIENT_KEY_FILE": "A client certificate, and its private key.",
+    "ACME_MANAGER_ALLOW_PLAIN_HTTP": "If true, secrets may go to a remote http:// URL in ACME_MANAGER_URL.",
     "ACME_MANAGER_CONTEXT": "The saved context to use instead of the current context.",
     "ACME_MANAGER_CONFIG_DIR": "The folder for contexts.json.",
     "https_proxy, http_proxy, no_proxy": "The HTTP proxy, and the hosts that need none.",

@@ -104,6 +104,7 @@ def below_a_path(nodes: Sequence[Node], prefix: str = PREFIX, guard: str = "") -
 def _configure(node: Node, provider: Provider, external_url: str) -> None:
     path = node.folder / "config.yml"
     config = yaml.safe_load(path.read_text())
+    config["tls"] = {"allow_plain_http": True, **config.get("tls", {})}  # the proxy has no TLS
     config["ui"] = {
         "external_url": external_url,
         "oidc": {

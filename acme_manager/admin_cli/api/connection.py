@@ -8,15 +8,16 @@ from __future__ import annotations
 import base64
 import http.client
 import os
+import shlex
 import ssl
 import sys
 from contextlib import suppress
 from urllib.parse import SplitResult, unquote, urlsplit
 
-from acme_manager.admin_cli.api.contexts import DEFAULT_SERVER_PORT, PIN_PREFIX, Context
+from acme_manager.admin_cli.api.contexts import DEFAULT_SERVER_PORT, PIN_PREFIX, PLAIN_HTTP_VARIABLE, Context
 from acme_manager.admin_cli.local_io.files import read_pem_blocks
 from acme_manager.admin_cli.messages.errors import InvalidInput, NoAccess
-from acme_manager.common.portable.no_proxy import should_bypass_proxy
+from acme_manager.common.portable.no_proxy import is_local_host, should_bypass_proxy
 
 _CONNECT_TIMEOUT_SECONDS = 10.0
 _PIN_ADVICE = (
@@ -30,7 +31,7 @@ class UntrustedServer(NoAccess):
 
 
 class Connection:
-    """An open connection to one node. With HTTPS, the node has been verified before any request can be sent."""
+    """An open connection to one node, which is verified with HTTPS, on this machine, or allowed by the user."""
 
     def __init__(self, url: str, context: Context, *, verify: bool = True) -> None:
         """Connect to a node. Raises CliError."""
@@ -41,6 +42,8 @@ class Connection:
         if context.pinned_keys and not is_https:
             raise InvalidInput(f"the pinned key can't be verified at {url}", "Use a URL with https://.")
         host = parts.hostname or ""
+        if not (is_https or is_local_host(host) or context.allow_plain_http):
+            raise _build_plain_http_error(url, context)
         port = parts.port or (443 if is_https else 80)
         proxy = _select_proxy(parts)
         address = (proxy.hostname or "", proxy.port or 80) if proxy else (host, port)
@@ -114,6 +117,21 @@ class Connection:
     def close(self) -> None:
         """Close the connection."""
         self._http.close()
+
+
+def _build_plain_http_error(url: str, context: Context) -> NoAccess:
+    if context.name:
+        command = shlex.join(
+            ["acme-manager", "login", ",".join(context.urls), "--context", context.name, "--allow-plain-http"]
+        )
+        permission = f"run: {command}"
+    else:
+        permission = f"set {PLAIN_HTTP_VARIABLE}=true."
+    return NoAccess(
+        f"{url} has no TLS, so others on the network could read your credentials and keys",
+        "Nothing was sent. Use an https:// URL: 'acme-manager-server init --tls' enables TLS on the server. If a VPN "
+        f"encrypts the connection, {permission}",
+    )
 
 
 def describe_network_error(error: Exception) -> str:

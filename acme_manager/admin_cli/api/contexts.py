@@ -16,6 +16,7 @@ from acme_manager.common.portable.server_url import normalize_server_url
 
 PIN_PREFIX = "sha256//"
 CONTEXT_VARIABLE = "ACME_MANAGER_CONTEXT"
+PLAIN_HTTP_VARIABLE = "ACME_MANAGER_ALLOW_PLAIN_HTTP"
 DEFAULT_SERVER_PORT = 8989
 
 
@@ -34,6 +35,7 @@ class Context(NamedTuple):
     ca_file: str = ""
     client_cert_file: str = ""
     client_key_file: str = ""
+    allow_plain_http: bool = False  # secrets may go to these `urls` even if they are remote and have no TLS
 
     def __repr__(self) -> str:
         return f"Context(name={self.name!r}, urls={self.urls!r})"  # without the credentials
@@ -101,6 +103,7 @@ def _decode_context(name: str, fields: Mapping[str, Any]) -> Context:
         ca_file=str(fields.get("ca_file", "")),
         client_cert_file=str(fields.get("client_cert_file", "")),
         client_key_file=str(fields.get("client_key_file", "")),
+        allow_plain_http=fields.get("allow_plain_http") is True,
     )
 
 
@@ -130,6 +133,8 @@ def select_context(name: str = "") -> Context:
     if url_list:
         urls = parse_server_urls(url_list, "ACME_MANAGER_URL")
         stored = ContextStore().find_by_urls(urls) or Context(urls)
+        if _get_variable(PLAIN_HTTP_VARIABLE).lower() in {"1", "true"}:  # only for the server that the variables name
+            overrides["allow_plain_http"] = True
         return stored._replace(urls=urls, **overrides)
     store = ContextStore()
     if store.current not in store.contexts:

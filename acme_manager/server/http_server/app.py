@@ -51,6 +51,7 @@ from acme_manager.server.http_server.requests.auth import (
 from acme_manager.server.http_server.requests.copy_mode import refuse_changes_and_agents
 from acme_manager.server.http_server.requests.ignored_input import reject_ignored_input
 from acme_manager.server.http_server.requests.outdated_programs import refuse_changes_of_outdated_cli
+from acme_manager.server.http_server.requests.plain_http import record_exposed_credentials
 from acme_manager.server.http_server.requests.refusals import collect_refused_parameters
 from acme_manager.server.http_server.requests.request import (
     HOP_HEADER,
@@ -231,6 +232,7 @@ class ApiApplication(QuartTrio):
                 self._services, request, self.view_functions.get(request.endpoint or ""), response
             )
             record_plain_http_client(self._services, request)
+            record_exposed_credentials(self._services, request)
         return response
 
     async def dispatch_request(self, *context: Any) -> ResponseReturnValue:  # its class varies with Quart's version

@@ -35,7 +35,6 @@ from acme_manager.admin_cli.local_io.output import (
 from acme_manager.admin_cli.messages.errors import ApiError, InvalidInput, NoAccess
 from acme_manager.admin_cli.messages.text import format_time_with_distance
 from acme_manager.admin_cli.parsing.command import command
-from acme_manager.common.portable.no_proxy import is_local_host
 
 _OVERRIDING_VARIABLES = (CONTEXT_VARIABLE, "ACME_MANAGER_URL", "ACME_MANAGER_API_KEY", "ACME_MANAGER_TOKEN")
 _INVITATION_PATH = "/ui/invitation?code="
@@ -59,8 +58,13 @@ _FILE = click.Path(readable=False)
 @click.option("--ca-file", type=_FILE, metavar="FILE", help="Trust the CA certificates in this PEM file.")
 @click.option("--client-cert-file", type=_FILE, metavar="FILE", help="Present this client certificate (mutual TLS).")
 @click.option("--client-key-file", type=_FILE, metavar="FILE", help="The private key of the client certificate.")
+@click.option(
+    "--allow-plain-http", is_flag=True, help="Send secrets to this server's http:// URL, for example through a VPN."
+)
 @click.pass_obj
-def login(session: Session, /, url: str | None, secret_file: str | None, **tls_options: str | None) -> None:
+def login(
+    session: Session, /, url: str | None, secret_file: str | None, *, allow_plain_http: bool, **tls_options: str | None
+) -> None:
     """Log in to a server with an admin API key or an API token.
 
     The command asks for the secret, or reads it from standard input. If your system does not trust the server's
@@ -75,8 +79,9 @@ def login(session: Session, /, url: str | None, secret_file: str | None, **tls_o
     """
     store = ContextStore()
     context = _apply_tls_options(_select_context_for_login(store, url, session.context_name), tls_options)
+    if allow_plain_http:
+        context = context._replace(allow_plain_http=True)
     context = _establish_trust(context, may_ask=not (tls_options["pinned_key"] or tls_options["ca_file"]))
-    _warn_about_missing_tls(context)
     secret = read_secret("Admin API key or API token", secret_file, "--secret-file").removeprefix("Bearer ")
     if _INVITATION_PATH in secret:
         secret = _accept_invitation(session, context, secret)
@@ -109,13 +114,6 @@ def login(session: Session, /, url: str | None, secret_file: str | None, **tls_o
     for variable in _OVERRIDING_VARIABLES:
         if os.environ.get(variable):
             print_note(f"Warning: {variable} is set, and takes precedence over the context.", "yellow")
-
-
-def _warn_about_missing_tls(context: Context) -> None:
-    for server_url in context.urls:
-        parts = urlsplit(server_url)
-        if parts.scheme == "http" and not is_local_host(parts.hostname or ""):
-            print_note(f"Warning: {server_url} has no TLS, so your secret is sent unencrypted.", "yellow")
 
 
 def _accept_invitation(session: Session, context: Context, link: str) -> str:

@@ -71,6 +71,7 @@ from acme_manager.server.http_server.requests.auth import (
     require_token,
 )
 from acme_manager.server.http_server.requests.bodies import read_json_body
+from acme_manager.server.http_server.requests.plain_http import require_protected_enrollment
 from acme_manager.server.http_server.requests.query import parse_query
 from acme_manager.server.http_server.requests.request import (
     current_request,
@@ -476,6 +477,8 @@ async def enroll_agent() -> Response:
     request = current_request()
     codes = current_services().hosts.enrollment
     existing_token = require_agent_token() if has_bearer_authorization() else None
+    if existing_token is None:
+        require_protected_enrollment()
     invitation = await find_invitation(InvitationCode.parse(params.code).host_id)
     if params.host:
         validate_host_name(params.host)

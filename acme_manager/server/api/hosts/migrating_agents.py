@@ -48,6 +48,7 @@ from acme_manager.server.http_server.forwarding.forward import runs_on_leader
 from acme_manager.server.http_server.openapi import WRITE_PROBLEMS, describe_route
 from acme_manager.server.http_server.requests.auth import has_bearer_authorization, require_agent_token
 from acme_manager.server.http_server.requests.bodies import read_json_body
+from acme_manager.server.http_server.requests.plain_http import require_protected_enrollment
 from acme_manager.server.http_server.requests.request import current_request, current_services
 from acme_manager.server.http_server.responses.json import json_response
 from acme_manager.server.services.features.migrations.record import Migration, Selection
@@ -74,6 +75,8 @@ async def propose_host_certificates() -> Response:
     """
     params = await read_json_body(ProposalParams)
     token = require_agent_token() if has_bearer_authorization() else None
+    if token is None:
+        require_protected_enrollment()
     migration_id = InvitationCode.parse(params.code).host_id
     with throttling_wrong_codes(migration_id):
         migration = await current_services().features.migrations.store.find(migration_id)
@@ -158,6 +161,8 @@ async def grant_host_certificates() -> Response:
     """
     params = await read_json_body(MigrationCredentials)
     current_token = require_agent_token() if has_bearer_authorization() else None
+    if current_token is None:
+        require_protected_enrollment()
     migration = await _authenticate_host(params)
     host = await identify_enrolling_host(migration.host, migration.machine_id, current_token)
     migrations = current_services().features.migrations

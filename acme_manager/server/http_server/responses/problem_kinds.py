@@ -95,7 +95,7 @@ PROBLEM_KINDS: Mapping[type[Exception], HttpProblemKind] = {
     errors.ConnectionUnencrypted: HttpProblemKind(
         400,
         "connection-unencrypted",
-        "Private keys and backups require HTTPS",
+        "This request requires HTTPS",
         program="Nothing was changed. Repeat the request over HTTPS. A certificate request with a `csr` needs no TLS.",
     ),
     errors.NotAuthenticated: HttpProblemKind(

@@ -1,8 +1,8 @@
-"""Records the clients that were refused a key over plain HTTP, or that use plain HTTP although TLS is enabled."""
+"""Records the clients that use plain HTTP, and those that were refused a key for that reason."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime, timedelta
 
@@ -21,6 +21,7 @@ _CALLER_RETENTION = timedelta(days=1)
 _REFUSAL_RETENTION = timedelta(hours=25)  # an agent may run only once a day
 _MAX_CALLERS = 300  # per node; a node attribute takes at most 64 KiB
 _PUBLISH_INTERVAL_SECONDS = 10.0
+_REPUBLISH_INTERVAL_MILLISECONDS = 3_600_000  # for a client that keeps calling, which other nodes would forget
 
 
 class PlainHttpCaller(msgspec.Struct, frozen=True, array_like=True):
@@ -35,6 +36,68 @@ class PlainHttpCaller(msgspec.Struct, frozen=True, array_like=True):
         return f"{self.address} ({', '.join(filter(None, (self.program, self.owner)))})".removesuffix(" ()")
 
 
+class RecentCallers:
+    """The clients of the last day. Each node records its own clients, and shares them in a node attribute."""
+
+    def __init__(self, attribute: NodeAttribute, clock: Clock) -> None:
+        self._attribute = attribute
+        self._clock = clock
+        self._last_seen: dict[tuple[str, str, str], int] = {}
+        self._published: Mapping[tuple[str, str, str], int] = {}
+
+    def record(self, address: str, owner: str, user_agent: str) -> None:
+        """Record a client's request."""
+        caller = _identify_caller(address, owner, user_agent)
+        if caller in self._last_seen or len(self._last_seen) < _MAX_CALLERS:
+            self._last_seen[caller] = to_unix_milliseconds(self._clock.now())
+
+    def forget(self, address: str, owner: str, user_agent: str) -> None:
+        """Forget one of this node's clients."""
+        self._last_seen.pop(_identify_caller(address, owner, user_agent), None)
+
+    def clear(self) -> None:
+        """Forget all of this node's clients."""
+        self._last_seen.clear()
+
+    @property
+    def has_local_callers(self) -> bool:
+        """Whether this node remembers any client."""
+        return bool(self._last_seen)
+
+    def list_local(self) -> list[PlainHttpCaller]:
+        """Drop the clients that were not seen for a day, and return this node's other clients."""
+        since = to_unix_milliseconds(self._clock.now() - _CALLER_RETENTION)
+        self._last_seen = {caller: at for caller, at in self._last_seen.items() if at > since}
+        return [PlainHttpCaller(*caller, at) for caller, at in self._last_seen.items()]
+
+    def publish_changes(self) -> None:
+        """Publish this node's clients if they have changed."""
+        recent = self.list_local()
+        intervals = {caller: at // _REPUBLISH_INTERVAL_MILLISECONDS for caller, at in self._last_seen.items()}
+        if self._published != intervals:
+            self._attribute.publish(msgspec.json.encode(recent))
+            self._published = intervals
+
+    def list_all(self) -> Sequence[PlainHttpCaller]:
+        """Return the distinct clients of all nodes, the latest first."""
+        latest = dict[tuple[str, str, str], PlainHttpCaller]()
+        for caller in sorted((*self.list_local(), *self._iter_callers_of_other_nodes()), key=lambda caller: -caller.at):
+            latest.setdefault((caller.address, caller.owner, caller.program), caller)
+        return list(latest.values())
+
+    def _iter_callers_of_other_nodes(self) -> Iterator[PlainHttpCaller]:
+        since = to_unix_milliseconds(self._clock.now() - _CALLER_RETENTION)
+        for encoded in self._attribute.values_of_other_nodes(alive_only=False).values():
+            with suppress(ValueError):  # written by a node of another version
+                yield from (
+                    caller for caller in msgspec.json.decode(encoded, type=list[PlainHttpCaller]) if caller.at > since
+                )
+
+
+def _identify_caller(address: str, owner: str, user_agent: str) -> tuple[str, str, str]:
+    return address[:_MAX_FIELD_LENGTH], owner[:_MAX_FIELD_LENGTH], product_from_user_agent(user_agent)
+
+
 class PlainHttpMonitor:
     """Tracks whether the API is exposed without TLS, and which clients use plain HTTP.
 
@@ -46,9 +109,8 @@ class PlainHttpMonitor:
 
     def __init__(self, ring: ClusterPort, clock: Clock, registry: CollectorRegistry) -> None:
         self._clock = clock
-        self._attribute = NodeAttribute(ring, "plain")
-        self._last_seen: dict[tuple[str, str, str], int] = {}
-        self._published_callers: Sequence[tuple[str, str, str]] = ()
+        self._transition_callers = RecentCallers(NodeAttribute(ring, "plain"), clock)
+        self.exposed_callers = RecentCallers(NodeAttribute(ring, "exposed"), clock)  # their credentials were readable
         self._refusals: dict[tuple[str, str], PlainHttpCaller] = {}  # by address and actor, the oldest first
         Gauge(
             "acme_manager_api_unencrypted",
@@ -61,7 +123,7 @@ class PlainHttpMonitor:
             "Number of API clients that used plain HTTP on this node in the last 24 hours, although TLS is enabled. "
             "If above 0, switch these clients to HTTPS",
             registry=registry,
-        ).set_function(lambda: len(self._prune_and_list_local_callers()))
+        ).set_function(lambda: len(self._transition_callers.list_local()))
         Gauge(
             "acme_manager_plain_http_refused_clients",
             "Number of clients that this node has refused a private key or a backup, because they use plain HTTP",
@@ -69,9 +131,10 @@ class PlainHttpMonitor:
         ).set_function(lambda: len(self.list_refused_clients()))
 
     def set_exposed(self, exposed: bool) -> None:
-        """Record whether the API is exposed without TLS. The end of the exposure ends the alert about refusals."""
+        """Record whether the API is exposed without TLS. The end of the exposure ends the alert about its clients."""
         if self.exposed and not exposed:
             self._refusals.clear()
+            self.exposed_callers.clear()
         self.exposed = exposed
 
     @property
@@ -109,6 +172,8 @@ class PlainHttpMonitor:
     def set_serves_plain_with_tls(self, enabled: bool) -> None:
         """Record whether plain HTTP is served in addition to TLS."""
         self.since = (self.since or self._clock.now()) if enabled else None
+        if not enabled:
+            self._transition_callers.clear()
 
     @property
     def is_plain_http_unused(self) -> bool:
@@ -118,42 +183,17 @@ class PlainHttpMonitor:
         )
 
     def record_caller(self, address: str, owner: str, user_agent: str) -> None:
-        """Record that a client has connected without TLS."""
-        if not self.serves_plain_with_tls:
-            return
-        caller = address[:_MAX_FIELD_LENGTH], owner[:_MAX_FIELD_LENGTH], product_from_user_agent(user_agent)
-        if caller in self._last_seen or len(self._last_seen) < _MAX_CALLERS:
-            self._last_seen[caller] = to_unix_milliseconds(self._clock.now())
-
-    def _prune_and_list_local_callers(self) -> list[PlainHttpCaller]:
-        """Drop the clients that were not seen for a day, and return the others."""
-        since = to_unix_milliseconds(self._clock.now() - _CALLER_RETENTION) if self.serves_plain_with_tls else None
-        self._last_seen = {caller: at for caller, at in self._last_seen.items() if since is not None and at > since}
-        return [PlainHttpCaller(*caller, at) for caller, at in self._last_seen.items()]
+        """Record that a client has connected without TLS, although this node has TLS."""
+        if self.serves_plain_with_tls:
+            self._transition_callers.record(address, owner, user_agent)
 
     async def publish_callers_forever(self) -> None:
         """Publish this node's plain HTTP clients whenever they change. Never returns."""
         while True:
-            recent = self._prune_and_list_local_callers()
-            callers = sorted(self._last_seen)
-            if self._published_callers != callers:
-                self._attribute.publish(msgspec.json.encode(recent))
-                self._published_callers = callers
+            self._transition_callers.publish_changes()
+            self.exposed_callers.publish_changes()
             await trio.sleep(_PUBLISH_INTERVAL_SECONDS)
 
     def recent_callers(self) -> Sequence[PlainHttpCaller]:
-        """Return the distinct clients that used plain HTTP on any node within a day, the latest first."""
-        latest = dict[tuple[str, str, str], PlainHttpCaller]()
-        for caller in sorted(
-            (*self._prune_and_list_local_callers(), *self._callers_of_other_nodes()), key=lambda caller: -caller.at
-        ):
-            latest.setdefault((caller.address, caller.owner, caller.program), caller)
-        return list(latest.values())
-
-    def _callers_of_other_nodes(self) -> Iterator[PlainHttpCaller]:
-        since = to_unix_milliseconds(self._clock.now() - _CALLER_RETENTION)
-        for encoded in self._attribute.values_of_other_nodes(alive_only=False).values():
-            with suppress(ValueError):  # written by a node of another version
-                yield from (
-                    caller for caller in msgspec.json.decode(encoded, type=list[PlainHttpCaller]) if caller.at > since
-                )
+        """Return the distinct clients that used plain HTTP on any node with TLS within a day, the latest first."""
+        return self._transition_callers.list_all()

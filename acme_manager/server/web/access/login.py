@@ -41,6 +41,7 @@ from acme_manager.server.http_server.endpoint import TLS_EXTENSION, get_public_s
 from acme_manager.server.http_server.forwarding.forward import serve_on_leader_or_locally
 from acme_manager.server.http_server.middleware import with_audit_action
 from acme_manager.server.http_server.requests.auth import note_refused_token
+from acme_manager.server.http_server.requests.plain_http import is_connection_protected, refuse_over_plain_http
 from acme_manager.server.http_server.requests.query import parse_query
 from acme_manager.server.http_server.requests.request import current_request, current_services, get_throttling_source
 from acme_manager.server.http_server.tls.contexts import ServerTlsManager
@@ -122,6 +123,7 @@ async def _log_in_with_secret() -> Response:
     form = await read_same_origin_form()
     target = sanitize_next_page(form["next"])
     try:
+        require_protected_login()
         check_login_throttle()
         session = await _authenticate_login_form(form)
         try:
@@ -221,6 +223,11 @@ def _get_login_page_path() -> str:
     return urlsplit(current_services().settings.config.ui.external_url).path + "/ui/login"
 
 
+def require_protected_login() -> None:
+    """Raise ConnectionUnencrypted if others could read the secret or the session cookie."""
+    refuse_over_plain_http("accepts no login")
+
+
 def check_login_throttle() -> None:
     """Raise RateLimited after too many failed logins."""
     wait_seconds = get_login_throttle_and_metrics().throttle.compute_wait_seconds(
@@ -300,7 +307,7 @@ async def render_login_page(
         session_expired=session_expired,
         oidc=(oidc.label or "OpenID Connect") if oidc else "",
         provider_logout=await get_provider_logout_url() if ended else None,
-        is_unencrypted=current_services().activity.plain_http.exposed and not is_browser_using_tls(request),
+        is_unencrypted=not is_connection_protected(request),
         is_self_signed=is_self_signed,
     )
     if isinstance(error, RateLimited):
@@ -342,6 +349,7 @@ async def begin_oidc_login() -> Response:
     attempt = generate_login_attempt()
     target = sanitize_next_page(parse_query(LoginPageQuery).next)
     try:
+        require_protected_login()
         check_login_throttle()
         provider = current_services().access.oidc.get_client(
             _require_oidc_config(), current_services().settings.environ

@@ -5,13 +5,13 @@ from __future__ import annotations
 import msgspec
 from quart import Blueprint, Response
 
-from acme_manager.common.errors import NotAuthenticated
+from acme_manager.common.errors import ConnectionUnencrypted, NotAuthenticated
 from acme_manager.server.actions.access import users
 from acme_manager.server.actions.access.permissions import Viewer
 from acme_manager.server.http_server.forwarding.forward import runs_on_leader
 from acme_manager.server.http_server.requests.query import parse_query
 from acme_manager.server.http_server.requests.request import current_request, current_services
-from acme_manager.server.web.access.login import render_login_page, set_session_cookie
+from acme_manager.server.web.access.login import render_login_page, require_protected_login, set_session_cookie
 from acme_manager.server.web.rendering.forms import Form, form_handler, form_page, read_same_origin_form
 from acme_manager.server.web.rendering.page import redirect_to, render_page
 
@@ -63,8 +63,9 @@ async def show_invitation_page() -> Response:
     code = parse_query(InvitationQuery).code
     await current_services().access.freshness.confirm_shared_map()
     try:
+        require_protected_login()
         user = users.find_invited_user(code)
-    except NotAuthenticated as error:
+    except (ConnectionUnencrypted, NotAuthenticated) as error:
         return await render_login_page("", error)
     return await render_page("users/invitation.html", user=user, code=code)
 
@@ -75,8 +76,9 @@ async def submit_invitation() -> Response:
     """Use an invitation link, log the user in, and show the API key this once."""
     form = await read_same_origin_form()
     try:
+        require_protected_login()
         accepted = await users.accept_invitation(form["code"])
-    except NotAuthenticated as error:
+    except (ConnectionUnencrypted, NotAuthenticated) as error:
         current_request().failure = str(error)
         return await render_login_page("", error)
     response = await render_page("users/key.html", accepted=accepted)

@@ -13,6 +13,7 @@ from acme_manager.server.actions.access.permissions import Viewer
 from acme_manager.server.actions.certificates import imports
 from acme_manager.server.actions.certificates.details import find_visible_certificate
 from acme_manager.server.actions.certificates.request_defaults import complete_update
+from acme_manager.server.http_server.requests.plain_http import refuse_over_plain_http
 from acme_manager.server.http_server.requests.request import current_services
 from acme_manager.server.services.features.imports.automation import build_order_params
 from acme_manager.server.services.features.imports.review import ImportNotConfirmed
@@ -34,10 +35,13 @@ from acme_manager.server.web.rendering.paging import paginate
 
 routes = Blueprint("ui_imported_certificates", __name__, url_prefix="/ui")
 
+_IMPORT_REFUSAL = "accepts no import from a browser"
+
 
 @form_page(routes, "certificate-import")
 async def show_import_form(viewer: Viewer, form: Form, error: BaseException | None) -> Response:
     """Show the form for a new certificate, or for the next version of the certificate in the query string."""
+    refuse_over_plain_http(_IMPORT_REFUSAL)
     return await render_page(
         "certificates/import.html",
         viewer,
@@ -52,6 +56,7 @@ async def show_import_form(viewer: Viewer, form: Form, error: BaseException | No
 @show_import_form.on_submit("certificate.import")
 async def submit_import(viewer: Viewer, form: Form) -> Response:
     """Import the uploaded files and the pasted text, and go to the certificate's page."""
+    refuse_over_plain_http(_IMPORT_REFUSAL)
     files = [UploadedFile(name, content) for name, content in form.files]
     if form["text"]:
         files.append(UploadedFile("the pasted text", form["text"].encode()))

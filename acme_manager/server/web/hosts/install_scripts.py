@@ -19,6 +19,7 @@ from acme_manager.server.actions.hosts.enrollment import find_invitation, thrott
 from acme_manager.server.actions.hosts.migrations import require_usable_command
 from acme_manager.server.http_server.endpoint import ServerEndpoint, require_script_endpoint
 from acme_manager.server.http_server.openapi import Text, describe_route
+from acme_manager.server.http_server.requests.plain_http import require_protected_enrollment
 from acme_manager.server.http_server.requests.request import current_request, current_services
 from acme_manager.server.web.hosts.client_certificates import is_client_only_certificate
 
@@ -37,6 +38,7 @@ async def script(code: str) -> Response:
     current_request().credentials = (code,)
     try:
         endpoint = require_script_endpoint()
+        require_protected_enrollment()
         invitation_id = InvitationCode.parse(code).host_id
         with throttling_wrong_codes(invitation_id):
             migration = await current_services().features.migrations.store.find(invitation_id)

@@ -318,6 +318,29 @@ async def test_on_a_terminal_login_asks_and_orders_show_progress(tmp_path):
         assert (exit_code, "Nothing was changed" in output) == (1, True), output
 
 
+@pytest.mark.exhaustive
+async def test_secrets_go_to_a_remote_http_url_only_if_allowed_for_that_server(tmp_path, monkeypatch):
+    monkeypatch.setattr("acme_manager.admin_cli.api.connection.is_local_host", lambda _host: False)
+    home = {"ACME_MANAGER_CONFIG_DIR": str(tmp_path)}
+    permission = {"ACME_MANAGER_ALLOW_PLAIN_HTTP": "true"}
+    async with open_server() as server:
+        variables = home | {"ACME_MANAGER_URL": server.url, "ACME_MANAGER_API_KEY": "admin"}
+        result = await run_cli("whoami", environ=variables)
+        assert (result.exit_code, "ACME_MANAGER_ALLOW_PLAIN_HTTP=true" in result.stderr) == (3, True)
+        assert (await run_cli("whoami", environ=variables | permission)).exit_code == 0
+        assert (await run_cli("login", server.url, environ=home, stdin="admin")).exit_code == 3
+
+        saved = {"current": "old", "contexts": {"old": {"urls": [server.url], "api_key": "admin"}}}
+        (tmp_path / "contexts.json").write_text(json.dumps(saved))
+        result = await run_cli("whoami", environ=home | permission)
+        assert result.exit_code == 3
+        printed_arguments = result.stderr.partition("run: acme-manager ")[2].split()
+        assert (await run_cli(*printed_arguments, environ=home, stdin="admin")).exit_code == 0
+        assert (await run_cli("whoami", environ=home)).exit_code == 0
+        other_server = variables | {"ACME_MANAGER_URL": server.url.replace("127.0.0.1", "localhost")}
+        assert "has no TLS" in (await run_cli("whoami", environ=other_server)).stderr
+
+
 async def test_login_explains_a_url_without_the_api():
     not_found = build_response(404, {"detail": "There is nothing at this address"})
     async with open_scripted_server(b"", not_found) as (environ, _):  # the first connection only checks the trust

@@ -467,6 +467,20 @@ def find_plain_http_callers(context: SystemAlertContext) -> Iterator[Problem]:
         yield Problem(key="plain callers", code="plain callers", reason=reason, needs_person=False)
 
 
+def _find_clients_without_tls(monitor: PlainHttpMonitor) -> Iterator[Problem]:
+    """Yield one problem if this node has served or refused a client without TLS. It lists the clients of all nodes."""
+    refused_clients = list(dict.fromkeys(map(str, monitor.list_refused_clients())))
+    if not refused_clients and not monitor.exposed_callers.list_local():
+        return
+    sentences = []
+    exposed_clients = monitor.exposed_callers.list_all()
+    if exposed_clients:
+        sentences.append(f"Others can read the credentials of {format_truncated_name_list(exposed_clients)}")
+    if refused_clients:
+        sentences.append(f"A private key or a backup was refused to {format_truncated_name_list(refused_clients)}")
+    yield Problem(key="plain http refused", code="plain http", reason=". ".join(sentences))
+
+
 def find_log_warnings(context: SystemAlertContext) -> Iterator[Problem]:
     """Yield each warning that only logs report, merged across nodes. Transient warnings have an end."""
     warnings_by_text = defaultdict[str, dict[str, LoggedWarning]](dict)
@@ -504,7 +518,4 @@ def find_local_problems(context: SystemAlertContext) -> Iterator[Problem]:
     """Yield the problems that only this node can detect about itself. node_alerts.py limits their fields."""
     yield from _find_failing_dependencies(context)
     yield from _find_configuration_problems(context)
-    refused_clients = context.plain_http.list_refused_clients()
-    if refused_clients:
-        reason = f"Refused clients: {format_truncated_name_list(list(dict.fromkeys(map(str, refused_clients))))}"
-        yield Problem(key="plain http refused", code="plain http", reason=reason)
+    yield from _find_clients_without_tls(context.plain_http)

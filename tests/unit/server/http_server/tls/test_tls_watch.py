@@ -119,9 +119,7 @@ async def test_login_page_explains_browser_certificate_warning() -> None:
             response = await api.client.get("/ui/login", scheme=scheme, headers={"Host": host})
             return await response.get_data(as_text=True)
 
-        warned, readable = "uses a self-signed certificate", "others on the network can read"
-        await watch(api.harness, TlsConfig()).check_tls_status()
-        assert readable in await page("http")
+        warned = "uses a self-signed certificate"
         watched = watch(api.harness, attrs.evolve(ON, names=("acme.example.com",)))
         api.app.extensions[TLS_EXTENSION] = watched.tls
         await watched.check_tls_status()
@@ -129,6 +127,4 @@ async def test_login_page_explains_browser_certificate_warning() -> None:
         assert warned in await page("https", "acme.example.com:8989")
         watched.tls.install_ordered_certificate(issue_server_certificate(ON.secret, "acme.example.com"))
         assert warned in await page("https")
-        html = await page("https", "acme.example.com:8989")
-        assert warned not in html
-        assert readable not in html
+        assert warned not in await page("https", "acme.example.com:8989")
