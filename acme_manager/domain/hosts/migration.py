@@ -26,6 +26,8 @@ MAX_MIGRATION_TEXT_CHARACTERS = 1000  # the server truncates longer texts
 MIN_MIGRATION_SECRET_CHARACTERS = 32
 MAX_MIGRATION_WAIT_SECONDS = 20
 
+UNVERIFIED_NAMES_ERROR = "the server has not recently verified that"  # agents recognize this phrase: never change it
+
 
 class MigrationState(enum.StrEnum):
     """The progress of a host migration.

@@ -6,6 +6,7 @@ The phase changes no site's certificate, and reloads a web server once. A certif
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from contextlib import suppress
 
 from msgspec.structs import replace
 
@@ -16,13 +17,16 @@ from acme_manager.agent.setup.desired.model import Binding
 from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.journal.changes import PUBLIC_RELAY
 from acme_manager.agent.setup.journal.recording import CommandRecorder
+from acme_manager.agent.setup.name_verification import verify_names
 from acme_manager.agent.setup.obtain.model import Attempt, RequestSession, WantedCertificate
 from acme_manager.agent.setup.obtain.order_limits import split_into_requests
 from acme_manager.agent.setup.obtain.routes import add_order_routes, describe_manual_forwarding, is_forwarded_manually
 from acme_manager.agent.setup.transaction.interruption import Interruption, defer_interruption
 from acme_manager.common.errors import AcmeManagerError, Conflict
 from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.domain.hosts.migration import OrderState
+from acme_manager.domain.hosts.migration import UNVERIFIED_NAMES_ERROR, OrderState
+
+_MAX_REPEATED_VERIFICATIONS = 2  # for one part of a request
 
 
 def obtain(
@@ -149,7 +153,8 @@ class _Phase:
         if not attempts:
             return
         keys = [attempt.wanted.key for attempt in attempts]
-        self._request.update(self._session.client.order(keys, probes_names=self._session.probes_names))
+        self._send_orders(keys)
+        self._repeat_unverified_orders(keys)
         self._session.client.keys.settle_first_keys(keys)
         self._session.save()
         for attempt in attempts:
@@ -158,6 +163,20 @@ class _Phase:
                 reason = selection.error or "the order has not finished in time"
                 attempt.failure = "\n".join(filter(None, [reason, self._describe_forwarding(attempt)]))
         self._keep_routes([attempt for attempt in attempts if attempt.failure and self._may_serve_partner(attempt)])
+
+    def _send_orders(self, keys: Sequence[str]) -> None:
+        self._request.update(self._session.client.order(keys, probes_names=self._session.probes_names))
+
+    def _repeat_unverified_orders(self, keys: Sequence[str]) -> None:
+        """Have names verified and ordered again if the server has lost their verification, which only a leader has."""
+        for _ in range(_MAX_REPEATED_VERIFICATIONS):
+            selections = (self._request.selections[key] for key in keys)
+            unverified = [selection for selection in selections if UNVERIFIED_NAMES_ERROR in selection.error]
+            if not unverified:
+                return
+            with suppress(AcmeManagerError):  # the other orders may have succeeded, and these keep their error
+                verify_names(self._host, [name for selection in unverified for name in selection.names])
+                self._send_orders([selection.key for selection in unverified])
 
     def _may_serve_partner(self, attempt: Attempt) -> bool:
         """Return True if another host with the same names may need the route of a failed order.

@@ -88,6 +88,7 @@ class FakeServer:
         return replace(
             selection,
             order=OrderState.ISSUED,
+            error="",
             uid=f"uid-{name}",
             key_type="ec256",
             entry={"issuer": "le", "domain": name},

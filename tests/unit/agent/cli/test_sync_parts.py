@@ -8,8 +8,8 @@ import pytest
 
 from acme_manager.agent.server.errors import TooManyRequests
 from acme_manager.agent.setup.journal.store import Journal
-from acme_manager.agent.setup.obtain import order_limits
-from acme_manager.domain.hosts.migration import OrderState
+from acme_manager.agent.setup.obtain import order_limits, phase
+from acme_manager.domain.hosts.migration import UNVERIFIED_NAMES_ERROR, OrderState
 from tests.unit.agent.cli.syncing_host import SyncingHost
 
 NAMES = ["b.test", "c.test", "d.test", "e.test", "f.test"]
@@ -60,6 +60,23 @@ def test_orders_stop_after_a_part_without_a_certificate(host):
     assert (list_states(result), host.list_ordered_names()) == (["done"] * 2 + ["failed"] * 3, NAMES[:4])
     assert all("the server's advice" in item["detail"] for item in result["certificates"] if item["state"] == "failed")
     assert list_states(host.sync()) == ["done"] * 3
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize(("loss_count", "state"), [(1, "done"), (9, "failed")])
+def test_verification_that_the_server_has_lost_is_repeated(host, monkeypatch, loss_count, state):
+    verified_names = []
+
+    def lose_verification(path: str) -> None:
+        if path == "/orders" and len(verified_names) < loss_count:
+            host.order_states[NAMES[0]] = OrderState.FAILED
+            for request in host.requests.values():
+                request.order_error = f"{UNVERIFIED_NAMES_ERROR} {NAMES[0]} reaches this host"
+
+    host.on_request = lose_verification
+    monkeypatch.setattr(phase, "verify_names", lambda _host, names: verified_names.extend(names))
+    assert list_states(host.sync()) == [state, *["done"] * 4]
+    assert verified_names == [NAMES[0]] * min(loss_count, 2)
 
 
 @pytest.mark.exhaustive

@@ -16,6 +16,7 @@ from acme_manager.domain.certificates.certificate import Certificate
 from acme_manager.domain.certificates.custody import Renewer
 from acme_manager.domain.certificates.names import IdentifierType, parse_identifier
 from acme_manager.domain.certificates.wildcards import is_name_covered
+from acme_manager.domain.hosts.migration import UNVERIFIED_NAMES_ERROR
 from acme_manager.domain.hosts.sharing import is_shareable
 from acme_manager.domain.hosts.sites import SYNC_COMMAND
 from acme_manager.domain.orders.http_challenge import STORED_BUILTIN
@@ -214,8 +215,8 @@ class SyncRules:
         unverified = self.name_verifier.list_unverified(host.token.id, ungranted)
         if unverified:
             raise AccessDenied(
-                f"the server has not recently verified that {format_truncated_name_list(unverified)} reaches this "
-                f"host: check the DNS records, and run '{SYNC_COMMAND}' again"
+                f"{UNVERIFIED_NAMES_ERROR} {format_truncated_name_list(unverified)} reaches this host: run "
+                f"'{SYNC_COMMAND}' again, which shows where each name points"
             )
 
     async def list_other_holders(

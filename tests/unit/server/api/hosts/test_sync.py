@@ -71,12 +71,18 @@ async def test_uncovered_or_unverified_names_cause_no_order_and_hold_back_no_oth
         host.answered_names |= {BLOG, "192.0.2.1"}
         await host.verify(BLOG, NEWS, SHOP, "192.0.2.1")
         proposed = [propose(BLOG), propose(NEWS, SHOP), propose("*.example.com"), propose("192.0.2.1")]
-        results = await (await host.submit(*proposed)).order(*(certificate["key"] for certificate in proposed))
+        sync = await host.submit(*proposed)
+        results = await sync.order(*(certificate["key"] for certificate in proposed))
         assert [result["order"] for result in results.values()] == ["issued", "failed", "failed", "failed"]
         assert "sync' again" in results[NEWS]["error"]
         assert "covers no wildcard" in results["*.example.com"]["error"]
         assert "covers only DNS names" in results["192.0.2.1"]["error"]
         assert list_domains(api) == [BLOG, SHOP]
+
+        host.answered_names.add(NEWS)
+        await host.verify(NEWS, SHOP)  # as after a change of leader
+        repeated = (await sync.order(NEWS))[NEWS]
+        assert (repeated["order"], repeated["error"]) == ("issued", "")
 
 
 async def test_permission_is_checked_again_at_each_step():
