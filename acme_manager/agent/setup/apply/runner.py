@@ -33,7 +33,11 @@ from acme_manager.agent.setup.installation.agent_files import AgentInstallation
 from acme_manager.agent.setup.installation.agent_service import is_agent_service_enabled
 from acme_manager.agent.setup.installation.service_permissions import read_service_permissions
 from acme_manager.agent.setup.inventory.model import ClientCertificate
-from acme_manager.agent.setup.inventory.renewals import list_renewal_files, resume_renewals
+from acme_manager.agent.setup.inventory.renewals import (
+    allow_renewals_without_names,
+    list_renewal_files,
+    resume_renewals,
+)
 from acme_manager.agent.setup.journal.changes import ChangeMetadata, CommandKind
 from acme_manager.agent.setup.journal.recording import CommandRecorder
 from acme_manager.agent.setup.journal.store import Journal
@@ -184,6 +188,7 @@ class HostCommand:
         return [renewal for candidate in candidates if candidate for renewal in candidate.renewals]
 
     def _change_renewals(self, renewals: RenewalsPlan) -> None:
+        self._output(allow_renewals_without_names(renewals.name_removals))
         self._output(resume_renewals(renewals.resumed_files))
         stops = renewals.stops.automatic_stops
         if stops and self._recorder:

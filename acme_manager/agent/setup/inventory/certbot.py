@@ -31,7 +31,6 @@ _SETTING = re.compile(
     r"""-*(?P<name>\w[\w.-]*)\s*[=:\s]\s*(?P<quote>'''|\"\"\"|['"]|)(?P<value>.*?)(?P=quote)(?:\s+#.*)?"""
 )
 _PARAMETERS_HEADING = re.compile(r"^[ \t]*\[[ \t]*renewalparams[ \t]*\][^\r\n]*(?P<newline>\r?\n)", re.MULTILINE)
-_AUTORENEW_LINE = re.compile(r"^[ \t]*autorenew[ \t]*=.*\n?", re.MULTILINE)
 
 
 def read_certificates(
@@ -60,14 +59,24 @@ def set_autorenew(renewal_file: Path, *, enabled: bool) -> None:
 
     `--force-renewal` ignores the setting, and rewrites the file. That is why an undo can't restore a copy of the file.
     """
+    _set_parameter(renewal_file, "autorenew", None if enabled else "False")
+
+
+def allow_subset_of_names(renewal_file: Path) -> None:
+    """Let renewals drop the names that fail, as `--allow-subset-of-names` does. Raises OSError and Conflict."""
+    _set_parameter(renewal_file, "allow_subset_of_names", "True")
+
+
+def _set_parameter(renewal_file: Path, name: str, value: str | None) -> None:
+    """Replace a line in the section `renewalparams`, or remove the line if `value` is None."""
     if renewal_file.resolve().stat().st_uid != renewal_file.parent.stat().st_uid:
         raise Conflict("the file and its folder have different owners")  # a link could lead root to any file
-    text = _AUTORENEW_LINE.sub("", read_text_losslessly(renewal_file))
+    text = re.sub(rf"^[ \t]*{name}[ \t]*=.*\n?", "", read_text_losslessly(renewal_file), flags=re.MULTILINE)
     heading = _PARAMETERS_HEADING.search(text)
     if heading is None:
         raise Conflict("the file has no section [renewalparams]")
-    if not enabled:  # the end of the file may belong to a subsection, such as [[webroot_map]]
-        text = f"{text[: heading.end()]}autorenew = False{heading['newline']}{text[heading.end() :]}"
+    if value is not None:  # the end of the file may belong to a subsection, such as [[webroot_map]]
+        text = f"{text[: heading.end()]}{name} = {value}{heading['newline']}{text[heading.end() :]}"
     write_config_file_atomically(renewal_file, text.encode("utf-8", "surrogateescape"))
 
 
@@ -104,6 +113,7 @@ def _read_certificate(
         needs_port_80=settings.get("authenticator") == "standalone" and settings.get("http01_port", "80") == "80",
         acme_host=extract_acme_host(settings.get("server", "")),
         reuses_key=settings.get("reuse_key", "false").lower() not in _FALSE_VALUES,
+        drops_failing_names=settings.get("allow_subset_of_names", "false").lower() not in _FALSE_VALUES,
         profile=next((settings[name] for name in _PROFILE_SETTINGS if settings.get(name)), ""),
         requires_profile=bool(settings.get("required_profile")),
     )

@@ -43,6 +43,7 @@ class ClientCertificate(msgspec.Struct, frozen=True, kw_only=True):
     needs_port_80: bool = False  # the client listens there during a renewal
     acme_host: str = ""  # of the CA's ACME server
     reuses_key: bool = False
+    drops_failing_names: bool = False  # a renewal continues without the names that the CA can't validate
     profile: str = ""
     requires_profile: bool = False  # the client does not fall back to the CA's default profile
 

@@ -6,6 +6,8 @@ import shlex
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from pathlib import Path
 
+import attrs
+
 from acme_manager.agent.host.service_config import is_autorenew_enabled
 from acme_manager.agent.setup.inventory import certbot
 from acme_manager.agent.setup.inventory.model import CERTBOT, ClientCertificate
@@ -74,27 +76,51 @@ def describe_manual_resumption(renewal_files: Iterable[str]) -> Iterator[str]:
             yield f"Nothing will renew the old certificate {file.stem}, because {file} was deleted."
 
 
-def describe_removed_names(certificate: ClientCertificate, removed_names: Sequence[str]) -> str:
-    """Return the warning that certbot asks for names which this host has given up, with the command that drops them.
+@attrs.frozen
+class NameRemoval:
+    """The names that certbot still requests for a certificate, although this host has given them up."""
 
-    Only `renew` keeps the certificate's plugin, CA and hooks, and only `certonly` takes names. For a wildcard,
-    `--allow-subset-of-names` is no choice, because certbot would drop the wildcard too.
-    """
-    options = ["--cert-name", certificate.name]
-    if certificate.home != _DEFAULT_CERTBOT_FOLDER:
-        options += ["--config-dir", certificate.home]
-    warning = (
-        f"Warning: {certificate} still has {', '.join(removed_names)}, which this host no longer serves. If the CA "
-        "can't validate one of these names, every renewal fails, and the certificate expires."
-    )
-    if any(name.startswith("*") for name in certificate.names):
-        kept_names = ",".join(name for name in certificate.names if name not in removed_names)
-        command = shlex.join(["certbot", "certonly", *options, "-d", kept_names])
+    certificate: ClientCertificate
+    names: Sequence[str]
+
+    @property
+    def _kept_names(self) -> Sequence[str]:
+        return [name for name in self.certificate.names if name not in self.names]
+
+    @property
+    def is_automatic(self) -> bool:
+        """Whether `allow_subset_of_names` helps. With that setting, certbot drops even a wildcard that works."""
+        return not any(name.startswith("*") for name in self._kept_names)
+
+    def describe(self) -> str:
+        """Return the line of the plan. certbot takes names only with `certonly`, which needs the original options."""
+        certificate = self.certificate
+        fact = f"{certificate} still has {', '.join(self.names)}, which this host no longer serves."
+        if self.is_automatic:
+            return f"{fact} certbot will renew without the names that the CA can't validate (allow_subset_of_names)."
+        options = ["--cert-name", certificate.name]
+        if certificate.home != _DEFAULT_CERTBOT_FOLDER:
+            options += ["--config-dir", certificate.home]
+        command = shlex.join(["certbot", "certonly", *options, "-d", ",".join(self._kept_names)])
         return (
-            f"{warning} To drop the names, add the options of your original certbot command to this one:\n  {command}"
+            f"Warning: {fact} If the CA can't validate one of these names, every renewal fails, and the certificate "
+            f"expires. To drop the names, add the options of your original certbot command to this one:\n  {command}"
         )
-    command = shlex.join(["certbot", "renew", *options, "--force-renewal", "--allow-subset-of-names"])
-    return f"{warning} To have certbot drop the names that fail, now and in later renewals, run:\n  {command}"
+
+
+def allow_renewals_without_names(removals: Iterable[NameRemoval]) -> Sequence[str]:
+    """Let certbot drop the failing names, and return instructions for the files that can't be changed."""
+    lines = []
+    for removal in removals:
+        file = Path(removal.certificate.renewal_file)
+        try:
+            certbot.allow_subset_of_names(file)
+        except (OSError, AcmeManagerError) as error:
+            lines.append(
+                f"certbot still needs every name of {file.stem} ({error}): add the line `allow_subset_of_names = True` "
+                f"below [renewalparams] in {file}."
+            )
+    return lines
 
 
 def resume_renewals(renewal_files: Iterable[str]) -> Sequence[str]:

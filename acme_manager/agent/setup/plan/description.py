@@ -141,6 +141,7 @@ def _describe_renewals(renewals: RenewalsPlan) -> Iterator[str]:
     yield from renewals.stops.describe()
     for file in renewals.resumed_files:
         yield f"certbot will renew its certificate {Path(file).stem} again."
+    yield from (removal.describe() for removal in renewals.name_removals)
     for certificate in renewals.unused:
         yield (
             f"The renewals of {certificate} stay off, because nothing on this host uses the certificate any more. To "

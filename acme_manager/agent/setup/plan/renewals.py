@@ -2,7 +2,7 @@
 
 A renewal stops on request, if it has a dropped name, or if it competes for port 80. A renewal that a command has
 stopped resumes with that command's undo, or when a service reads the old files again. The undo of a migration resumes
-no renewal whose sites were removed in the meantime.
+no renewal whose sites were removed in the meantime, and lets certbot renew without the names of removed sites.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from acme_manager.agent.setup.challenges.relay_service import RelaySocket
 from acme_manager.agent.setup.desired.model import DesiredState
 from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.inventory.model import CERTBOT, ClientCertificate
-from acme_manager.agent.setup.inventory.renewals import describe_removed_names
+from acme_manager.agent.setup.inventory.renewals import NameRemoval
 from acme_manager.agent.setup.journal.changes import ChangeRecord, list_bindings
 from acme_manager.agent.setup.old_clients import RenewalStop, StopPlan
 from acme_manager.agent.setup.web_servers.change import ConfigFileEdit
@@ -29,13 +29,14 @@ class RenewalsPlan:
     stops: StopPlan
     manual_steps: Sequence[str] = ()  # for the old certificates that the restored sites get back
     resumed_files: Sequence[str] = ()  # certbot's renewal files
+    name_removals: Sequence[NameRemoval] = ()  # that need no manual step
     unused: Sequence[ClientCertificate] = ()  # whose renewals an undo leaves off
     reclaimed: Sequence[ClientCertificate] = ()  # that the entries of an undone removal replace again
 
     @property
     def is_empty(self) -> bool:
-        """Whether no renewal stops or resumes."""
-        return not (self.stops.automatic_stops or self.resumed_files)
+        """Whether no renewal stops, resumes or changes."""
+        return not (self.stops.automatic_stops or self.resumed_files or self.name_removals)
 
     def list_port_80_competitors(self, facts: HostFacts) -> Sequence[ClientCertificate]:
         """Return the certificates whose renewal needs port 80 after this plan."""
@@ -66,11 +67,13 @@ def plan_renewals(
     names = [name for binding in list_bindings(remaining) if binding.identity in returning for name in binding.names]
     replaced = facts.find_replaced_certificates(names) if names and stopped_files else ()
     running_files = {*needed_files, *resumed_files} - {certificate.renewal_file for certificate in unused}
-    removed_name_steps = _advise_on_removed_names(facts, running_files) if desired.restored else ()
+    name_removals = list(_iter_name_removals(facts, running_files)) if desired.restored else []
+    removed_name_steps = [removal.describe() for removal in name_removals if not removal.is_automatic]
     return RenewalsPlan(
         stops=_plan_stops(facts, [*desired.renewals_to_stop, *competing], desired.dropped_names),
         manual_steps=[*facts.list_manual_resumptions(needed_files), *removed_name_steps],
         resumed_files=sorted(resumed_files),
+        name_removals=[removal for removal in name_removals if removal.is_automatic],
         unused=unused,
         reclaimed=[certificate for certificate in replaced if certificate.renewal_file in stopped_files],
     )
@@ -107,8 +110,8 @@ def _list_unused_certificates(
     ]
 
 
-def _advise_on_removed_names(facts: HostFacts, renewal_files: Collection[str]) -> Iterator[str]:
-    """Yield the advice for each renewal that asks for a name which neither a site nor the agent still has.
+def _iter_name_removals(facts: HostFacts, renewal_files: Collection[str]) -> Iterator[NameRemoval]:
+    """Yield the names that a renewal depends on, although neither a site nor the agent still has them.
 
     Without any name that the agent has taken over, nothing shows that the host has given up the other names.
     """
@@ -123,8 +126,8 @@ def _advise_on_removed_names(facts: HostFacts, renewal_files: Collection[str]) -
             for name in certificate.names
             if name not in replaced_names and not any(is_name_covered([name], site) for site in facts.site_names)
         ]
-        if replaced_names and removed_names:
-            yield describe_removed_names(certificate, removed_names)
+        if replaced_names and removed_names and not certificate.drops_failing_names:
+            yield NameRemoval(certificate, removed_names)
 
 
 def _list_replaced_names(facts: HostFacts, certificate: ClientCertificate) -> Sequence[str]:

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import pytest
+from configobj import ConfigObj
 from msgspec.structs import replace
 
 from acme_manager.agent.server.client import ServerClient
 from acme_manager.agent.server.errors import ServerRejectedRequest, ServerUnavailable
 from acme_manager.agent.setup.facts import HostFacts
 from acme_manager.agent.setup.inventory.model import CERTBOT, ClientCertificate
-from acme_manager.agent.setup.inventory.renewals import describe_removed_names
+from acme_manager.agent.setup.inventory.renewals import NameRemoval
 from acme_manager.domain.hosts.sync import ExaminedRemoval, SyncExamination
 from tests.unit.agent.cli.syncing_host import SyncingHost
 
@@ -62,25 +63,33 @@ def test_undo_refuses_a_tls_site_that_has_got_its_first_certificate_from_sync(ho
 
 @pytest.mark.parametrize("is_stopped", [True, False])
 @pytest.mark.parametrize("has_site", [True, False])
-def test_undo_lists_the_removed_names_that_certbot_would_ask_for(host, monkeypatch, is_stopped, has_site):
+def test_undo_lets_certbot_renew_without_the_removed_names(host, monkeypatch, is_stopped, has_site):
     if is_stopped:
         assert host.setup("--stop-old-client", "--yes") == 0
     if not has_site:
         host.sites.write_text(host.sites.read_text().replace("a.test blog.test;", "a.test;"))
     monkeypatch.setattr(HostFacts, "valid_names", {"a.test"})
+    renewal_file = host.root / "etc/letsencrypt/renewal/a.test.conf"
+    renewal_file.write_text(renewal_file.read_text() + "[[webroot_map]]\na.test = /var/www\n")
+    text = renewal_file.read_text()
     assert host.setup(*UNDO_ALL, "--dry-run") == 0
-    command = (
-        f"certbot renew --cert-name a.test --config-dir {host.root}/etc/letsencrypt --force-renewal --allow-subset"
-    )
     assert ("certificate a.test still has blog.test," in host.output) == (not has_site)
-    assert (command in host.output) == (not has_site)
+    assert renewal_file.read_text() == text
+
+    assert host.setup(*UNDO_ALL) == 0, host.output
+    assert "certbot renew" not in host.output
+    parameters = ConfigObj(str(renewal_file))["renewalparams"]
+    assert parameters.get("allow_subset_of_names") == (None if has_site else "True")
+    assert "autorenew" not in parameters
 
 
-def test_advice_for_removed_names_keeps_a_wildcard():
+@pytest.mark.parametrize("is_wildcard_removed", [False, True])
+def test_undo_never_makes_certbot_drop_a_wildcard_that_is_in_use(is_wildcard_removed):
     names = ["*.a.test", "a.test", "blog.test"]
     certificate = ClientCertificate(client=CERTBOT, name="a", home="/etc/letsencrypt", file="", paths=(), names=names)
-    advice = describe_removed_names(certificate, ["blog.test"])
-    assert advice.endswith("certbot certonly --cert-name a -d '*.a.test,a.test'")
+    removal = NameRemoval(certificate, ["*.a.test" if is_wildcard_removed else "blog.test"])
+    assert removal.is_automatic is is_wildcard_removed
+    assert removal.describe().endswith("certbot certonly --cert-name a -d '*.a.test,a.test'") != is_wildcard_removed
 
 
 def test_late_undo_deletes_what_sync_may_delete_and_explains_the_rest(host, server):
