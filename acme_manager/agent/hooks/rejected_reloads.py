@@ -14,10 +14,12 @@ from pathlib import Path
 
 from acme_manager.agent.hooks.reload_advice import find_configuration_error
 from acme_manager.agent.host.listeners import TcpListener, find_main_process
+from acme_manager.agent.web_config.commands import find_test_command
 from acme_manager.common.installation.host_commands import HostCommandFailed, run_host_command
 
 _MAX_LOG_BYTES = 1 << 20
 _MAX_JOURNAL_LINES = 100
+_FAILED_RELOAD = re.compile(r"^Reload failed for ", re.MULTILINE)
 _NGINX_LOG_TIME_FORMAT = "%Y/%m/%d %H:%M:%S"
 _NGINX_FATAL_ERROR = re.compile(r"^(?P<time>[\d/]{10} [\d:]{8}) \[emerg\] (?P<pid>\d+)#.*", re.MULTILINE)
 
@@ -30,7 +32,12 @@ def find_reload_error(listener: TcpListener, since_unix_time: float) -> str:
     main_process = find_main_process(listener)
     nginx_errors = _read_nginx_errors(main_process[0], since_unix_time) if main_process else ""
     unit_output = _read_unit_output(listener.service.unit, since_unix_time) if listener.service.unit else ""
-    return find_configuration_error(f"{unit_output}\n{nginx_errors}")
+    error = find_configuration_error(f"{unit_output}\n{nginx_errors}")
+    if error or not unit_output:
+        return error
+    test_command = " ".join(find_test_command(listener.program))
+    has_failed = test_command and _FAILED_RELOAD.search(unit_output)  # HAProxy's unit tests the files silently
+    return f"`sudo {test_command}` shows the error" if has_failed else ""
 
 
 def _read_nginx_errors(main_process: Path, since_unix_time: float) -> str:
@@ -49,8 +56,8 @@ def _read_nginx_errors(main_process: Path, since_unix_time: float) -> str:
 
 
 def _read_unit_output(unit: str, since_unix_time: float) -> str:
-    """Return what a unit's processes and reload commands have printed. That leaves out access logs sent to syslog."""
-    matches = [f"_SYSTEMD_UNIT={unit}.service", "_TRANSPORT=stdout"]
+    """Return what a unit's processes have printed, and systemd's messages about it, but no access log from syslog."""
+    matches = [f"_SYSTEMD_UNIT={unit}.service", "_TRANSPORT=stdout", "+", "_PID=1", f"UNIT={unit}.service"]
     options = [f"--since=@{since_unix_time:.6f}", f"--lines={_MAX_JOURNAL_LINES}", "--output=cat"]
     try:
         return run_host_command(["journalctl", *options, *matches])
