@@ -246,7 +246,7 @@ REPLACED_API_KEYS = RecordKind("replaced-api-keys", OnRestore.MERGE)  # hashes o
 RESTORE_REVIEW = RecordKind("restore-review/{id}", OnRestore.KEEP)
 # In progress, for this serial number only:
 REVOCATION = RecordKind("revocations/{certificate}/{serial}", OnRestore.REVERT)
-# The tokens and ACME accounts that offboardings have revoked:
+# The revocations and rotations of tokens and ACME accounts:
 REVOKED_CREDENTIALS = RecordKind("revoked-credentials/{shard}", OnRestore.MERGE)
 SESSION_KEY = RecordKind("session-key", OnRestore.ERASE)  # seals logins to the web UI
 DISCOVERED_CERTIFICATES = RecordKind("sightings/{part}", OnRestore.REVERT)

@@ -26,6 +26,7 @@ from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.server.acme_server.jws import compute_jwk_thumbprint
 from acme_manager.server.acme_server.problems import REGISTER_AGAIN_HINT, AcmeProblem
 from acme_manager.server.acme_server.records import AcmeAccount, AcmeAccountStatus
+from acme_manager.server.services.backup.revoked_credentials import RevokedCredentials
 from acme_manager.server.services.collections.batch import write_batch
 from acme_manager.server.services.collections.declaration import Codec, Declaration, Retention, ShareValues
 from acme_manager.server.services.collections.layouts import GrowingShards, RecordPerKey
@@ -233,6 +234,7 @@ class AcmeClientAccountStore:
         self._state = deps.state
         self._clock = deps.clock
         self._records = deps.collections.open(ACME_ACCOUNTS)
+        self._revoked = RevokedCredentials(deps)
         self.pending = PendingAccounts(deps)
         self._references = deps.references
         self._by_token = deps.references.follow(Relation.ACCOUNT_BOUND_TO_TOKEN)
@@ -380,6 +382,8 @@ class AcmeClientAccountStore:
         def update(record: _AccountRecord | None) -> AcmeAccount:
             return replace(record if isinstance(record, AcmeAccount) else account, **changes)
 
+        if changes.get("status") is AcmeAccountStatus.DEACTIVATED:
+            await self._revoked.record(account_ids=[account.id])
         return cast("AcmeAccount", await self._records.edit(account.id, update))
 
     async def rotate_account_key(self, account: AcmeAccount, new_key: str) -> AcmeAccount:
@@ -397,6 +401,7 @@ class AcmeClientAccountStore:
             return alias
 
         await self._records.edit(compute_jwk_thumbprint(new_key), reserve_key)
+        await self._revoked.record_new_account_key(account.id, new_key)
         return await self.update_account(account, key=new_key)
 
     async def _read_record(self, key_thumbprint: str) -> _AccountRecord | None:

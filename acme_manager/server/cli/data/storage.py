@@ -262,8 +262,8 @@ async def _restore_into_running_cluster(
         lambda restored: revoke_restored_credentials(  # before the nodes reload the tokens
             restored, vault.certificate_prefix, vault.token_prefix, facts.get(REVOKED_CREDENTIALS, {})
         ),
-        problem="the tokens of people who were offboarded after the snapshot may be valid again",
-        advice="Repeat these offboardings",
+        problem="tokens that were revoked or rotated after the snapshot may be valid again",
+        advice="Repeat these revocations and rotations",
     )
     await _write_to_restored_storage(
         vault,

@@ -1,7 +1,9 @@
-"""Records the tokens and ACME accounts that offboardings revoke, and revokes them again in restored data.
+"""Records each revocation and rotation of a token or an ACME account, and repeats it in restored data.
 
 The other credentials need no record. Every restore ends sessions, links and install commands, and suspends the users
 whom it brings back. EAB credentials end with their token or their user.
+
+A change is recorded before it is made. If the change then fails, a restore ends the credential nevertheless.
 """
 
 from __future__ import annotations
@@ -11,8 +13,9 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 
 import msgspec
+from msgspec.structs import replace
 
-from acme_manager.common.errors import Conflict, Unavailable
+from acme_manager.common.errors import Conflict
 from acme_manager.common.ports.storage import Storage
 from acme_manager.common.storage import keys
 from acme_manager.common.util.concurrency import map_concurrently
@@ -28,21 +31,25 @@ from acme_manager.server.storage_upgrade.records.tokens import convert_token
 
 
 class RevokedCredential(msgspec.Struct, frozen=True, order=True, omit_defaults=True):
-    """The end of an ACME account, or of a token's secret and all its earlier secrets."""
+    """The end of an ACME account or its earlier keys, or of a token's secret and all its earlier secrets."""
 
     revoked_at: int  # in Unix milliseconds
     secret_digest: str = ""
-    successor: str = ""  # the storage record (JSON) of the token after its hand-over with a new secret
+    successor: str = ""  # after a rotation: the token's new storage record (JSON), or the account's new public key
 
     def covers(self, token: Token) -> bool:
         """Return True if a version of the token has a revoked secret."""
+        if self.successor:
+            successor = token_from_json(token.id, convert_token(json.loads(self.successor)))
+            if token.token_hash == successor.token_hash:  # an agent's own rotation keeps this hash
+                return token.updated_at < successor.updated_at
         return token.updated_at < self.revoked_at or compute_truncated_sha256(token.token_hash) == self.secret_digest
 
 
 # By the ID of the token or account.
 REVOKED_CREDENTIALS = Declaration[RevokedCredential](
     kind=keys.REVOKED_CREDENTIALS,
-    title="Credentials that offboardings have revoked",
+    title="Revoked and rotated credentials",
     entry_type=RevokedCredential,
     layout=GrowingShards(),
     sharing=None,
@@ -53,29 +60,41 @@ REVOKED_CREDENTIALS = Declaration[RevokedCredential](
 
 
 class RevokedCredentials:
-    """Records revoked credentials on the leader."""
+    """Records revoked credentials on the leader. Methods raise Unavailable."""
 
     def __init__(self, deps: NodeDeps) -> None:
         self._clock = deps.clock
         self._facts = deps.collections.open(REVOKED_CREDENTIALS)
 
-    async def record(self, tokens: Iterable[Token], account_ids: Iterable[str]) -> None:
-        """Record the secrets and accounts that are about to be revoked. Raises Unavailable."""
-        now = to_unix_milliseconds(self._clock.now())
-        facts = {token.id: RevokedCredential(now, compute_truncated_sha256(token.token_hash)) for token in tokens}
-        await self._store(facts | dict.fromkeys(account_ids, RevokedCredential(now)))
+    async def record(self, tokens: Iterable[Token] = (), account_ids: Iterable[str] = ()) -> None:
+        """Record the tokens and accounts that are about to be revoked."""
+        facts = {token.id: self._describe_end(token) for token in tokens}
+        await self._store(facts | dict.fromkeys(account_ids, RevokedCredential(self._read_time())))
 
-    async def record_successor(self, old: Token, new: Token) -> None:
-        """Record a token's new secret, so that its hosts keep working after a restore."""
+    async def record_new_secret(self, old: Token, new: Token) -> None:
+        """Record that a token is about to get a new secret, with which its holders keep working after a restore."""
         successor = json.dumps(token_to_storage_record(new))
-        fact = RevokedCredential(new.updated_at, compute_truncated_sha256(old.token_hash), successor)
-        with suppress(Unavailable):  # the new secret must reach the caller; a restore then removes the token
-            await self._store({old.id: fact})
+        await self._store({old.id: replace(self._describe_end(old), successor=successor)})
+
+    async def record_new_account_key(self, account_id: str, new_key: str) -> None:
+        """Record that an ACME account is about to get a new key."""
+        await self._store({account_id: RevokedCredential(self._read_time(), successor=new_key)})
+
+    def _read_time(self) -> int:
+        return to_unix_milliseconds(self._clock.now())
+
+    def _describe_end(self, token: Token) -> RevokedCredential:
+        return RevokedCredential(max(self._read_time(), token.updated_at), compute_truncated_sha256(token.token_hash))
 
     async def _store(self, facts: Mapping[str, RevokedCredential]) -> None:
+        def supersede(credential_id: str, stored: RevokedCredential | None) -> RevokedCredential:
+            """Return the new fact as the later one, even if the clock of an earlier leader was ahead."""
+            fact = facts[credential_id]
+            return replace(fact, revoked_at=max(fact.revoked_at, stored.revoked_at + 1)) if stored else fact
+
         if facts:
-            with suppress(Conflict):  # a damaged record must not prevent an offboarding, and a restore names the record
-                await self._facts.edit_many(facts, lambda credential_id, _stored: facts[credential_id])
+            with suppress(Conflict):  # a damaged record must not prevent a revocation, and a restore names the record
+                await self._facts.edit_many(facts, supersede)
 
 
 async def revoke_restored_credentials(storage: Storage, prefix: str, token_prefix: str, facts: Entries) -> None:
@@ -113,5 +132,6 @@ async def _deactivate_account(storage: Storage, path: str, fact: RevokedCredenti
     """Edit the stored fields of an `AcmeAccount`, which services can't import. A later account may have the same ID."""
     stored = await storage.get(path)
     account = stored.value or {}
-    if "key" in account and account.get("status") != "deactivated" and account.get("created_at", 0) <= fact.revoked_at:
+    has_ended_key = "key" in account and account["key"] != fact.successor
+    if has_ended_key and account.get("status") != "deactivated" and account.get("created_at", 0) <= fact.revoked_at:
         await storage.put(path, {**account, "status": "deactivated"}, expected=stored.version)

@@ -328,7 +328,6 @@ class Offboarding:
         try:
             await self.tokens.wait_for_running_changes()
             for account in (await self.reviewer.find_credentials_of_person(person)).accounts:
-                await self.revoked.record((), [account.id])
                 await self._end_account(account, result, record)
         except AcmeManagerError as error:
             result.error = f"new ACME accounts of '{person.name}' may remain: {error}. Repeat the request"
@@ -358,7 +357,6 @@ class Offboarding:
                         token.id, origin=request.successor, purpose=purpose, allow_expired=True
                     )
                     result.new_secrets.append(NewSecret(token=rotated, bearer=bearer, hosts=reviewed.hosts))
-                    await self.revoked.record_successor(token, rotated)
                 if reviewed.keeps_secret_without(person) or token.provenance.enrolled_by:
                     await self.tokens.hand_over_keeping_secret(token.id, person, request.successor)
             except AcmeManagerError as error:

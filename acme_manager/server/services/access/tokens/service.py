@@ -68,6 +68,7 @@ from acme_manager.server.services.access.tokens.validation import (
 )
 from acme_manager.server.services.access.tokens.writer import TokenPathListing, TokenWriter, is_same_token
 from acme_manager.server.services.access.users.store import UserDirectory
+from acme_manager.server.services.backup.revoked_credentials import RevokedCredentials
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
 _log = structlog.get_logger(__name__)
@@ -89,7 +90,8 @@ class Tokens:
         self.lifetimes = TokenLifetimePolicy(deps)
         self.builder = TokenBuilder(deps, owners, users, self.lifetimes)
         self.scanner = CredentialScanner(deps, self.authenticate_api_key)
-        self._writer = TokenWriter(deps)
+        self._revoked = RevokedCredentials(deps)
+        self._writer = TokenWriter(deps, self._revoked)
         self._names = TokenNameGuard(deps, self._writer)
         self._quota = TokenQuota(deps.state.token_index)
         # Storage has no conditional deletion, so operations on the same token are serialized.
@@ -354,6 +356,8 @@ class Tokens:
             verify_token_secret(stored, secret, now)
             if stored.rules.rotates_secret:
                 token, next_secret = rotate_if_due(stored, secret, now, is_shared=self._may_be_shared(stored))
+                if token is not stored and next_secret == secret:  # the agent confirms that it has the new secret
+                    await self._revoked.record_new_secret(stored, token)
             else:
                 token, next_secret = renew_token_if_due(stored, secret, now)
             if token is not stored:
@@ -437,7 +441,7 @@ class Tokens:
             self._require_unchanged(token_id, expected_version)
             token = self.get_token(token_id)
             paths = await (listing or self.create_path_listing()).find_paths(token)
-            await self._writer.remove(token_id, paths or [self._writer.build_storage_path(token)])
+            await self._writer.remove(token_id, paths or [self._writer.build_storage_path(token)], revoked_token=token)
 
     def list_expired_tokens(self, *, allow_for_clock_error: bool = False) -> Sequence[Token]:
         """Return the expired tokens, except those without a readable expiry date.

@@ -26,6 +26,7 @@ from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.access.token import Token, token_from_json, token_to_storage_record
 from acme_manager.server.services.audit.context import get_current_change, store_audit_intent
 from acme_manager.server.services.audit.outcomes import DecisiveWrite, digest_stored_value
+from acme_manager.server.services.backup.revoked_credentials import RevokedCredentials
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 from acme_manager.server.services.state.state import TOKEN_PREFIX
 
@@ -47,6 +48,7 @@ class TokenWriter:
     """Writes tokens on the leader. Callers must serialize operations on the same token."""
 
     deps: NodeDeps
+    revoked: RevokedCredentials
     unconfirmed_writes: dict[str, UnconfirmedTokenWrite] = attrs.field(factory=dict, init=False)  # by token ID
 
     def build_storage_path(self, token: Token) -> str:
@@ -86,6 +88,8 @@ class TokenWriter:
             old=old, old_version=old_version, new=new, version=expected + 1, term=self.deps.ring.leader_term()
         )
         _announce_decisive_write(new.id, self.build_storage_path(new), expected, token_to_storage_record(new))
+        if old is not None:
+            await self.revoked.record_new_secret(old, new)
         async with self._record_change(new, old):
             self.unconfirmed_writes[new.id] = write
             try:
@@ -104,8 +108,8 @@ class TokenWriter:
             if old is not None and is_moved:
                 await self._purge_old_path(self.build_storage_path(old))
 
-    async def remove(self, token_id: str, paths: Sequence[str]) -> None:
-        """Remove and unpublish a token. `paths` has its copies, the newest first.
+    async def remove(self, token_id: str, paths: Sequence[str], *, revoked_token: Token | None = None) -> None:
+        """Remove and unpublish a token. `paths` has its copies, the newest first. No restore revives `revoked_token`.
 
         Storage has no conditional deletion, so a former leader's delayed deletion could remove a token after a later
         change. The newest copy is therefore first emptied with check-and-set. Raises StorageUnavailable, StorageDenied,
@@ -113,6 +117,8 @@ class TokenWriter:
         """
         stored = await self.deps.storage.get(paths[0])
         _announce_decisive_write(token_id, paths[0], stored.version, {})
+        if revoked_token is not None:
+            await self.revoked.record([revoked_token])
         async with self.deps.access_changes.record_change(TOKEN_PREFIX + token_id, *reversed(paths)):
             if stored.value:
                 await self.deps.storage.put(paths[0], {}, expected=stored.version)

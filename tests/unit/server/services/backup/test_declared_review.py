@@ -146,9 +146,10 @@ async def test_review_names_changed_tokens_and_certificates(way):
     if way == "empty storage":
         assert entries == {("Certificates", "unknown", "alice/old", "alice/shop", "alice/untouched")}
     else:
+        reverted_rotations = [("Rotated tokens", "reverted", f"{rotated} (bob)")] if way == "running nodes" else []
         assert entries == {
             ("Tokens", "lost", f"{lost} (bob)"),
-            ("Rotated tokens", "reverted", f"{rotated} (bob)"),
+            *reverted_rotations,
             ("Certificates", "reverted", "alice/shop"),
             ("Certificate names", "lost", "api.example.com in alice/shop"),
             ("Certificate versions", "reverted", "alice/shop"),
