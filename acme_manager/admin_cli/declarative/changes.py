@@ -30,6 +30,7 @@ class Change(NamedTuple):
     required_secrets: Sequence[str] = ()  # the fields that `--secret-dir` must have
     required_deletions: Sequence[str] = ()  # the resources of this kind that have to free their quota first
     cancels_order: bool = False  # of a pending edit that the declaration lacks
+    confirmation_reason: str = ""  # why the server adds an issuer only with `allow_in_use`
 
     @property
     def creates_secret(self) -> bool:

@@ -263,7 +263,7 @@ def diff(session: Session, /, **plan_options: Any) -> int:
 @click.option(
     "--allow-in-use",
     is_flag=True,
-    help="With --yes: also delete or rename what hosts or clients use, and make certificate edits that harm them.",
+    help="With --yes: also delete or rename what hosts or clients use, and confirm harmful edits and issuers.",
 )
 @click.option("--dry-run", is_flag=True, help="Only show the plan. Unlike 'diff', exit with 0 if there are changes.")
 @yes_option

@@ -65,12 +65,17 @@ def _add_impact(change: Change, impact: JsonObject | None) -> Change:
 def list_disruptive_changes(changes: Sequence[Change]) -> list[Change]:
     """Return the changes that take away something that is in use, or whose use is unknown."""
     return [
-        change for change in changes if _get_analyzed_action(change) and (not change.impact or change.impact["in_use"])
+        change
+        for change in changes
+        if change.confirmation_reason
+        or (_get_analyzed_action(change) and (not change.impact or change.impact["in_use"]))
     ]
 
 
 def needs_confirmation(change: Change) -> bool:
-    """Return True if the server refuses the update of a certificate without `allow_in_use`."""
+    """Return True if the server refuses a certificate's update, or a new issuer, without `allow_in_use`."""
+    if change.confirmation_reason:
+        return True
     impact = change.impact or {}
     return bool(impact.get("needs_confirmation") or impact.get("lost_names"))  # 0.7.0 has only `lost_names`
 
@@ -91,6 +96,7 @@ def reject_disruptive_changes(changes: Sequence[Change]) -> None:
     lines = [f"the plan has {format_count(len(disruptive), 'change')} to resources in use. Nothing was changed."]
     for change in disruptive:
         summary = change.impact["summary"] if change.impact else "The server can't tell whether it is in use."
+        summary = change.confirmation_reason or summary
         lost_names = change.impact["lost_names"] if change.impact else ()
         if lost_names:
             summary = f"Loses {', '.join(lost_names)}. {summary}"

@@ -263,6 +263,9 @@ def _add_requirements(change: Change, checked: CheckedDeclaration) -> Change:
     if cancelled_changes and change.action != "rename":
         note = f"cancels a pending edit: {', '.join(cancelled_changes)}"
         return change._replace(cancels_order=True, note="; ".join(filter(None, [change.note, note])))
+    confirmation_reason = checked.result.get("confirmation_reason")
+    if confirmation_reason:
+        return change._replace(confirmation_reason=confirmation_reason, note=confirmation_reason)
     fields = checked.result.get("required_secrets")
     return change._replace(required_secrets=fields, note=f"needs {', '.join(fields)}") if fields else change
 

@@ -104,6 +104,7 @@ def change_server_settings(client: ApiClient, change: Change, secrets: Secrets) 
         body["fields"] = {**values, **change.settings["fields"]}
     elif change.settings["kid"]:
         body.update(values)
-    client.put(path, body)
+    query = {"allow_in_use": bool(change.confirmation_reason)}  # as the plan has shown
+    client.request("PUT", path, query=query, body=body)
     if "default" in change.changed_keys:
         client.request("PUT" if is_default else "DELETE", f"{path}/default")

@@ -11,7 +11,7 @@ import attrs
 import msgspec
 from msgspec.structs import replace
 
-from acme_manager.common.config.model import ACME, DnsCredentials, IssuerConfig
+from acme_manager.common.config.model import ACME, VAULT_PKI, DnsCredentials, IssuerConfig
 from acme_manager.common.config.stored_issuer import (
     IssuerParams,
     IssuerUpdateParams,
@@ -131,6 +131,12 @@ async def analyze_issuer_settings(
     return await analyzer.analyze_issuer_update(build_issuer_config(name, validated), planned_credentials)
 
 
+async def analyze_new_issuer(name: str, validated: IssuerParams) -> Impact | None:
+    """Return the impact of a new issuer whose clients existing services would admit; None for any other issuer."""
+    analyzer = current_services().issuer_settings.change_impact
+    return await analyzer.analyze_new_issuer(build_issuer_config(name, validated))
+
+
 async def analyze_issuer_update(update: IssuerUpdateParams) -> Impact:
     """Return the renewals that an update puts at risk. Raises InvalidRequest."""
     services = current_services()
@@ -141,13 +147,16 @@ async def analyze_issuer_update(update: IssuerUpdateParams) -> Impact:
 
 
 async def save_issuer_with_audit(
-    name: str, params: IssuerParams, *, keep_working: bool = False
+    name: str, params: IssuerParams, *, keep_working: bool = False, allow_in_use: bool = False
 ) -> tuple[IssuerSettingsResponse, bool]:
     """Create or replace an issuer, and describe the change in the audit log. Return it, and whether it is new.
 
     With `keep_working`, raise SettingsTestFailed instead of losing EAB credentials to settings that fail their test.
+    Without `allow_in_use`, raise InvalidRequest for a new issuer whose clients existing services would admit.
     """
     current_request().set_audit_subject(Ref(kind=ObjectKind.ISSUER, name=name))
+    if params.type == VAULT_PKI and not allow_in_use:
+        await _reject_admitted_clients(name, params)
     warnings: list[str] = []
     impact: Impact | msgspec.UnsetType = msgspec.UNSET
     with suppress(InvalidRequest, Conflict, StillStarting):  # saving validates again, and needs no certificates
@@ -170,6 +179,16 @@ async def save_issuer_with_audit(
             await current_services().issuer_settings.actions.restore_issuer(name, issuer, previous)
             raise SettingsTestFailed(result.error)
     return replace(get_issuer_settings(name), warning=" ".join(warnings), impact=impact), previous is None
+
+
+async def _reject_admitted_clients(name: str, params: IssuerParams) -> None:
+    impact = await analyze_new_issuer(name, validate_issuer(name, params))
+    if impact is not None:
+        raise InvalidRequest(
+            f"the issuer '{name}' was not added. {impact.summary} To keep the clients apart, use a PKI engine with its "
+            "own root. To add the issuer anyway, add --allow-in-use (in the API: allow_in_use=true)",
+            "allow_in_use",
+        )
 
 
 async def list_inheritance_warnings(name: str, validated: IssuerParams) -> list[str]:

@@ -24,6 +24,7 @@ from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.server.actions.dns_credentials import list_dns_credentials, validate_dns_credentials
 from acme_manager.server.actions.issuer_settings import (
     analyze_issuer_settings,
+    analyze_new_issuer,
     list_inheritance_warnings,
     list_issuer_settings,
     validate_issuer,
@@ -103,6 +104,9 @@ async def check_issuer_declarations(
             values = {field: getattr(normalized, field) for field in values}
             impact = await analyze_issuer_settings(declared.name, normalized, planned_credentials.values())
             result.warnings.extend(impact.warnings)
+            admission = await analyze_new_issuer(declared.name, normalized)
+            if admission is not None:
+                result.confirmation_reason = admission.summary
             if declared.name in takeovers:
                 result.warnings.append(takeovers[declared.name])
             result.warnings.extend(await list_inheritance_warnings(declared.name, normalized))

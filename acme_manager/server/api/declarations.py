@@ -105,6 +105,7 @@ class DeclarationResultResponse(msgspec.Struct, frozen=True, kw_only=True):
     - `required_secrets`: the secret fields without which an issuer or DNS credentials can't be saved.
     - `required_deletions`: the planned deletions that have to come first, because the owner's quota is full.
     - `cancelled_changes`: the changes of a pending edit that the declaration lacks. Cancel that edit's order first.
+    - `confirmation_reason`: why a new issuer can be saved only with `allow_in_use`; otherwise empty.
     - `warnings`: signs of a mistake that the server would accept, such as a new owner without a team.
     """
 
@@ -116,6 +117,7 @@ class DeclarationResultResponse(msgspec.Struct, frozen=True, kw_only=True):
     required_secrets: list[str]
     required_deletions: list[str]
     cancelled_changes: list[str]
+    confirmation_reason: str
     warnings: list[str]
     errors: list[DeclarationErrorResponse]
 
@@ -241,6 +243,7 @@ async def _check_secrets_and_build_results(
                 required_secrets=result.required_secrets,
                 required_deletions=result.required_deletions,
                 cancelled_changes=result.cancelled_changes,
+                confirmation_reason=result.confirmation_reason,
                 warnings=result.warnings,
                 errors=errors,
             )

@@ -46,6 +46,14 @@ class SaveSettingsQuery(msgspec.Struct, frozen=True, kw_only=True):
     ] = False
 
 
+class SaveIssuerQuery(SaveSettingsQuery, frozen=True, kw_only=True):
+    """The query string for saving an issuer."""
+
+    allow_in_use: Annotated[
+        bool, Meta(description="Add an issuer of the private CA even if existing services would admit its clients")
+    ] = False
+
+
 @routes.get("/known-cas")
 @describe_admin_route({200: list[KnownCa]}, problems=(401, 503))
 async def list_known_cas() -> Response:
@@ -76,7 +84,7 @@ async def get_issuer(name: str) -> Response:
 @describe_admin_route(
     {200: IssuerSettingsResponse, 201: IssuerSettingsResponse},
     body=IssuerParams,
-    query=SaveSettingsQuery,
+    query=SaveIssuerQuery,
     problems=(*WRITE_PROBLEMS, 409),
 )
 async def put_issuer(name: str) -> Response:
@@ -84,11 +92,14 @@ async def put_issuer(name: str) -> Response:
 
     The change applies to all nodes without a restart. The server then registers an account at the CA, and thereby
     accepts the CA's terms of service. Omitted fields other than `hmac` get their defaults.
+
+    A new issuer whose clients existing services would admit fails with 400, unless `allow_in_use` is true.
     """
     current_request().set_audit_subject(Ref(kind=ObjectKind.ISSUER, name=name))
     params = await read_json_body(IssuerParams, strict=True)
+    query = parse_query(SaveIssuerQuery)
     issuer, is_new = await issuer_settings.save_issuer_with_audit(
-        name, params, keep_working=parse_query(SaveSettingsQuery).keep_working
+        name, params, keep_working=query.keep_working, allow_in_use=query.allow_in_use
     )
     return json_response(issuer, 201 if is_new else 200)
 

@@ -90,10 +90,19 @@ _setting_options = combine_options(
     "--private-ca", type=click.Choice(["servers", "clients", "workloads"]), help="Use the built-in CA for this purpose."
 )
 @click.option("--existing-root", is_flag=True, help="Use my existing root: print the steps, and change nothing.")
+@click.option("--allow-in-use", is_flag=True, help="Add the issuer even if existing services would admit its clients.")
 @_setting_options
 @click.pass_obj
 def create_issuer(
-    session: Session, /, name: str, private_ca: str | None, existing_root: bool, no_test: bool, **options: Any
+    session: Session,
+    /,
+    name: str,
+    private_ca: str | None,
+    *,
+    existing_root: bool,
+    allow_in_use: bool,
+    no_test: bool,
+    **options: Any,
 ) -> int:
     """Add an issuer, and test it. For administrators.
 
@@ -116,7 +125,8 @@ def create_issuer(
     _ISSUERS.require_unused_name(session, name)
     body: JsonObject = {"type": "vault-pki", "role": private_ca} if private_ca else {}
     body |= _read_settings(session, options)
-    return _ISSUERS.save_and_test(session, name, body | _read_hmac_key(options), no_test=no_test)
+    body |= _read_hmac_key(options)
+    return _ISSUERS.save_and_test(session, name, body, no_test=no_test, allow_in_use=allow_in_use)
 
 
 def _print_existing_root_steps(session: Session, name: str, purpose: str) -> None:

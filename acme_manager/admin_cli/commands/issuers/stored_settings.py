@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 import click
 
-from acme_manager.admin_cli.api.client import JsonObject, build_path
+from acme_manager.admin_cli.api.client import JsonObject, Query, build_path
 from acme_manager.admin_cli.api.session import Session
 from acme_manager.admin_cli.local_io.output import print_json, print_note, show_progress
 from acme_manager.admin_cli.messages.errors import ApiError, CliError, ExitCode
@@ -66,9 +66,11 @@ class SettingsCollection(NamedTuple):
         """Test an entry, and return the result."""
         return request_test(session, name, build_path(*self.path_segments, name, "test"))
 
-    def save_and_test(self, session: Session, name: str, body: JsonObject, *, no_test: bool) -> int:
+    def save_and_test(
+        self, session: Session, name: str, body: JsonObject, *, no_test: bool, allow_in_use: bool = False
+    ) -> int:
         """Save an entry, test the entry, and return the exit code."""
-        entry = self._save(session, name, body, keep_working=not no_test)
+        entry = self._save(session, name, body, {"keep_working": not no_test, "allow_in_use": allow_in_use})
         print_note(f"Saved the {self.noun} '{name}'.")
         if no_test:
             if entry.get("warning"):
@@ -82,13 +84,13 @@ class SettingsCollection(NamedTuple):
             print_note(f"To correct the settings, use: {format_command(self.command_group, 'update', name)}")
         return exit_code
 
-    def _save(self, session: Session, name: str, body: JsonObject, *, keep_working: bool) -> JsonObject:
+    def _save(self, session: Session, name: str, body: JsonObject, query: Query) -> JsonObject:
         try:
             with show_progress(f"Saving {name}"):
                 entry: JsonObject = session.admin_client.request(
                     "PUT",
                     build_path(*self.path_segments, name),
-                    query={"keep_working": keep_working},
+                    query=query,
                     body=body,
                     timeout_seconds=_TEST_TIMEOUT_SECONDS,
                 ).json()

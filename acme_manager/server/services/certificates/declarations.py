@@ -79,6 +79,7 @@ class DeclarationResult:
     required_secrets: list[str] = attrs.field(factory=list)
     required_deletions: list[str] = attrs.field(factory=list)  # the IDs that have to free their quota first
     cancelled_changes: list[str] = attrs.field(factory=list)  # of a pending edit that has to be cancelled first
+    confirmation_reason: str = ""  # why a new issuer needs `allow_in_use`
     warnings: list[str] = attrs.field(factory=list)
     errors: list[ValidationError] = attrs.field(factory=list)
 

@@ -38,6 +38,7 @@ from acme_manager.server.services.impact.version_check import VersionChecker
 from acme_manager.server.services.issuers.ca_identity import identify_ca
 from acme_manager.server.services.issuers.dns_status import DnsStatusRecords
 from acme_manager.server.services.issuers.renewal_risks import RenewalComparison, RenewalRisk
+from acme_manager.server.services.issuers.shared_roots import may_sign_clients
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
 _MAX_LISTED_REASONS = 5
@@ -173,6 +174,36 @@ class SettingsImpactAnalyzer:
             else DnsCredentialsImpact(build_missing_impact("DNS credentials", update.id), {})
             for update in updates
         ]
+
+    async def analyze_new_issuer(self, issuer: IssuerConfig) -> Impact | None:
+        """Return the impact of a new issuer whose clients existing services would admit; None for any other issuer.
+
+        All issuers of a PKI engine share its roots. A service without an agent shows only in its clients' certificates.
+        """
+        issuers = self._deps.settings.issuers
+        ca = identify_ca(issuer)
+        if issuer.name in issuers or not may_sign_clients(ca):
+            return None
+        self._deps.state.require_loaded()
+        references = self._deps.references
+        used_names = []
+        host_names = set[str]()
+        for name, other in sorted(issuers.items()):
+            other_ca = identify_ca(other)
+            if other_ca.authority == ca.authority and may_sign_clients(other_ca):
+                host_keys = await references.find_keys(Relation.HOST_INSTALLS_CRLS_OF_ISSUER, name)
+                host_names.update(key.partition("/")[2] for key in host_keys)
+                if host_keys or await references.find_keys(Relation.CERTIFICATE_SIGNED_BY_ISSUER, name):
+                    used_names.append(name)
+        if not used_names:
+            return None
+        summary = (
+            f"Every service that admits the clients of {format_truncated_name_list(used_names)} would also admit the "
+            f"clients of '{issuer.name}', because these issuers share a root."
+        )
+        if host_names:
+            summary += f" These hosts trust that root: {format_truncated_name_list(sorted(host_names))}."
+        return Impact(kind="issuer", id=issuer.name, in_use=True, summary=summary, needs_confirmation=True)
 
     async def describe_takeovers(self, issuer_names: Collection[str]) -> dict[str, str]:
         """Return a warning for each new issuer that would renew the certificates of a deleted issuer, by name."""

@@ -6,7 +6,13 @@ from acme_manager.common.errors import AcmeManagerError
 from acme_manager.common.storage.records import limit_storage_wait
 from acme_manager.domain.certificates.keys import encode_public_key_info
 from acme_manager.domain.discovery.pem_files import iter_certificates_in_text
+from acme_manager.domain.versions.model import CaKind, IssuingCa
 from acme_manager.server.services.issuers.issuers import IssuerRegistry
+
+
+def may_sign_clients(ca: IssuingCa) -> bool:
+    """Return True for a private CA that signs client certificates, or whose purposes are unknown."""
+    return ca.kind is CaKind.PRIVATE and (ca.purposes is None or "client" in ca.purposes)
 
 
 async def list_other_admitted_issuers(issuers: IssuerRegistry, trusted_issuer: str) -> list[str]:
@@ -18,9 +24,7 @@ async def list_other_admitted_issuers(issuers: IssuerRegistry, trusted_issuer: s
     admitted = []
     for name in sorted(filter(issuers.is_private_ca, issuers.names())):
         ca = issuers.find_ca(name)
-        if name == trusted_issuer or ca is None or trusted_ca is None:
-            continue
-        if ca.purposes is not None and "client" not in ca.purposes:
+        if name == trusted_issuer or ca is None or trusted_ca is None or not may_sign_clients(ca):
             continue
         if ca.authority == trusted_ca.authority or await _may_share_root(issuers, name, trusted_issuer):
             admitted.append(name)

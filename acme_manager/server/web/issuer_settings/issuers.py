@@ -19,6 +19,7 @@ from acme_manager.server.actions.issuer_settings import (
     IssuerSettingsResponse,
     analyze_issuer_deletion,
     analyze_issuer_settings,
+    analyze_new_issuer,
     delete_issuer_with_audit,
     get_issuer_settings,
     inherit_issuer_grants_with_audit,
@@ -98,7 +99,12 @@ async def submit_save_issuer(viewer: Viewer, form: Form) -> Response:
         require_confirmed_impact(form, await analyze_issuer_settings(name, validate_issuer(name, params)))
     elif name in current_services().settings.issuers:
         raise InvalidRequest("An issuer with this name exists. Edit that issuer, or choose another name.", "name")
-    saved, _ = await save_issuer_with_audit(name, params, keep_working=not form.is_checked("save_anyway"))
+    elif params.type == VAULT_PKI:
+        impact = await analyze_new_issuer(name, validate_issuer(name, params))
+        if impact is not None:
+            require_confirmed_impact(form, impact)
+    keep_working = not form.is_checked("save_anyway")
+    saved, _ = await save_issuer_with_audit(name, params, keep_working=keep_working, allow_in_use=True)
     with keep_audit_entry():
         return await _test_and_render_result(viewer, saved, was_saved=True)
 
