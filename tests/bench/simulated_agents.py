@@ -48,7 +48,11 @@ class Connection:
         self._stream = stream
         self._base_path = base_path
         self._http = h11.Connection(h11.CLIENT)
-        self._headers = [("Host", "node"), ("Authorization", f"Bearer {token}"), ("User-Agent", "acme-manager-client")]
+        self._headers = [
+            ("Host", "localhost"),
+            ("Authorization", f"Bearer {token}"),
+            ("User-Agent", "acme-manager-client"),
+        ]
 
     async def request(
         self, method: str, path: str, document: Any = None, on_event: Callable[[StreamEvent], None] | None = None

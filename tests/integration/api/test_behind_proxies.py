@@ -14,7 +14,7 @@ import trio
 from acme_manager.agent.relay.publishing import write_relay_settings
 from acme_manager.agent.relay.settings import RelaySettings
 from acme_manager.agent.relay.upstream import ChallengeFetcher
-from acme_manager.common.config.model import Flags
+from acme_manager.common.config.model import Flags, TlsConfig
 from tests.integration.api.documented_proxies import open_documented_proxy, read_proxy_config_from_manual, running
 from tests.support.program import LOOPBACK, free_port
 from tests.support.servers.reverse_proxies import haproxy
@@ -181,12 +181,14 @@ async def test_etag_from_compressing_proxy_is_accepted(proxy: str, tmp_path: Pat
     at = f"{LOOPBACK}:{free_port()}"
     async with open_server() as server:
         await server.api.harness.certificates.request(ALICE, certificate_params())
+        settings = server.api.services.settings  # the response has the private key
+        settings.apply_config(attrs.evolve(settings.config, tls=TlsConfig(allow_plain_http=True)))
         lines = COMPRESSING[proxy].format(upstream=server.address, at=at)
         async with (
             running(proxy, tmp_path, lines, at) as at,
             httpx.AsyncClient(base_url=f"http://{at}/api/v1/", trust_env=False, timeout=SOON) as client,
         ):
-            caller = server.api.token() | {"X-Forwarded-Proto": "https"}  # the response has the private key
+            caller = server.api.token()
             read = await client.get("certificate/test/example.com", headers=caller)
             assert read.headers["Content-Encoding"] == "gzip"
             changed = {"domain": "example.com", "issuer": "test", "labels": "team=a"}

@@ -148,7 +148,7 @@ def _send_raw(served: Served, method: str, target: str, body: bytes, authorizati
     """Send a request over a raw socket, since HTTP clients normalize their input."""
     value = served.bearer["Authorization"] if authorization is None else "".join(c for c in authorization if c >= " ")
     head = (
-        f"{method} {target} HTTP/1.1\r\nHost: x\r\nConnection: close\r\nAuthorization: {value}\r\n"
+        f"{method} {target} HTTP/1.1\r\nHost: localhost\r\nAuthorization: {value}\r\nConnection: close\r\n"
         f"X-API-Key: admin\r\nContent-Length: {len(body)}\r\n\r\n"
     )
     return trio.run(_exchange, served.url, head.encode("latin1") + body)
