@@ -88,6 +88,7 @@ TESTED_ELSEWHERE = {
         "chain at endpoint",
     ],
     "unit/server/services/features/discovery/test_inventory.py": ["discovered"],
+    "unit/server/services/features/endpoints/test_redirect_loops.py": ["redirect loop"],
     "unit/server/services/features/endpoints/test_what_visitors_get.py": ["served elsewhere"],
     "unit/server/services/features/imports/test_reminders.py": ["manual renewal"],
     "unit/server/services/monitoring/alerts/health/test_health_agreement.py": ["missing chain"],
