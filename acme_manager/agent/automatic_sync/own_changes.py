@@ -7,6 +7,7 @@ lets the next run revert the change after a kill.
 from __future__ import annotations
 
 import hashlib
+import math
 import os
 from collections.abc import Mapping, Sequence
 from functools import cached_property
@@ -50,6 +51,22 @@ class OwnChange(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         except OSError:  # a file has changed just now
             return False
 
+    def may_have_written(self, path: Path, digest: str | None) -> bool:
+        """Return True if a file is as this change or its rollback leaves it. None stands for a missing file."""
+        own_digests = self._digests_by_file.get(os.path.realpath(path), ())
+        return self._is_module_folder(path.parent) or (digest or compute_file_digest(b"")) in own_digests
+
+    def may_have_changed_last(self, folder: Path) -> bool:
+        """Return True unless a folder's entries have changed after this change's last write there. Raises OSError."""
+        paths = (Path(os.fsdecode(edit.path)) for edit in self.edits)
+        write_times = [
+            path.stat().st_ctime if path.exists() else math.inf for path in paths if path.is_relative_to(folder)
+        ]
+        return self._is_module_folder(folder) or folder.stat().st_mtime <= max(write_times, default=0)
+
+    def _is_module_folder(self, folder: Path) -> bool:
+        return bool(self.new_modules) and folder.name == _APACHE_MODULES_FOLDER_NAME
+
     @cached_property
     def _digests_by_file(self) -> Mapping[str, set[str]]:
         return {
@@ -62,7 +79,7 @@ class OwnChange(msgspec.Struct, frozen=True, kw_only=True, dict=True):
 
         An untouched file enters or leaves the configuration only because of another file, which is judged by itself.
         """
-        if self.new_modules and path.parent.name == _APACHE_MODULES_FOLDER_NAME and None in {loaded, current}:
+        if self._is_module_folder(path.parent) and None in {loaded, current}:
             return True
         if current is None:
             current = compute_file_digest(path.read_bytes() if path.exists() else b"")

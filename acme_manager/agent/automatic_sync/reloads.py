@@ -189,13 +189,13 @@ class _RunningServer:
         reload = WebServerReload(web_server=self._name, generation=generation, loaded_digest=loaded_digest)
         if loaded_digest == self.digest:
             return replace(reload, loaded_files=self._file_digests)
-        # After a reload that nothing has observed, the files of the reload before show whether a person has edited.
-        loaded_files = last.loaded_files if last else {}
         own_change = own_changes.get(self._name)
-        if own_change and loaded_files and own_change.explains(loaded_files, self._file_digests):
-            return replace(reload, loaded_files=loaded_files, has_own_edits=True)
         if last and last.generation == generation:
-            return replace(reload, loaded_files=loaded_files, edited_since=last.edited_since or unix_now)
+            if own_change and last.loaded_files and own_change.explains(last.loaded_files, self._file_digests):
+                return replace(reload, loaded_files=last.loaded_files, has_own_edits=True)
+            return replace(reload, loaded_files=last.loaded_files, edited_since=last.edited_since or unix_now)
+        if own_change and last and not self._has_draft_since(reload_time, own_change, last.loaded_files):
+            return replace(reload, loaded_files=self._file_digests, has_own_edits=True)
         return replace(reload, edited_since=unix_now)
 
     def _count_main_process_reads(self) -> str:
@@ -225,6 +225,22 @@ class _RunningServer:
             return [self._pid_file]
         main_process = find_main_process(self._listener)
         return [main_process[0] / "task" / main_process[0].name / "children"] if main_process else []
+
+    def _has_draft_since(self, unix_time: float, own_change: OwnChange, earlier_files: FileDigests) -> bool:
+        """Return True if more than the agent's own change may have followed a reload.
+
+        The agent's write hides when a person has deleted a file in the same folder, so that deletion counts as a draft.
+        """
+        digests = self._file_digests
+        files = [path for path in self._texts if not own_change.may_have_written(path, digests[bytes(path)])]
+        try:
+            folders = [folder for folder in self._folders if not own_change.may_have_changed_last(folder)]
+        except OSError:  # a folder was deleted just now
+            return True
+        for path in (Path(os.fsdecode(name)) for name in earlier_files.keys() - digests.keys()):
+            if not (path.exists() or own_change.may_have_written(path, None)):
+                folders.append(path.parent)
+        return _has_edit_since(files, folders, unix_time)
 
     def _identify_reload(self) -> tuple[str, float]:
         """Return the generation and the Unix time of the last reload.

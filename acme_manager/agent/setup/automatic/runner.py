@@ -51,6 +51,7 @@ from acme_manager.domain.hosts.migration import MigrationCredentials
 from acme_manager.domain.hosts.sites import SYNC_COMMAND, SiteStatus
 from acme_manager.domain.hosts.sync import NameResult, NameStatus
 
+_MAX_PLAN_ATTEMPTS = 3  # files that keep changing must not hold back every plan
 _MAX_REFERENCE_NAMES = 8  # whose DNS records show how visitors reach this host
 
 CarryOut = Callable[[SyncOptions, Callable[[], HostSync]], SyncResult]
@@ -133,6 +134,20 @@ class AutomaticRun:
         return compare_host_sites(facts, left_out_names=list_left_out_names(facts, is_automatic=True))
 
     def _plan(self) -> HostSync:
+        """Plan again if a person has changed the files meanwhile, because a plan from two versions can fail all sites.
+
+        Raises UnloadedEdits, so that no name of a draft is ordered or proposed.
+        """
+        digest = self._drafts.observe_loaded_files().digest
+        for _ in range(_MAX_PLAN_ATTEMPTS):
+            sync = self._plan_once()
+            planned_digest = digest
+            digest = self._drafts.observe_loaded_files().digest
+            if digest == planned_digest:
+                break
+        return sync
+
+    def _plan_once(self) -> HostSync:
         """Return the plan without the held names. Only a plan shows which sites have lost their route."""
         comparison = self._compare_sites()
         self._comparison = comparison
@@ -162,7 +177,6 @@ class AutomaticRun:
             has_waiting_redirect=any(not notice.needs_person for notice in sync.redirects.notices),
         )
         sync.add_notices(self._describe_holds())
-        self._drafts.observe_loaded_files()  # or else the plan may order or propose the names of a draft
         return sync
 
     def _list_missing_names(self) -> Collection[str]:

@@ -77,6 +77,30 @@ def test_draft_that_is_saved_before_the_plan_is_not_proposed(host, monkeypatch):
 
 
 @pytest.mark.exhaustive
+def test_file_that_is_reloaded_between_two_writes_of_the_agent_is_no_draft(host):
+    def add_site():
+        write_site(host, "other.test")
+        host.load_files()
+
+    act_once(host, "write", b"", add_site)
+    host.run()
+    expect_https(host, "new.test", "other.test")
+
+
+@pytest.mark.exhaustive
+def test_site_that_is_deleted_during_the_plan_fails_no_other_site(host):
+    def delete_site():
+        locate_site(host, "other.test").unlink()
+        host.load_files()
+
+    write_site(host, "other.test")
+    host.load_files()
+    act_once(host, "verification", b"", delete_site)
+    assert host.run() == {}
+    assert host.list_ordered_names() == ["new.test"]
+
+
+@pytest.mark.exhaustive
 def test_rollback_loads_no_draft_and_reports_that_the_failed_change_stays_loaded(host):
     site = locate_site(host, "new.test")
     host.has_losses = lambda: TLS_LINE in site.read_bytes()
