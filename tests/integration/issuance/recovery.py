@@ -27,3 +27,10 @@ async def lose_everything_and_restore(site: MutualTls, **options) -> None:
     key = f"--backup.identity-file={site.folder}/backup-key.txt"
     await site.cluster.command(site.node, "restore", f"{site.folder}/backup.age", key, **options)
     await site.node.start()
+
+
+async def restore_over_existing_data(site: MutualTls) -> None:
+    await site.node.program.stop()
+    key = f"--backup.identity-file={site.folder}/backup-key.txt"
+    await site.cluster.command(site.node, "restore", f"{site.folder}/backup.age", key, "--backup.replace")
+    await site.node.start()
