@@ -125,7 +125,7 @@ class ChangePending(OperationInProgress):
 
 
 class KeyHolderWithoutToken(Conflict):
-    """An order needs a CSR from a host that no longer has a token."""
+    """An order is for the key of a host that was removed, or no longer has a token."""
 
 
 class PinnedKeyNotConfirmed(Conflict):

@@ -40,7 +40,7 @@ class RemovalOutcome(NamedTuple):
     def from_response(cls, response: JsonObject, hosts: Iterable[JsonObject]) -> RemovalOutcome:
         """Return the outcome in a response. A server that sends no outcome keeps the tokens of the hosts."""
         if "removal" in response:
-            removal = {"keep_reasons": {}, **response["removal"]}  # 0.7.0 sends no reasons
+            removal: JsonObject = {"keep_reasons": {}, **response["removal"]}  # 0.7.0 sends no reasons
             return cls(*(removal[field] for field in cls._fields))
         return cls([], [token_id for host in hosts for token_id in host["token_ids"]], [], {})
 
