@@ -237,9 +237,10 @@ class _RunningServer:
             folders = [folder for folder in self._folders if not own_change.may_have_changed_last(folder)]
         except OSError:  # a folder was deleted just now
             return True
-        for path in (Path(os.fsdecode(name)) for name in earlier_files.keys() - digests.keys()):
-            if not (path.exists() or own_change.may_have_written(path, None)):
-                folders.append(path.parent)
+        dropped_files = (Path(os.fsdecode(name)) for name in earlier_files.keys() - digests.keys())
+        folders += [
+            path.parent for path in dropped_files if not (path.exists() or own_change.may_have_written(path, None))
+        ]
         return _has_edit_since(files, folders, unix_time)
 
     def _identify_reload(self) -> tuple[str, float]:
