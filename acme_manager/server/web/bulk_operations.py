@@ -199,9 +199,10 @@ async def describe_certificate_selection(
         if serial in listed_serials:
             titles[serial] = format_certificate_title(certificate)
         await checkpoints.yield_if_due()
-    for serial in set(listed_serials) - titles.keys() if has_started else ():
-        for record in await current_services().state.serials.look_up(serial).find_records():
-            titles[serial] = format_certificate_title(record)
+    replaced_serials = set(listed_serials) - titles.keys() if has_started else set()
+    for replaced_serial in replaced_serials:
+        for record in await current_services().state.serials.look_up(replaced_serial).find_records():
+            titles[replaced_serial] = format_certificate_title(record)
     separator = ", " if more_suffix else " or "
     has_unknown_serial = bool(set(listed_serials) - titles.keys())
     certificate_names = (

@@ -136,7 +136,7 @@ class AutomaticRun:
     def _plan(self) -> HostSync:
         """Plan again if a person has changed the files meanwhile, because a plan from two versions can fail all sites.
 
-        Raises UnloadedEdits, so that no name of a draft is ordered or proposed.
+        Raises InterruptedByEdit, so that no name of a draft is ordered or proposed.
         """
         digest = self._drafts.observe_loaded_files().digest
         for _ in range(_MAX_PLAN_ATTEMPTS):
@@ -144,8 +144,8 @@ class AutomaticRun:
             planned_digest = digest
             digest = self._drafts.observe_loaded_files().digest
             if digest == planned_digest:
-                break
-        return sync
+                return sync
+        raise InterruptedByEdit("Automatic sync starts again, because the sites have changed during each plan.")
 
     def _plan_once(self) -> HostSync:
         """Return the plan without the held names. Only a plan shows which sites have lost their route."""

@@ -13,7 +13,7 @@ from acme_manager.domain.hosts.migration import SwitchOutcome
 from acme_manager.domain.renewal.plan import get_validity_period
 from acme_manager.server.services.audit.change import record_system_change
 from acme_manager.server.services.audit.log import AuditLog
-from acme_manager.server.services.certificate_store.archive import ArchivedCertificate
+from acme_manager.server.services.certificate_store.archive import ArchivedCertificate, CertificateArchive
 from acme_manager.server.services.certificates.actions import CertificateService
 from acme_manager.server.services.certificates.restoration import RestorationService
 from acme_manager.server.services.features.migrations.record import Migration, Selection, is_ordered_by
@@ -32,6 +32,7 @@ class RolledBackCertificates:
     deps: NodeDeps
     store: MigrationStore
     certificates: CertificateService
+    archive: CertificateArchive
     restoration: RestorationService
     audit: AuditLog
 
@@ -62,7 +63,7 @@ class RolledBackCertificates:
     async def _find(
         self, migration: Migration, selection: Selection, caller: Token, params: CertificateParams
     ) -> ArchivedCertificate | None:
-        deleted = await self.restoration.archive.find(selection.certificate_id)
+        deleted = await self.archive.find(selection.certificate_id)
         if not deleted:
             return None
         certificate = deleted[0].stored.certificate

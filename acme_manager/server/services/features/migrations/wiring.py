@@ -110,6 +110,7 @@ def build_migration_services(  # noqa: PLR0913 one parameter for each dependency
         enrollment=enrollment,
         tokens=access.tokens,
         deletion=core.certificates.deletion,
+        archive=core.revocation.archive,
         restoration=core.certificates.restoration,
         audit=core.audit,
     )

@@ -151,7 +151,7 @@ class NotificationDispatcher:
         # Listed before the alerts are computed, so that a check which ends in between can't resolve an alert.
         hidden_keys = await self.alerts.list_hidden_alert_keys()
         owners = NamePatternMatcher(pattern for receiver in self.notifier.receivers for pattern in receiver.owners)
-        silence_owners = {silence.owner for silence in self.silencer.store.list_active()}
+        silence_owners = self.silencer.list_silenced_owners()
         problems = await self.alerts.list_all_problems(
             lambda owner: owner in silence_owners or owners.matches_name(owner)
         )

@@ -46,6 +46,10 @@ class Silencer:
     # Each returns the rule for a silence that does not cover a whole alert, or else None:
     scope_rule_finders: list[Callable[[Silence], ScopeRule | None]] = attrs.field(factory=list, init=False)
 
+    def list_silenced_owners(self) -> set[str]:
+        """Return the owners that have an active silence."""
+        return {silence.owner for silence in self.store.list_active()}
+
     async def end_exceeded_silences(self, problems: ProblemList) -> None:
         """End each silence whose alert has become worse. Raises the errors of storage."""
         for convert in self.converters:
