@@ -180,6 +180,10 @@ issuer:
     # get the profile at their next renewal. Default: the CA chooses.
     # default_profile: ""
 
+    # The key type of new certificates that choose none, including keys on hosts: ec256, ec384, rsa2048, rsa3072 or
+    # rsa4096. Existing certificates keep their key type. Default: ec256.
+    # default_key_type: ""
+
     # CA failover: issuers to try, in this order, while this CA is unavailable, too slow or rate limited.
     # If a domain has CAA records, they must allow the CA of each fallback issuer.
     # fallback: [sectigo]

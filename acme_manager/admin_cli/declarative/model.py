@@ -126,6 +126,7 @@ ISSUER = Kind(
         Field(
             "default_profile", ValueType.TEXT, "The CA's profile for certificates that choose none, such as tlsserver."
         ),
+        Field("default_key_type", ValueType.TEXT, "The key type of new certificates that choose none. Empty: ec256."),
         Field("default_days", ValueType.NUMBER, "The default lifetime. 0: the maximum if set, or else the CA decides."),
         Field("max_days", ValueType.NUMBER, "The maximum lifetime. 0: no limit."),
         Field("fallback", ValueType.LIST, "The issuers to use while this CA fails, in order."),
@@ -233,7 +234,7 @@ CERTIFICATE = Kind(
         Field("issuer", ValueType.TEXT, "The name of an issuer.", required=True),
         Field("domain", ValueType.TEXT, "The primary name: a DNS name, a wildcard or an IP address.", required=True),
         Field("san", ValueType.LIST, "Additional names."),
-        Field("key_type", ValueType.TEXT, "ec256, ec384, rsa2048, rsa3072 or rsa4096. Empty: ec256."),
+        Field("key_type", ValueType.TEXT, "ec256, ec384, rsa2048, rsa3072 or rsa4096. Empty: the issuer's default."),
         Field("reuse_key", ValueType.BOOLEAN, "Keep the private key at renewals."),
         Field(
             "bundle",

@@ -263,6 +263,7 @@ class IssuerConfig:
     max_orders: Count = 0  # maximum concurrent orders; 0: adapted to the CA
     preferred_chain: str = ""  # common name of the issuer at the top of the preferred chain
     default_profile: StrippedString = ""  # the CA's profile if a request sets none; empty: the CA's own default
+    default_key_type: Annotated[str, readers.read_key_type] = ""  # of new certificates that set none; empty: ec256
     default_days: Count = 0  # lifetime if a request sets none; 0: `max_days`, or else the CA's own default
     max_days: Count = 0  # longer requests are shortened to this lifetime; 0: only the CA's own limit applies
     fallback: tuple[str, ...] = ()  # issuers that take over while this one can't issue, in order of preference

@@ -16,6 +16,7 @@ from urllib.parse import urlsplit
 from acme_manager.common.errors import InvalidRequest
 from acme_manager.common.net.tls_files import check_ca_file
 from acme_manager.common.portable.no_proxy import is_loopback
+from acme_manager.domain.certificates.keys import KeyType
 from acme_manager.domain.endpoints.address_policy import IpNetwork, is_forbidden_network
 from acme_manager.domain.limits.ca_rate_limits import TokenBucketLimit
 from acme_manager.domain.renewal.calendar import parse_time_span, parse_time_zone
@@ -244,6 +245,12 @@ def make_choice_reader(choices: Iterable[str]) -> Reader:
         return choices_by_text[value]
 
     return read_choice
+
+
+def read_key_type(value: Any) -> str:
+    """Read the type of a key that the server and the agent can generate, and return it in lower case. May be empty."""
+    text = read_stripped_string(value).lower()
+    return make_choice_reader(key_type.lower() for key_type in KeyType)(text) if text else ""
 
 
 def read_api_key_hash(value: Any) -> str:

@@ -60,6 +60,7 @@ class IssuerParams:
     restricted: bool | None = None
     preferred_chain: str = ""
     default_profile: str = ""
+    default_key_type: str = ""
     default_days: int = 0
     max_days: int = 0
     fallback: tuple[str, ...] = limited_list_field(KIB, 10)
@@ -96,6 +97,7 @@ def normalize_issuer(params: IssuerParams, current: IssuerParams | None) -> Issu
         kid=params.kid.strip(),
         hmac=params.hmac.strip(),
         default_profile=params.default_profile.strip(),
+        default_key_type=params.default_key_type.strip().lower(),
         ca_bundle=_normalize_ca_bundle(params.ca_bundle),
         http_challenge=to_display_challenge_name(params.http_challenge),
         restricted=is_restricted_by_default if params.restricted is None else params.restricted,

@@ -322,7 +322,8 @@ class CertificateParams:
     - `name`: an optional identifier for the certificate, which lets you change `issuer` and `domain` later.
     - `csr`: a CSR in PEM, optionally base64-encoded, with exactly these names. Without it, the server generates a key.
       If an agent holds the key (`key_token`), omit the CSR: the key stays on that host.
-    - `key_type`: the type of a generated key: `rsa2048`, `rsa3072`, `rsa4096`, `ec256` or `ec384`.
+    - `key_type`: the type of a generated key: `rsa2048`, `rsa3072`, `rsa4096`, `ec256` or `ec384`. If the issuer has
+      a `default_key_type`, a request without this field gets that type, and an update keeps the current type.
     - `reuse_key`: keep the generated key at renewals. A PUT without this field keeps the current setting.
     - `bundle`: include the whole chain in `cert`.
     - `days`: the lifetime to request, if the CA offers a choice.

@@ -242,7 +242,7 @@ class MigrationStatus(msgspec.Struct, frozen=True, kw_only=True):
     - `dropped_names`: the names that the confirming person has left out by name, also of unselected certificates.
     - `warnings`: why names that were given in advance get no certificate.
     - `unselected_reasons`: by key, why certificates of the proposal or draft are not selected by default.
-    - `key_types`: by key, the type of key that the host has to generate, if an existing certificate decides that.
+    - `key_types`: by key, the type of key that the host has to generate, if the server decides that type.
     - `server_keys`: the keys of the proposed certificates whose private keys are, or will be, on the server.
     - `held_uids`: only without a proposal: the certificates whose private keys stay with the token that was sent.
     - `lacks_heartbeat`: true if the server calls no heartbeat monitor.

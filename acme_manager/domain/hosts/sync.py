@@ -150,7 +150,7 @@ class ExaminedCertificate(msgspec.Struct, frozen=True, kw_only=True):
     - `sibling_key`: the ID of a certificate with these names whose key stays with the token of `sibling_host`. The
       host gets its own certificate, with the same settings.
     - `has_host_key`: true if the host generates the certificate's key, also for the certificate `existing_key`.
-    - `key_type`: the type of that key, if an existing certificate decides the type.
+    - `key_type`: the type of that key, if an existing certificate or the issuer decides the type.
     - `warnings`: what a person should know before the order, such as a rate limit that is near.
     - `other_holders`: what else uses a changed certificate. Such a certificate can't lose a name.
     - `missing_names`: the wanted names that the current version of a changed certificate lacks. They fail no order.

@@ -62,6 +62,7 @@ class IssuerSettingsResponse(msgspec.Struct, frozen=True, kw_only=True):
     restricted: bool
     preferred_chain: str
     default_profile: str
+    default_key_type: str
     default_days: int
     max_days: int
     fallback: list[str]
@@ -106,6 +107,7 @@ def get_issuer_settings(name: str) -> IssuerSettingsResponse:
         restricted=issuer.restricted,
         preferred_chain=issuer.preferred_chain,
         default_profile=issuer.default_profile,
+        default_key_type=issuer.default_key_type,
         default_days=issuer.default_days,
         max_days=issuer.max_days,
         fallback=list(issuer.fallback),

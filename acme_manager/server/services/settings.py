@@ -53,6 +53,11 @@ class Settings:
         name = self.stored_entries.default_issuer
         return name if name in self.issuers and not self.common.issuers_from_file_only else ""
 
+    def get_default_key_type(self, issuer: str) -> str:
+        """Return an issuer's key type for new certificates; empty if the issuer sets none, or is not configured."""
+        config = self.issuers.get(issuer)
+        return config.default_key_type if config else ""
+
     def default_issuer_for(self, existing: Certificate | None) -> str:
         """Return the issuer of the existing certificate, or else the chosen default issuer, or else the first issuer.
 

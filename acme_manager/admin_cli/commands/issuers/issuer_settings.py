@@ -23,7 +23,13 @@ from acme_manager.admin_cli.local_io.output import read_secret
 from acme_manager.admin_cli.messages.errors import InvalidInput
 from acme_manager.admin_cli.messages.text import format_count
 from acme_manager.admin_cli.parsing.command import command
-from acme_manager.admin_cli.parsing.options import Limit, combine_options, list_option, omit_unset
+from acme_manager.admin_cli.parsing.options import (
+    Limit,
+    combine_options,
+    list_option,
+    normalize_new_key_type,
+    omit_unset,
+)
 from acme_manager.admin_cli.prompts.confirmation import (
     confirm_action,
     confirm_update,
@@ -38,6 +44,7 @@ _SETTING_FIELDS = [field.key for field in ISSUER.fields if field.key not in {"na
 _CLEARED_SETTINGS: dict[str, JsonObject] = {
     "ca-bundle": {"ca_bundle": ""},
     "challenge": {"dns_challenge": "", "http_challenge": ""},
+    "default-key-type": {"default_key_type": ""},
     "default-profile": {"default_profile": ""},
     "eab": {"kid": ""},
     "fallback": {"fallback": []},
@@ -61,6 +68,12 @@ _setting_options = combine_options(
         "--default-profile",
         metavar="PROFILE",
         help="The CA's profile for certificates that choose none, such as tlsserver.",
+    ),
+    click.option(
+        "--default-key-type",
+        type=normalize_new_key_type,
+        metavar="TYPE",
+        help="The key type of new certificates that choose none, such as ec384.",
     ),
     click.option(
         "--default-days",
@@ -159,7 +172,7 @@ def update_issuer(session: Session, /, name: str, clear: tuple[str, ...], no_tes
     test, the previous settings stay. On a terminal, a change that puts renewals at risk needs confirmation.
     """
     current = _ISSUERS.fetch_editable(session, name)
-    body = {field: current[field] for field in _SETTING_FIELDS}
+    body = {field: current[field] for field in _SETTING_FIELDS if field in current}  # an older server has fewer
     for setting in clear:
         body |= _CLEARED_SETTINGS[setting]
     if options["dns_challenge"] or options["http_challenge"]:

@@ -67,7 +67,7 @@ class SyncTask:
     taken_over_id: str = ""  # of the certificate that the confirmation reissues for a key of this host
     has_sibling: bool = False  # another host has a certificate with the same names
     has_host_key: bool = False  # this host generates the key of the new certificate
-    key_type: str = ""  # of the new certificate, if an existing certificate decides that
+    key_type: str = ""  # of the new certificate, if an existing certificate or the issuer decides that
     replaced_uid: str = ""  # of the installed certificate whose key another host holds
     notes: Sequence[str] = ()  # for the plan
 

@@ -244,7 +244,7 @@ def _describe_certificate(
     response = MigrationCertificateResponse(
         key=proposed.key,
         names=proposed.names,
-        key_type=migration.choose_key_type(proposed),
+        key_type=planner.choose_key_type(migration, proposed),
         used_by=proposed.used_by,
         old_client=proposed.old_client,
         stops=proposed.stops,

@@ -132,7 +132,7 @@ async def _examine_new_certificate(
         sibling_key=sibling.key if sibling and not existing else "",
         sibling_host=sibling.host if sibling and not existing else "",
         has_host_key=migrations.planner.has_host_key(draft, proposed),
-        key_type=sibling.key_type if sibling and not proposed.key_type else "",
+        key_type="" if proposed.key_type else migrations.planner.choose_key_type(draft, proposed),
         warnings=tuple(list_order_warnings(draft, proposed)),
     )
     return examined if reason else await _add_permitted_challenge(host, draft, proposed, coverages, examined)

@@ -240,7 +240,7 @@ def build_migration_status(migration: Migration) -> MigrationStatus:
     """Return a migration as its host sees it."""
     planner = current_services().features.migrations.planner
     proposed_certificates = migration.proposal.certificates
-    key_types = {proposed.key: migration.choose_key_type(proposed) for proposed in proposed_certificates}
+    key_types = {proposed.key: planner.choose_key_type(migration, proposed) for proposed in proposed_certificates}
     return MigrationStatus(
         id=migration.id,
         state=migration.state,

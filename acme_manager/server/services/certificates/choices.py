@@ -36,6 +36,7 @@ class IssuerChoice(msgspec.Struct, frozen=True, kw_only=True):
     paused: datetime | None
     profiles: dict[str, str]  # name to description
     max_days: int = 0  # the longest lifetime; 0 if only the CA knows it
+    default_key_type: str = ""
 
 
 class RequestFormChoices(msgspec.Struct, frozen=True, kw_only=True):
@@ -110,6 +111,7 @@ class RequestChoiceService:
             paused=max((pause.until for pause in budget.pauses if not pause.about), default=None),
             profiles=await self._fetch_profiles(config.name) if health and health.ok else {},
             max_days=find_builtin_max_days(self.deps.settings.config, config.name) or config.max_days,
+            default_key_type=config.default_key_type,
         )
 
     async def _fetch_profiles(self, issuer: str) -> dict[str, str]:

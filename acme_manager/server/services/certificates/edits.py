@@ -194,6 +194,8 @@ class CertificateEdits(CertificateRequests, MetadataEdits):
 
     def validate_changes(self, caller: Token, params: CertificateParams, stored: Certificate | None) -> Certificate:
         """Validate new settings for the certificate `stored`, and return the certificate that they request."""
+        if stored is not None and self._keeps_key_type(params, stored):
+            params = attrs.evolve(params, key_type=stored.key_type)
         requested = check_certificate_params(
             caller, params, self._get_settings_for_caller(caller), self._deps.issuers, stored
         )
@@ -213,6 +215,12 @@ class CertificateEdits(CertificateRequests, MetadataEdits):
             self._authorization.check_limits_of_new_issuer(caller, replace(requested, issuer=params.move_to))
             return requested.with_renewal_issuer(params.move_to)
         return changes.apply_issuer_move(requested, stored, self._state.directives.get_requirements(stored))
+
+    def _keeps_key_type(self, params: CertificateParams, stored: Certificate) -> bool:
+        """Return True if an edit omits the key type, as the request did that has got the issuer's default key type."""
+        keeps_managed_key = stored.has_managed_key and (bool(stored.key_token) or not params.csr)
+        has_default = bool(self._deps.settings.get_default_key_type(params.issuer))
+        return has_default and keeps_managed_key and not params.key_type
 
     def _check_move(self, current: Certificate, issuer: str) -> None:
         """Raise InvalidRequest unless an edit can move a certificate to another issuer."""

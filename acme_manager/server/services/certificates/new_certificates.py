@@ -90,6 +90,8 @@ class CertificateRequests(OrderJobs):
         if params.labels.count(",") >= MAX_LABELS_PER_CERTIFICATE:
             # A client that resends the labels from an earlier release needs the conflict, to continue with an update.
             self._reject_existing_certificate(caller, certificate_id_from_params(caller, params))
+        if not (params.key_type or params.csr):  # stored with the certificate, so that a later default changes nothing
+            params = attrs.evolve(params, key_type=self._deps.settings.get_default_key_type(params.issuer))
         requested = check_certificate_params(caller, params, self._get_settings_for_caller(caller), self._deps.issuers)
         self._reject_existing_certificate(caller, requested.id)
         if is_server_certificate(requested) and caller is not SERVER_CALLER:

@@ -48,6 +48,7 @@ _TEXT_FIELDS = (
     "description",
     "preferred_chain",
     "default_profile",
+    "default_key_type",
 )
 
 
@@ -179,6 +180,7 @@ def _issuer_to_form(issuer: IssuerSettingsResponse) -> Form:
     elif issuer.http_challenge:
         challenge = f"http:{issuer.http_challenge}"
     return Form({name: (getattr(issuer, name),) for name in _TEXT_FIELDS}).with_values(
+        default_key_type=issuer.default_key_type.upper(),
         challenge=challenge,
         restricted="on" if issuer.restricted else "",
         default_days=str(issuer.default_days or ""),

@@ -102,6 +102,20 @@ class MigrationPlanner:
         reused = migration.find_reused(proposed)
         return reused.has_host_key if reused else self.gets_host_key(migration, proposed.names)
 
+    def choose_key_type(self, migration: Migration, proposed: ProposedCertificate) -> str:
+        """Return the key type to order: that of the replaced certificate or of a sibling, or else the issuer's default.
+
+        The result is empty for `ec256`, and for an existing certificate that the host can get with any key type.
+        """
+        if proposed.key_type:
+            return proposed.key_type
+        sibling = migration.find_sibling(proposed)
+        if sibling is not None:
+            return sibling.key_type
+        if proposed.changed_uid or migration.find_reused(proposed):
+            return ""
+        return self.deps.settings.get_default_key_type(migration.issuer)
+
     def replaces_pinned_key(self, migration: Migration, proposed: ProposedCertificate) -> bool:
         """Return True if clients that have pinned the key of another host would get a new key from this host."""
         sibling = migration.find_sibling(proposed)
@@ -110,7 +124,9 @@ class MigrationPlanner:
     def build_tlsa_record(self, migration: Migration, proposed: ProposedCertificate) -> str:
         """Return the TLSA record of the host's new key, if that key will be pinned, and the host has announced it."""
         is_pinned = self.replaces_pinned_key(migration, proposed) or proposed.reuse_key
-        has_right_type = resolve_key_type(proposed.key_type) == resolve_key_type(migration.choose_key_type(proposed))
+        has_right_type = resolve_key_type(proposed.key_type) == resolve_key_type(
+            self.choose_key_type(migration, proposed)
+        )
         if is_pinned and proposed.key_sha256 and has_right_type and self.has_host_key(migration, proposed):
             return f"3 1 1 {proposed.key_sha256}"
         return ""
@@ -395,7 +411,9 @@ class MigrationPlanner:
             return replace(migration, selections=(*migration.selections, selection))
         reused = migration.find_reusable(names, proposed.key_type) if may_reuse else None
         is_taken_over = reused is not None and reused.has_host_key
-        key_type = migration.choose_key_type(proposed)
+        key_type = self.choose_key_type(migration, proposed)
+        if reused is None:
+            key_type = key_type or self.deps.settings.get_default_key_type(migration.issuer)
         selection = Selection(
             key=proposed.key,
             names=reused.names if reused and is_taken_over else names,

@@ -387,11 +387,6 @@ class Migration(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         matches = (sibling for sibling in self.siblings if set(sibling.names) == set(proposed.names))
         return max(matches, key=rank, default=None)
 
-    def choose_key_type(self, proposed: ProposedCertificate) -> str:
-        """Return the key type of a new certificate; empty for the server's default."""
-        sibling = self.find_sibling(proposed)
-        return proposed.key_type or (sibling.key_type if sibling else "")
-
     def find_changed(self, uid: str) -> ChangedCertificate | None:
         """Return the certificate with this UID, if the host wants to change its names."""
         changed_certificates = self.sync.changed if self.sync else ()
