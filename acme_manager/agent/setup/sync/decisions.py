@@ -299,7 +299,10 @@ class TaskReview:
         names = [*checks.list_departed(unlisted), *checks.select_unready(retired, *_UNCERTAIN_STATUSES)]
         if not names:
             return
-        notes = [f"{name} has no site, and would fail the order: {checks.describe(name)}." for name in names]
+        notes = [
+            f"{name} is dropped, because it has no site, and would fail the order: {checks.describe(name)}."
+            for name in names
+        ]
         self.task = attrs.evolve(
             task,
             dropped_names=[*task.dropped_names, *names],
@@ -356,7 +359,8 @@ class TaskReview:
 
     def _report_retired_names(self) -> None:
         if self.task.retired_names:
-            message = f"has no site any more, but stays on {self.task.title}. To drop the name, {_PRUNE_ADVICE}."
+            limit = ", unless the name would fail the order" if self.task.added_names and self.task.needs_route else ""
+            message = f"has no site any more, but stays on {self.task.title}{limit}. To drop the name, {_PRUNE_ADVICE}."
             self.notices.append(SyncNotice(subjects=self.task.retired_names, message=message))
 
     def _postpone_order(self, departed_names: Sequence[str]) -> None:

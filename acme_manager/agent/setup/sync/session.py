@@ -73,6 +73,7 @@ class SyncSession(RequestSession):
         self._plan = plan
         self._options = options
         self._verified: dict[str, NameResult] = {}
+        self._unplanned_notes: dict[str, Sequence[str]] = {}  # by key; the printed plan lacks them
 
     def list_wanted(self) -> Sequence[WantedCertificate]:
         """Return the certificate of each task."""
@@ -132,7 +133,8 @@ class SyncSession(RequestSession):
                 task = _follow_selection(task, selection)
                 if selection.order is OrderState.AWAITING_APPROVAL:
                     state = TaskState.WAITING
-            results.append(TaskResult(task=task, state=state, detail=outcome.detail))
+            notes = self._unplanned_notes.get(key, ()) if state is TaskState.DONE else ()
+            results.append(TaskResult(task=task, state=state, detail="\n".join(filter(None, [outcome.detail, *notes]))))
         if self.request.selections:
             self.client.report(self.request.results.values())
             self.save()
@@ -155,6 +157,7 @@ class SyncSession(RequestSession):
             self.notices += review.notices
             reason = review.task.confirmation_reason or review.explain_unverified_names()
             if review.task.needs_order and not reason:
+                self._unplanned_notes[key] = [note for note in review.task.notes if note not in self.tasks[key].notes]
                 self.tasks[key] = review.task
                 verified_keys.append(key)
                 continue

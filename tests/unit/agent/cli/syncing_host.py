@@ -53,13 +53,13 @@ class SyncingHost(InstallingHost):
         assert self.migrate() == 0, self.output
         self._replace_sync_requests(monkeypatch)
 
-    def sync(self, *, waits: bool = False, dry_run: bool = False):
+    def sync(self, *, waits: bool = False, dry_run: bool = False, prune: bool = True):
         """Run `sync --yes --prune --json`, and return the document. `output` then has the text for people."""
         self.events.clear()
-        flags = SyncFlags(yes=True, prune=True, json=True, dry_run=dry_run, root=str(self.root))
+        flags = SyncFlags(yes=True, prune=prune, json=True, dry_run=dry_run, root=str(self.root))
         self._capsys.readouterr()
         with redirect_stdout(StringIO()) as document:
-            sync._run_command(flags, SyncOptions(may_drop=True, waits_for_confirmation=waits))
+            sync._run_command(flags, SyncOptions(may_drop=prune, waits_for_confirmation=waits))
         self.output = self._capsys.readouterr().err
         return json.loads(document.getvalue())
 

@@ -197,6 +197,14 @@ def test_waiting_sync_repeats_nothing_that_has_been_overtaken(host, meanwhile, s
     assert not any(request.is_declined for request in Journal(host.places).index_host_requests().values())
 
 
+def test_yes_drops_a_retired_name_that_would_fail_the_order_and_says_so(host):
+    host.sites.write_text(host.sites.read_text().replace("a.test www.a.test;", "a.test new.a.test;"))
+    host.statuses["www.a.test"] = NameStatus.MISSING
+    (result,) = host.sync(prune=False)["certificates"]
+    assert (result["state"], result["names"]) == ("done", ["a.test", "new.a.test"])
+    assert "www.a.test is dropped, because it has no site" in result["detail"]
+
+
 def test_name_that_the_default_site_has_lost_is_listed(host):
     text = host.sites.read_text().replace("443 ssl", "443 ssl default_server")
     host.sites.write_text(text.replace("a.test www.a.test;", "a.test;"))
