@@ -110,7 +110,6 @@ def build_migration_services(  # noqa: PLR0913 one parameter for each dependency
         enrollment=enrollment,
         tokens=access.tokens,
         deletion=core.certificates.deletion,
-        archive=core.revocation.archive,
         restoration=core.certificates.restoration,
         audit=core.audit,
     )
@@ -118,6 +117,7 @@ def build_migration_services(  # noqa: PLR0913 one parameter for each dependency
         deps=deps,
         store=store,
         certificates=core.certificates.actions,
+        archive=core.revocation.archive,
         restoration=core.certificates.restoration,
         audit=core.audit,
     )
