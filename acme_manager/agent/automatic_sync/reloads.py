@@ -124,7 +124,11 @@ def forget_reloads(folder: Path) -> None:
 
 def compute_digest(texts: Iterable[str]) -> str:
     """Return the SHA-256 of some texts, which may have bytes that are not UTF-8."""
-    return hashlib.sha256("\0".join(texts).encode("utf-8", "surrogateescape")).hexdigest()
+    digest = hashlib.sha256()
+    for index, text in enumerate(texts):  # without a joined copy of large files
+        digest.update(b"\0" if index else b"")
+        digest.update(text.encode("utf-8", "surrogateescape"))
+    return digest.hexdigest()
 
 
 def _get_path(folder: Path) -> Path:
@@ -145,7 +149,8 @@ class _RunningServer:
         certificate_files = {file for site in config.sites for file in site.certificate_files}
         self._texts = {path: text for path, text in files.texts.items() if path not in certificate_files}
         self._folders = [path for path in files.accessed_paths if path not in self._texts and path.is_dir()]
-        self.digest = compute_digest(f"{path}\0{self._texts[path]}" for path in sorted(self._texts, key=str))
+        paths = sorted(self._texts, key=str)
+        self.digest = compute_digest(part for path in paths for part in (str(path), self._texts[path]))
 
     @cached_property
     def _file_digests(self) -> FileDigests:

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from acme_manager.agent.web_config.access_rules import select_inherited_rules
 from acme_manager.agent.web_config.files import ConfigFiles, join_path
+from acme_manager.agent.web_config.long_lists import DirectiveList
 from acme_manager.agent.web_config.model import (
     ANY_ADDRESS,
     ANY_IPV4_ADDRESS,
@@ -35,6 +36,8 @@ APACHE_PROCESS_NAMES = ("apache2", "httpd", "httpd-event", "httpd-prefork", "htt
 """The names on Debian, on Red Hat, and on SUSE, which has one program for each multi-processing module."""
 
 _MAX_CACHED_FILES = 4096
+_MAX_SMALL_TEXT_CHARACTERS = 4 << 20
+_MAX_CACHED_LARGE_TEXTS = 4
 _MAX_SECTION_DEPTH = 100
 _LINE = re.compile(r"(?:\\\r?\n|[^\n])++\n?")
 _CONTINUATION = re.compile(r"\\\r?\n")
@@ -47,11 +50,14 @@ _MOD_MD_DIRECTIVES = frozenset({"mdomain", "mdomainset"})
 _ANY_ADDRESS_SPELLINGS = frozenset({"", "_default_", ANY_IPV4_ADDRESS, ANY_IPV6_ADDRESS})
 
 
-@lru_cache(_MAX_CACHED_FILES)  # a command reads each file many times
 def parse_apache_config(text: str, path: Path) -> Sequence[Directive]:
     """Parse one file. Offsets span whole lines, and sections lose their brackets. Raises WebConfigUnreadable."""
-    directives: list[Directive] = []
-    open_sections: list[tuple[Directive, list[Directive]]] = []  # each with the directives before it
+    return (_parse_large_text if len(text) > _MAX_SMALL_TEXT_CHARACTERS else _parse_small_text)(text, path)
+
+
+def _parse_directives(text: str, path: Path) -> Sequence[Directive]:
+    directives = DirectiveList()
+    open_sections: list[tuple[Directive, DirectiveList]] = []  # each with the directives before it
     for match in _LINE.finditer(text):
         line = _CONTINUATION.sub("", match[0]).strip()
         if not line or line.startswith("#"):
@@ -60,19 +66,24 @@ def parse_apache_config(text: str, path: Path) -> Sequence[Directive]:
             if not open_sections:
                 raise build_syntax_error(path, text, match.start())
             section, siblings = open_sections.pop()
-            siblings.append(replace(section, end=match.end(), children=directives, body_start=section.end))
+            siblings.append(replace(section, end=match.end(), children=directives.finish(), body_start=section.end))
             directives = siblings
         elif line.startswith("<"):
             if len(open_sections) == _MAX_SECTION_DEPTH:
                 raise WebConfigUnreadable(f"{path} nests more than {_MAX_SECTION_DEPTH} sections")
             line = line[1:].rpartition(">")[0]
             open_sections.append((Directive(_split_words(line) or [""], path, *match.span(), line=line), directives))
-            directives = []
+            directives = DirectiveList()
         else:
             directives.append(Directive(_split_words(line), path, *match.span(), line=line))
     if open_sections:
         raise build_syntax_error(path, text, open_sections[-1][0].start)
-    return directives
+    return directives.finish()
+
+
+# A command reads each file many times. The agent's service must not keep all earlier versions of a large file.
+_parse_small_text = lru_cache(_MAX_CACHED_FILES)(_parse_directives)
+_parse_large_text = lru_cache(_MAX_CACHED_LARGE_TEXTS)(_parse_directives)
 
 
 def _split_words(line: str) -> list[str]:

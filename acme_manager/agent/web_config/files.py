@@ -22,6 +22,8 @@ _MAX_STEPS = 200_000  # file accesses and nested blocks
 _MAX_NESTING = 50
 _MAX_LINKS_PER_PATH = 40
 _MAX_SHARED_PATHS = 8192
+_MIN_SHARED_FILE_BYTES = 64 << 10
+_MAX_SHARED_FILES = _MAX_TOTAL_BYTES // _MIN_SHARED_FILE_BYTES
 _HOST_ROOT = Path("/")
 _COMMENT_LINE = re.compile(r"^#.*\n", re.MULTILINE)
 
@@ -85,7 +87,8 @@ class ConfigFiles:
             self.count_bytes(size)
         else:
             text = self._read_file(path)
-            self._contents[path] = text, len(_COMMENT_LINE.sub("", text))
+            comment_size = sum(comment.end() - comment.start() for comment in _COMMENT_LINE.finditer(text))
+            self._contents[path] = text, len(text) - comment_size
         return text
 
     def _read_file(self, path: Path) -> str:
@@ -95,8 +98,9 @@ class ConfigFiles:
             if not (status.st_size and stat.S_ISREG(status.st_mode)):
                 return ""
             self.count_bytes(status.st_size)
-            with os.fdopen(os.open(file, os.O_RDONLY | os.O_NONBLOCK), "rb") as stream:
-                return stream.read(status.st_size).decode("utf-8", "surrogateescape")
+            if status.st_size < _MIN_SHARED_FILE_BYTES:
+                return _read_text(file, status.st_size)
+            return _get_caching_reader(file)(status.st_size, get_file_fingerprints(file))
         except OSError as error:
             is_missing = isinstance(error, FileNotFoundError) and _is_literal(path)
             error_class = WebConfigBroken if is_missing else WebConfigUnreadable
@@ -204,6 +208,17 @@ class ConfigFiles:
 def join_path(folder: Path, name: str) -> Path:
     """Return `folder / name`. All readings share the result, because creating and hashing a Path is slow."""
     return folder / name
+
+
+def _read_text(file: Path, size: int) -> str:
+    with os.fdopen(os.open(file, os.O_RDONLY | os.O_NONBLOCK), "rb") as stream:
+        return stream.read(size).decode("utf-8", "surrogateescape")
+
+
+@lru_cache(_MAX_SHARED_FILES)
+def _get_caching_reader(file: Path) -> Callable[[int, Hashable], str]:
+    """Return a reader that keeps the text of a large file's latest version, so that all readings share one copy."""
+    return lru_cache(1)(lambda size, _fingerprint: _read_text(file, size))
 
 
 def _is_literal(path: Path) -> bool:

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from acme_manager.agent.web_config.access_rules import select_inherited_rules
 from acme_manager.agent.web_config.files import ConfigFiles, join_path
+from acme_manager.agent.web_config.long_lists import DirectiveList
 from acme_manager.agent.web_config.model import (
     ANY_ADDRESS,
     ANY_IPV4_ADDRESS,
@@ -31,8 +32,8 @@ _DEFAULT_PORT = 80
 _MAX_CACHED_FILES = 4096
 _REFERENCE_DIRECTIVES = frozenset({"include", "ssl_dhparam"})
 _TOKEN = re.compile(
-    r"""\s+|\#[^\n]*|(?P<sign>[;{}])
-    |(?P<word>"(?:\\.|[^"\\])*"|'(?:\\.|[^'\\])*'|(?:\\.|\$\{[^}]*\}|[^\s;{}\\])+)""",
+    r"""\s*+(?:\Z|\#[^\n]*|(?P<sign>[;{}])
+    |(?P<word>"(?:\\.|[^"\\])*"|'(?:\\.|[^'\\])*'|(?:\\.|\$\{[^}]*\}|[^\s;{}\\$]++|\$)+))""",
     re.VERBOSE | re.DOTALL,
 )
 _LUA_TOKEN = re.compile(
@@ -52,24 +53,24 @@ def _get_caching_parser(path: Path) -> Callable[[str], Sequence[Directive]]:
 
 
 def _parse_directives(text: str, path: Path) -> Sequence[Directive]:
-    stack = [(list[Directive](), list[str](), 0, 0)]
+    stack = [(DirectiveList(), list[str](), 0, 0)]
     words = list[str]()
     start = 0
     offset = 0
     while offset < len(text) and (token := _TOKEN.match(text, offset)):
         offset = token.end()
         if token["word"]:
-            start = start if words else token.start()
+            start = start if words else token.start("word")
             words.append(token["word"].strip("\"'"))
         elif token["sign"] == "{" and words and words[0].endswith("_by_lua_block"):
             offset = _find_lua_block_end(text, offset)
             words = []
         elif token["sign"] == "{":
-            stack.append(([], words or [""], start, offset))
+            stack.append((DirectiveList(), words or [""], start, offset))
             words = []
         elif token["sign"] == "}" and len(stack) > 1:
             children, block_words, block_start, body_start = stack.pop()
-            stack[-1][0].append(Directive(block_words, path, block_start, offset, children, body_start))
+            stack[-1][0].append(Directive(block_words, path, block_start, offset, children.finish(), body_start))
             words = []
         elif token["sign"]:
             if words:
@@ -77,7 +78,7 @@ def _parse_directives(text: str, path: Path) -> Sequence[Directive]:
             words = []
     if offset < len(text) or len(stack) > 1 or words:
         raise build_syntax_error(path, text, start)
-    return stack[0][0]
+    return stack[0][0].finish()
 
 
 def _find_lua_block_end(text: str, body_start: int) -> int:

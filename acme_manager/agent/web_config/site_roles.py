@@ -14,10 +14,10 @@ _NAME_DIRECTIVES = ("server_name", "servername", "serveralias")
 _HTTPS_HOST = re.compile(r"https://(?:([\w.-]+)|[$%]\{?(?:host|http_host|server_name)\b)", re.IGNORECASE)
 _HTTP_HOST = re.compile(r"http://(?:([\w.-]+)|[$%])", re.IGNORECASE)  # a variable or a capture may be any name
 _PROXY_FLAG = re.compile(r"^\[(?:.*,)?(?:P|proxy)[,\]]", re.IGNORECASE)
-_REDIRECT_DIRECTIVES = frozenset(
+REDIRECT_DIRECTIVES = frozenset(
     {"return", "rewrite", "rewriterule", "redirect", "redirectmatch", "redirectpermanent", "redirecttemp"}
 )
-_ANY_PATH = re.compile(r"\^?/?\??(?:\(?/?\.[*?]?\)?\$?)?")
+ANY_PATH = re.compile(r"\^?/?\??(?:\(?/?\.[*?]?\)?\$?)?")
 _SCHEME_CONDITION = re.compile(r"https|scheme|port\}", re.IGNORECASE)
 _LEADING_COMMENTS = re.compile(r"(?:\s*+#.*)*")
 _GENERATED_NOTICE = re.compile(
@@ -39,7 +39,7 @@ def is_nginx_https_redirect(server: Directive, names: Collection[str]) -> bool:
         match directive.words:
             case ["return", *_, target] if _leads_to_own_name(target, names):
                 return True
-            case ["rewrite", path, target, *_] if _ANY_PATH.fullmatch(path) and _leads_to_own_name(target, names):
+            case ["rewrite", path, target, *_] if ANY_PATH.fullmatch(path) and _leads_to_own_name(target, names):
                 return True
             case ["if", "($host", *_]:  # as certbot writes redirects
                 if any(_leads_to_own_name(word, ()) for word in list_arguments(directive.children, "return")):
@@ -105,12 +105,12 @@ def list_apache_https_redirects(block: Directive, names: Collection[str]) -> Ite
             case ["rewritecond", _, *_]:
                 conditions.append(directive)
             case ["rewriterule", path, target, *_]:
-                applies_with_tls = _ANY_PATH.fullmatch(path) and not any(map(_is_scheme_condition, conditions))
+                applies_with_tls = ANY_PATH.fullmatch(path) and not any(map(_is_scheme_condition, conditions))
                 if applies_with_tls and _leads_to_own_name(target, () if conditions else names):
                     yield from (*conditions, directive)
                 conditions = []
             case ["redirect" | "redirectmatch" | "redirectpermanent", *_, path, target]:
-                if _ANY_PATH.fullmatch(path) and _leads_to_own_name(target, names):
+                if ANY_PATH.fullmatch(path) and _leads_to_own_name(target, names):
                     yield directive
 
 
@@ -154,7 +154,7 @@ def is_apache_proxy_rule(directive: Directive) -> bool:
 
 def _list_redirect_targets(directives: Iterable[Directive]) -> Iterator[tuple[Directive, str]]:
     for directive in directives:
-        if directive.name in _REDIRECT_DIRECTIVES and not is_apache_proxy_rule(directive):
+        if directive.name in REDIRECT_DIRECTIVES and not is_apache_proxy_rule(directive):
             yield from ((directive, word) for word in directive.words[1:])
 
 

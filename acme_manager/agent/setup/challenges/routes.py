@@ -6,7 +6,9 @@ A route has no names: a site passes on every challenge, and gets those back that
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Collection, Mapping, Sequence
+from itertools import zip_longest
 from typing import Protocol
 from urllib.parse import urlsplit
 
@@ -49,6 +51,7 @@ class _RouteSyntax(Protocol):
     def place_route(self, files: FilesWithoutMarkedLines, request: RouteRequest) -> RoutePlacement: ...
 
 
+_WORD = re.compile(r"\S+")
 _SYNTAXES: Mapping[str, _RouteSyntax] = {"nginx": nginx, "apache": apache, "haproxy": haproxy}
 
 
@@ -152,7 +155,7 @@ def _write_route(
     edits = list(placement.route_file_edits)
     for path, before in files.texts_on_disk.items():
         after = apply_replacements(files.read_text(path), placement.replacements.get(path, ()))
-        if after.split() != before.split():  # a route with another indentation is in place
+        if after != before and not _have_same_words(after, before):  # a route with another indentation is in place
             edits.append(ConfigFileEdit(path=path, before=before, after=after))
     return WebServerConfigChange(
         edits=edits,
@@ -161,6 +164,13 @@ def _write_route(
         needs_manual_route=placement.needs_manual_route,
         warnings=placement.warnings,
     )
+
+
+def _have_same_words(first: str, second: str) -> bool:
+    """Return True if two texts differ only in white space. A list of a large file's words would need much memory."""
+    first_words = (word[0] for word in _WORD.finditer(first))
+    second_words = (word[0] for word in _WORD.finditer(second))
+    return all(left == right for left, right in zip_longest(first_words, second_words))
 
 
 def advise_on_left_out_names(server: WebServerDriver, change: WebServerConfigChange, names: Sequence[str]) -> str:

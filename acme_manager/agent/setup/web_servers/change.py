@@ -45,6 +45,7 @@ _Result = TypeVar("_Result")
 _SYSTEMD_UNIT_DIR = Path("/usr/lib/systemd/system")
 _DIRECTIVE_INDENTATION = re.compile(r"^[ \t]*(?=[^\s#}])(?!</)", re.MULTILINE)
 _DEFAULT_INDENTATION = "    "
+_DIFF_STEP_CHARACTERS = 1 << 16  # at least that much context stays around a change
 _CHECKED_READINGS: dict[str, tuple[Path, ConfigReadings]] = {}  # by program, with its main file
 RELOAD_IF_RUNNING = "try-reload-or-restart"  # a stopped web server reads its files when it starts
 
@@ -72,9 +73,23 @@ class ConfigFileEdit(msgspec.Struct, frozen=True, kw_only=True):
         """The changed lines, with one line of context. A copy's text is not shown, because it may have secrets."""
         if self.copied_from:
             return f"(a new copy of {self.copied_from})"
-        old = self.before.splitlines()
-        new = self.after.splitlines()
+        old, new = map(str.splitlines, _trim_common_ends(self.before, self.after))
         return "\n".join(line for line in list(unified_diff(old, new, lineterm="", n=1))[2:] if line[:2] != "@@")
+
+
+def _trim_common_ends(before: str, after: str) -> tuple[str, str]:
+    """Return two versions of a large file without most of the text that both have at the start and at the end."""
+    step = _DIFF_STEP_CHARACTERS
+    length = min(len(before), len(after))
+    head = 0
+    while head + 2 * step <= length and after.startswith(before[head : head + 2 * step], head):
+        head += step
+    tail = 0
+    while head + tail + 3 * step <= length and after.endswith(
+        before[len(before) - tail - 2 * step : len(before) - tail], 0, len(after) - tail
+    ):
+        tail += step
+    return before[head : len(before) - tail], after[head : len(after) - tail]
 
 
 class Replacement(msgspec.Struct, frozen=True):
