@@ -63,6 +63,7 @@ class WebServerReload(msgspec.Struct, frozen=True, kw_only=True):
     loaded_files: FileDigests = {}
     edited_since: float = 0
     has_own_edits: bool = False  # only the unfinished change of automatic sync is not loaded
+    deletion_times: Mapping[bytes, float] = {}  # the latest Unix time at which each loaded file was deleted
     main_process_reads: str = ""
     rejection: str = ""  # the error with which the web server has refused to load the drafts
     rejected_digest: str = ""
@@ -198,8 +199,13 @@ class _RunningServer:
         if last and last.generation == generation:
             if own_change and last.loaded_files and own_change.explains(last.loaded_files, self._file_digests):
                 return replace(reload, loaded_files=last.loaded_files, has_own_edits=True)
-            return replace(reload, loaded_files=last.loaded_files, edited_since=last.edited_since or unix_now)
-        if own_change and last and not self._has_draft_since(reload_time, own_change, last.loaded_files):
+            return replace(
+                reload,
+                loaded_files=last.loaded_files,
+                edited_since=last.edited_since or unix_now,
+                deletion_times=self._find_deletion_times(last),
+            )
+        if own_change and last and not self._has_draft_since(reload_time, own_change, last):
             return replace(reload, loaded_files=self._file_digests, has_own_edits=True)
         return replace(reload, edited_since=unix_now)
 
@@ -231,22 +237,30 @@ class _RunningServer:
         main_process = find_main_process(self._listener)
         return [main_process[0] / "task" / main_process[0].name / "children"] if main_process else []
 
-    def _has_draft_since(self, unix_time: float, own_change: OwnChange, earlier_files: FileDigests) -> bool:
-        """Return True if more than the agent's own change may have followed a reload.
-
-        The agent's write hides when a person has deleted a file in the same folder, so that deletion counts as a draft.
-        """
+    def _has_draft_since(self, unix_time: float, own_change: OwnChange, last: WebServerReload) -> bool:
+        """Return True if more than the agent's own change may have followed a reload."""
+        for name, deletion_time in self._find_deletion_times(last).items():
+            if deletion_time > unix_time and not own_change.may_have_written(Path(os.fsdecode(name)), None):
+                return True
         digests = self._file_digests
         files = [path for path in self._texts if not own_change.may_have_written(path, digests[bytes(path)])]
         try:
             folders = [folder for folder in self._folders if not own_change.may_have_changed_last(folder)]
         except OSError:  # a folder was deleted just now
             return True
-        dropped_files = (Path(os.fsdecode(name)) for name in earlier_files.keys() - digests.keys())
-        folders += [
-            path.parent for path in dropped_files if not (path.exists() or own_change.may_have_written(path, None))
-        ]
         return _has_edit_since(files, folders, unix_time)
+
+    def _find_deletion_times(self, last: WebServerReload) -> Mapping[bytes, float]:
+        """Return, for each loaded file that is gone, its folder's time at the first observation without the file.
+
+        The time is too late if the agent has written to the folder before that observation.
+        """
+        times = {}
+        for name in last.loaded_files.keys() - self._file_digests.keys():
+            path = Path(os.fsdecode(name))
+            if not path.exists():
+                times[name] = last.deletion_times.get(name) or _read_folder_time(path.parent)
+        return times
 
     def _identify_reload(self) -> tuple[str, float]:
         """Return the generation and the Unix time of the last reload.
@@ -284,6 +298,14 @@ def _get_web_server_name(program: str) -> str:
     if program in APACHE_PROCESS_NAMES:
         return APACHE
     return HAPROXY if program == HAPROXY else NGINX
+
+
+def _read_folder_time(folder: Path) -> float:
+    """Return the Unix time at which a folder's entries have last changed, or at which the folder was deleted."""
+    try:
+        return folder.stat().st_mtime
+    except FileNotFoundError:
+        return _read_folder_time(folder.parent)
 
 
 def _has_edit_since(files: Collection[Path], folders: Collection[Path], unix_time: float) -> bool:

@@ -1,4 +1,4 @@
-"""Reverts what a killed run has written but not loaded, so that the next plan starts from the loaded files.
+"""Reverts what an interrupted run has written but not loaded, so that the next plan starts from the loaded files.
 
 Loading those edits instead would skip the comparison of the sites, and the run may have written only some of them.
 """
@@ -7,9 +7,11 @@ from __future__ import annotations
 
 import os
 import time
+from collections.abc import Sequence
 from pathlib import Path
 
 from acme_manager.agent.automatic_sync.own_changes import OwnChange, load_own_changes
+from acme_manager.agent.automatic_sync.reloads import WebServerReload
 from acme_manager.agent.setup.transaction.drafts import DraftProtection, forget_own_change
 from acme_manager.agent.setup.transaction.edited_files import EditedFiles
 from acme_manager.agent.setup.transaction.interruption import Interruption
@@ -26,16 +28,15 @@ def revert_unloaded_changes(protection: DraftProtection) -> None:
     """Leave no unfinished change. A change that the web server has loaded stays. Raises AcmeManagerError, OSError."""
     for name, change in load_own_changes(protection.folder).items():
         server = WEB_SERVERS[name]
-        if _has_own_edits(protection, name):
+        if any(reload.has_own_edits for reload in _observe(protection, name)):
             _restore_files(server, change)
-        if _has_own_edits(protection, name):  # the run was killed in a rollback
-            _reload(protection, name)
+        _reload(protection, name)
         forget_own_change(server)
 
 
-def _has_own_edits(protection: DraftProtection, name: str) -> bool:
-    reloads = protection.observe_loaded_files().reloads.values()
-    return any(reload.web_server == name and reload.has_own_edits for reload in reloads)
+def _observe(protection: DraftProtection, name: str) -> Sequence[WebServerReload]:
+    """Return the last reload of each running instance of a web server."""
+    return [reload for reload in protection.observe_loaded_files().reloads.values() if reload.web_server == name]
 
 
 def _restore_files(server: WebServerDriver, change: OwnChange) -> None:
@@ -54,12 +55,17 @@ def _restore_files(server: WebServerDriver, change: OwnChange) -> None:
 
 
 def _reload(protection: DraftProtection, name: str) -> None:
+    """Reload a running web server even if its files count as loaded, as after a write in the middle of a reload."""
+    generations = {reload.generation for reload in _observe(protection, name)}
+    if not generations:
+        return
     server = WEB_SERVERS[name]
+    server.require_safe_to_run(())
     server.test_and_reload(RELOAD_IF_RUNNING, protection.observe_loaded_files)
     deadline = time.monotonic() + _RELOAD_TIMEOUT_SECONDS
-    while _has_own_edits(protection, name):
+    while all(reload.generation in generations for reload in _observe(protection, name)):
         if time.monotonic() >= deadline:
-            raise Conflict(f"{server.kind.name} has not loaded the rollback of an interrupted run: see its log")
+            raise Conflict(f"{server.kind.name} has ignored the reload that ends an interrupted change: see its log")
         time.sleep(_POLL_INTERVAL_SECONDS)
 
 

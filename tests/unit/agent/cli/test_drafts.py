@@ -131,6 +131,38 @@ def test_next_run_continues_after_a_kill(host, step, line):
 
 
 @pytest.mark.exhaustive
+def test_rollback_in_the_middle_of_the_reload_of_a_person_is_loaded_before_the_next_change(host):
+    files_read_by_nginx = {}
+
+    def start_reload():
+        write_site(host, "other.test")
+        files_read_by_nginx.update(host.read_nginx_files())
+
+    act_once(host, "test", TLS_LINE, start_reload)
+    host.run()
+    host.load_files()
+    host.loaded_files = files_read_by_nginx
+    are_files_loaded = []
+    act_once(host, "baseline", b"", lambda: are_files_loaded.append(host.loaded_files == host.read_nginx_files()))
+    expect_https(host, "new.test", "other.test")
+    assert are_files_loaded == [True]
+
+
+@pytest.mark.exhaustive
+def test_rename_that_is_reloaded_during_the_rollback_is_no_draft(host):
+    def rename_site():
+        locate_site(host, "other.test").rename(locate_site(host, "renamed"))
+        act_once(host, "write", b"", host.load_files)
+
+    write_site(host, "other.test")
+    write_site(host, "third.test")
+    host.load_files()
+    act_once(host, "test", TLS_LINE, rename_site)
+    host.run()
+    expect_https(host, "new.test", "renamed", "third.test")
+
+
+@pytest.mark.exhaustive
 def test_edit_of_a_killed_run_hides_no_draft_in_the_same_file(host):
     act_once(host, "write", ROUTE_LINE, host.kill)
     host.run()
