@@ -13,7 +13,7 @@ SETTINGS = {
     *("--password-file", "--profile", "--purpose", "--reason", "--renewal-days", "--new-owner", "--token-dir"),
     *("--new-key-type", "--rate-limit-window", "--renewable-for", "--renewal-note", "--secret-dir"),
     *("--ca", "--ca-bundle", "--contact", "--description", "--eab-hmac-file", "--eab-kid", "--preferred-chain"),
-    *("--place", "--monitor", "--sync-issuer", "--default-profile"),
+    *("--place", "--monitor", "--sync-issuer", "--default-profile", "--default-key-type"),
 }
 SETTINGS_OF_ONE_COMMAND = {("certificate update", "--key-type"), ("token update", "--name")}
 
