@@ -13,6 +13,7 @@ from acme_manager.agent.server.client import ServerClient
 from acme_manager.agent.state.model import AgentState
 from acme_manager.agent.state.state_file import AgentStateFile
 from acme_manager.common.ports.clock import Clock
+from acme_manager.domain.certificates.certificate import Certificate
 
 
 class RunContext(msgspec.Struct, frozen=True):
@@ -26,6 +27,12 @@ class RunContext(msgspec.Struct, frozen=True):
     forced: bool = False
     unforced_services: frozenset[str] = frozenset()  # the keys of the services whose hooks keep their backoff anyway
     unforced_destinations: bool = False  # deliveries keep their backoff too, unless they see a change themselves
+
+    async def deletion_revokes(self, certificate: Certificate) -> bool:
+        """Return True if deleting a certificate also revokes it. Without `revoke_on_delete`, the server decides."""
+        if self.common.revoke_on_delete is not None:
+            return self.common.revoke_on_delete
+        return await self.server_client.deletion_revokes_by_default(certificate)
 
     @property
     def forces_deliveries(self) -> bool:

@@ -100,7 +100,7 @@ class AgentSubcommands(msgspec.Struct, frozen=True, kw_only=True):
                         style="red",
                     )
                 )
-            steps = list_planned_changes(prepared)
+            steps = await list_planned_changes(prepared)
             print_table_or_json(steps, ("action", "certificate", "reason"), as_json=self._flags.json)
             return UNREACHABLE if server_error else OK
 

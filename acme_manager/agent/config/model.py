@@ -285,7 +285,7 @@ class CommonSection:
     post_cmd_run: str = ""
     post_cmd_timeout: readers.Timeout = 60.0
     revoke_on_update: bool = False
-    revoke_on_delete: bool | None = None  # None: only the `delete` command revokes, and only client certificates
+    revoke_on_delete: bool | None = None  # None: revoke only a private CA's certificates that can log in as a client
     delay_before_delete: Annotated[float, _parse_delay_seconds] = 0.0  # seconds
     http_client_retry_max: readers.Count = 4
     http_client_retry_wait_min: readers.RetryDelay = 1.0

@@ -93,12 +93,8 @@ class CertificateDeletion:
         self._access: HostAccess | None = None
 
     async def decide_revocation(self) -> bool:
-        """Return True if the deletion also revokes the certificate. Without `revoke_on_delete`, the server decides."""
-        if self.server_certificate is None:
-            return False
-        if self._context.common.revoke_on_delete is not None:
-            return self._context.common.revoke_on_delete
-        return await self._context.server_client.deletion_revokes_by_default(self.server_certificate)
+        """Return True if the deletion also revokes the certificate."""
+        return self.server_certificate is not None and await self._context.deletion_revokes(self.server_certificate)
 
     @property
     def removes_entry(self) -> bool:

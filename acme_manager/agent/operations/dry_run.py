@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
-from acme_manager.agent.config.model import CommonSection
+from acme_manager.agent.context import RunContext
 from acme_manager.agent.run.plan.model import FailedServerQuery, PlannedStep, StepAction
 from acme_manager.agent.run.prepared_run import PreparedRun
 
 _DEFERRED_REVOCATION_REASON = "the replaced version is revoked once the new version is served (revoke_on_update)"
 
 
-def list_planned_changes(prepared: PreparedRun) -> list[dict[str, str]]:
+async def list_planned_changes(prepared: PreparedRun) -> list[dict[str, str]]:
     """Return the rows that `--dry-run` prints, each with an action, a certificate and a reason."""
     common = prepared.context.common
     rows = [
-        {"action": str(step.action), "certificate": step.identity, "reason": _describe_step(step, common)}
+        {
+            "action": str(step.action),
+            "certificate": step.identity,
+            "reason": await _describe_step(step, prepared.context),
+        }
         for step in prepared.steps
     ]
     if common.revoke_on_update and not isinstance(prepared.plan_input.server, FailedServerQuery):
@@ -27,11 +31,14 @@ def list_planned_changes(prepared: PreparedRun) -> list[dict[str, str]]:
     return rows
 
 
-def _describe_step(step: PlannedStep, common: CommonSection) -> str:
+async def _describe_step(step: PlannedStep, context: RunContext) -> str:
     """Return a step's reason, followed by the consequences that can't be undone."""
     parts = [step.reason]
-    if step.action is StepAction.DELETE and common.revoke_on_delete:
-        parts.append("the certificate is also revoked (revoke_on_delete)")
+    common = context.common
+    deleted = step.server_certificate if step.action is StepAction.DELETE else None
+    if deleted is not None and await context.deletion_revokes(deleted):
+        cause = "revoke_on_delete" if common.revoke_on_delete else "it can log in as a client"
+        parts.append(f"the certificate is also revoked ({cause})")
     if step.action is StepAction.REISSUE:
         if step.new_key and not common.certificate_keyfile_no_generate:
             parts.append("the key is replaced")

@@ -339,7 +339,7 @@ class ServerClient(FailoverClient):
         return self._parse_response_document(stored_certificate_from_json, document) if document else None
 
     async def deletion_revokes_by_default(self, certificate: Certificate) -> bool:
-        """Return True if the server revokes a certificate when a person deletes it, as a client certificate."""
+        """Return True if the server would revoke a certificate with its deletion, as a client certificate."""
         body = {"action": "delete", "certificates": [certificate.key]}
         try:
             document = await self._send_write_request(

@@ -179,12 +179,14 @@ class ExaminedCertificate(msgspec.Struct, frozen=True, kw_only=True):
 class ExaminedRemoval(msgspec.Struct, frozen=True, kw_only=True):
     """The ID of a certificate that the host would stop installing, and why the server would keep it, if so.
 
-    `is_abandoned` is true if the server would keep the certificate although nothing else uses it.
+    `is_abandoned` is true if the server would keep the certificate although nothing else uses it. `revokes` is true if
+    the deletion would revoke the certificate, because the certificate can log in as a client.
     """
 
     certificate_key: str
     keep_reason: str = ""
     is_abandoned: bool = False
+    revokes: bool = False
 
 
 class SyncExamination(msgspec.Struct, frozen=True, kw_only=True):

@@ -217,7 +217,7 @@ class PlanExecutor:
 
     async def _delete_on_server_and_host(self, step: PlannedStep) -> None:
         assert step.server_certificate is not None
-        revoke = step.revoke or bool(self.context.common.revoke_on_delete)
+        revoke = await self.context.deletion_revokes(step.server_certificate) if step.revoke is None else step.revoke
         await self.context.server_client.delete_certificate(step.server_certificate, revoke=revoke)
         self.context.metrics.count_certificate_operation(step.server_certificate.issuer, "deleted")
         await self._installer.remove_local_files(step, revoked=revoke)

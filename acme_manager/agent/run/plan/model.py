@@ -57,7 +57,7 @@ class PlannedStep(msgspec.Struct, frozen=True, kw_only=True):
     at: float = 0.0  # Unix time, for SCHEDULE
     replaced_by: str = ""  # for a held deletion: the identity that the configuration lists in the certificate's place
     revocation_skip_reason: str = ""  # for REISSUE: why the old certificate is not revoked, despite `revoke_on_update`
-    revoke: bool = False  # for DELETE: revoke the certificate, even without `revoke_on_delete`
+    revoke: bool | None = None  # for DELETE: whether to revoke, if a person has already confirmed that
     refused_csr: str = ""  # with `new_key`: a CSR whose key the server or the CA has just refused
 
     def __str__(self) -> str:

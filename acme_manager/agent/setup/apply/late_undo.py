@@ -53,11 +53,14 @@ async def _remove_part(server_client: ServerClient, uids: Sequence[str]) -> Sequ
         uses_permission=True,
     )
     status = await server_client.send_sync_request("", params, MigrationStatus)
-    lines += (
-        f"\nThe server has deleted {removals[uid].certificate_key}, which can be restored, and is not revoked."
-        for uid in status.deleted_uids
-    )
+    lines += (_describe_deleted_certificate(removals[uid]) for uid in status.deleted_uids)
     return [*lines, *(f"\nWarning: {warning}" for warning in status.warnings)]
+
+
+def _describe_deleted_certificate(removal: ExaminedRemoval) -> str:
+    if removal.revokes:
+        return f"\nThe server has revoked and deleted {removal.certificate_key}, which could log in as a client."
+    return f"\nThe server has deleted {removal.certificate_key}, which can be restored, and is not revoked."
 
 
 def _describe_kept_certificate(removal: ExaminedRemoval) -> Iterator[str]:

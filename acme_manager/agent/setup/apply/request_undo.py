@@ -242,7 +242,7 @@ def _describe_kept_certificates(
     if released_keys:
         lines.append(
             "\nThe server keeps a certificate of the undone command if you have edited it, or if something else uses "
-            "it. Find those with `acme-manager certificate list`, and delete any that you don't need. Nothing was "
-            "revoked."
+            "it. Find those with `acme-manager certificate list`, and delete any that you don't need. The server "
+            "revokes a deleted certificate only if it is from a private CA, and can log in as a client."
         )
     return lines

@@ -400,6 +400,8 @@ class TaskReview:
 
 def _describe_removal(examined: ExaminedRemoval) -> Sequence[str]:
     key = examined.certificate_key
+    if examined.revokes:
+        return [f"The server deletes and revokes {key}, which can log in as a client. An undo can't bring it back."]
     if not examined.keep_reason:
         return [f"The server deletes {key}. The certificate can be restored, and is not revoked."]
     notes = [f"The server keeps the certificate, because {examined.keep_reason.rstrip('.')}."]

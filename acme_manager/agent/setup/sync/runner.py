@@ -388,7 +388,7 @@ def _describe_overtaken_task(task: SyncTask, *, is_done: bool) -> TaskResult:
 def _describe_removal(task: SyncTask, confirmation: Confirmation) -> Sequence[str]:
     """Return what the server has done with a removed certificate, which may differ from the plan."""
     if task.installed and task.installed.uid in confirmation.deleted_uids:
-        return ["The server has deleted the certificate, which can be restored."]
+        return ["The server has deleted the certificate."]
     if task.expects_deletion:
         return ["The server has not deleted the certificate. If nothing uses it, delete it on the server."]
     return task.notes

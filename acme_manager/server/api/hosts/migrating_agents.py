@@ -181,8 +181,9 @@ async def report_host_migration() -> Response:
     """Report what became of the confirmed certificates.
 
     The host loses its access to a certificate that is `not_migrated` or `undone`. If the migration has ordered that
-    certificate, and nothing else uses it, the certificate is deleted without a revocation. A request without results
-    undoes the enrollment of a host that has proposed no certificate, and still has none.
+    certificate, and nothing else uses it, the certificate is deleted. A private CA's certificate that can log in as a
+    client is also revoked. A request without results undoes the enrollment of a host that has proposed no certificate,
+    and still has none.
 
     After a sync, `undone` gives a changed certificate its previous names, and the selection is `ordering` meanwhile.
     With the key `removed:UID`, `undone` restores a removed certificate. `warnings` has what could not be undone.

@@ -132,7 +132,7 @@ class DeletionService:
         return await self.deps.jobs.run_or_join(id.key, ("revoke", frozenset(serials)), revoke_and_republish)
 
     async def revokes_by_default(self, certificate: Certificate) -> bool:
-        """Return True if a deletion revokes a certificate, unless the caller declines. Automatic cleanups don't ask.
+        """Return True if a deletion revokes a certificate, unless a person or a setting declines.
 
         Raises StorageUnavailable, StorageDenied.
         """

@@ -163,13 +163,18 @@ async def test_delete_revokes_a_client_certificate_unless_declined(
 
 
 @pytest.mark.exhaustive
-async def test_run_does_not_revoke_a_client_certificate_that_it_cleans_up(host: Host) -> None:
+@pytest.mark.parametrize(("settings", "call"), [({}, "revoke"), ({"revoke_on_delete": False}, "delete")])
+async def test_run_revokes_a_client_certificate_that_it_cleans_up_unless_declined(
+    host: Host, capsys: pytest.CaptureFixture[str], settings: dict[str, bool], call: str
+) -> None:
     host.server.issues_client_certificates = True
-    host.configure(WWW, OTHER)
+    host.configure(WWW, OTHER, **settings)
     await host.run()
-    host.configure(WWW)
+    host.configure(WWW, **settings)
+    assert await AgentSubcommands(runner=host.runner(json=True)).print_dry_run_plan() == OK
+    assert ("also revoked" in capsys.readouterr().out) is (call == "revoke")
     await host.run()
-    assert host.server.calls[2:] == ["delete"]
+    assert host.server.calls[2:] == [call]
 
 
 @pytest.mark.exhaustive

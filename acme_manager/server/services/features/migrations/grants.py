@@ -8,7 +8,8 @@ from collections.abc import Iterable, Mapping, Sequence
 import attrs
 from msgspec.structs import replace
 
-from acme_manager.common.errors import Conflict, InvalidRequest
+from acme_manager.common.errors import Conflict, InvalidRequest, IssuanceFailed, IssuerUnavailable
+from acme_manager.common.portable.object_ids import shorten_id
 from acme_manager.domain.access.binding import BindingGrant, CertificateBinding
 from acme_manager.domain.access.origin import INSTALL_COMMAND_PARENT
 from acme_manager.domain.access.token import Token
@@ -213,8 +214,10 @@ class MigrationGrants:
             ]
             if abandoned and migration.token_id:
                 await self._withdraw_grants(migration, abandoned)
+            if migration.sync and any(result.outcome == SwitchOutcome.UNDONE for result in results):
+                migration = replace(migration, warnings=())  # of an earlier attempt
             for selection in await self._follow_name_changes(migration, abandoned):
-                await self._delete_unused_certificate(migration, selection)
+                migration = await self._delete_unused_certificate(migration, selection)
             if migration.sync:
                 return await self._undo_and_save_sync(migration, results), None
             token = self.deps.state.tokens.get(migration.token_id)
@@ -230,7 +233,6 @@ class MigrationGrants:
         A changed certificate that the host reports as `not_migrated` keeps its names, because sites may serve it.
         """
         undone_keys = {result.key for result in results if result.outcome == SwitchOutcome.UNDONE}
-        migration = replace(migration, warnings=()) if undone_keys else migration  # of an earlier attempt
         migration = await self.removals.undo(migration, undone_keys)
         undone_changes = [
             replace(selection, order=OrderState.ORDERING, error="")
@@ -299,14 +301,22 @@ class MigrationGrants:
             replace(selection, names=names_by_uid.get(selection.issued_uid, selection.names)) for selection in abandoned
         ]
 
-    async def _delete_unused_certificate(self, migration: Migration, selection: Selection) -> None:
-        """Delete an ordered certificate that nothing else uses: without the host's route, its renewals would fail."""
+    async def _delete_unused_certificate(self, migration: Migration, selection: Selection) -> Migration:
+        """Delete an ordered certificate that nothing else uses: without the host's route, its renewals would fail.
+
+        A failed revocation becomes a warning of the returned migration, so that no CA holds back an undo.
+        """
         certificate = self.rights.find_certificate(migration, selection)
         is_from_others = selection.reused_uid and not migration.uses_permission
         if certificate is None or is_from_others or await self._has_other_users(migration, certificate):
-            return
-        with record_system_change(self.audit, "certificate.delete", certificate, f"not in use on {migration.host}"):
-            await self.deletion.delete(certificate.id, revoke=False, actor=SYSTEM_ACTOR)
+            return migration
+        revoke = await self.deletion.revokes_by_default(certificate)
+        try:
+            with record_system_change(self.audit, "certificate.delete", certificate, f"not in use on {migration.host}"):
+                await self.deletion.delete(certificate.id, revoke=revoke, actor=SYSTEM_ACTOR)
+        except (IssuerUnavailable, IssuanceFailed) as error:
+            return migration.with_warning(f"{shorten_id(certificate.key)} was not deleted: {error}")
+        return migration
 
     async def _has_other_users(self, migration: Migration, certificate: Certificate) -> bool:
         """Return True if another selection, token, host or client has the certificate.

@@ -50,7 +50,10 @@ class SyncRemovals:
             return ExaminedRemoval(certificate_key=binding.key)
         keep_reason = await self.rules.explain_uncovered_change(host, certificate, ())
         is_abandoned = bool(keep_reason) and not await self.rules.list_other_holders(host, certificate, ())
-        return ExaminedRemoval(certificate_key=certificate.key, keep_reason=keep_reason, is_abandoned=is_abandoned)
+        revokes = not keep_reason and await self.deletion.revokes_by_default(certificate)
+        return ExaminedRemoval(
+            certificate_key=certificate.key, keep_reason=keep_reason, is_abandoned=is_abandoned, revokes=revokes
+        )
 
     def plan(self, host: SyncingHost, uid: str) -> Removal:
         """Return a removal with what its undo needs. Store the removal before `carry_out`."""
@@ -98,7 +101,11 @@ class SyncRemovals:
             raise Conflict("it has just been renewed. Delete the certificate on the server")
         actor = require_confirmer(migration)
         await self.deletion.delete(
-            certificate.id, revoke=False, versions={certificate.version}, actor=actor.actor, purpose=actor.actor_purpose
+            certificate.id,
+            revoke=await self.deletion.revokes_by_default(certificate),
+            versions={certificate.version},
+            actor=actor.actor,
+            purpose=actor.actor_purpose,
         )
         self._audit(migration, DELETE_ACTION, certificate, f"no longer used by {migration.host}")
         return True
@@ -131,11 +138,7 @@ class SyncRemovals:
         if certificate is None and not removal.deletion_id:
             raise Conflict("that certificate was deleted or transferred")
         if certificate is None:
-            restored = await self.restoration.restore(
-                CertificateId.from_key(binding.key), self.rights.get_caller(migration), deletion_id=removal.deletion_id
-            )
-            certificate = restored.certificate
-            self._audit(migration, RESTORE_ACTION, certificate, f"used again by {migration.host}")
+            certificate = await self._restore(migration, CertificateId.from_key(binding.key), removal.deletion_id)
         if certificate.fingerprint != removal.fingerprint:  # the host gets no key that it has never had
             raise Conflict("that certificate has got a new version since the removal")
         if certificate.key != binding.key:
@@ -144,6 +147,15 @@ class SyncRemovals:
         await self.tokens.change_keeping_secret(
             migration.token_id, lambda token: token.with_bindings((*token.bindings, restored_binding))
         )
+
+    async def _restore(self, migration: Migration, certificate_id: CertificateId, deletion_id: str) -> Certificate:
+        caller = self.rights.get_caller(migration)
+        deleted = await self.restoration.find_selected(certificate_id, caller, deletion_id=deletion_id, new_name="")
+        if self.deps.state.serials.look_up(deleted).is_revoked:  # a restore would order a version that no host gets
+            raise Conflict("that certificate was revoked")
+        restored = await self.restoration.restore(certificate_id, caller, deletion_id=deletion_id)
+        self._audit(migration, RESTORE_ACTION, restored.certificate, f"used again by {migration.host}")
+        return restored.certificate
 
     def _audit_failed_undo(self, migration: Migration, removal: Removal, error: AcmeManagerError) -> None:
         self.audit.record_action(

@@ -27,6 +27,7 @@ class RolledBackCertificates:
     """Runs on the leader. Between the attempts, such a certificate is deleted, so that nothing renews or monitors it.
 
     The host keeps the files of a rolled-back certificate. If its key is gone anyway, the agent gets a successor.
+    A private CA's certificate that can log in as a client was revoked with its deletion, so the retry orders another.
     """
 
     deps: NodeDeps

@@ -367,7 +367,7 @@ async def test_removal_deletes_the_last_certificate_and_its_undo_restores_the_ac
         uid = before.ref.uid
         bindings = host.token.bindings
         assert (await host.examine(removed=[uid]))["removals"] == {
-            uid: {"certificate_key": before.key, "keep_reason": "", "is_abandoned": False}
+            uid: {"certificate_key": before.key, "keep_reason": "", "is_abandoned": False, "revokes": False}
         }
         sync = await host.submit(removed=[uid])
         assert (sync.status["state"], sync.status["warnings"], sync.status["deleted_uids"]) == ("finished", [], [uid])
