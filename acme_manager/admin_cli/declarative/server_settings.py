@@ -99,7 +99,8 @@ def change_server_settings(client: ApiClient, change: Change, secrets: Secrets) 
     body = dict(change.settings)
     del body["name"]
     is_default = body.pop("default", False)
-    if not body.get("default_key_type"):  # a server of 0.7.0 refuses the field
+    clears_key_type = change.action != "create" and "default_key_type" in change.changed_keys
+    if not (body.get("default_key_type") or clears_key_type):  # a server of 0.7.0 refuses the field
         body.pop("default_key_type", None)
     values = secrets[change.kind.section, change.name]
     if change.kind is DNS_CREDENTIALS:

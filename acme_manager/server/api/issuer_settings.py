@@ -91,12 +91,15 @@ async def put_issuer(name: str) -> Response:
     """Create an issuer, or replace its settings.
 
     The change applies to all nodes without a restart. The server then registers an account at the CA, and thereby
-    accepts the CA's terms of service. Omitted fields other than `hmac` get their defaults.
+    accepts the CA's terms of service. Omitted fields other than `hmac` and `default_key_type` get their defaults.
 
     A new issuer whose clients existing services would admit fails with 400, unless `allow_in_use` is true.
     """
     current_request().set_audit_subject(Ref(kind=ObjectKind.ISSUER, name=name))
     params = await read_json_body(IssuerParams, strict=True)
+    if "default_key_type" not in await read_sent_field_names():
+        with suppress(NotFound):
+            params = attrs.evolve(params, default_key_type=issuer_settings.get_issuer_settings(name).default_key_type)
     query = parse_query(SaveIssuerQuery)
     issuer, is_new = await issuer_settings.save_issuer_with_audit(
         name, params, keep_working=query.keep_working, allow_in_use=query.allow_in_use

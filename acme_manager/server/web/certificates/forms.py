@@ -565,14 +565,16 @@ async def _analyze_update(viewer: Viewer, current: Certificate, params: Certific
 
 
 async def _analyze_new_settings(viewer: Viewer, current: Certificate, params: CertificateParams) -> Impact:
-    return await current_services().update_impact.analyze_certificate_update(
+    services = current_services()
+    requested = services.certificates.actions.validate_changes(viewer.get_acting_token(current.owner), params, current)
+    return await services.update_impact.analyze_certificate_update(
         current,
         viewer.read_access,
         caller_id=viewer.token.id if viewer.token else "",
         names=[params.domain, params.san],
         issuer=params.issuer,
         move_to=params.move_to,
-        key_type=params.key_type or DEFAULT_KEY_TYPE,
+        key_type=requested.key_type or DEFAULT_KEY_TYPE,
         csr=params.csr,
         reuse_key=params.reuse_key,
         revoke=parse_revocation_reason(params.reason or "superseded") if params.revoke else None,

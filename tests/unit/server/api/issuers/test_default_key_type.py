@@ -52,7 +52,7 @@ async def test_default_applies_only_to_new_certificates_that_choose_no_key():
             renewed = await certificates.renew(CertificateId("alice", name=name), "test")
             assert get_key_type(renewed.certificate) == key_type
 
-        await send(api, "PUT /issuers/ca", 200, CA)
+        assert not (await send(api, "PUT /issuers/ca", 200, CA | {"default_key_type": ""}))["default_key_type"]
         assert get_key_type((await certificates.renew(CertificateId("alice", name="new"), "test")).certificate) == P384
 
 
@@ -69,6 +69,24 @@ async def test_forms_keep_and_show_the_default():
         assert ">Unchanged<" in (await browser.get("certificate-update?owner=alice&name=new")).body
 
 
+async def test_unchanged_key_type_replaces_no_pinned_key():
+    async with open_api() as api:
+        await send(api, "PUT /issuers/ca", 201, CA | {"default_key_type": P384})
+        params = certificate_params(issuer="ca", name="new", key_type="", reuse_key=True)
+        await api.harness.certificates.request(ALICE, params)
+        browser = await administrator(api)
+        form = (await browser.get("certificate-update?owner=alice&name=new")).form("certificate-update")
+        for key_type, is_replaced in (("", False), ("EC384", False), ("EC256", True)):
+            values = {**form.values, "key_type": key_type, "san": "added.example.com"}
+            assert ("The pinned key" in (await browser.post("certificate-update-check", values)).text) is is_replaced
+
+
+async def test_client_that_omits_the_setting_keeps_it():
+    async with open_api() as api:
+        await send(api, "PUT /issuers/ca", 201, CA | {"default_key_type": P384})
+        assert (await send(api, "PUT /issuers/ca", 200, CA))["default_key_type"] == P384
+
+
 async def test_second_apply_keeps_the_key_type_that_the_file_omits():
     text = f"""\
 version: 1
@@ -79,6 +97,10 @@ certificates: [{{owner: web, name: www, issuer: ca, domain: a.example}}]
         await site.apply(text)
         assert get_key_type(site.server.api.harness.state.certificates.get("web/www")) == P384
         assert (await site.run("diff", text)).exit_code == 0
+
+        without_default = text.replace(", default_key_type: ec384", "").partition("certificates:")[0]
+        await site.apply(without_default)
+        assert not site.server.api.services.settings.get_default_key_type("ca")
 
 
 async def test_host_generates_and_renews_a_key_of_the_default_type(tmp_path, autojump_clock):
