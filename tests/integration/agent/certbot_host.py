@@ -20,15 +20,21 @@ server {{ listen {ADDRESS}:443 ssl; server_name {NAME}; ssl_certificate %s; ssl_
 """
 
 
-async def certbot(folder: Path, ca: Pebble, *words: str) -> Path:
+async def certbot(folder: Path, ca: Pebble, *words: str, config: Path | None = None) -> Path:
     """Obtain a certificate with certbot, and return the folder that replaces /etc/letsencrypt."""
-    folders = {kind: folder / kind for kind in ("config", "work", "logs")}
-    command = [str(CERTBOT), "certonly", "--non-interactive", "--agree-tos", "--register-unsafely-without-email"]
-    command += ["--server", ca.directory, *(f"--{kind}-dir={path}" for kind, path in folders.items()), *words]
+    config = config or folder / "config"
+    account = ["--agree-tos", "--register-unsafely-without-email", "--server", ca.directory]
+    await run_certbot(folder, ca, config, "certonly", *account, *words)
+    return config
+
+
+async def run_certbot(folder: Path, ca: Pebble, config: Path, *words: str) -> None:
+    folders = {"config": config, "work": folder / "work", "logs": folder / "logs"}
+    command = [str(CERTBOT), *words, "--non-interactive", *(f"--{kind}-dir={path}" for kind, path in folders.items())]
     env = {"PATH": os.environ["PATH"], "HOME": str(folder), "REQUESTS_CA_BUNDLE": str(ca.ca_pem)}
     with trio.fail_after(60):
-        await trio.run_process(command, env=env, capture_stdout=True, capture_stderr=True)
-    return folders["config"]
+        result = await trio.run_process(command, env=env, capture_stdout=True, capture_stderr=True, check=False)
+    assert result.returncode == 0, result
 
 
 async def reload_nginx(host: WebHost, servers: str) -> None:
