@@ -69,6 +69,7 @@ KEY_RULE_START = Declaration[KeyRuleStart](
     sharing=ShareValues("key-rule-start/"),
     retention=Retention("Permanently"),
     references=STANDALONE,
+    label=lambda _key, start: f"{start.at:%Y-%m-%d}",
 )
 
 

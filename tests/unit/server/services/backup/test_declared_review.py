@@ -39,6 +39,7 @@ async def test_review_has_every_kind_of_decision(sample):
     for target, change in ((storage, "lost"), (empty_storage, "unknown")):
         review = await StoredCollection(RESTORE_REVIEWS, target, "certificates").read(REVIEW_KEY)
         assert {group.change for group in review.entries} == {change}
+        assert all(name for group in review.entries for name in group.names), "the entry needs a `label`"
 
 
 @pytest.mark.exhaustive
