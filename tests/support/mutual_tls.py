@@ -112,12 +112,12 @@ class MutualTls:
         answer = await self.api.post("/api/v1/certificate", json=with_cli_defaults(**request))
         assert answer.is_success, answer.text
         issued = answer.json()
-        return self._save(name, issued["cert"], key_to_pem(key))
+        return self.save(name, issued["cert"], key_to_pem(key))
 
     def copy_from(self, agent: Agent, name: str, issuer: str = CLIENT_ISSUER) -> ClientCertificate:
         """Copy the certificate and key that an agent has installed now."""
         files = agent.certificates / issuer
-        return self._save(name, (files / f"{name}.crt").read_text(), (files / f"{name}.key").read_text())
+        return self.save(name, (files / f"{name}.crt").read_text(), (files / f"{name}.key").read_text())
 
     async def revoke(self, client: ClientCertificate) -> None:
         """Revoke and delete a client certificate. The agent installs the new CRL at its next run."""
@@ -147,7 +147,8 @@ class MutualTls:
                 accepted.append(answer.is_success)
         return accepted
 
-    def _save(self, name: str, chain: str, key: str) -> ClientCertificate:
+    def save(self, name: str, chain: str, key: str) -> ClientCertificate:
+        """Write the files of a client."""
         folder = new_folder(self.folder, "client")
         client = ClientCertificate(name=name, chain=folder / "chain.pem", key=folder / "key.pem")
         client.chain.write_text(chain)
