@@ -23,6 +23,7 @@ from acme_manager.domain.certificates.keys import (
     UNREADABLE_X509,
     describe_key_weakness,
     encode_public_key_info,
+    find_x509_extension,
     list_common_names,
     parse_leaf_certificate,
     split_chain,
@@ -32,6 +33,7 @@ from acme_manager.domain.certificates.wildcards import is_name_covered
 from acme_manager.domain.discovery.pem_files import is_ca_certificate
 from acme_manager.domain.limits.sizes import KIB, MAX_IMPORTED_CHAIN_BYTES, truncate_text
 from acme_manager.domain.text.name_lists import format_truncated_name_list
+from acme_manager.domain.versions.model import CaKind, IssuingCa
 
 _MAX_LABEL_CHARACTERS = 63  # RFC 1035 section 2.3.4
 _MAX_QUOTED_NAME_CHARACTERS = 150
@@ -55,6 +57,8 @@ class ImportedChain(msgspec.Struct, frozen=True, kw_only=True):
     """The chain that services send, leaf first. `warning` says why clients may not trust the chain."""
 
     pem: str
+    path: Sequence[x509.Certificate]  # the chain and its root, if the root is known
+    ca: IssuingCa  # public if the system trusts the chain
     trust: TrustStore  # against which the version check validates the chain
     warning: str
     unused_subjects: Sequence[str]  # of the uploaded certificates that are neither in the chain nor roots
@@ -62,6 +66,22 @@ class ImportedChain(msgspec.Struct, frozen=True, kw_only=True):
     def has_leaf_of(self, other_pem: str) -> bool:
         """Return True if another chain starts with the same certificate."""
         return split_chain(self.pem)[0] == split_chain(other_pem)[0]
+
+    def has_root_of(self, other_pem: str) -> bool:
+        """Return True if another chain, which usually lacks its root, leads to the same CA."""
+        top = self.path[-1]
+        with suppress(*UNREADABLE_X509):
+            others = x509.load_pem_x509_certificates(other_pem.encode())
+            if any(is_issued_by(other, signer) for other in others for signer in self.path):
+                return True
+            return not is_self_issued(top) and _identify_signer(top) in map(_identify_signer, others)
+        return False
+
+
+def _identify_signer(certificate: x509.Certificate) -> tuple[x509.Name, bytes | None]:
+    """Return what identifies a certificate's signer if the signer's own certificate is unavailable."""
+    extension = find_x509_extension(certificate, x509.AuthorityKeyIdentifier)
+    return certificate.issuer, extension.key_identifier if extension else None
 
 
 @contextmanager
@@ -152,8 +172,17 @@ def build_chain(
             "files",
         )
     unused = [certificate for certificate in uploaded if certificate not in served and certificate not in roots]
+    is_public = any(is_issued_by(certificate, root) for certificate in served for root in system_roots)
+    root_name = truncate_text(anchor.issuer.rfc4514_string(), _MAX_QUOTED_NAME_CHARACTERS)
+    ca_id = f"import:{root_name}"
+    kind = CaKind.PUBLIC if is_public else CaKind.PRIVATE
     return ImportedChain(
-        pem=pem, trust=trust, warning=warning, unused_subjects=[_quote(other.subject) for other in unused]
+        pem=pem,
+        path=[*served, anchor],
+        ca=IssuingCa(id=ca_id, issuer=root_name, authority=ca_id, kind=kind, purposes=None),
+        trust=trust,
+        warning=warning,
+        unused_subjects=[_quote(other.subject) for other in unused],
     )
 
 

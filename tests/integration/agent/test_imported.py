@@ -111,9 +111,9 @@ async def test_certificate_of_an_offline_ca_is_deployed_renewed_and_automated(tm
             assert (details["issued_by"], details["key_source"]) == ("pebble", key_holder)
             assert details["settings"]["renewal_count"] == 2
 
-        for file_name in ("shop.cer", "first.cer"):
+        for file_name, options in (("shop.cer", "--yes --allow-in-use"), ("first.cer", "--yes")):  # the CA changes once
             with case(f"rollback to {file_name}"):
-                await run_command(f"import {tmp_path}/{file_name} {tmp_path}/chain.p7b --name shop --yes")
+                await run_command(f"import {tmp_path}/{file_name} {tmp_path}/chain.p7b --name shop {options}")
                 await eventually(is_verified)
                 assert served_certificate(DOMAIN) == (tmp_path / file_name).read_bytes()
 

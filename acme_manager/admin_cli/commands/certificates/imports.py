@@ -117,7 +117,7 @@ def import_certificate(
 
     Give the certificate, its chain and its private key in any order, as PEM, DER, PKCS#7, PKCS#12 or ZIP files. The
     files are sent to the server. The command asks for confirmation if, for example, names would be dropped. If
-    hosts or clients use these names, --yes also needs --allow-in-use.
+    hosts or clients use these names, or may not trust the new CA, --yes also needs --allow-in-use.
     """
     if settings["name"]:
         owner, settings["name"] = split_owner(settings["name"], owner)
@@ -152,6 +152,8 @@ def import_certificate(
         reject_lost_names(preview.get("lost_names", ()), preview.get("impact") or {}, "Check the files and --name.")
     if warnings:
         confirm_action(session, action, yes=yes, objects=warnings, impacts=impacts)
+    if not yes and impact and impact.get("needs_confirmation"):
+        body["allow_in_use"] = True  # the person has confirmed the harm, which is among the warnings
     result = _post(client, "/certificate/import", owner, {**body, "accept_warnings": bool(warnings)})
     expires = format_time(result["settings"]["expires"])
     session.print_result(result, f"Imported {format_id(result['id'])}, valid until {expires}.")

@@ -58,7 +58,8 @@ class ImportParams(ImportOptions):
     - `labels`, `bundle`: as in POST `/api/v1/certificate`.
     - `accept_warnings`: import the certificate even if, for example, names are dropped or it expires sooner.
     - `allow_in_use`: accept the warnings, and also a certificate that clients would reject, for example because its
-      chain is incomplete. A compromised key is never accepted.
+      chain is incomplete, or because the clients of its holders may not trust its CA. A compromised key is never
+      accepted.
     - `preview`: only validate the files, and return the warnings and the impact.
     """
 

@@ -1,6 +1,6 @@
 """Refuses an unconfirmed edit whose new version a holder other than the caller would reject, or could not use.
 
-The edit, the bulk move and their previews all ask `EditHarmFinder`. Renewals and CA failover never do.
+The edit, the import, the bulk move and their previews all ask `EditHarmFinder`. Renewals and CA failover never do.
 """
 
 from __future__ import annotations
@@ -14,10 +14,12 @@ from acme_manager.common.portable.object_ids import shorten_id
 from acme_manager.domain.access.token import Scope
 from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
 from acme_manager.domain.certificates.custody import KeyHolder, Renewer
-from acme_manager.domain.certificates.keys import csrs_have_same_key
+from acme_manager.domain.certificates.keys import csrs_have_same_key, extract_leaf_public_key
 from acme_manager.domain.deployments.deployment import Deployment, PlaceKind
+from acme_manager.domain.imports.chain import ImportedChain
 from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.text.name_lists import format_truncated_name_list
+from acme_manager.domain.versions.model import Flaw
 from acme_manager.domain.versions.trust import compare_cas
 from acme_manager.server.services.deployments.downloads import DownloadedCopies
 from acme_manager.server.services.deployments.entries import build_acme_client_deployment
@@ -83,12 +85,17 @@ class EditHarmFinder:
         `revoke` is the reason for which the current version is revoked. An edit that replaces a leaked key has no harm,
         because nothing may delay that edit.
         """
-        if self.deps.issuers.is_manual(edited.next_issuer):  # the edit only yields a CSR, and the import has a review
+        if self.deps.issuers.is_manual(
+            edited.next_issuer
+        ):  # the edit only yields a CSR, and `find_import_harm` follows
             return []
         distrust = self._describe_distrust(current, edited.next_issuer)
         loses_key = self.takes_key_from_holders(current, edited, caller_id)
         may_lose_access = (current.issuer, current.domain, current.san) != (edited.issuer, edited.domain, edited.san)
-        if not (distrust or loses_key or may_lose_access) or self._replaces_leaked_key(current, edited, revoke):
+        if not (distrust or loses_key or may_lose_access):
+            return []
+        keeps_key = bool(edited.csr and current.csr) and csrs_have_same_key(current.csr, edited.csr)
+        if not keeps_key and self._has_leaked_key(StoredCertificate(certificate=current), revoke):
             return []
         places_by_reason = dict[str, dict[str, None]]()
         for holder in self._iter_other_holders(current, caller_id):
@@ -100,6 +107,27 @@ class EditHarmFinder:
             if reason:
                 places_by_reason.setdefault(reason, {})[holder.place] = None
         return [EditHarm(list(places), reason) for reason, places in places_by_reason.items()]
+
+    def find_import_harm(self, current: StoredCertificate, chain: ImportedChain, caller_id: str) -> Flaw | None:
+        """Return the flaw of an import whose CA the peers of other holders may distrust. Its reason names the holders.
+
+        An import that replaces a leaked key has no harm.
+        """
+        certificate = current.certificate
+        if chain.has_leaf_of(current.cert) or chain.has_root_of(f"{current.cert}\n{current.ca_issuer}"):
+            return None
+        source = None if certificate.imported else self.version_checker.find_ca_to_compare(current, "")
+        flaw = next(compare_cas(source, chain.ca), None)
+        if flaw is None:
+            return None
+        keeps_key = extract_leaf_public_key(current.cert) == extract_leaf_public_key(chain.pem)
+        revoke = self.deps.state.directives.get_requirements(certificate).revoke
+        if not keeps_key and self._has_leaked_key(current, revoke):
+            return None
+        places = list(dict.fromkeys(holder.place for holder in self._iter_other_holders(certificate, caller_id)))
+        if not places:
+            return None
+        return Flaw(flaw.kind, flaw.hold, f"the new version would affect {EditHarm(places, flaw.reason).describe()}")
 
     def cuts_off_tokens(self, token_ids: Iterable[str], current: Certificate, edited: Certificate) -> bool:
         """Return True if one of a holder's tokens can download a certificate, but none can after the edit."""
@@ -129,13 +157,12 @@ class EditHarmFinder:
         source = self.version_checker.find_ca_to_compare(StoredCertificate(certificate=current), issuer)
         return next((flaw.reason for flaw in compare_cas(source, target)), "")
 
-    def _replaces_leaked_key(self, current: Certificate, edited: Certificate, revoke: RevocationReason | None) -> bool:
-        if edited.csr and current.csr and csrs_have_same_key(current.csr, edited.csr):
-            return False
+    def _has_leaked_key(self, stored: StoredCertificate, revoke: RevocationReason | None) -> bool:
+        current = stored.certificate
         return (
             revoke is RevocationReason.keyCompromise
             or bool(current.revoked_at or self.deps.state.directives.get_requirements(current).leak_reported_at)
-            or self.version_checker.has_compromised_key(StoredCertificate(certificate=current))
+            or self.version_checker.has_compromised_key(stored)
         )
 
     def _iter_other_holders(self, certificate: Certificate, caller_id: str) -> Iterator[_Holder]:

@@ -125,7 +125,7 @@ class CertificateImporter:
         if bundle_if_new and target.current is None and key.settings.is_key_on_server:
             settings.setdefault("bundle", True)
         requested = await self.targets.validate_settings(caller, target, key.settings, **settings)
-        review = await self.reviewer.review(leaf, chain, key, target.current)
+        review = await self.reviewer.review(leaf, chain, key, target.current, caller.id)
         # The record of a host's key has the names of its CSR, to which the CA may have added names.
         all_names = ",".join(name.value for name in (*requested.identifiers, *leaf.names))
         await self.targets.authorize_names(

@@ -21,6 +21,7 @@ from acme_manager.domain.versions.model import CONFIRMABLE_FLAWS, Candidate, Fla
 from acme_manager.server.services.certificate_store.versions import RevokedSerials
 from acme_manager.server.services.features.imports.keys import KeySource
 from acme_manager.server.services.impact.analysis import ImpactAnalyzer
+from acme_manager.server.services.impact.edit_harms import EditHarmFinder
 from acme_manager.server.services.impact.model import Impact
 from acme_manager.server.services.impact.version_check import VersionChecker
 from acme_manager.server.services.orders.key_reuse import KeyReusePolicy
@@ -34,10 +35,11 @@ _FLAWS_ACCEPTED_AS_WARNINGS = frozenset(
 
 @attrs.frozen(kw_only=True)
 class ImportReview:
-    """What a person has to confirm. `defects` are the `warnings` that only `allow_in_use` accepts."""
+    """What a person has to confirm. `defects` and `harms` are the `warnings` that only `allow_in_use` accepts."""
 
     warnings: Sequence[str]
     defects: Sequence[str]
+    harms: Sequence[str]  # to holders other than the caller
     lost_names: Sequence[str]
     impact: Impact | None  # None for a new certificate
 
@@ -45,9 +47,9 @@ class ImportReview:
         """Raise ImportNotConfirmed unless the options accept all warnings. A preview fails only for defects."""
         if options.allow_in_use:
             return
-        if self.defects:
+        if self.defects or (self.harms and not options.preview):
             advice = "To import the certificate anyway, set 'allow_in_use' (--allow-in-use)"
-            raise ImportNotConfirmed(self, self.defects, "files", advice)
+            raise ImportNotConfirmed(self, [*self.defects, *self.harms], "files", advice)
         if self.warnings and not (options.accept_warnings or options.preview):
             advice = "To import the certificate anyway, set 'accept_warnings'"
             raise ImportNotConfirmed(self, self.warnings, "accept_warnings", advice)
@@ -68,12 +70,18 @@ class ImportReviewer:
 
     deps: NodeDeps
     analyzer: ImpactAnalyzer
+    edit_harms: EditHarmFinder
     key_reuse: KeyReusePolicy
     version_checker: VersionChecker
     revoked: RevokedSerials
 
     async def review(
-        self, leaf: ImportedLeaf, chain: ImportedChain, key: KeySource, current: StoredCertificate | None
+        self,
+        leaf: ImportedLeaf,
+        chain: ImportedChain,
+        key: KeySource,
+        current: StoredCertificate | None,
+        caller_id: str,
     ) -> ImportReview:
         """Review an import. Raises InvalidRequest for a flaw that nobody can confirm."""
         expected_names = list(key.settings.identifiers) if key.is_pending_csr else []
@@ -86,15 +94,21 @@ class ImportReviewer:
         self._reject_replaced_key(leaf, key, current)
 
         flaws = [flaw for flaw in verdict.flaws if not _is_expected(flaw, leaf, chain, current)]
+        defects = [flaw.reason for flaw in flaws if flaw.kind not in _FLAWS_ACCEPTED_AS_WARNINGS]
+        harm = self.edit_harms.find_import_harm(current, chain, caller_id) if current else None
+        if harm is not None:
+            flaws.append(harm)
         warnings = [*(flaw.reason for flaw in flaws), *_iter_file_warnings(leaf, chain)]
         harmful = Verdict(flaws=[flaw for flaw in flaws if flaw.kind is not FlawKind.EARLIER_VERSION])
         impact = None
         if current is not None:
             warnings += self._iter_side_effects(leaf, chain, key, current)
-            impact = replace(await self.analyzer.analyze_verdict(current.certificate, harmful), warnings=())
+            impact = await self.analyzer.analyze_verdict(current.certificate, harmful)
+            impact = replace(impact, warnings=(), needs_confirmation=harm is not None)
         return ImportReview(
             warnings=warnings,
-            defects=[flaw.reason for flaw in flaws if flaw.kind not in _FLAWS_ACCEPTED_AS_WARNINGS],
+            defects=defects,
+            harms=[harm.reason] if harm else [],
             lost_names=harmful.lost_names,
             impact=impact,
         )

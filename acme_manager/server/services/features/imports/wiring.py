@@ -40,7 +40,12 @@ def build_import_services(deps: NodeDeps, core: CoreServices, analyzer: ImpactAn
         deps=deps, certificates=certificates, store=store, authorization=authorization, orders=orders, pending_csrs=csrs
     )
     reviewer = ImportReviewer(
-        deps=deps, analyzer=analyzer, key_reuse=key_reuse, version_checker=core.orders.version_checker, revoked=revoked
+        deps=deps,
+        analyzer=analyzer,
+        edit_harms=core.orders.edit_harms,
+        key_reuse=key_reuse,
+        version_checker=core.orders.version_checker,
+        revoked=revoked,
     )
     return ImportServices(
         importer=CertificateImporter(

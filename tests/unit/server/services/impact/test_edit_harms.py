@@ -8,11 +8,13 @@ from structlog.testing import capture_logs
 
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
+from tests.fakes.hierarchy import make_ca, to_pem
+from tests.fakes.offline_ca import CA_BUNDLE, ROOT, sign_csr
 from tests.unit.admin_cli.small_site import Site
 from tests.unit.server.api.harness import ADMIN, open_api
 from tests.unit.server.api.socket_server import serving
 from tests.unit.server.services.certificates.helpers import csr_for
-from tests.unit.server.services.features.imports.buyer import open_buyer
+from tests.unit.server.services.features.imports.buyer import OWN_CSR, OWN_KEY, open_buyer
 from tests.unit.server.services.harness import token_params
 from tests.unit.server.services.orders.fallback_ca import second_ca
 from tests.unit.server.services.orders.faulty_ca import STAGING_URL, reconfigure
@@ -23,6 +25,7 @@ pytestmark = pytest.mark.exhaustive
 SHOP = "shop.example.com"
 REQUEST = {"name": "shop", "issuer": "test", "domain": SHOP}
 OTHER_CSR = {"csr": csr_for(SHOP)}
+OTHER_ROOT = make_ca("Other Root")
 
 
 def get_certificate(api):
@@ -154,3 +157,79 @@ async def test_switch_of_an_import_to_a_staging_ca_needs_the_confirmation():
 
         assert "would affect the host web1" in refusal["detail"]
         await buyer.send("POST", "certificate/automate", name="shop", issuer="test", allow_in_use=True)
+
+
+def issue(root, csr=OWN_CSR, *, with_root=True) -> bytes:
+    """Return a leaf and its chain, from a new intermediate."""
+    intermediate = make_ca("Next Issuing CA", root)
+    roots = [root.certificate] if with_root else []
+    return sign_csr(csr, ca=intermediate) + to_pem(intermediate.certificate, *roots).encode()
+
+
+@pytest.mark.parametrize(
+    ("root", "case", "is_refused"),
+    [
+        (OTHER_ROOT, "", True),
+        (OTHER_ROOT, "without root", True),
+        (make_ca("Offline Root"), "", True),  # only the name is the same
+        (OTHER_ROOT, "public", False),
+        (OTHER_ROOT, "no holder", False),
+        (OTHER_ROOT, "leaked key", False),
+        (ROOT, "", False),
+        (ROOT, "without root", False),
+    ],
+)
+async def test_import_from_a_ca_that_holders_may_distrust_needs_the_confirmation(root, case, is_refused, monkeypatch):
+    system_roots = [root.certificate] if case == "public" else []
+    monkeypatch.setattr(
+        "acme_manager.server.services.features.imports.importer.read_system_roots", lambda: system_roots
+    )
+    async with open_buyer() as buyer:
+        await buyer.buy()
+        if case != "no holder":
+            buyer.install_on_host("web1")
+        if case == "leaked key":
+            await buyer.admin.send("POST", "operations/replace", 202, all=True, revoke=True, reason="keyCompromise")
+        files = issue(root, await buyer.get_csr(), with_root=case != "without root")
+        serial = get_certificate(buyer.api).serial
+
+        preview = await buyer.upload(files, preview=True)
+        assert preview["impact"]["needs_confirmation"] == preview["impact"]["in_use"] == is_refused
+        assert bool(preview["warnings"]) == (is_refused or case == "without root")
+        response = await buyer.upload(files, status=400 if is_refused else 200, accept_warnings=True)
+
+        if is_refused:
+            assert "would affect the host web1" in response["detail"]
+            assert get_certificate(buyer.api).serial == serial
+            await buyer.upload(files, allow_in_use=True)
+        assert get_certificate(buyer.api).serial != serial
+
+
+@pytest.mark.parametrize("confirmation", ["flag", "prompt", "page"])
+async def test_import_over_an_ordered_certificate_is_confirmed_on_each_interface(confirmation, monkeypatch, tmp_path):
+    files = sign_csr(OWN_CSR) + CA_BUNDLE + OWN_KEY
+    (tmp_path / "shop.pem").write_bytes(files)
+    command = f"certificate import {tmp_path}/shop.pem --name alice/shop"
+    with capture_logs():
+        async with open_api() as api, serving(api.client.app) as server:
+            site = Site(api, server.url)
+            await send(api, "POST", "certificate?owner=alice", REQUEST)
+            report(api)
+
+            assert "--allow-in-use" in await site.run(f"{command} --yes", expect=1)
+            assert not get_certificate(api).imported
+
+            if confirmation == "flag":
+                await site.run(f"{command} --yes --allow-in-use")
+            elif confirmation == "prompt":
+                for module in ("local_io.output", "prompts.confirmation", "commands.certificates.imports"):
+                    monkeypatch.setattr(f"acme_manager.admin_cli.{module}.can_prompt", lambda: True)
+                monkeypatch.setattr(click, "confirm", lambda *_, **__: True)
+                assert "web1" in await site.run(command)
+            else:
+                browser = await administrator(api)
+                form = (await browser.get("certificate-import?owner=alice&name=shop")).form("certificate-import")
+                warned = await browser.upload(form, {"shop.pem": files}, accept_warnings="on")
+                assert "would affect the host web1" in warned.text
+                await browser.upload(warned.form("certificate-import"), {"shop.pem": files}, allow_in_use="on")
+            assert get_certificate(api).imported
