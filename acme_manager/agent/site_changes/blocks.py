@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 
@@ -79,14 +80,15 @@ def list_site_blocks(
         )
         blocks.append((directive, block))
     return [
-        _add_text(block, directive, files.read_text(directive.path))
+        _describe_text(block, directive, files.read_text(directive.path))
         for directive, block in sorted(blocks, key=lambda pair: (pair[0].path, pair[0].start))
     ]
 
 
-def _add_text(block: SiteBlock, directive: Directive, file_text: str) -> SiteBlock:
+def _describe_text(block: SiteBlock, directive: Directive, file_text: str) -> SiteBlock:
     excluded_names = block.names if is_block_excluded(file_text, directive) else ()
-    return replace(block, text=file_text[directive.start : directive.end], excluded_names=excluded_names)
+    digest = hashlib.sha256(file_text[directive.start : directive.end].encode("utf-8", "surrogateescape"))
+    return replace(block, text_digest=digest.hexdigest(), excluded_names=excluded_names)
 
 
 def _list_https_fallbacks(sites: Sequence[Site]) -> Sequence[Site]:

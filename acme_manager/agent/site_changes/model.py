@@ -79,7 +79,7 @@ class SiteBlock(msgspec.Struct, frozen=True, kw_only=True, eq=False):
     directive: Directive | None = None  # of nginx or Apache
     inherited_rules: Sequence[Directive] = ()  # the access rules outside all blocks
     excluded_names: Collection[str] = ()  # by a comment
-    text: str = ""  # without its includes; empty for HAProxy
+    text_digest: str = ""  # without its includes; empty for HAProxy
 
     @property
     def identities(self) -> Sequence[str]:
@@ -134,7 +134,7 @@ class ComparedSite(msgspec.Struct, frozen=True, kw_only=True):
     foreign_files: Sequence[Path] = ()
     acme_files: Sequence[Path] = ()  # those of `foreign_files` that an ACME client has written
     possible_leftovers: Sequence[Path] = ()  # those of `foreign_files` that a removed site of HAProxy may have left
-    block_texts: Sequence[str] = ()
+    block_digests: Sequence[str] = ()
     uncovered_names: Sequence[str] = ()  # that get a managed or own certificate which does not cover them
     has_stand_in: bool = False  # an own certificate for none of the site's names, which works only behind a proxy
     borrowing_names: Sequence[str] = ()  # whose stand-in on port 443 is the own certificate of another site

@@ -291,7 +291,7 @@ def _describe_site(group: BlockGroup, uncovered_names: Sequence[str]) -> Compare
         identity=next(wrong_identities, ""),
         foreign_files=list(dict.fromkeys(file.path for file in files if not file.identity)),
         possible_leftovers=list(dict.fromkeys(file.path for file in possible_leftovers if not file.identity)),
-        block_texts=[block.text for block in blocks],
+        block_digests=[block.text_digest for block in blocks],
         acme_files=list(dict.fromkeys(file.path for file in files if file.origin is FileOrigin.ACME)),
         uncovered_names=uncovered_names,
         internal_names=[name for name in group.names if _is_unpublished_and_internal(group.blocks_by_name[name], name)],

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from fnmatch import fnmatchcase
 from functools import lru_cache
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from acme_manager.agent.web_config.model import WebConfigBroken, WebConfigUnreadable
 from acme_manager.common.util.files import get_file_fingerprints
@@ -22,6 +22,7 @@ _MAX_STEPS = 200_000  # file accesses and nested blocks
 _MAX_NESTING = 50
 _MAX_LINKS_PER_PATH = 40
 _MAX_SHARED_PATHS = 8192
+_MAX_PARSED_FILES = 4096
 _MIN_SHARED_FILE_BYTES = 64 << 10
 _MAX_SHARED_FILES = _MAX_TOTAL_BYTES // _MIN_SHARED_FILE_BYTES
 _HOST_ROOT = Path("/")
@@ -208,6 +209,17 @@ class ConfigFiles:
 def join_path(folder: Path, name: str) -> Path:
     """Return `folder / name`. All readings share the result, because creating and hashing a Path is slow."""
     return folder / name
+
+
+def parse_once(parse: Callable[[str, Path], _Result], text: str, path: Path) -> _Result:
+    """Return `parse(text, path)`, and keep the result for a file's latest text, which one plan reads many times."""
+    result: _Result = _get_caching_parser(parse, path)(text)
+    return result
+
+
+@lru_cache(_MAX_PARSED_FILES)
+def _get_caching_parser(parse: Callable[[str, Path], object], path: Path) -> Callable[[str], Any]:
+    return lru_cache(1)(lambda text: parse(text, path))
 
 
 def _read_text(file: Path, size: int) -> str:

@@ -15,7 +15,8 @@ import msgspec
 from msgspec.structs import replace
 
 from acme_manager.agent.web_config.certificates import read_site_leaves
-from acme_manager.agent.web_config.files import ConfigFiles
+from acme_manager.agent.web_config.files import ConfigFiles, parse_once
+from acme_manager.agent.web_config.long_lists import HaproxyLineList
 from acme_manager.agent.web_config.model import (
     ANY_ADDRESS,
     ANY_IPV4_ADDRESS,
@@ -70,15 +71,19 @@ class _HostRule(msgspec.Struct, frozen=True):
 
 def parse_haproxy_config(text: str, path: Path) -> Sequence[Directive]:
     """Parse one file into its sections. The offsets of a line include its indentation, but not its line end."""
-    sections: list[tuple[Directive, list[Directive]]] = []
+    return parse_once(_parse_sections, text, path)
+
+
+def _parse_sections(text: str, path: Path) -> Sequence[Directive]:
+    sections: list[tuple[Directive, HaproxyLineList]] = []
     for line in parse_lines(text, path):
         if line.name in _SECTIONS:
-            sections.append((line, []))
+            sections.append((line, HaproxyLineList(text)))
         elif sections:
             sections[-1][1].append(line)
     return [
-        replace(header, end=(lines or [header])[-1].end, children=lines, body_start=header.end)
-        for header, lines in sections
+        replace(header, end=(body.lines or [header])[-1].end, children=body.lines, body_start=header.end)
+        for header, body in sections
     ]
 
 

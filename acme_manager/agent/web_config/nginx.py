@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from functools import lru_cache, partial
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -12,7 +12,7 @@ import attrs
 from msgspec.structs import replace
 
 from acme_manager.agent.web_config.access_rules import select_inherited_rules
-from acme_manager.agent.web_config.files import ConfigFiles, join_path
+from acme_manager.agent.web_config.files import ConfigFiles, join_path, parse_once
 from acme_manager.agent.web_config.long_lists import DirectiveList
 from acme_manager.agent.web_config.model import (
     ANY_ADDRESS,
@@ -29,7 +29,6 @@ from acme_manager.agent.web_config.model import (
 
 NAMED_GROUP = re.compile(r"\(\?p?<\w+>")
 _DEFAULT_PORT = 80
-_MAX_CACHED_FILES = 4096
 _REFERENCE_DIRECTIVES = frozenset({"include", "ssl_dhparam"})
 _TOKEN = re.compile(
     r"""\s*+(?:\Z|\#[^\n]*|(?P<sign>[;{}])
@@ -43,13 +42,7 @@ _LUA_TOKEN = re.compile(
 
 def parse_nginx_config(text: str, path: Path) -> Sequence[Directive]:
     """Parse an nginx configuration file. Raises WebConfigUnreadable if it can't be parsed completely."""
-    return _get_caching_parser(path)(text)
-
-
-@lru_cache(_MAX_CACHED_FILES)
-def _get_caching_parser(path: Path) -> Callable[[str], Sequence[Directive]]:
-    """Return a parser that keeps the result for a file's latest text, because one plan reads each file many times."""
-    return lru_cache(1)(partial(_parse_directives, path=path))
+    return parse_once(_parse_directives, text, path)
 
 
 def _parse_directives(text: str, path: Path) -> Sequence[Directive]:

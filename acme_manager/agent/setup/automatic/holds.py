@@ -65,7 +65,7 @@ def index_site_digests(comparison: SiteComparison) -> Mapping[str, str]:
     """Return a digest of each name's site. An edit of another site in the same file does not change the digest."""
     digests = dict[str, str]()
     for site in comparison.sites:
-        digests |= dict.fromkeys(site.names, compute_digest(site.block_texts))
+        digests |= dict.fromkeys(site.names, compute_digest(site.block_digests))
     return digests
 
 

@@ -85,9 +85,11 @@ def strip_marked_lines(text: str) -> str:
 
 def find_marked_offset(text: str, line: str) -> int | None:
     """Return where the marked block that has a line belongs in the text without marked lines; None if none has it."""
+    marked_length = 0
     for block in _MARKED_LINES.finditer(text):
         if line in map(str.strip, block[0].splitlines()):
-            return len(strip_marked_lines(text[: block.start()]))
+            return block.start() - marked_length
+        marked_length += len(block[0])
     return None
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -105,14 +106,14 @@ class CommandRecorder:
         record = ChangeRecord(folder=self._journal.create_folder(), metadata=metadata)
         _write_planned_copies(record.folder, edits)
         self._journal.save_change(record)
-        contents = [_read_content(edit.path) for edit in edits]  # other certificates may be part of the same edits
+        digests = [_hash_file(edit.path) for edit in edits]  # other certificates may be part of the same edits
         modules = list_enabled_apache_modules()
         try:
             yield
         finally:
             metadata = replace(metadata, modules=sorted(list_enabled_apache_modules() - modules))
             self._journal.save_change(replace(record, metadata=metadata))
-            if contents == [_read_content(edit.path) for edit in edits]:
+            if digests == [_hash_file(edit.path) for edit in edits]:
                 self._journal.delete_changes([record])
 
     @property
@@ -149,5 +150,8 @@ def _write_planned_copies(folder: Path, edits: Sequence[ConfigFileEdit]) -> None
             write_config_file_atomically(copy, text.encode("utf-8", "surrogateescape"))
 
 
-def _read_content(path: Path) -> bytes | None:
-    return path.read_bytes() if path.exists() else None
+def _hash_file(path: Path) -> bytes | None:
+    if not path.exists():
+        return None
+    with path.open("rb") as file:
+        return hashlib.file_digest(file, "sha256").digest()

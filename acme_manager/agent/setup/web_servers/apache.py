@@ -56,6 +56,7 @@ from acme_manager.agent.web_config.apache import (
 )
 from acme_manager.agent.web_config.commands import find_test_command
 from acme_manager.agent.web_config.files import ConfigFiles
+from acme_manager.agent.web_config.long_lists import ListPlaceholders
 from acme_manager.agent.web_config.model import (
     ANY_ADDRESS,
     ANY_IPV4_ADDRESS,
@@ -399,6 +400,8 @@ class _VirtualHostEditor(msgspec.Struct, frozen=True):
         tag_indentation = start_tag[: start_tag.index("<")]
         body_end = text.rindex("\n", 0, block.end - 1) + 1
         body = read_copied_body(text, site)
+        lists = ListPlaceholders()
+        body = lists.shorten(body, walk_directives(parse_apache_config(body, block.path)), 0, len(body))
         new_body = self._format_file_lines(edit) + self._remove_directives(body, block.path, FILE_DIRECTIVES)
         names = edit.copy_names
         if not site.tls_addresses:
@@ -408,15 +411,16 @@ class _VirtualHostEditor(msgspec.Struct, frozen=True):
             new_body = self._indent(["SSLEngine on"], block) + other_lines
             names = self.new.names if site.is_catch_all and edit.site_names == site.names else edit.site_names
         elif not names:
-            yield block.path, Replacement(block.body_start, body_end, new_body)
+            yield block.path, Replacement(block.body_start, body_end, lists.restore(new_body))
             return
         elif edit.site_names != site.names:
-            yield block.path, Replacement(block.body_start, body_end, self._set_names(body, block, edit.site_names))
+            renamed_body = self._set_names(body, block, edit.site_names)
+            yield block.path, Replacement(block.body_start, body_end, lists.restore(renamed_body))
         new_body = self._set_names(new_body, block, names)  # also drops a port, which Apache would use in redirects
         if not site.tls_addresses:
             new_body = self._indent(format_copy_comment(text, site), block) + new_body
         placer = CopyPlacer(self.files, self.global_directives, self.sites, self._list_references, self.new)
-        yield placer.place(f"{start_tag}{new_body}{tag_indentation}</VirtualHost>\n", edit, names)
+        yield placer.place(lists.restore(f"{start_tag}{new_body}{tag_indentation}</VirtualHost>\n"), edit, names)
 
     def _format_file_lines(self, edit: SiteEdit) -> str:
         block = edit.site.block

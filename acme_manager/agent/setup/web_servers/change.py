@@ -46,6 +46,7 @@ _SYSTEMD_UNIT_DIR = Path("/usr/lib/systemd/system")
 _DIRECTIVE_INDENTATION = re.compile(r"^[ \t]*(?=[^\s#}])(?!</)", re.MULTILINE)
 _DEFAULT_INDENTATION = "    "
 _DIFF_STEP_CHARACTERS = 1 << 16  # at least that much context stays around a change
+_MAX_SHOWN_GROWTH_CHARACTERS = 8 << 20
 _CHECKED_READINGS: dict[str, tuple[Path, ConfigReadings]] = {}  # by program, with its main file
 RELOAD_IF_RUNNING = "try-reload-or-restart"  # a stopped web server reads its files when it starts
 
@@ -73,6 +74,9 @@ class ConfigFileEdit(msgspec.Struct, frozen=True, kw_only=True):
         """The changed lines, with one line of context. A copy's text is not shown, because it may have secrets."""
         if self.copied_from:
             return f"(a new copy of {self.copied_from})"
+        if len(self.after) - len(self.before) > _MAX_SHOWN_GROWTH_CHARACTERS:
+            added_count = self.after.count("\n") - self.before.count("\n")
+            return f"({added_count} new lines, which are too many to show)"
         old, new = map(str.splitlines, _trim_common_ends(self.before, self.after))
         return "\n".join(line for line in list(unified_diff(old, new, lineterm="", n=1))[2:] if line[:2] != "@@")
 
@@ -123,7 +127,7 @@ def apply_replacements(text: str, replacements: Iterable[Replacement]) -> str:
     for replacement in sorted(dict.fromkeys(replacements), key=lambda item: (item.start, item.end)):
         parts += [text[offset : replacement.start], replacement.text]
         offset = replacement.end
-    return "".join(parts) + text[offset:]
+    return "".join([*parts, text[offset:]])
 
 
 def build_file_edits(

@@ -43,6 +43,7 @@ from acme_manager.agent.setup.web_servers.sites import (
 from acme_manager.agent.setup.web_servers.snippets import find_editable_snippets
 from acme_manager.agent.web_config.commands import find_test_command
 from acme_manager.agent.web_config.files import ConfigFiles, join_path
+from acme_manager.agent.web_config.long_lists import ListPlaceholders
 from acme_manager.agent.web_config.model import (
     ANY_IPV4_ADDRESS,
     ANY_IPV6_ADDRESS,
@@ -52,6 +53,7 @@ from acme_manager.agent.web_config.model import (
     FileReference,
     list_arguments,
     split_host_and_port,
+    walk_directives,
 )
 from acme_manager.agent.web_config.nginx import (
     NAMED_GROUP,
@@ -250,6 +252,7 @@ def _plan_edits(files: ConfigFiles, new: NewCertificate) -> WebServerConfigChang
     snippets_by_site = {edit.site: snippet for snippet, group in snippets.items() for edit in group}
     replacements = defaultdict(list)
     texts = {}
+    lists = ListPlaceholders()
     for edit in edits:
         block = edit.site.block
         existing = zip(_list_file_pairs(block.children) or inherited_pairs, edit.previous, strict=False)
@@ -257,22 +260,22 @@ def _plan_edits(files: ConfigFiles, new: NewCertificate) -> WebServerConfigChang
         editor = _BlockEditor(files, main_file.parent, http, edit)
         snippet = snippets_by_site.get(edit.site)
         if snippet is None:
-            texts[edit.site] = editor.render(pairs)
+            texts[edit.site] = editor.render(_read_block(files, edit.site, lists), pairs)
             continue
-        texts[edit.site] = editor.switch_stapling_chain(_read_block(files, edit.site), new.paths[0])
+        texts[edit.site] = editor.switch_stapling_chain(_read_block(files, edit.site, lists), new.paths[0])
         if edit is max(snippets[snippet], key=lambda user: _verifies_clients(user.site, http)):  # the strictest user
             replacements[snippet].append(editor.edit_snippet(snippet, pairs))
     for address, site in _find_overtaken_defaults(sites, edits):
-        texts[site] = _declare_default(texts.get(site) or _read_block(files, site), site.block.path, address)
+        texts[site] = _declare_default(texts.get(site) or _read_block(files, site, lists), site.block.path, address)
     context = _build_redirect_context(files, main_file.parent, http, sites)
     planner = RedirectPlanner(context, new, edits)
     planner.plan_certificate(change.left_out)
     for site, redirect in planner.redirects.items():
-        text = texts.get(site) or _read_block(files, site)
+        text = texts.get(site) or _read_block(files, site, lists)
         block = parse_nginx_config(text, site.block.path)[0]
         texts[site] = apply_replacements(text, context.redirect_files.plan_include_line(text, block, redirect))
     for site, text in texts.items():
-        replacements[site.block.path].append(Replacement(site.block.start, site.block.end, text))
+        replacements[site.block.path].append(Replacement(site.block.start, site.block.end, lists.restore(text)))
     file_edits = [
         *build_file_edits(files, replacements),
         *context.redirect_files.plan_file_edits(planner.redirects.values()),
@@ -328,8 +331,11 @@ def _describe_redirect_files(files: ConfigFiles, folder: Path) -> RedirectFiles:
     )
 
 
-def _read_block(files: ConfigFiles, site: EditableSite) -> str:
-    return convert_newlines(files.read_text(site.block.path)[site.block.start : site.block.end])
+def _read_block(files: ConfigFiles, site: EditableSite, lists: ListPlaceholders) -> str:
+    """Return the text of a `server` block, with placeholders for its long lists."""
+    block = site.block
+    directives = (directive for directive in walk_directives(block.children) if directive.path == block.path)
+    return convert_newlines(lists.shorten(files.read_text(block.path), directives, block.start, block.end))
 
 
 def _list_file_pairs(directives: Sequence[Directive]) -> Sequence[Sequence[str]]:
@@ -370,10 +376,9 @@ class _BlockEditor(msgspec.Struct, frozen=True):
     http: Sequence[Directive]
     edit: SiteEdit
 
-    def render(self, pairs: Sequence[Sequence[str]]) -> str:
+    def render(self, original: str, pairs: Sequence[Sequence[str]]) -> str:
         """Return the edited block, followed by its copy if the edit needs a copy. Raises WebServerRefused."""
         site = self.edit.site
-        original = _read_block(self.files, site)
         text = original
         if self.edit.site_names != site.names:
             text = self._set_directives(text, "server_name", [self._spell_names(self.edit.site_names)])

@@ -5,10 +5,12 @@ from pathlib import Path
 
 import pytest
 
+from acme_manager.agent.site_changes.exclusions import EXCLUSION_COMMENT, list_excluded_haproxy_names
 from acme_manager.agent.web_config import long_lists
 from acme_manager.agent.web_config.access_rules import is_internal_site
 from acme_manager.agent.web_config.apache import parse_apache_config
 from acme_manager.agent.web_config.files import ConfigFiles
+from acme_manager.agent.web_config.haproxy import list_plain_only_names, parse_haproxy_config
 from acme_manager.agent.web_config.model import list_arguments, walk_directives
 from acme_manager.agent.web_config.nginx import parse_nginx_config
 from acme_manager.agent.web_config.site_roles import (
@@ -93,3 +95,28 @@ def test_edit_inside_a_long_list_changes_the_directives():
     text = repeat(APACHE_RULE)
     assert list_words(text) != list_words(text.replace("id=25", "id=99"))
     assert list_words(text) == list_words(text.replace("\n", "\n  # a comment\n"))
+
+
+def test_haproxy_list_is_parsed_once_and_not_kept():
+    text = "frontend web\n" + repeat(" acl bad{0} src 10.0.0.{0}\n http-request deny if bad{0}\n")
+    (section,) = parse_haproxy_config(text, FILE)
+    assert len(section.children) < 15
+    assert section.end == len(text.rstrip())
+    assert parse_haproxy_config(text, FILE)[0] is section
+
+
+def test_haproxy_settings_between_long_lists_are_found(tmp_path):
+    rules = repeat(" http-request deny if {{ src 10.0.0.{0} }}\n acl bad src 10.0.1.{0}\n")
+    settings = [
+        " bind :80\n",
+        f" acl site hdr(Host) -i {NAME}\n",
+        " http-request set-var(txn.name) req.hdr(host)\n",
+        " acl site var(txn.name) -m str b.test\n",
+        f" acl other base_dom c.test {EXCLUSION_COMMENT}\n",
+    ]
+    file = tmp_path / "haproxy.cfg"
+    file.write_text(f"frontend web\n{rules}{rules.join(settings)}{rules}")
+    assert list(list_plain_only_names(ConfigFiles(), [file])) == [NAME, "b.test"]
+    assert "c.test" in list_excluded_haproxy_names(ConfigFiles(), [file])
+    file.write_text(f"{file.read_text()} http-request redirect scheme https\n{rules}")
+    assert not list(list_plain_only_names(ConfigFiles(), [file]))
