@@ -238,11 +238,16 @@ class BulkOperation:
         return f"bulk operation {self.id}"
 
     @property
+    def creator_name(self) -> str:
+        """The name of the person or token that has started the operation, without the request's ID."""
+        return self.created_by.partition(", request ")[0]
+
+    @property
     def origin(self) -> AuditOrigin:
         """The origin of the operation's work. Owners can't see operations, so the origin names the person."""
         return AuditOrigin(
             cause=f"{self.title} started by {self.created_by}",
-            on_behalf_of=self.created_by.partition(", request ")[0],
+            on_behalf_of=self.creator_name,
         )
 
     @property

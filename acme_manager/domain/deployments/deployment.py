@@ -63,7 +63,7 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True, gc=False):
       most to clients comes first. An endpoint that does not serve its expected certificate has no versions.
     - `service`: the address at which a host's agent verifies the certificate.
     - `endpoint_key`: the monitored endpoint that is the place, or that checks the place of a download.
-    - `actor`: who has made the download, as in the audit log.
+    - `actor`: who has made the download, as in the audit log. `key_purpose` tells API keys apart; empty if unknown.
     - `token_ids`: the tokens with which a host has reported, or a caller has downloaded.
     - `key_copy`: set if the caller is known to have the private key. Only such downloads get reminders.
     - `may_have_key`: false for a caller that has only read the public certificate.
@@ -77,6 +77,7 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     service: str = ""
     endpoint_key: str = ""
     actor: str = ""
+    key_purpose: str = ""
     token_ids: Sequence[str] = ()
     key_copy: KeyCopy | None = None
     may_have_key: bool = True

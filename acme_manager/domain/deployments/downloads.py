@@ -17,6 +17,7 @@ LAPSE_PERIOD = timedelta(days=7)
 """An assumed copy counts as unused this long after its expiry: its users would have noticed the expiry by then."""
 MAX_PLACES_PER_CERTIFICATE = 50
 MAX_PLACE_CHARACTERS = 100
+UNNAMED_PLACE_PREFIX = "Download by "
 
 
 class KeyCopy(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=False):
@@ -31,6 +32,11 @@ class KeyCopy(msgspec.Struct, frozen=True, kw_only=True, array_like=True, gc=Fal
     first_download_at: int  # of any version, by the same script
     place: str = ""
     endpoint_key: str = ""
+
+    @property
+    def has_named_place(self) -> bool:
+        """Whether a person has said where the copy is used."""
+        return bool(self.place) and not self.place.startswith(UNNAMED_PLACE_PREFIX)
 
     @property
     def expiry(self) -> datetime:
@@ -58,6 +64,7 @@ class PlaceRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True,
     at: int
     certificate_uid: str
     is_unused: bool = False
+    key_purpose: str = ""  # of the API key, if `by` is an API key; empty if unknown
 
     @property
     def identity(self) -> tuple[str, str]:

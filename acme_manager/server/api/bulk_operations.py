@@ -25,7 +25,11 @@ from acme_manager.server.http_server.forwarding.forward import runs_on_leader
 from acme_manager.server.http_server.openapi import OWN_PREVIEW, WRITE_PROBLEMS
 from acme_manager.server.http_server.requests.auth import describe_admin_route
 from acme_manager.server.http_server.requests.bodies import read_json_body
-from acme_manager.server.http_server.requests.request import current_request, current_services
+from acme_manager.server.http_server.requests.request import (
+    current_request,
+    current_services,
+    describe_operation_creator,
+)
 from acme_manager.server.http_server.responses.json import build_struct_from_attributes, json_response
 from acme_manager.server.http_server.responses.paging import PageQuery, Pager
 from acme_manager.server.services.certificates.cleanup import CleanupReport, Line
@@ -273,7 +277,7 @@ async def _start_or_preview_operation(kind: BulkOperationKind) -> Response:
         return json_response(
             build_struct_from_attributes(
                 BulkOperationPreviewResponse,
-                await operations.preview_operation(kind, params),
+                await operations.preview_operation(kind, params, describe_operation_creator()),
                 formula=ESTIMATE_EXPLANATION,
             )
         )

@@ -242,7 +242,7 @@ async def _analyze_certificate_update(viewer: Viewer, update: CertificateUpdateP
     impact = await services.update_impact.analyze_certificate_update(
         certificate,
         viewer.read_access,
-        caller_id=viewer.token.id if viewer.token else "",
+        caller_id=viewer.get_acting_token(certificate.owner).id,
         names=update.names,
         issuer=update.issuer,
         move_to=update.move_to,

@@ -44,7 +44,11 @@ from acme_manager.server.actions.bulk_operations import (
     transfer_certificates_with_audit,
 )
 from acme_manager.server.http_server.requests.query import parse_query
-from acme_manager.server.http_server.requests.request import current_request, current_services
+from acme_manager.server.http_server.requests.request import (
+    current_request,
+    current_services,
+    describe_operation_creator,
+)
 from acme_manager.server.services.features.bulk_operations.imported import IMPORTED_CAUSE
 from acme_manager.server.services.features.bulk_operations.metadata_changes import BulkChangeResult
 from acme_manager.server.services.features.bulk_operations.preview import ESTIMATE_EXPLANATION
@@ -409,7 +413,8 @@ async def _change_operation_state(form: Form, state: BulkOperationState, flash_k
 async def _render_bulk_operation_preview(viewer: Viewer, form: Form, error: BaseException | None = None) -> Response:
     current_request().skip_audit_as_unchanged()
     draft = BulkOperationDraft.from_form(form)
-    result = await current_services().features.bulk.operations.preview_operation(draft.chosen, draft.params)
+    operations = current_services().features.bulk.operations
+    result = await operations.preview_operation(draft.chosen, draft.params, describe_operation_creator())
     return await render_page(
         "operations/preview.html",
         viewer,

@@ -17,14 +17,14 @@ from werkzeug.local import LocalProxy
 from acme_manager.common.errors import ApprovalPending, NodeBusy, NotAuthenticated, StorageUnavailable, Unavailable
 from acme_manager.common.net.http01 import ACME_CHALLENGE_PATH
 from acme_manager.common.ports.cluster import Cluster
-from acme_manager.domain.access.origin import CredentialOrigin
+from acme_manager.domain.access.origin import API_KEY_ACTOR, CredentialOrigin
 from acme_manager.domain.access.throttle import normalize_client_address
 from acme_manager.domain.access.token import Token, decode_bearer_token
 from acme_manager.domain.audit.entries import AuditOrigin, format_actor_name
 from acme_manager.domain.audit.sanitize import sanitize_audit_text
 from acme_manager.domain.audit.subjects import AuditSubject, get_subject_ref
 from acme_manager.domain.certificates.certificate import Certificate
-from acme_manager.domain.deployments.downloads import MAX_PLACE_CHARACTERS, build_key_copy
+from acme_manager.domain.deployments.downloads import MAX_PLACE_CHARACTERS, UNNAMED_PLACE_PREFIX, build_key_copy
 from acme_manager.domain.private_ca.crl_location import CRL_PATH
 from acme_manager.domain.times import to_unix_milliseconds
 from acme_manager.server.services.access.tokens.service import Tokens
@@ -354,7 +354,8 @@ def record_certificate_fetch(
     if may_be_person and (place or is_web_ui or user_agent.endswith(" (interactive)")):
         is_copy = is_copy or is_for_own_csr
         user_agent = MANUAL_DOWNLOAD_PROGRAM
-        place = place or f"Download by {request.purpose or by.removeprefix('oidc ')}"[:MAX_PLACE_CHARACTERS].strip()
+        person = request.purpose or by.removeprefix("oidc ")
+        place = place or f"{UNNAMED_PLACE_PREFIX}{person}"[:MAX_PLACE_CHARACTERS].strip()
     elif product_from_user_agent(user_agent) == MANUAL_DOWNLOAD_PROGRAM:  # only the server assigns this name
         user_agent = ""
     now = to_unix_milliseconds(services.clock.now())
@@ -364,6 +365,7 @@ def record_certificate_fetch(
         address=describe_client_address(),
         user_agent=user_agent,
         key_copy=build_key_copy(version, now, place, endpoint_key) if is_copy else None,
+        key_purpose=request.purpose if by == API_KEY_ACTOR else "",
     )
 
 

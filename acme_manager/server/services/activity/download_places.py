@@ -76,11 +76,15 @@ class DownloadPlaces:
                 "file as no longer used, or reuse the name of a location"
             )
 
-    def add_download(self, certificate: Certificate, key_copy: KeyCopy, *, by: str, at: int) -> None:
+    def add_download(
+        self, certificate: Certificate, key_copy: KeyCopy, *, by: str, at: int, key_purpose: str = ""
+    ) -> None:
         """Record a download. The place keeps its endpoint. Recording an old download again changes nothing."""
         if not self._has_capacity(certificate, key_copy.place):
             return
-        added = PlaceRecord(key_copy=key_copy, by=by, at=at, certificate_uid=certificate.ref.uid)
+        added = PlaceRecord(
+            key_copy=key_copy, by=by, at=at, certificate_uid=certificate.ref.uid, key_purpose=key_purpose
+        )
         for record in self.list_records(certificate):
             if record.identity == added.identity and not key_copy.endpoint_key:
                 added = replace(added, key_copy=replace(key_copy, endpoint_key=record.key_copy.endpoint_key))

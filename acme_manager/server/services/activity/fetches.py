@@ -26,6 +26,7 @@ from acme_manager.common.errors import InvalidRequest, Unavailable
 from acme_manager.common.storage import keys
 from acme_manager.common.util.concurrency import CooperativeIterator
 from acme_manager.domain.access.token import Token
+from acme_manager.domain.audit.entries import format_actor_name
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.domain.certificates.issued import iter_previous_certificates
 from acme_manager.domain.deployments.downloads import KeyCopy, build_key_copy
@@ -70,6 +71,7 @@ class CertificateFetch(msgspec.Struct, frozen=True, kw_only=True, array_like=Tru
     That field is 0 if unknown, so compare `at` to find the version that a caller holds.
     `key_copy` is the version of a script's last download with the private key. A person's `key_copy` only travels to
     the leader, which stores the place (download_places.py).
+    `key_purpose` tells administrators apart, because `by` is the same for all API keys. That field is empty if unknown.
     """
 
     by: str
@@ -79,6 +81,7 @@ class CertificateFetch(msgspec.Struct, frozen=True, kw_only=True, array_like=Tru
     version_issued_at: int = 0
     certificate_uid: str = ""
     key_copy: KeyCopy | None = None
+    key_purpose: str = ""
 
     @property
     def when(self) -> datetime:
@@ -103,7 +106,7 @@ class CertificateFetch(msgspec.Struct, frozen=True, kw_only=True, array_like=Tru
     @property
     def caller(self) -> tuple[str, str, str]:
         """The fields that identify the caller."""
-        return self.by, self.address, self.program
+        return format_actor_name(self.by, self.key_purpose), self.address, self.program
 
     @property
     def program_name(self) -> str:
@@ -213,12 +216,25 @@ class CertificateFetchLog:
         return self._usage.table.replay_and_watch_changes(listener)
 
     def record_fetch(
-        self, id: CertificateId, *, by: str, address: str, user_agent: str, key_copy: KeyCopy | None = None
+        self,
+        id: CertificateId,
+        *,
+        by: str,
+        address: str,
+        user_agent: str,
+        key_copy: KeyCopy | None = None,
+        key_purpose: str = "",
     ) -> None:
         """Record a download of a certificate, with `key_copy` if it has the key. Never raises, and doesn't wait."""
         now = to_unix_milliseconds(self._clock.now())
         program = product_from_user_agent(user_agent)
-        fetch = CertificateFetch(by=by, address=address[:_MAX_FIELD_CHARS], program=program, at=now)
+        fetch = CertificateFetch(
+            by=by,
+            address=address[:_MAX_FIELD_CHARS],
+            program=program,
+            at=now,
+            key_purpose=key_purpose[:_MAX_FIELD_CHARS],
+        )
         if key_copy is None or fetch.is_from_agent:
             self._queue_record(id.key, fetch)
         elif fetch.is_manual:
@@ -402,7 +418,9 @@ class CertificateFetchLog:
             certificate = self._state.certificates.get(key)
             if certificate is not None and certificate.ref.uid == fetch.certificate_uid:
                 with suppress(InvalidRequest):  # its key is too long for the map
-                    self.places.add_download(certificate, fetch.key_copy, by=fetch.by, at=fetch.at)
+                    self.places.add_download(
+                        certificate, fetch.key_copy, by=fetch.by, at=fetch.at, key_purpose=fetch.key_purpose
+                    )
             fetch = replace(fetch, key_copy=None)
         recorded = self._get_own_records(key)
         fetch = self._continue_key_copy(key, fetch, recorded)

@@ -87,6 +87,7 @@ def build_caller_deployment(fetch: CertificateFetch, certificate: Certificate) -
         last_seen=fetch.when,
         versions=versions,
         actor=fetch.by,
+        key_purpose=fetch.key_purpose,
         token_ids=[fetch.token_id],
         key_copy=fetch.key_copy,
         may_have_key=fetch.key_copy is not None or fetch.is_from_agent,  # an agent's copy is never recorded
@@ -104,6 +105,7 @@ def build_place_deployment(record: PlaceRecord) -> Deployment:
         versions={key_copy.serial: key_copy.expiry},
         endpoint_key=key_copy.endpoint_key,
         actor=record.by,
+        key_purpose=record.key_purpose,
         token_ids=[record.by.removeprefix("token ")],
         key_copy=key_copy,
     )

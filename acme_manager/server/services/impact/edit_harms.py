@@ -11,7 +11,9 @@ import attrs
 
 from acme_manager.common.errors import InvalidRequest
 from acme_manager.common.portable.object_ids import shorten_id
+from acme_manager.domain.access.origin import API_KEY_ACTOR
 from acme_manager.domain.access.token import Scope
+from acme_manager.domain.audit.entries import format_actor_name
 from acme_manager.domain.certificates.certificate import Certificate, StoredCertificate
 from acme_manager.domain.certificates.custody import KeyHolder, Renewer
 from acme_manager.domain.certificates.keys import csrs_have_same_key, extract_leaf_public_key
@@ -46,7 +48,7 @@ class EditHarm:
 
 @attrs.frozen
 class _Holder:
-    """A place that gets each new version automatically, or serves the current version."""
+    """A place that has a version of the certificate, and will need the next version."""
 
     place: str
     token_ids: Sequence[str] = ()
@@ -166,7 +168,7 @@ class EditHarmFinder:
         )
 
     def _iter_other_holders(self, certificate: Certificate, caller_id: str) -> Iterator[_Holder]:
-        """Yield the holders other than the caller. A new version doesn't reach a copy that a person has downloaded."""
+        """Yield the holders other than the caller. `caller_id` is the ID of the token with which the caller acts."""
         now = self.deps.clock.now()
         holdings = self.reports.list_holdings(certificate)
         own_key = self.name_uses.find_host_of_caller(certificate, holdings, caller_id)
@@ -174,15 +176,22 @@ class EditHarmFinder:
             if host.key != own_key:
                 yield _Holder(f"the host {host.report.host}", host.senders, needs_key=True)
         for download in self.downloads.list_deployments(certificate, now):
-            if download.kind is PlaceKind.SCRIPT and not self._is_download_of_caller(download, caller_id):
+            if _is_own_download(download, caller_id):
+                continue
+            if download.kind is PlaceKind.SCRIPT:
                 yield _Holder(f"the API client {download.place}", download.token_ids, download.may_have_key)
+            else:  # a person who installs a copy can also install another key
+                yield _Holder(f"the downloaded copy '{download.place}'", download.token_ids)
         if certificate.renewer is Renewer.CLIENT:
             yield _Holder(f"the ACME client {build_acme_client_deployment(certificate, now).place}")
         for status in self.name_uses.iter_serving_endpoints(certificate):
             yield _Holder(f"the endpoint {status.endpoint.title}")
 
-    def _is_download_of_caller(self, download: Deployment, caller_id: str) -> bool:
-        """Return True for a download with the caller's token. Downloads don't tell administrators apart."""
-        if self.deps.state.tokens.get(caller_id) is None:
-            return not download.actor.startswith("token ")
-        return caller_id in download.token_ids
+
+def _is_own_download(download: Deployment, caller_id: str) -> bool:
+    """Return True if the caller is known to have made a download, and has named no place that uses the copy."""
+    if download.key_copy is not None and download.key_copy.has_named_place:
+        return False
+    if download.actor == API_KEY_ACTOR and not download.key_purpose:
+        return False  # any administrator may have made the download
+    return format_actor_name(download.actor, download.key_purpose).removeprefix("token ") == caller_id

@@ -570,7 +570,7 @@ async def _analyze_new_settings(viewer: Viewer, current: Certificate, params: Ce
     return await services.update_impact.analyze_certificate_update(
         current,
         viewer.read_access,
-        caller_id=viewer.token.id if viewer.token else "",
+        caller_id=viewer.get_acting_token(current.owner).id,
         names=[params.domain, params.san],
         issuer=params.issuer,
         move_to=params.move_to,

@@ -108,10 +108,12 @@ class BulkOperations:
         tracker = await self.progress_trackers.get_refreshed_tracker(operation)
         return tracker.compute_progress(self.directives, self.host_csrs)
 
-    async def preview_operation(self, kind: BulkOperationKind, params: OperationParams) -> BulkOperationPreview:
+    async def preview_operation(
+        self, kind: BulkOperationKind, params: OperationParams, created_by: str = ""
+    ) -> BulkOperationPreview:
         """Estimate what an operation would do if it started now. Raises InvalidRequest."""
         self.deps.state.require_loaded()
-        draft = await self._build_draft_operation(kind, params, "")
+        draft = await self._build_draft_operation(kind, params, created_by)
         preview = await self.previewer.preview_operation(draft, frozenset(params.end_tokens))
         check_tokens_to_revoke(params.end_tokens, preview.readers)
         return preview

@@ -235,7 +235,8 @@ class BulkOperationPreviewer:
         places = dict[str, None]()
         reason = ""
         async for certificate in CooperativeIterator(selected):
-            for harm in self.edit_harms.list_harms(certificate, certificate.with_renewal_issuer(operation.to)):
+            moved = certificate.with_renewal_issuer(operation.to)
+            for harm in self.edit_harms.list_harms(certificate, moved, operation.creator_name):
                 places |= dict.fromkeys(harm.places)
                 reason = reason or harm.reason
         return f"the move would affect {EditHarm(list(places), reason).describe()}" if places else ""

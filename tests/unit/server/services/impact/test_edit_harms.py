@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import click
 import pytest
 from structlog.testing import capture_logs
 
+from acme_manager.common.config.model import ApiKey, CommonConfig
+from acme_manager.domain.access.token import hash_secret
 from acme_manager.domain.certificates.certificate import CertificateId
 from acme_manager.domain.hosts.host_report import AgentHostReport, InstalledCertificate
 from tests.fakes.hierarchy import make_ca, to_pem
@@ -97,6 +101,45 @@ async def test_api_refuses_what_its_preview_predicts(holder, caller, settings, e
             assert get_certificate(api).serial == serial
             await send(api, "PUT", "certificate?owner=alice", REQUEST | edit | {"allow_in_use": True}, headers)
         assert get_certificate(api).serial != serial
+
+
+@pytest.mark.parametrize(
+    ("downloaders", "caller", "download", "is_refused"),
+    [
+        (["bob"], "ann", "script", True),
+        (["bob"], "ann", "person", True),
+        (["ann", "bob"], "ann", "script", True),  # from one address
+        (["ann"], "ann", "place", True),
+        (["shared"], "shared", "script", True),
+        (["ann"], "ann", "script", False),
+        (["ann"], "ann", "person", False),
+    ],
+)
+async def test_only_the_own_download_of_an_administrator_is_no_holder(downloaders, caller, download, is_refused):
+    keys = tuple(ApiKey(hash=hash_secret(f"{name}-key"), purpose=name) for name in ("ann", "bob"))
+    headers = {name: {"X-API-Key": f"{name}-key"} for name in ("ann", "bob")} | {"shared": ADMIN}
+    common = CommonConfig(api_keys=keys, admin_key_downloads=True)
+    async with open_api(fallback={"second": second_ca()}, common=common) as api:
+        await send(api, "POST", "certificate?owner=alice", REQUEST)
+        for name in downloaders:
+            user_agent = "acme-manager/1 (interactive)" if download == "person" else "curl/8"
+            body = {"name": "shop", "place": "NAS" if download == "place" else ""}
+            response = await api.client.post(
+                "/api/v1/certificates/key?owner=alice", json=body, headers=headers[name] | {"User-Agent": user_agent}
+            )
+            assert response.status_code == 200, await response.get_data()
+        await api.services.activity.fetches.flush()
+        ask = partial(send, api, headers=headers[caller])
+        move = {"all": True, "to": "second"}
+        update = {"id": "alice/shop", "names": [SHOP], "issuer": "second"}
+
+        _, preview = await ask("POST", "impact", {"action": "update", "certificate_updates": [update]})
+        _, bulk_preview = await ask("POST", "operations/move", move | {"preview": True})
+        assert preview["impacts"][0]["needs_confirmation"] == bulk_preview["needs_confirmation"] == is_refused
+        status, response = await ask("PUT", "certificate?owner=alice", REQUEST | {"issuer": "second"})
+        assert status == (400 if is_refused else 200), response
+        status, response = await ask("POST", "operations/move", {"all": True, "to": "second" if is_refused else "test"})
+        assert status == (400 if is_refused else 202), response
 
 
 async def test_bulk_move_needs_the_confirmation_that_its_preview_page_gives():
