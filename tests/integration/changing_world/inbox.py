@@ -58,7 +58,8 @@ class Inbox:
             if notification.received_at > at:
                 break
             if notification.is_resolution:
-                unresolved = [earlier for earlier in unresolved if not notification.resolves(earlier)]
+                incidents = {earlier.incident for earlier in unresolved if notification.resolves(earlier)}
+                unresolved = [earlier for earlier in unresolved if earlier.incident not in incidents]
             else:
                 unresolved.append(notification)
         return unresolved
