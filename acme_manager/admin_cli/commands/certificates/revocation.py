@@ -112,7 +112,8 @@ def replace_key(
         session.print_result(
             result,
             f"Revoked the certificate {result['old_serial']} of {reference.label}. The host gets a certificate with a "
-            "new key at the next run of its agent.",
+            "new key at the next run of its agent. A host that was removed, or whose token is revoked, first needs a "
+            "new install command from 'acme-manager host add'.",
         )
         return ExitCode.SUCCESS
     key_source = "agent" if result.get("awaits_csr") else result["key_generated_by"]

@@ -35,14 +35,16 @@ class RemovalOutcome(NamedTuple):
     kept_token_ids: list[str]
     unused_certificates: list[str]
     keep_reasons: dict[str, str]
+    host_key_certificates: list[str]
 
     @classmethod
     def from_response(cls, response: JsonObject, hosts: Iterable[JsonObject]) -> RemovalOutcome:
         """Return the outcome in a response. A server that sends no outcome keeps the tokens of the hosts."""
         if "removal" in response:
-            removal: JsonObject = {"keep_reasons": {}, **response["removal"]}  # 0.7.0 sends no reasons
+            removal: JsonObject = {"keep_reasons": {}, "host_key_certificates": []}  # 0.7.0 sends neither field
+            removal.update(response["removal"])
             return cls(*(removal[field] for field in cls._fields))
-        return cls([], [token_id for host in hosts for token_id in host["token_ids"]], [], {})
+        return cls([], [token_id for host in hosts for token_id in host["token_ids"]], [], {}, [])
 
     @classmethod
     def predict(cls, host: JsonObject, *, revoke_tokens: bool | None) -> RemovalOutcome:
@@ -85,9 +87,12 @@ class RemovalOutcome(NamedTuple):
                 note += f" If nothing needs the token, run as an administrator: {command}"
             print_note(note, "yellow")
         for key in self.unused_certificates:
+            outlook = "It stays valid, and the removal does not stop its renewals"
+            if key in self.host_key_certificates:
+                outlook = "It stays valid, but is no longer renewed, because it has a host key"
             print_note(
-                f"No host has the certificate {key}. It stays valid, but is no longer renewed for a key that the host "
-                f"has generated. If nothing needs the certificate, run: {format_command('certificate', 'delete', key)}"
+                f"No host has the certificate {key}. {outlook}. If nothing needs the certificate, run: "
+                f"{format_command('certificate', 'delete', key)}"
             )
 
 
@@ -117,7 +122,7 @@ def _describe_checked_endpoints(client: ApiClient, hosts: Iterable[JsonObject]) 
 def remove_host(
     session: Session, name: str, owner: str | None, *, revoke_tokens: bool | None, revoke_shared_tokens: bool, yes: bool
 ) -> None:
-    """Remove a host, and revoke its agent token. Its certificates stay, but are not renewed for the host's own keys.
+    """Remove a host, and revoke its agent token. Its certificates stay, but those with a host key are not renewed.
 
     A token with which another host still reports, as after renaming or cloning a machine, stays valid unless you add
     --revoke-shared-tokens. A token from 'token create --agent' stays valid if another host or an API client has used

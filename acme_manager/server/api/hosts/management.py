@@ -140,12 +140,14 @@ class HostRemovalResponse(msgspec.Struct, frozen=True, kw_only=True):
     - `kept_token_ids`: the tokens that stay valid although no other host reports with them.
     - `keep_reasons`: by token ID, why each token stays valid, including the tokens that other hosts share.
     - `unused_certificates`: the IDs of the certificates that no other host has. They stay valid.
+    - `host_key_certificates`: the unused certificates that have a host key. Only their renewals stop.
     """
 
     revoked_token_ids: list[str]
     kept_token_ids: list[str]
     keep_reasons: dict[str, str]
     unused_certificates: list[str]
+    host_key_certificates: list[str]
 
 
 class HostResponse(msgspec.Struct, frozen=True, kw_only=True):
@@ -384,6 +386,7 @@ def _convert_removal(removal: HostRemoval) -> HostRemovalResponse:
         kept_token_ids=[token.id for token in removal.kept_tokens],
         keep_reasons=dict(removal.keep_reasons),
         unused_certificates=[certificate.key for certificate in removal.unused_certificates],
+        host_key_certificates=[certificate.key for certificate in removal.unused_certificates if certificate.key_token],
     )
 
 

@@ -306,10 +306,12 @@ class HostCsrExchange:
 
     def _build_missing_token_error(self, requested: Certificate) -> KeyHolderWithoutToken:
         host = describe_key_host(self._key_holders.find_host_name(requested.key_token))
+        label = shorten_id(requested.key)
         return KeyHolderWithoutToken(
-            f"nothing was ordered, because the key of {shorten_id(requested.key)} is on {host}, which was removed or "
+            f"nothing was ordered, because the key of {label} is on {host}, which was removed or "
             "no longer has a token for the certificate. First run a new install command (`acme-manager host add`) on "
-            "the site's host"
+            f"the site's host. If the site is retired, run `acme-manager certificate revoke {shlex.quote(label)}` "
+            "instead, which also deletes the certificate"
         )
 
     def record_refused_answer(self, certificate: Certificate, reason: str) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 
 import pytest
 
@@ -59,6 +60,27 @@ async def test_key_replacement_names_the_step_after_revoking_the_token_of_the_ho
     async with site.running_operations():
         output = await site.cli(f"certificate replace-key {SHOP} --revoke-token {token_id} --yes", 4)
     assert "First run a new install command" in output
+
+
+async def test_certificate_of_a_removed_host_is_revoked_by_the_advice(site):
+    browser = await administrator(site.api)
+    page = await browser.get(f"hosts-dismiss?owner=alice&host={HOST_NAME}")
+    assert "no longer renewed" in page.id("unused-certificates").text
+    assert "no longer renewed" in await site.cli(f"host remove {HOST_NAME} --yes")
+    async with site.running_operations():
+        output = await site.cli(f"certificate replace-key {SHOP} --yes", 4)
+        assert "acme-manager certificate revoke" in json.dumps(await site.list_alerts())
+        (command,) = re.findall(r"`acme-manager (certificate revoke [^`]+)`", output)
+        await site.cli(f"{command} --yes")
+    assert len(site.api.harness.ca.revoked) == 1
+    assert await site.list_alerts() == []
+
+
+async def test_host_key_of_a_removed_host_is_revoked_without_waiting(site):
+    await site.cli(f"host remove {HOST_NAME} --yes")
+    async with site.running_operations():
+        assert "needs a new install command" in await site.cli(f"certificate replace-key {SHOP} --revoke-now --yes")
+    assert len(site.api.harness.ca.revoked) == 1
 
 
 async def test_unconfirmed_pinned_key_is_no_unexpected_error(site):

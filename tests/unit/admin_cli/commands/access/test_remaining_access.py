@@ -60,6 +60,7 @@ async def test_host_removal_revokes_the_token_and_names_the_certificate_that_sta
         assert f"{token_id} will be revoked" in preview
         assert f"{DOMAIN} stays, although no other host has it" in preview
         output = await cli.text(f"host remove {HOST} --yes")
+        assert "does not stop its renewals" in output
         assert token_id not in await cli.text("token list")
         await cli.run(f"{find_advised_command(output)} --yes")
         await cli.run(f"certificate show {DOMAIN}", expect=1)

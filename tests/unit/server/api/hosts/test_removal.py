@@ -139,7 +139,9 @@ async def test_preview_names_the_certificates_that_no_other_host_has() -> None:
         assert await list_unused() == ["alice/test/example.com"]
         admin = await administrator(api)
         for page in ("hosts-dismiss", "host-remove"):
-            assert "example.com" in (await admin.get(f"{page}?owner=alice&host=web-1")).id("unused-certificates").text
+            text = (await admin.get(f"{page}?owner=alice&host=web-1")).id("unused-certificates").text
+            assert "example.com" in text
+            assert "no longer renewed" not in text
 
 
 @pytest.mark.exhaustive
