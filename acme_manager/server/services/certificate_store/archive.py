@@ -33,7 +33,10 @@ from acme_manager.domain.certificates.certificate import (
 from acme_manager.domain.certificates.cleanup import compute_earliest_destruction_time
 from acme_manager.domain.certificates.custody import CertificateAction
 from acme_manager.domain.certificates.identity import has_derived_uid
-from acme_manager.domain.certificates.issued import list_current_and_previous_serials
+from acme_manager.domain.certificates.issued import (
+    list_current_and_previous_serials,
+    parse_stored_previous_certificates,
+)
 from acme_manager.domain.certificates.keys import parse_leaf_certificate
 from acme_manager.domain.relations import NotIndexed
 from acme_manager.domain.times import to_unix_milliseconds
@@ -224,8 +227,13 @@ class CertificateArchive(ArchiveReader):
 
 
 def can_reissue_after_revocation(stored: StoredCertificate, issuers: IssuerRegistry) -> bool:
-    """Return True if restoring a revoked certificate issues a new version, which a private CA does at once."""
-    return stored.certificate.permits(CertificateAction.RENEW) and issuers.is_private_client_certificate(stored)
+    """Return True if restoring a revoked certificate issues a new version: any version is a client certificate."""
+    versions = [stored]
+    with suppress(ValueError):  # edited manually
+        previous_certificates = parse_stored_previous_certificates(stored)
+        versions += [previous.to_stored_certificate(stored.certificate.id) for previous in previous_certificates]
+    is_client = any(map(issuers.is_private_client_certificate, versions))
+    return is_client and stored.certificate.permits(CertificateAction.RENEW)
 
 
 def _get_folder(id: CertificateId) -> tuple[str, str]:
@@ -245,6 +253,8 @@ class _ArchiveRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
 
 def _encode_record(archived: ArchivedCertificate) -> bytes:
     secret = stored_certificate_to_json(archived.stored)
+    if archived.stored.issued:
+        secret["issued"] = archived.stored.issued
     if archived.may_share_uid:
         secret.pop("uid", None)
     record = _ArchiveRecord(

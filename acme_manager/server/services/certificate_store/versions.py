@@ -376,6 +376,17 @@ class CertificateVersionStore:
         """Return the other valid certificates listed in a record's current version. Their versions may be gone."""
         return [version for version in self.list_other_certificates(current, id) if version.info.valid]
 
+    def select_client_versions(self, versions: Iterable[LoadedVersion]) -> Sequence[CertificateVersion]:
+        """Return the unexpired and unrevoked versions that are client certificates of a private CA."""
+        return [
+            version.info
+            for version in versions
+            if version.info.valid
+            and version.stored is not None
+            and self.deps.issuers.is_private_client_certificate(version.stored)
+            and not self.deps.state.serials.look_up(version.stored.certificate).is_revoked
+        ]
+
     def list_other_certificates(self, current: LoadedVersion, id: CertificateId) -> Sequence[LoadedVersion]:
         """Return the other certificates that were valid when a record's current version was written."""
         if current.stored is None:

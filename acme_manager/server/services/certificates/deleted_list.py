@@ -28,6 +28,7 @@ from acme_manager.domain.audit.sanitize import sanitize_audit_text
 from acme_manager.domain.audit.search import AuditSearchCriteria
 from acme_manager.domain.certificates.certificate import Certificate, CertificateId
 from acme_manager.domain.certificates.cleanup import compute_earliest_destruction_time
+from acme_manager.domain.certificates.issued import iter_previous_certificates
 from acme_manager.domain.certificates.names import normalize_for_search
 from acme_manager.domain.text.search import SearchTerms, matches_search_terms
 from acme_manager.domain.times import to_unix_milliseconds
@@ -139,7 +140,7 @@ class DeletedCertificateList:
 
     async def find(self, id: CertificateId) -> Sequence[DeletedCertificate]:
         """Return the deleted certificates that had an ID. Recent deletions come first. Raises like `read_page`."""
-        entries = [self._describe_archived(archived) for archived in await self.archive.find(id)]
+        entries = [await self._describe_archived(archived) for archived in await self.archive.find(id)]
         if self.deps.state.certificates.get(id.key) is None and not entries:
             entries += (await self.read_entries([id])).values()
         return [entry for entry in entries if entry is not None]
@@ -280,9 +281,9 @@ class DeletedCertificateList:
         if isinstance(source, CertificateId):
             return await self._read_secret(source)
         archived = await self.archive.read(source)
-        return None if archived is None else self._describe_archived(archived)
+        return None if archived is None else await self._describe_archived(archived)
 
-    def _describe_archived(self, archived: ArchivedCertificate) -> DeletedCertificate | None:
+    async def _describe_archived(self, archived: ArchivedCertificate) -> DeletedCertificate | None:
         """Return None if the certificate exists, because its deletion or its restore was interrupted."""
         certificate = archived.stored.certificate
         current = self.deps.state.certificates.get(certificate.key)
@@ -293,7 +294,7 @@ class DeletedCertificateList:
         is_valid = not revoked and expires_at is not None and expires_at > self.deps.clock.now()
         is_restorable = not revoked or can_reissue_after_revocation(archived.stored, self.deps.issuers)
         last = self.versions.wrap_stored_version(archived.version, archived.stored)
-        earlier = self.versions.list_other_valid_certificates(last, certificate.id)
+        earlier = await self._read_earlier_versions(last, certificate)
         return DeletedCertificate(
             id=CertificateId.from_key(certificate.key),
             deletion_id=archived.deletion_id,
@@ -304,18 +305,15 @@ class DeletedCertificateList:
             revoked=revoked,
             restorable_until=archived.retained_until if self.deps.context.flags.cleanup and is_restorable else None,
             obstacle="" if is_restorable else _REVOKED_OBSTACLE,
-            client_versions=self._select_client_versions([last, *earlier]),
+            client_versions=self.versions.select_client_versions([last, *earlier]),
         )
 
-    def _select_client_versions(self, versions: Sequence[LoadedVersion]) -> Sequence[CertificateVersion]:
-        return [
-            version.info
-            for version in versions
-            if version.info.valid
-            and version.stored is not None
-            and self.deps.issuers.is_private_client_certificate(version.stored)
-            and not self.deps.state.serials.look_up(version.stored.certificate).is_revoked
-        ]
+    async def _read_earlier_versions(self, last: LoadedVersion, certificate: Certificate) -> Sequence[LoadedVersion]:
+        """Return the valid earlier versions of an archived certificate. A record of 0.7.0 has only their serials."""
+        if not certificate.others or (last.stored is not None and last.stored.issued):
+            return self.versions.list_other_valid_certificates(last, certificate.id)
+        serials = {previous.serial for previous in iter_previous_certificates(certificate)}
+        return [copy for copy in await self.copies.list_valid_copies(certificate.id) if copy.info.serial in serials]
 
     async def _read_secret(self, id: CertificateId) -> _DeletedSecret | None:
         """Return None if the secret is not deleted: it has just been written, or belongs to another program."""
@@ -325,7 +323,7 @@ class DeletedCertificateList:
         newest = history[-1]
         copies = await self.copies.list_valid_copies(id)
         # A destroyed version has no deletion ID by which it could be revoked.
-        client_versions = () if newest.destroyed else self._select_client_versions(copies)
+        client_versions = () if newest.destroyed else self.versions.select_client_versions(copies)
         secret = _DeletedSecret(id=id, newest=newest, client_versions=client_versions)
         for copy in copies:
             if copy.info.version == newest.version and copy.stored is not None:

@@ -134,12 +134,22 @@ class DeletionService:
     async def revokes_by_default(self, certificate: Certificate) -> bool:
         """Return True if a deletion revokes a certificate, unless a person or a setting declines.
 
+        An earlier version that can still log in counts too, unless no CA can be asked to revoke the current version.
         Raises StorageUnavailable, StorageDenied.
         """
-        if not self.deps.issuers.is_private_ca(certificate.actual_issuer):
+        issuers = self.deps.issuers
+        issuer = certificate.actual_issuer
+        if issuer not in issuers.names():  # imported, or its issuer was removed
             return False
-        stored, _ = await self.store.read_version(certificate.id)
-        return stored is not None and self.deps.issuers.is_private_client_certificate(stored)
+        may_have_moved = bool(certificate.others) and any(map(issuers.is_private_ca, issuers.names()))
+        if not (issuers.is_private_ca(issuer) or may_have_moved):
+            return False
+        stored, version = await self.store.read_version(certificate.id)
+        if stored is None:
+            return False
+        current = self.versions.wrap_stored_version(version, stored)
+        earlier = self.versions.list_other_valid_certificates(current, certificate.id)
+        return issuers.is_private_client_certificate(stored) or bool(self.versions.select_client_versions(earlier))
 
     async def delete(
         self,

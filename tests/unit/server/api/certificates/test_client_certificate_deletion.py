@@ -5,9 +5,11 @@ from __future__ import annotations
 import random
 from contextlib import asynccontextmanager
 
+import attrs
 import pytest
 from cryptography import x509
 from cryptography.x509.oid import ExtendedKeyUsageOID
+from msgspec.structs import replace
 
 from acme_manager.common.errors import IssuerUnavailable
 from acme_manager.domain.access.token import Scope
@@ -93,6 +95,45 @@ async def test_other_certificates_stay_valid(purposes, is_private):
         await owner.send("DELETE", "certificate/anna", 204)
         assert len(list_valid(owner.api)) == 1
         assert await find_alert(owner.api) is None
+
+
+async def request_client_certificate_and_replace_it_for_a_server(owner):
+    await owner.send("POST", "certificate", 201, **ANNA)
+    owner.api.harness.ca.purposes = SERVER
+    await owner.send("POST", "certificate/renew", name="anna")
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("is_revoked_already", [False, True])
+async def test_deletion_revokes_while_an_earlier_version_can_log_in(is_revoked_already):
+    async with open_owner() as owner:
+        await request_client_certificate_and_replace_it_for_a_server(owner)
+        if is_revoked_already:
+            await owner.api.services.certificates.deletion.revoke_replaced_versions(CertificateId("alice", name="anna"))
+        await owner.send("DELETE", "certificate/anna", 204)
+        assert len(list_valid(owner.api)) == (1 if is_revoked_already else 0)
+        assert await find_alert(owner.api) is None
+        await owner.send("POST", "certificate/restore", name="anna")
+        assert len(list_valid(owner.api)) == 1
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("lists_earlier_versions", [True, False])
+async def test_alert_and_its_command_include_an_earlier_version_that_can_log_in(lists_earlier_versions):
+    async with open_site() as site:
+        api = site.server.api
+        use_as_private_client_ca(api.harness)
+        owner = Buyer(api, api.token())
+        await request_client_certificate_and_replace_it_for_a_server(owner)
+        await owner.send("DELETE", "certificate/anna?revoke=false", 204)
+        if not lists_earlier_versions:  # as 0.7.0 has archived the certificate
+            archive = api.services.certificates.restoration.archive
+            (archived,) = await archive.find(CertificateId("alice", name="anna"))
+            await archive.save(replace(archived, stored=attrs.evolve(archived.stored, issued="")))
+        assert await find_alert(api) is not None
+        assert (await site.run("certificate", None, "revoke-deleted-clients", "--yes")).exit_code == 0
+        assert list_valid(api) == []
+        assert await find_alert(api) is None
 
 
 @pytest.mark.exhaustive
