@@ -58,6 +58,7 @@ from acme_manager.server.services.features.approvals.workflow import Approvals
 from acme_manager.server.services.orders import changes
 from acme_manager.server.services.runtime.dependencies import NodeDeps
 
+_OPEN_STATUSES = frozenset({ApprovalStatus.PENDING, ApprovalStatus.APPROVED, ApprovalStatus.DENIED})
 MAX_QUEUED_REQUESTS_PER_OWNER = 50
 
 
@@ -244,7 +245,7 @@ class ApprovalRequestQueue:
     def _can_be_approved(self, queued: QueuedRequest) -> bool:
         """Return True unless an approval request has ended. A denial can be reversed."""
         statuses = self._approvals.collect_statuses(queued.owner, queued.approval_ids)
-        return statuses <= {ApprovalStatus.PENDING, ApprovalStatus.APPROVED, ApprovalStatus.DENIED}
+        return statuses <= _OPEN_STATUSES
 
     async def _submit_or_discard(self, queued: QueuedRequest) -> None:
         statuses = self._approvals.collect_statuses(queued.owner, queued.approval_ids)
@@ -253,7 +254,9 @@ class ApprovalRequestQueue:
             obsolete = current is None or current.ref != certificate_from_json(queued.edited).ref
         else:
             obsolete = current is not None
-        if obsolete or not self._can_be_approved(queued):
+        # A name can regain its protection, as after the rebuild of the host that serves the name.
+        has_ended = not statuses <= _OPEN_STATUSES | {ApprovalStatus.NOT_REQUIRED}
+        if obsolete or has_ended:
             await self._entries.delete(_entry_key_for_request(queued))
         elif statuses == {ApprovalStatus.APPROVED} and not queued.error:
             await self._submit_approved(queued)

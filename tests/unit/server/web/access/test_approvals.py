@@ -166,7 +166,8 @@ async def test_nothing_is_issued_after(event):
             assert "pending approval" not in (await shop.get("certificates")).text
         await process_queue(api)
         assert issued_names(api) == []
-        assert all(queued.error for queued in api.services.features.queued_requests.list_all())
+        queue = api.services.features.queued_requests
+        assert all(queue.explain_failure(queued) for queued in queue.list_all())
 
 
 @pytest.mark.parametrize("meanwhile", ["renewed", "edited", "recreated"])

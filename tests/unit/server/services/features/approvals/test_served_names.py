@@ -76,6 +76,22 @@ async def test_protection_follows_the_installed_certificate_until_the_host_is_re
         await harness.certificates.request(SHOP, certificate_params(domain=NAME, san=""))
 
 
+async def test_queued_request_outlasts_the_rebuild_of_the_host():
+    async with open_harness() as harness:
+        queue = harness.services.features.queued_requests
+        await harness.services.access.teams.save_team("shop", Team())
+        report(harness, site_name=NAME)
+        params = certificate_params(domain=NAME, san="")
+        with pytest.raises(ApprovalPending) as pending:
+            await harness.certificates.request(SHOP, params)
+        queued = await queue.add(SHOP, None, params, pending.value.ids)
+
+        harness.services.hosts.reports.remove_host("alice/web1")
+        await queue.run_once()
+        report(harness, site_name=NAME)
+        assert queue.list_all() == [queued]
+
+
 async def test_owner_of_the_host_approves_and_existing_certificates_keep_renewing():
     async with open_harness() as harness:
         await harness.services.access.teams.save_team("shop", Team())
