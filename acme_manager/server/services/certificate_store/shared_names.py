@@ -1,7 +1,8 @@
 """Detects names for which several owners have certificates. That is allowed, as long as all of them know.
 
 The leader records each case in the audit log, under the owner who had the name first. Alerts and notifications are
-derived from that entry for a week.
+derived from that entry for a week. The entry has the IDs of that time: the alert ends early if the first owner's
+certificate is renamed, and outlasts a revocation of the other certificate under a new ID.
 """
 
 from __future__ import annotations

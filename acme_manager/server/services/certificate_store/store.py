@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable
+from operator import attrgetter
 
 import attrs
 import structlog
@@ -33,6 +34,8 @@ AttachOtherCertificates = Callable[[StoredCertificate, int, StoredCertificate | 
 
 BeforeCreateHook = Callable[[Certificate], Awaitable[None]]
 """Called before a certificate is stored for the first time."""
+
+_get_owner_and_names = attrgetter("owner", "domain", "san")
 
 
 class CertificateStore:
@@ -127,8 +130,13 @@ class CertificateStore:
                 "of the record in storage, or restore a backup"
             ) from error
 
-    async def write(self, stored: StoredCertificate, *, expected: int) -> StoredCertificate:
-        """Write a new version, publish its metadata, and return the written record. Raises StaleVersion."""
+    async def write(
+        self, stored: StoredCertificate, *, expected: int, moved_from: Certificate | None = None
+    ) -> StoredCertificate:
+        """Write a new version, publish its metadata, and return the written record. Raises StaleVersion.
+
+        `moved_from` is the certificate under its former ID, whose names are not new to the same owner.
+        """
         version, current = self._awaiting_write.pop(stored.certificate.key, (0, None))
         # A deletion keeps the version number. The deleted certificate is no earlier version of its successor.
         if version != expected or self.state.certificates.get(stored.certificate.key) is None:
@@ -143,7 +151,8 @@ class CertificateStore:
         value = stored_certificate_to_json(stored) | ({"issued": stored.issued} if stored.issued else {})
         await self._storage.put(self._storage_key(stored.certificate.id), value, expected=expected)
         self.publish(stored)
-        if previous is None or (previous.domain, previous.san) != (stored.certificate.domain, stored.certificate.san):
+        former = previous or moved_from
+        if former is None or _get_owner_and_names(former) != _get_owner_and_names(stored.certificate):
             self.with_new_names[stored.certificate.key] = stored.certificate
         return stored
 

@@ -95,7 +95,9 @@ class EditRenames:
                 renamed = replace(renamed, issued_at=max(renamed.issued_at, current.certificate.issued_at))
             await self.pending_moves.add(PendingMove(source=old_id.key, target=renamed.key))
             return await self.store.write(
-                detach_from_storage_path(attrs.evolve(issued, certificate=renamed)), expected=expected
+                detach_from_storage_path(attrs.evolve(issued, certificate=renamed)),
+                expected=expected,
+                moved_from=current.certificate if current else None,
             )
 
     async def finish(self, record: OrderRecord, stored: StoredCertificate, *, is_recovered: bool) -> None:

@@ -263,7 +263,9 @@ class CertificateMoves:
                     moved = replace(current, owner=new_id.owner, name=new_id.name, updated_at=now)
                     self.attempts.delete_attempts(new_id)  # of a deleted certificate
                     await store.write(
-                        detach_from_storage_path(attrs.evolve(stored, certificate=moved)), expected=version
+                        detach_from_storage_path(attrs.evolve(stored, certificate=moved)),
+                        expected=version,
+                        moved_from=current,
                     )
                     if new_id.owner == old_id.owner:
                         self.attempts.copy_attempts(old_id, new_id)

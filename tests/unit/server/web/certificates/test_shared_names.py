@@ -10,7 +10,7 @@ import pytest
 from acme_manager.domain.alerts.alert import Alert
 from acme_manager.server.services.certificates.new_certificates import SERVER_CALLER
 from tests.unit.server.api.audit.helpers import audited, entries
-from tests.unit.server.api.harness import Api, open_api
+from tests.unit.server.api.harness import ADMIN, Api, open_api
 from tests.unit.server.services.harness import MovableClock, certificate_params
 from tests.unit.server.services.monitoring.alerts.receivers import compute_notified_alerts
 from tests.unit.server.web.browser import administrator, owner
@@ -96,3 +96,17 @@ async def test_server_may_have_the_name_of_a_site_without_an_alert() -> None:
         await api.harness.certificates.request(SERVER_CALLER, server_params)
         assert await api.services.certificates.shared_names.run_once() == {"names": 0}
         assert await needs(api) == []
+
+
+@pytest.mark.exhaustive
+async def test_rename_obtains_no_name() -> None:
+    async with open_api() as api, audited(api):
+        shared_names = api.services.certificates.shared_names
+        await request(api, "shop", "pay.example.com", name="pay")
+        await shared_names.run_once()
+        await request(api, "blog", "pay.example.com")
+        assert await shared_names.run_once() == {"names": 1}
+        body = {"id": "shop/pay", "new_id": "shop/checkout"}
+        response = await api.client.post(f"{CERTIFICATE}/rename", json=body, headers=ADMIN)
+        assert response.status_code == 200, await response.get_data()
+        assert await shared_names.run_once() == {"names": 0}
