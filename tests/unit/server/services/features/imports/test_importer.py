@@ -97,11 +97,11 @@ async def test_certificate_that_clients_reject_needs_more_than_accepted_warnings
         good_leaf = sign_csr(OWN_CSR)
         await buyer.upload(good_leaf, CA_BUNDLE, OWN_KEY)
         buyer.install_on_host("web9")
-        for defect in (
-            {"end": NOW - DAY},
-            {"start": EXPIRY - DAY},
-            {"ca": make_ca("Other CA", ROOT)},
-            {"ca": make_ca("Offline Issuing CA")},
+        for defect, hides_root in (
+            ({"end": NOW - DAY}, False),
+            ({"start": EXPIRY - DAY}, False),
+            ({"ca": make_ca("Other CA", ROOT)}, True),
+            ({"ca": make_ca("Offline Issuing CA")}, False),
         ):
             files = (sign_csr(OWN_CSR, **defect), CA_BUNDLE)
             for preview in (True, False):
@@ -109,7 +109,8 @@ async def test_certificate_that_clients_reject_needs_more_than_accepted_warnings
                 assert "allow_in_use" in problem["detail"]
             assert (await buyer.upload(*files, allow_in_use=True))["impact"]["in_use"]
             assert (await buyer.fetch())["cert"] == files[0].decode()
-            assert not (await buyer.upload(good_leaf, CA_BUNDLE, accept_warnings=True))["impact"]["in_use"]
+            undone = await buyer.upload(good_leaf, CA_BUNDLE, accept_warnings=True, allow_in_use=hides_root)
+            assert undone["impact"]["in_use"] == hides_root
 
 
 async def test_cross_signed_root_is_served_and_a_repeated_import_is_no_renewal():
