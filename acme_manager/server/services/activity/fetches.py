@@ -189,6 +189,16 @@ class CertificateFetchLog:
         """Return the last callers, latest first."""
         return self._get_own_records(id.key)
 
+    def list_fetches_with_pending(self, certificate: Certificate) -> Sequence[CertificateFetch]:
+        """Like `latest_fetches`, but include the downloads that wait for the next flush on this node. Slower."""
+        pending = [fetch for (key, _), fetch in self._pending.items() if key == certificate.key]
+        if self._ring.is_leader():  # other nodes keep batches that are long processed
+            for batch in self._batches.values():
+                if encode(certificate.key) in batch:
+                    pending += [fetch for key, fetch in _decode_fetch_batch(batch) if key == certificate.key]
+        own_pending = [fetch for fetch in pending if fetch.certificate_uid == certificate.ref.uid]
+        return _select_latest_callers(own_pending, self.latest_fetches(certificate.id))
+
     def may_have_dropped_callers(self, id: CertificateId, program_names: Iterable[str]) -> bool:
         """Return True if downloads that still count fill a certificate's record, or the share of a given program."""
         since = self._clock.certainly_passed_time() - _RETENTION

@@ -46,14 +46,20 @@ class DownloadedCopies:
         with self._places.watch_changes(listener), self.fetches.watch_downloads(on_download):
             yield
 
-    def list_deployments(self, certificate: Certificate, now: datetime) -> list[Deployment]:
-        """Return the downloads, except for copies that have lapsed or are no longer used."""
+    def list_deployments(
+        self, certificate: Certificate, now: datetime, *, with_pending: bool = False
+    ) -> list[Deployment]:
+        """Return the downloads, except for copies that have lapsed or are no longer used.
+
+        `with_pending` adds the downloads of the last seconds, which this node has not flushed yet.
+        """
         records = self._places.list_records(certificate)
         deployments = [build_place_deployment(record) for record in records if not record.is_unused]
         unused = {(record.key_copy.place, record.key_copy.serial) for record in records if record.is_unused}
-        callers = self.list_callers(certificate)
+        callers = self.list_callers(certificate, with_pending=with_pending)
         for fetch in callers:
-            if fetch.is_manual and records:  # the places say more than the browsers' addresses
+            # The places say more than the browsers' addresses. Only a pending download still has its place.
+            if fetch.is_manual and records and fetch.key_copy is None:
                 continue
             if any(_continues_script(other, fetch, certificate) for other in callers):
                 continue
@@ -88,11 +94,15 @@ class DownloadedCopies:
         places = format_truncated_name_list([f"'{entry.place}'" for entry in followed])
         raise NotFound(f"the certificate has no downloaded file in this location: use one of the locations {places}")
 
-    def list_callers(self, certificate: Certificate) -> Sequence[CertificateFetch]:
+    def list_callers(self, certificate: Certificate, *, with_pending: bool = False) -> Sequence[CertificateFetch]:
         """Return the latest callers, other than agents and ACME clients."""
+        if with_pending:
+            fetches = self.fetches.list_fetches_with_pending(certificate)
+        else:
+            fetches = self.fetches.latest_fetches(certificate.id)
         return [
             fetch
-            for fetch in self.fetches.latest_fetches(certificate.id)
+            for fetch in fetches
             if not fetch.by.startswith("ACME account") and not self._is_from_host(fetch, certificate)
         ]
 

@@ -175,7 +175,7 @@ class EditHarmFinder:
         for host, _ in holdings:
             if host.key != own_key:
                 yield _Holder(f"the host {host.report.host}", host.senders, needs_key=True)
-        for download in self.downloads.list_deployments(certificate, now):
+        for download in self.downloads.list_deployments(certificate, now, with_pending=True):
             if _is_own_download(download, caller_id):
                 continue
             if download.kind is PlaceKind.SCRIPT:

@@ -125,7 +125,7 @@ async def test_review_follows_a_download_through_new_versions_and_ids(next_key):
         await api.client.post(KEY, json=CERTIFICATE, headers=BEN)
         edit = CERTIFICATE | {"san": "www.example.com", "reuse_key": next_key == "reused"}
         if next_key == "csr":
-            edit = CERTIFICATE | {"csr": csr_for("example.com")}
+            edit = CERTIFICATE | {"csr": csr_for("example.com"), "allow_in_use": True}
         assert (await administer(api, "PUT", "/certificate?owner=alice", edit))["serial"] != stored.certificate.serial
         assert await list_keys_of_ben(api) == ([key], [])
         await administer(api, "PUT", "/team/news")

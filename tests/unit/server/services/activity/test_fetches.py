@@ -66,6 +66,16 @@ async def test_fetch_on_any_node_is_visible_on_all_nodes(autojump_clock: MockClo
         assert [by for by, _, _ in site.seen()] == ["token t-2", "token t-1"]
 
 
+@pytest.mark.parametrize("node_name", ["leader", "other"])
+async def test_leader_lists_a_fetch_before_its_own_flush(node_name: str, autojump_clock: MockClock) -> None:
+    site = Site()
+    with site.leader.subscribed():
+        fetch(getattr(site, node_name))
+        await site.other.flush()
+        (pending,) = site.leader.list_fetches_with_pending(site.state.certificates.get(WEB.key))
+        assert (pending.by, site.seen()) == ("token t-1", [])
+
+
 async def test_repeat_caller_is_written_every_five_minutes_and_new_caller_immediately(
     autojump_clock: MockClock,
 ) -> None:

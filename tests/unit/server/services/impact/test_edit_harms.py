@@ -142,6 +142,18 @@ async def test_only_the_own_download_of_an_administrator_is_no_holder(downloader
         assert status == (400 if is_refused else 202), response
 
 
+async def test_holder_counts_before_its_first_download_is_flushed():
+    async with open_api() as api:
+        _, headers = await create_token(api, domains=(SHOP,))
+        await send(api, "POST", "certificate?owner=alice", REQUEST)
+        await send(api, "GET", "certificate/shop", headers=headers)
+
+        status, response = await send(api, "PUT", "certificate?owner=alice", REQUEST | {"san": "shop.example.org"})
+
+        assert status == 400
+        assert "no further version" in response["detail"]
+
+
 async def test_bulk_move_needs_the_confirmation_that_its_preview_page_gives():
     async with open_api(fallback={"second": second_ca()}) as api:
         await send(api, "POST", "certificate?owner=alice", REQUEST)
