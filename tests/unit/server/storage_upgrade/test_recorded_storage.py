@@ -38,6 +38,11 @@ REMOVED_FIELDS = {"guards", "agreed", "most_certificates", "orders_a_week"}  # s
 ADVICE_FIELDS = {"remedy", "steps"}  # texts for people, which do not follow from the stored data
 RELEASE_DEPENDENT_FIELDS = {"agent_outdated"}  # a recorded agent is outdated from the next release on
 IGNORED_FIELDS = REMOVED_FIELDS | ADVICE_FIELDS | RELEASE_DEPENDENT_FIELDS
+REWORDED_MESSAGES = {  # the recorded text, by the current text
+    "The certificate is new, and no host reports having it.": (
+        "The certificate is new, and no host has reported installing it yet."
+    ),
+}
 
 
 async def load_recording(name):
@@ -117,7 +122,7 @@ def keep_recorded_fields(current, recorded):
         return fields | {name: recorded[name] for name in IGNORED_FIELDS.intersection(recorded)}
     if isinstance(current, list) and isinstance(recorded, list) and len(current) == len(recorded):
         return list(map(keep_recorded_fields, current, recorded))
-    return current
+    return REWORDED_MESSAGES.get(current, current) if isinstance(current, str) else current
 
 
 @pytest.mark.parametrize("name", RESPONSES)
