@@ -10,6 +10,7 @@ from tests.support.servers.dns_apis import Cloudflare
 from tests.support.servers.dns_mocks.base import ApiCall, DnsApiMock, Record, parse_txt, quote_txt
 
 _ZONE_ID = "0123456789abcdef0123456789abcdef"
+_RECORDS_PER_PAGE = 100  # on tiny pages, one of two concurrent removals could move the other's record out of sight
 
 
 class CloudflareMock(DnsApiMock):
@@ -22,6 +23,7 @@ class CloudflareMock(DnsApiMock):
             _ZoneWriter(self, call),
             {_ZONE_ID: records},
             {_ZONE_ID: {"id": _ZONE_ID, "name": self.zone, "status": "active"}},
+            largest_page=_RECORDS_PER_PAGE,
             tokens={self.fields["CLOUDFLARE_DNS_API_TOKEN"]: "zone dns"},
         )
         return await api.answer(call.request)
