@@ -314,7 +314,7 @@ class Offboarding:
             token = reviewed.token
             if token.id not in kept_ids:
                 with suppress(TokenNotFound):  # revoked by another request
-                    await self.tokens.revoke_token(token.id, listing=listing)
+                    await self.tokens.revoke_token(token.id, listing=listing, recorded=token)
                     record("token.revoke", token, token.username)
                 result.ended.append(token.id)
 

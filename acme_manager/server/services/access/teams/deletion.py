@@ -89,9 +89,10 @@ class TeamDeletion:
 
     async def _revoke_tokens(self, tokens: Sequence[Token], on_revoked: Callable[[Token], None]) -> None:
         listing = self.tokens.create_path_listing()
+        await self.tokens.record_revocations(tokens)
         for token in tokens:
             try:
-                await self.tokens.revoke_token(token.id, listing=listing)
+                await self.tokens.revoke_token(token.id, listing=listing, recorded=token)
             except TokenNotFound:  # already revoked by another request
                 continue
             on_revoked(token)

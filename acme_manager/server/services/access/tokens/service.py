@@ -433,15 +433,28 @@ class Tokens:
         """Return the `listing` for a batch of revocations or removals. Without it, each of them lists all tokens."""
         return TokenPathListing(self._deps)
 
+    async def record_revocations(self, tokens: Sequence[Token]) -> None:
+        """Record a batch of revocations in advance, with one write for each record. Raises Unavailable."""
+        await self._revoked.record(tokens)
+
     async def revoke_token(
-        self, token_id: str, *, expected_version: str = "", listing: TokenPathListing | None = None
+        self,
+        token_id: str,
+        *,
+        expected_version: str = "",
+        listing: TokenPathListing | None = None,
+        recorded: Token | None = None,
     ) -> None:
-        """Destroy a token and its history. Raises TokenNotFound, and Conflict as `replace_token` does."""
+        """Destroy a token and its history. Raises TokenNotFound, and Conflict as `replace_token` does.
+
+        `recorded` is the version of the token whose revocation a batch has already recorded.
+        """
         async with self.lock_token(token_id):
             self._require_unchanged(token_id, expected_version)
             token = self.get_token(token_id)
             paths = await (listing or self.create_path_listing()).find_paths(token)
-            await self._writer.remove(token_id, paths or [self._writer.build_storage_path(token)], revoked_token=token)
+            paths = paths or [self._writer.build_storage_path(token)]
+            await self._writer.remove(token_id, paths, revoked_token=None if token == recorded else token)
 
     def list_expired_tokens(self, *, allow_for_clock_error: bool = False) -> Sequence[Token]:
         """Return the expired tokens, except those without a readable expiry date.
