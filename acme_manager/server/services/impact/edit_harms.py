@@ -18,10 +18,9 @@ from acme_manager.domain.certificates.certificate import Certificate, StoredCert
 from acme_manager.domain.certificates.custody import KeyHolder, Renewer
 from acme_manager.domain.certificates.keys import csrs_have_same_key, extract_leaf_public_key
 from acme_manager.domain.deployments.deployment import Deployment, PlaceKind
-from acme_manager.domain.imports.chain import ImportedChain
 from acme_manager.domain.request_bodies import RevocationReason
 from acme_manager.domain.text.name_lists import format_truncated_name_list
-from acme_manager.domain.versions.model import Flaw
+from acme_manager.domain.versions.model import Flaw, IssuingCa
 from acme_manager.domain.versions.trust import compare_cas
 from acme_manager.server.services.deployments.downloads import DownloadedCopies
 from acme_manager.server.services.deployments.entries import build_acme_client_deployment
@@ -110,19 +109,17 @@ class EditHarmFinder:
                 places_by_reason.setdefault(reason, {})[holder.place] = None
         return [EditHarm(list(places), reason) for reason, places in places_by_reason.items()]
 
-    def find_import_harm(self, current: StoredCertificate, chain: ImportedChain, caller_id: str) -> Flaw | None:
-        """Return the flaw of an import whose CA the peers of other holders may distrust. Its reason names the holders.
+    def find_import_harm(self, current: StoredCertificate, pem: str, ca: IssuingCa, caller_id: str) -> Flaw | None:
+        """Return the flaw of an import from another CA, which the peers of other holders may distrust.
 
-        An import that replaces a leaked key has no harm.
+        The flaw's reason names the holders. An import that replaces a leaked key has no harm.
         """
         certificate = current.certificate
-        if chain.has_leaf_of(current.cert) or chain.has_root_of(f"{current.cert}\n{current.ca_issuer}"):
-            return None
         source = None if certificate.imported else self.version_checker.find_ca_to_compare(current, "")
-        flaw = next(compare_cas(source, chain.ca), None)
+        flaw = next(compare_cas(source, ca), None)
         if flaw is None:
             return None
-        keeps_key = extract_leaf_public_key(current.cert) == extract_leaf_public_key(chain.pem)
+        keeps_key = extract_leaf_public_key(current.cert) == extract_leaf_public_key(pem)
         revoke = self.deps.state.directives.get_requirements(certificate).revoke
         if not keeps_key and self._has_leaked_key(current, revoke):
             return None

@@ -95,7 +95,9 @@ class ImportReviewer:
 
         flaws = [flaw for flaw in verdict.flaws if not _is_expected(flaw, leaf, chain, current)]
         defects = [flaw.reason for flaw in flaws if flaw.kind not in _FLAWS_ACCEPTED_AS_WARNINGS]
-        harm = self.edit_harms.find_import_harm(current, chain, caller_id) if current else None
+        harm = None
+        if current is not None and not _keeps_ca(current, chain):
+            harm = self.edit_harms.find_import_harm(current, chain.pem, chain.ca, caller_id)
         if harm is not None:
             flaws.append(harm)
         warnings = [*(flaw.reason for flaw in flaws), *_iter_file_warnings(leaf, chain)]
@@ -155,6 +157,10 @@ def _is_expected(flaw: Flaw, leaf: ImportedLeaf, chain: ImportedChain, current: 
     if flaw.kind is FlawKind.EARLIER_VERSION:
         return current is not None and chain.has_leaf_of(current.cert)
     return not leaf.has_alternative_names and flaw.names == (leaf.names[0].value,)
+
+
+def _keeps_ca(current: StoredCertificate, chain: ImportedChain) -> bool:
+    return chain.has_leaf_of(current.cert) or chain.has_root_of(f"{current.cert}\n{current.ca_issuer}")
 
 
 def _iter_file_warnings(leaf: ImportedLeaf, chain: ImportedChain) -> Iterator[str]:
