@@ -47,7 +47,7 @@ async def issue_some(site, headers):
         for name in ("current", "earlier", "deleted"):
             _, misissued[name] = await site.call("POST", "", headers, **request_for(name, hidden=f"admin-{name}"))
     assert (await site.call("PUT", "", headers, **request_for("earlier")))[0] == 200
-    assert (await site.call("DELETE", "/private/deleted", headers))[0] == 204
+    assert (await site.call("DELETE", "/private/deleted?revoke=false", headers))[0] == 204
     # Its earlier version rightly has a name that the record no longer has.
     assert (await site.call("POST", "", headers, issuer="private", domain="edited", san="removed"))[0] == 201
     assert (await site.call("PUT", "", headers, issuer="private", domain="edited"))[0] == 200

@@ -123,7 +123,6 @@ async def test_abort_needs_confirmation_and_is_final() -> None:
 
 
 @pytest.mark.exhaustive
-@pytest.mark.usefixtures("full_layout")
 async def test_operation_names_the_certificates_that_it_has_replaced() -> None:
     async with open_admin_session("alice") as (api, admin):
         (record,) = api.harness.state.certificates.records()
@@ -136,6 +135,7 @@ async def test_operation_names_the_certificates_that_it_has_replaced() -> None:
 
 
 @pytest.mark.exhaustive
+@pytest.mark.usefixtures("full_layout")
 async def test_selected_rows_can_be_renewed_replaced_or_revoked() -> None:
     async with open_admin_session("alice", "bob") as (_, admin):
         table = await admin.get("certificates")
