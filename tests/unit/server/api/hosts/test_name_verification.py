@@ -385,7 +385,7 @@ async def test_oversized_name_is_refused_and_not_repeated():
     async with open_api() as api:
         problem = await Host(api).post("verification", 400, names=[NAME, "a" * 254])
         assert "at most 253 characters" in problem["detail"]
-        assert "aaa" not in str(problem)
+        assert "a" * 40 not in str(problem)  # longer than the random request ID
 
 
 async def test_silent_name_holds_back_no_other_name(autojump_clock):
