@@ -77,7 +77,7 @@ class OwnChange(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     def _explains_file(self, path: Path, loaded: str | None, current: str | None) -> bool:
         """Judge one file. A digest is None if that configuration doesn't include the file.
 
-        An untouched file enters or leaves the configuration only because of another file, which is judged by itself.
+        An untouched file enters or leaves the configuration only because of another file, which is judged separately.
         """
         if self._is_module_folder(path.parent) and None in {loaded, current}:
             return True

@@ -141,7 +141,8 @@ def _plan_step(server: WebServerDriver, facts: HostFacts, host: HostEnroller, op
             planner.add(item.site, ready)
             added_names += ready
         notices += (_describe_obstacle(planner, item, names, obstacle) for obstacle, names in names_by_obstacle.items())
-    looping_names = planner.end_loops(partial(fetch_looping_names, host))  # an outage, so also for held names
+    # A loop is an outage, so the redirect ends even for a name that is held back or not selected.
+    looping_names = planner.end_loops(partial(fetch_looping_names, host))
     updated_names = planner.update_rules(lambda names: _is_selected(names, options))
     if not planner.redirects:
         return RedirectStep(notices=notices)
